@@ -1,28 +1,20 @@
 #!/bin/bash
-# Trains on several machines of a Slurm cluster, one node per task:
+# A batch script of your own, for a site that wants one large job. "zpala launch --slurm" needs none, and handles more failures.
 #
-#   sbatch --nodes=4 examples/slurm.sbatch examples/pong.toml --seed 1
+#   sbatch --nodes=4 --cpus-per-task=16 examples/slurm.sbatch examples/pong.toml
 #
-# A job that is preempted, requeued or near its time limit writes checkpoints, and continues when Slurm starts it again.
+# The run is in runs/slurm-JOBID, unless you add --run-dir. In a job array, each task's number is its seed.
 #SBATCH --job-name=zpala
-#SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --signal=TERM@120
 
-run="runs/slurm-$SLURM_JOB_ID"
-
-# Every start of the job has fresh keys, which only you can read.
-rm -rf "$run/keys"
-trap 'rm -rf "$run/keys"' EXIT
-for ((rank = 0; rank < SLURM_NTASKS; rank++)); do
-    zpala keys new --dir "$run/keys" --name "n$rank" >/dev/null 2>&1
-done
-
-srun --label zpala node --peers slurm: --key "$run/keys" --run-dir "$run" --resume auto "$@"
+export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}  # Some versions of srun don't inherit it.
+srun --label zpala node --peers slurm: ${SLURM_ARRAY_TASK_ID:+--seed "$SLURM_ARRAY_TASK_ID"} "$@"
 status=$?
-if [ $status -eq 75 ]; then  # stopped before the end of the run
+# 75 follows the warning before the time limit, and 137 a task that was killed.
+if [[ $status == 75 || $status == 137 ]] && ((${SLURM_RESTART_COUNT:-0} < 20)); then
     scontrol requeue "$SLURM_JOB_ID"
 fi
 exit $status

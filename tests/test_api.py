@@ -59,7 +59,6 @@ class Match(gymnasium.Env):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 def test_a_script_trains_and_uses_the_policy(tmp_path: Path) -> None:
     file = tmp_path / "match.py"
     file.write_text(MATCH, encoding="utf-8")
@@ -71,7 +70,6 @@ def test_a_script_trains_and_uses_the_policy(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 def test_a_metric_of_the_environment_ends_the_run(tmp_path: Path) -> None:
     file = tmp_path / "match.py"
     file.write_text(MATCH, encoding="utf-8")
@@ -80,7 +78,6 @@ def test_a_metric_of_the_environment_ends_the_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 def test_objects_that_no_file_has_work_in_workers_evaluations_and_resumed_runs(tmp_path: Path) -> None:
     class Mine(A2C):
         class Settings(zpala.A2CSettings):
@@ -180,7 +177,6 @@ def settings_of_process() -> list[object]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 def test_functions_work_in_several_threads_and_leave_the_program_as_it_was(tmp_path: Path) -> None:
     torch.set_num_threads(2)
     before = settings_of_process()

@@ -404,6 +404,7 @@ def train(
     *,
     nodes: int | None = None,
     peers: AnyPath | None = None,
+    slurm: str | None = None,
     python: AnyPath | None = None,
     setup: str | None = None,
     export: str | Sequence[str] = (),
@@ -426,15 +427,18 @@ def train(
 
     Args:
         run_file: A TOML file with settings. With ``resume=True``, the run directory instead.
-        nodes: Number of nodes on this machine, from 1 to 256. Each node is a process, and they
+        nodes: Number of nodes, from 1 to 256. Each node is a process or a job, and they
             average their models. The default is 1, or with ``resume=True`` the run's number.
         peers: A hosts.txt, instead of ``nodes``. zpala starts one node for each line, over ssh.
-        python: With ``peers``, the path of the Python that has zpala on the machines.
-        setup: With ``peers``, a shell command that prepares each machine, such as "module load x".
+        slurm: The options of sbatch, such as "-p cpu -c 16 -t 4:00:00". zpala submits one job for
+            each of the ``nodes``.
+        python: With ``peers`` or ``slurm``, the path of the Python that has zpala on the machines.
+        setup: With ``peers`` or ``slurm``, a shell command that prepares each machine, such as
+            "module load x".
         export: With ``peers``, the environment variables to pass on, each as NAME or NAME=VALUE.
         data: With ``peers``, the files or folders that the machines need besides your code.
-        detach: With ``peers``, whether to return as soon as the nodes have started. Repeat the call
-            later to fetch the results.
+        detach: With ``peers`` or ``slurm``, whether to return as soon as the nodes have been
+            started or submitted. Repeat the call later to wait for the results.
         settings: Any settings by dotted name, such as ``{"algorithm.gamma": 0.98}``.
         resume: True continues the run whose directory is ``run_file``. False always starts a new
             run. By default, the call continues the last run with the same settings, code and nodes,
@@ -447,7 +451,7 @@ def train(
         The run, which you can evaluate, plot or load a policy from.
 
     Raises:
-        ConfigError: A setting is unknown or has an invalid value.
+        ConfigError: A setting is unknown or has an invalid value, or Slurm refuses a job.
         RunDirectoryError: The run directory belongs to another run, or can't be created.
         NetworkError: A machine of ``peers`` can't be reached.
         SecurityError: ssh can't log in to a machine of ``peers``.
@@ -483,9 +487,10 @@ def train(
         export=(export,) if isinstance(export, str) else tuple(export),
         data=tuple(user_path(path) for path in data_paths),
         detach=detach,
+        slurm=slurm,
     )
-    chosen_nodes = choose_nodes(nodes, machines, config.run.directory if resume else None)
-    run, status = launch(config, nodes=chosen_nodes or default_nodes, resume=resume)
+    chosen = choose_nodes(nodes, machines, config.run.directory if resume else None, default_nodes)
+    run, status = launch(config, nodes=chosen, resume=resume)
     if status == ExitCode.INTERRUPTED:
         raise KeyboardInterrupt
     if status != ExitCode.FINISHED:

@@ -32,6 +32,7 @@ class ExitCode(IntEnum):
         return _MEANINGS[self]
 
 
+FINISHED_CODES = (ExitCode.FINISHED, ExitCode.TARGET_MISSED)
 _MEANINGS = {
     ExitCode.FINISHED: "success: budget used, target reached or command completed",
     ExitCode.UNEXPECTED: (

@@ -40,7 +40,6 @@ class Model(nn.Module):
         return result
 
 
-@pytest.mark.timeout(60)
 def test_processes_learn_what_only_others_have_seen(tmp_path: Path) -> None:
     """Process 0 has data about the first weight only, process 1 about the second. Process 2 has none, and joins late.
 
@@ -363,7 +362,6 @@ class Tied(nn.Module):
         self.decoder.weight = self.encoder.weight
 
 
-@pytest.mark.timeout(60)
 def test_no_process_waits_for_a_paused_one_and_a_late_one_copies_everything(tmp_path: Path) -> None:
     """Process 0 pauses, as for an evaluation, while process 1 trains. Then process 2 is added to the file and copies model and momentum."""
     hosts = tmp_path / "hosts.txt"

@@ -18,8 +18,9 @@ from pathlib import Path
 
 from tests.faults.machines import wait_until
 from zpala.gossip.messages import EndReason
-from zpala.node.console import FOLLOWED_VARIABLE, Console
+from zpala.node.console import Console
 from zpala.runs.directory import NodeDirectory, create_node_directory
+from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.metrics_log import MetricsLog, Row
 
 _log = logging.getLogger("zpala.fake")

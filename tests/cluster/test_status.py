@@ -29,8 +29,6 @@ from zpala.network.binding import free_ports
 from zpala.network.keys import new_key
 from zpala.runs.directory import create_node_directory
 
-pytestmark = pytest.mark.timeout(60)
-
 HOST = parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0]
 
 

@@ -17,8 +17,6 @@ from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.status_client import is_closed
 
-pytestmark = pytest.mark.timeout(60)
-
 
 def test_every_node_that_does_not_stop_has_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tool, "START_S", 1.0)

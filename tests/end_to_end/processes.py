@@ -24,7 +24,7 @@ from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 from zpala.system.child_process import ChildProcess, run_command
 
-LIMIT_S = 40.0  # a process needs some seconds to load torch; on a busy machine it may be many
+LIMIT_S = 100.0  # Beside the other tests, a process may get a tenth of a core.
 ZPALA = (sys.executable, "-m", "zpala")
 # CartPole with a network so small that an update takes a millisecond, and rows often enough to see what happened when.
 SMALL = ("--preset", "cartpole", "--num-envs", "4", "--set", "network.hidden_sizes=[16]", "--set", "run.log_interval_s=0.25")

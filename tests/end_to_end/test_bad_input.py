@@ -110,7 +110,6 @@ def a_stranger() -> Iterator[int]:
         yield listener.getsockname()[1]
 
 
-@pytest.mark.timeout(120)  # of the first one: all commands run then, and most of them load torch
 @pytest.mark.parametrize("name", CASES)
 def test_one_paragraph_an_exit_status_and_nothing_else(answers: dict[str, Answer], name: str) -> None:
     answer = answers[name]

@@ -57,7 +57,6 @@ def wait(condition: Callable[[], bool]) -> None:
         time.sleep(0.02)
 
 
-@pytest.mark.timeout(150)  # on busy cores, an evaluation waits for the nodes
 def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: Processes) -> None:
     """In evaluations, the environment has another reward. A node that is gone had evaluated a better model."""
     (processes.folder / "slow.py").write_text(ENVIRONMENT)

@@ -27,7 +27,6 @@ def make(zpala_instance, log):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 def test_live_instances_have_their_own_indices_and_folders(tmp_path: Path) -> None:
     (tmp_path / "simulator.py").write_text(SIMULATOR)
     log, run = tmp_path / "log", tmp_path / "run"

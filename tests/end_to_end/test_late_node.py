@@ -41,7 +41,6 @@ def directories(processes: Processes) -> list[Path]:
 PPO = ("--algorithm", "ppo", "--num-steps", "16", "--set", "algorithm.epochs=3", "--set", "algorithm.minibatch_size=256")
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize(("options", "steps"), [pytest.param((), 1, id="a2c"), pytest.param(PPO, 3, id="ppo", marks=pytest.mark.slow)])
 def test_it_adopts_before_its_first_update_and_ends_with_the_others(processes: Processes, options: tuple[str, ...], steps: int) -> None:
     early, late = start_late(processes, *PACED, "--total-env-steps", str(BUDGET), *options)

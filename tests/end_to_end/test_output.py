@@ -14,7 +14,6 @@ pytestmark = pytest.mark.slow
 CHATTY = f"{Path(__file__).parent / 'chatty_environment.py'}:Chatty"
 
 
-@pytest.mark.timeout(170)
 def test_an_environment_that_prints_disturbs_no_command(tmp_path: Path) -> None:
     small = ("--env", CHATTY, "--num-envs", 2, "--total-env-steps", 1000)
     shown = stdout_of("launch", "-n", 1, *small, "--run-dir", "run", cwd=tmp_path)

@@ -34,7 +34,6 @@ def environment(processes: Processes) -> None:
     (processes.folder / "client.py").write_text(ENVIRONMENT)
 
 
-@pytest.mark.timeout(120)
 def test_a_launch_names_its_wait_for_a_slow_start_and_can_be_stopped_in_it(processes: Processes) -> None:
     (processes.folder / "first").touch()  # The trial starts at once.
     (processes.folder / "training.slow").touch()
@@ -46,7 +45,6 @@ def test_a_launch_names_its_wait_for_a_slow_start_and_can_be_stopped_in_it(proce
     assert launch.end() == ExitCode.STOPPED
 
 
-@pytest.mark.timeout(120)
 def test_only_a_run_that_resumes_waits_for_its_servers(processes: Processes) -> None:
     hosts = processes.hosts(1)
     options = (*RUN, "--total-env-steps", 10**8, "--eval-every", 10**7, "--eval-arg", "role=evaluation", "--resume", "auto")

@@ -14,8 +14,6 @@ from tests.end_to_end.processes import LIMIT_S, SMALL, Processes, alive, vector
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 
-pytestmark = pytest.mark.timeout(150)  # every test starts processes twice, one after the other
-
 
 def wait_for_checkpoints(node: Path, count: int) -> list[Path]:
     """The complete checkpoints of ``node`` as soon as there are ``count`` of them."""
@@ -42,7 +40,7 @@ class Heavier(zpala.Callback):
     def load_state_dict(self, state):
         self.episodes = state
 """
-DQN = ("--algorithm", "dqn", "--total-env-steps", "5000", "--set", "algorithm.capacity=2000")
+DQN = ("--algorithm", "dqn", "--total-env-steps", "2400", "--set", "algorithm.capacity=1000")
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ from examples.benchmarks.learning import TASKS, judge
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(150)
 def test_a_run_that_is_too_short_is_unsolved_and_not_played_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

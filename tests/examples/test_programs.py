@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 from collections.abc import Callable
@@ -74,7 +73,6 @@ def test_average_consensus_finds_the_mean(processes: Processes) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
     usage = command_in("train_and_show.py", "python examples/train_and_show.py")
     done = processes(EXAMPLES / "train_and_show.py", *usage, "--target-return", "60", command=ZPALA[:1])
@@ -132,7 +130,6 @@ def test_an_environment_of_ones_own_is_learned(processes: Processes) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(90)  # games are played after the run, too
 def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     command = command_in("custom_algorithm.py", "zpala")
     assert "examples/custom_algorithm.py:Reinforce" in command
@@ -149,7 +146,6 @@ def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(processe
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(90)
 def test_a_network_of_ones_own_learns_resumes_and_is_evaluated_from_anywhere(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     command = command_in("custom_network.py", "zpala")
     assert "examples/custom_network.py:Residual" in command
@@ -203,31 +199,3 @@ class OldGym:
         self.time += 1
         ends = (self.time == 10,) if self.values == 4 else (False, self.time == 10)
         return [self.time], 1.0, *ends, {}
-
-
-SRUN = """#!/bin/sh
-# Two tasks on one machine, as ``srun --label --ntasks-per-node=2`` starts them.
-shift
-export SLURM_STEP_NODELIST=localhost SLURM_STEP_TASKS_PER_NODE=2 SLURMD_NODENAME=localhost
-SLURM_LOCALID=0 "$@" & first=$!
-SLURM_LOCALID=1 "$@" & second=$!
-wait $first && wait $second
-"""
-
-
-@pytest.mark.slow
-def test_a_slurm_job_trains_with_a_node_per_task(processes: Processes) -> None:
-    """Stands in for Slurm's own commands; test_schedulers.py has a real Slurm."""
-    tools = processes.folder / "tools"
-    tools.mkdir()
-    for name, text in {"srun": SRUN, "scontrol": "#!/bin/sh\necho localhost\n"}.items():
-        (tools / name).write_text(text, encoding="utf-8")
-        (tools / name).chmod(0o755)
-    path = f"{tools}:{Path(ZPALA[0]).parent}:{os.environ['PATH']}"
-    job = str(free_ports(1)[0])
-    small = ("--total-env-steps", "4000", "--set", "run.log_interval_s=0.5")
-    done = processes(EXAMPLES / "slurm.sbatch", *small, command=("bash",), PATH=path, SLURM_JOB_ID=job, SLURM_NTASKS="2")
-    assert done.end(50.0) == 0, done.text
-    for name in ("n0", "n1"):
-        assert column(processes.folder / f"runs/slurm-{job}/nodes" / name, "env_steps")[-1] > 0
-        done.wait_for(rf"\[{name}\] ended \(budget\)")

@@ -27,7 +27,6 @@ def test_a_day_of_research_ends_with_a_fine_tuned_model(processes: Processes) ->
     assert all(different == ("camera" not in name) for name, different in changed.items()), changed
 
 
-@pytest.mark.timeout(150)
 def test_a_sweep_ends_bad_trials_early_and_repeats_the_best(processes: Processes) -> None:
     """Four earlier trials had high returns, so that the second new one is worse than the median. Optuna needs five."""
     optuna = pytest.importorskip("optuna")

@@ -13,8 +13,6 @@ from zpala.runs.metrics_log import read_rows
 
 ROOT = Path(__file__).resolve().parents[2]
 
-pytestmark = pytest.mark.timeout(150)
-
 
 @pytest.mark.parametrize(
     ("name", "nodes", "options"),

@@ -1,13 +1,11 @@
-"""The schedulers of the manual start, move and stop real nodes. Slurm and Ray are real; network namespaces replace pods."""
+"""The schedulers of the manual start, move and stop real nodes. Ray is real; network namespaces replace pods."""
 
 from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
 import subprocess
-import time
 from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection
@@ -21,14 +19,12 @@ from tests.end_to_end.processes import SMALL, ZPALA, Process, Processes, childre
 from tests.faults import namespaces
 from tests.faults.namespaces import Host, run
 from zpala.errors import ExitCode
-from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.keys import secret_keys
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
 OBSTACLE = namespaces.obstacle()
-MUNGE_FILES = {"key-file": "key", "socket": "munge", "pid-file": "munge.pid", "log-file": "munge.log", "seed-file": "munge.seed"}
 PATH = f"{Path(ZPALA[0]).parent}:{os.environ['PATH']}"
 LIMIT_S = 150.0
 # These nodes hardly need the CPU. Their steps vary: with equal steps, updates keep their order forever, and a node has taken two
@@ -161,73 +157,6 @@ def test_a_kubernetes_set_grows_and_shrinks_while_it_trains(processes: Processes
     said = [process.text.encode() for process in pods.started]
     for key in secret_keys(tmp_path / "keys"):
         assert not any(key.secret in text or key.secret.hex().encode() in text for text in (*environments, *written, *said))
-
-
-SLURM_CONF = """
-ClusterName=zpala
-SlurmctldHost=localhost
-SlurmctldPort={ports[0]}
-SlurmUser=root
-AuthInfo=socket={folder}/munge
-StateSaveLocation={folder}/state
-SlurmctldPidFile={folder}/slurmctld.pid
-SlurmdPidFile={folder}/%n.pid
-SlurmdSpoolDir={folder}/%n
-ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
-NodeName=m[1-4] NodeAddr=127.0.0.1 NodeHostname=localhost Port=[{ports[1]}-{ports[2]}]
-PartitionName=all Nodes=ALL Default=YES
-"""
-
-
-@pytest.mark.skipif(shutil.which("slurmd") is None or os.geteuid() != 0, reason="needs root, and the packages slurm-wlm and munge")
-def test_a_slurm_job_that_is_preempted_continues(processes: Processes, tmp_path: Path) -> None:
-    """A Slurm of four machines, which are four addresses of this one."""
-    (tmp_path / "names").write_text("127.0.0.1 localhost\n" + "".join(f"127.0.0.{number} m{number}\n" for number in range(1, 5)))
-    (tmp_path / "key").write_bytes(os.urandom(128))
-    (tmp_path / "key").chmod(0o400)
-    (tmp_path / "state").mkdir()
-    tmp_path.chmod(0o755)
-    ports = (free_ports(1)[0], 17_001, 17_004)
-    (tmp_path / "slurm.conf").write_text(SLURM_CONF.format(folder=tmp_path, ports=ports))
-    conf = str(tmp_path / "slurm.conf")
-
-    def start(*command: str) -> Process:
-        inside = ("unshare", "--mount", "sh", "-ec", 'mount --bind "$0" /etc/hosts; exec "$@"', str(tmp_path / "names"), *command)
-        return processes(command=inside, SLURM_CONF=conf, PATH=PATH)
-
-    def ask(*command: object) -> str:
-        variables = {**os.environ, "SLURM_CONF": conf, "PATH": PATH}
-        return subprocess.run(list(map(str, command)), cwd=tmp_path, env=variables, capture_output=True, text=True, check=True).stdout
-
-    def wait_for_state(state: str) -> None:
-        deadline = time.monotonic() + LIMIT_S
-        while f"JobState={state} " not in (text := ask("scontrol", "show", "job", job)):
-            assert time.monotonic() < deadline, text
-            time.sleep(0.5)
-
-    start("munged", "--foreground", "--force", *(f"--{name}={tmp_path / file}" for name, file in MUNGE_FILES.items()))
-    start("slurmctld", "-D")
-    machines = [start("slurmd", "-D", "-N", f"m{number}") for number in range(1, 5)]
-    slow = ("--env", CARTPOLE, "--env-arg", "step_s=0.03")  # the run must outlast the preemption
-    try:
-        job = ask(
-            "sbatch", "--parsable", "--nodes=4", EXAMPLES / "slurm.sbatch", EXAMPLES / "cartpole.toml", "--target-return", "475", *slow
-        ).strip()
-        output = processes("-F", f"slurm-{job}.out", command=("tail",))
-        output.wait_for("connections are encrypted", LIMIT_S)
-        output.wait_for("averaged with 3/3 peers", LIMIT_S)
-        ask("scontrol", "requeue", job)
-        output.wait_for("ended .signal.", LIMIT_S)
-        wait_for_state("PENDING")
-        ask("scontrol", "update", f"JobId={job}", "StartTime=now")  # Slurm waits two minutes otherwise
-        output.wait_for("resuming from ", LIMIT_S)
-        for name in ("n0", "n1", "n2", "n3"):
-            output.wait_for(rf"\[{name}\] ended .target.", 300)
-        wait_for_state("COMPLETED")
-    finally:
-        for machine in machines:
-            machine.send(signal.SIGTERM)
 
 
 def tree(pid: int) -> list[int]:

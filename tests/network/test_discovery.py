@@ -1,4 +1,4 @@
-"""``--peers`` without a file: the addresses of a DNS name, and the tasks of a Slurm job."""
+"""``--peers`` without a file: the addresses of a DNS name, and a meeting in the run directory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zpala.errors import ConfigError, NetworkError
 from zpala.gossip.hosts import parse_hosts
 from zpala.network import discovery as peers_module
 from zpala.network import dns as resolver
-from zpala.network.discovery import hosts_at_start, hosts_text, name_in_slurm_job, read_hosts
+from zpala.network.discovery import hosts_at_start, hosts_text, meeting_place, read_hosts
 
 
 def test_a_name_stands_for_its_addresses() -> None:
@@ -81,30 +81,12 @@ def test_a_name_needs_the_number_of_nodes() -> None:
         zpala.Gossip(torch.nn.Linear(1, 1), peers="dns:localhost:7")
 
 
-def test_every_task_of_a_slurm_step_is_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Values as Slurm 22.05 sets them for ``srun -N3 -n5``; ``scontrol`` expands the list of machines."""
-    scontrol = tmp_path / "scontrol"
-    scontrol.write_text('#!/bin/sh\n[ "$*" = "show hostnames m[0-2]" ] && printf "m0\\nm1\\nm2\\n"\n', encoding="utf-8")
-    scontrol.chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    task = {
-        "SLURM_JOB_ID": "7",
-        "SLURM_STEP_NODELIST": "m[0-2]",
-        "SLURM_STEP_TASKS_PER_NODE": "3,1(x2)",
-        "SLURMD_NODENAME": "m0",
-        "SLURM_LOCALID": "2",
-    }
-    _, hosts = read_hosts(Path("slurm:5670"), task)
-    assert [(host.name, host.host_port) for host in hosts] == [
-        ("n0", "m0:5670"),  # no machine: a preempted job resumes on others, and finds its checkpoints by these names
-        ("n1", "m0:5671"),
-        ("n2", "m0:5672"),
-        ("n3", "m1:5670"),
-        ("n4", "m2:5670"),
-    ]
-    assert name_in_slurm_job(Path("slurm:5670"), task) == "m0:5672"
-    assert name_in_slurm_job(Path("slurm:"), task) == read_hosts(Path("slurm:"), task)[1][2].host_port
-    ports = [{host.port for host in read_hosts(Path("slurm:"), {**task, "SLURM_JOB_ID": job})[1]} for job in ("7", "8")]
-    assert not ports[0] & ports[1], "two jobs on one machine"
-    with pytest.raises(ConfigError, match="Start it with srun"):
-        read_hosts(Path("slurm:"), {})
+def test_nodes_meet_in_the_named_directory_or_in_that_of_their_job() -> None:
+    part = {"SLURM_JOB_ID": "8", "SLURM_JOB_ID_HET_GROUP_0": "7"}
+    assert meeting_place(Path("hosts.txt"), None, part) is None
+    assert meeting_place(Path("dir:runs/a"), None, part) == Path("runs/a")
+    assert meeting_place(Path("slurm:"), Path("b"), part) == Path("b")
+    assert meeting_place(Path("slurm:"), None, part) == Path("runs/slurm-7")
+    for peers, run in (("slurm:", None), ("slurm:5670", Path("b")), ("dir:", None), ("dir:a", Path("b"))):
+        with pytest.raises(ConfigError, match=f"--peers {peers}: "):
+            meeting_place(Path(peers), run, {})

@@ -28,6 +28,7 @@ from zpala.averaging.connection import (
 )
 from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
+from zpala.averaging.slurm_tasks import step_hosts
 from zpala.errors import ConfigError, Error
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.codec import shortened
@@ -35,7 +36,7 @@ from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
 from zpala.network.binding import Claim, claim_rank
-from zpala.network.discovery import hosts_at_start, is_file, name_in_slurm_job
+from zpala.network.discovery import SLURM, hosts_at_start, is_file
 from zpala.network.keys import secret_keys
 from zpala.network.topology_files import load_topology
 from zpala.system.paths import user_path
@@ -324,7 +325,11 @@ def _claim(
     path = user_path(peers)
     peers_key = _peers_key(peers)
     try:
-        _, hosts = hosts_at_start(path, settings.wait_for, settings.start_timeout_s)
+        task = None
+        if str(path).startswith(SLURM):
+            hosts, task = step_hosts(str(path), os.environ)
+        else:
+            _, hosts = hosts_at_start(path, settings.wait_for, settings.start_timeout_s)
         claim = _pending_claims.pop(peers_key, None)
         if claim is None:
             key_path = user_path(key) if hosts.keyed and key is not None else None
@@ -332,7 +337,7 @@ def _claim(
             claimed_before = [_claimed_hosts[peers_key].name] if peers_key in _claimed_hosts else []
             claim = claim_rank(
                 hosts,
-                name=name or name_in_slurm_job(path),
+                name=name or task,
                 insecure=insecure,
                 keys=keys,
                 resumed=claimed_before,

@@ -7,6 +7,7 @@ it runs. The docstring of a command is its text in ``--help``.
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from contextlib import closing
@@ -21,7 +22,7 @@ from zpala.cli.generated_options import WRAPPER_HELP, with_few_settings, with_se
 from zpala.config.options_and_variables import parse_argument, parse_assignment
 from zpala.config.precedence import load_config
 from zpala.config.toml_files import preset_names
-from zpala.errors import ExitCode
+from zpala.errors import ConfigError, ExitCode
 from zpala.runs.directory import Resume
 from zpala.system.paths import user_path
 from zpala.system.stdio import print_error, print_result
@@ -54,6 +55,7 @@ EPILOG = (
     "else is a string. Quotes force a string: '\"12\"'."
 )
 BENCH_EPILOG = "The other settings of zpala node can be given too, for example --algorithm ppo."
+SEEDS_MAX = 100
 AGENT_HELP = "Run directory, a node's folder in it, one checkpoint, or RUN/best."
 
 RunFile = Annotated[
@@ -125,8 +127,8 @@ def node(
             metavar="HOSTS.txt",
             envvar="ZPALA_PEERS",
             help="File with one line for each node: '[name] host:port [key]'. "
-            "Instead of a file, "
-            "write slurm: in a Slurm job, or dns:NAME:PORT with --wait-for N.",
+            "Instead of a file, write dir:PATH to meet in a shared run directory, slurm: to do so "
+            "in a Slurm job, or dns:NAME:PORT with --wait-for N.",
             parser=user_path,
         ),
     ],
@@ -147,6 +149,9 @@ def node(
     overrides: dict[str, object],
 ) -> None:
     """Run one node of a cluster. Start the same command on every machine."""
+    from zpala.runs.frozen import load_frozen_objects
+
+    load_frozen_objects()
     settings = load_config(run_file, overrides, os.environ)
     from zpala.node.start import start_node
 
@@ -165,7 +170,34 @@ def launch(
             metavar="N",
             min=1,
             max=256,
-            help="Number of nodes on this machine (default 4; with --resume as before).",
+            help="Number of nodes on this machine, or of jobs with --slurm (default 4; with "
+            "--resume as before).",
+        ),
+    ] = None,
+    slurm: Annotated[
+        str | None,
+        typer.Option(
+            "--slurm",
+            metavar="OPTIONS",
+            help="Submit one Slurm job for each node, with these options of sbatch, such as '-p "
+            "cpu -c 16 -t 4:00:00'.",
+        ),
+    ] = None,
+    dry_run: Annotated[
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="With --slurm: prepare the run, and print the first job's script instead of "
+            "submitting the jobs.",
+        ),
+    ] = False,
+    seeds: Annotated[
+        str | None,
+        typer.Option(
+            "--seeds",
+            metavar="LIST",
+            help="Make one run for each seed, such as 1-5 or 1,4,9: on Slurm side by side, "
+            "elsewhere one after another.",
         ),
     ] = None,
     peers: Annotated[
@@ -183,8 +215,8 @@ def launch(
         typer.Option(
             "--python",
             metavar="PATH",
-            help="With --peers: the Python that has zpala on the machines (default: the path of "
-            "this one, else python3).",
+            help="With --peers or --slurm: the Python that has zpala on the machines (default: the "
+            "path of this one, else python3).",
         ),
     ] = None,
     setup: Annotated[
@@ -192,8 +224,8 @@ def launch(
         typer.Option(
             "--setup",
             metavar="COMMAND",
-            help="With --peers: a shell command that prepares each machine, such as 'module load "
-            "sumo'.",
+            help="With --peers or --slurm: a shell command that prepares each machine, such as "
+            "'module load sumo'.",
         ),
     ] = None,
     export: Annotated[
@@ -218,7 +250,9 @@ def launch(
     detach: Annotated[
         bool,
         typer.Option(
-            "--detach", help="With --peers: return as soon as the nodes have been started."
+            "--detach",
+            help="With --peers or --slurm: return as soon as the nodes have been started or "
+            "submitted.",
         ),
     ] = False,
     resume: Annotated[
@@ -238,12 +272,13 @@ def launch(
     *,
     overrides: dict[str, object],
 ) -> None:
-    """Train with several nodes: on this machine, or with --peers on others."""
+    """Train with several nodes: on this machine, or with --peers or --slurm on others."""
     from zpala.cluster.preload import preload_nodes
     from zpala.system.child_process import kill_fork_server
     from zpala.system.signals import end_on_signals
     from zpala.system.tables_and_progress import progress
 
+    seed_list = None if seeds is None else _parse_seeds(seeds, overrides)
     # Until there are nodes to stop, these signals end the command at once. Ctrl-C is not among
     # them, because it has to restore the terminal.
     ending = (signal.SIGTERM, signal.SIGUSR1)
@@ -253,7 +288,7 @@ def launch(
     preload_nodes()
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
     with progress("loading PyTorch"):
-        from zpala.cluster.launch import choose_nodes
+        from zpala.cluster.launch import choose_nodes, launch_seeds
         from zpala.cluster.launch import launch as launch_nodes
         from zpala.cluster.plan import Machines
         from zpala.node.resume import resumed_launch
@@ -262,12 +297,31 @@ def launch(
         settings, default_nodes = resumed_launch(run_file, overrides, os.environ, trust=trust)
     else:
         settings = load_config(run_file, overrides, os.environ)
-    machines = Machines(peers, python, setup, tuple(export or ()), tuple(data or ()), detach)
-    chosen_nodes = choose_nodes(nodes, machines, settings.run.directory if resume else None)
-    outcome = launch_nodes(
-        settings, nodes=chosen_nodes or default_nodes, resume=resume, verbose=verbose
+    machines = Machines(
+        peers, python, setup, tuple(export or ()), tuple(data or ()), detach, slurm, dry_run=dry_run
     )
-    raise typer.Exit(outcome.status)
+    chosen = choose_nodes(
+        nodes, machines, settings.run.directory if resume else None, default_nodes
+    )
+    if seed_list is not None:
+        status = launch_seeds(settings, seed_list, nodes=chosen, resume=resume, verbose=verbose)
+    else:
+        status = launch_nodes(settings, nodes=chosen, resume=resume, verbose=verbose).status
+    raise typer.Exit(status)
+
+
+def _parse_seeds(text: str, overrides: dict[str, object]) -> list[int]:
+    """Returns the seeds of a list such as "1-3,7", each once."""
+    if "run.seed" in overrides:
+        raise ConfigError("--seeds and --seed both set the seed. Leave out one of them.")
+    seeds: list[int] = []
+    for part in text.split(","):
+        match = re.fullmatch(r"\s*([0-9]{1,9})(?:-([0-9]{1,9}))?\s*", part)
+        span = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
+        if not 0 < len(span) <= SEEDS_MAX:
+            raise ConfigError(f"--seeds {text}: write up to {SEEDS_MAX} seeds as 1-5 or 1,4,9.")
+        seeds += span
+    return list(dict.fromkeys(seeds))
 
 
 @app.command("eval")
@@ -276,7 +330,7 @@ def evaluate(
         list[Path],
         typer.Argument(
             metavar="RUN...",
-            help=f"{AGENT_HELP} One per machine if the run had several.",
+            help=f"{AGENT_HELP} One per seed, or per machine if the run had several.",
             parser=user_path,
         ),
     ],
@@ -321,7 +375,10 @@ def evaluate(
     as_json: Json = False,
     trust: Trust = False,
 ) -> None:
-    """Evaluate the trained agent of every node, and the average of their parameters."""
+    """Evaluate the trained agent of every node, and the average of their parameters.
+
+    Runs that differ only in their seeds get one row each, and one for all of them.
+    """
     from zpala.system.tables_and_progress import progress
 
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])

@@ -78,12 +78,14 @@ class Command(TyperCommand):
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
         """Runs the command, and turns an exception into a message on stderr and an exit status.
 
-        First it reserves stdout for results, and sets environment variables for PyTorch and pygame.
+        First it reserves stdout for results, and sets environment variables for libraries and MPI.
         """
+        from zpala.system.allocation import hide_job_layout
         from zpala.system.torch_variables import prepare_import
 
         separate_output()
         # This must come first: reading the settings imports the algorithm, and with it PyTorch.
+        hide_job_layout()
         prepare_import()
         os.environ.setdefault("SDL_NO_SIGNAL_HANDLERS", "1")  # Otherwise pygame ignores SIGTERM.
         try:

@@ -21,8 +21,8 @@ from zpala.cluster.reconciler import NodeAction, Sighting, Signal, Stage, Start,
 from zpala.config.sections import Config
 from zpala.errors import Error, ExitCode
 from zpala.gossip.hosts import Host
-from zpala.node.console import FOLLOWED_VARIABLE
 from zpala.runs.directory import node_path
+from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.node_state import ProcessFacts, read_process_facts
 from zpala.system.child_process import ChildProcess
 from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput

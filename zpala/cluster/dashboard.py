@@ -37,6 +37,7 @@ from zpala.results.curves import (
     read_run,
 )
 from zpala.runs.directory import directory_name
+from zpala.runs.meeting import facts_of
 from zpala.runs.metrics_log import EVAL, EVAL_RETURN
 from zpala.system.stdio import print_result
 
@@ -159,7 +160,8 @@ class WatchedRun:
                 f"{directory}: this is no run directory: it has no config.toml. "
                 "Name the directory that the run printed."
             )
-        read_hosts(peers)  # This raises now if the list of nodes is invalid.
+        if directory is None or facts_of(directory) is None:
+            read_hosts(peers)  # This raises now if the list of nodes is invalid.
         self._nodes = Nodes(directory or peers, key, ANSWER_S)  # It ends with the process.
         self._directory = directory
         name = str(peers) if directory is None else directory.name
@@ -301,6 +303,7 @@ def _node(report: NodeReport, node_curve: Curve | None) -> dict[str, Any]:
         "name": report.host.name,
         "state": state,
         "advice": report.advice,
+        "reason": report.sighting.reason,
         "env_steps": int(_last_value(node_curve, "env_steps") or 0),
         "return": _last_value(node_curve, "returns"),
         "crashed_share": _last_value(node_curve, "crashed_shares"),

@@ -1,7 +1,8 @@
 """``zpala launch``: checks a run, chooses its directory, and hands its nodes to the reconciler.
 
 The nodes of ``-n`` are children of this process; see ``children``. The nodes of ``--peers`` run on
-the machines of a hosts.txt, and outlive this process; see ``zpala.cluster.remote``.
+the machines of a hosts.txt, and outlive this process; see ``zpala.cluster.remote``. Those of
+``--slurm`` are jobs; see ``zpala.cluster.slurm``.
 """
 
 from __future__ import annotations
@@ -13,13 +14,14 @@ import warnings
 from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from zpala.cluster.children import ChildNode, NodeMain
-from zpala.cluster.launch_display import Display
+from zpala.cluster.jobs import SlurmRun, sbatch_options
+from zpala.cluster.launch_display import Display, zpala_executable
 from zpala.cluster.loop import Loop
 from zpala.cluster.machines import RemoteRun, exported
 from zpala.cluster.plan import Machines, Plan, find_plan, is_on_machines, load_plan, new_plan
@@ -27,20 +29,23 @@ from zpala.cluster.preload import preload_nodes
 from zpala.cluster.reconciler import Goal, Sighting, Wanted, first_seen
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.shipping import data_files
+from zpala.cluster.slurm.commands import call
 from zpala.cluster.watch import Watch
 from zpala.config.sections import Config
-from zpala.errors import ConfigError, RunDirectoryError
+from zpala.errors import FINISHED_CODES, ConfigError, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
 from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology
-from zpala.node.resume import Command, choose_run
+from zpala.node.attendance import check_topology
+from zpala.node.resume import Command, choose_run, has_finished
 from zpala.node.start import check_wandb
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.directory import (
     LAUNCH_HEADER,
     PEERS_HEADER,
     STOP_REQUEST,
+    UNFETCHED,
     Resume,
     lock,
     node_path,
@@ -48,12 +53,13 @@ from zpala.runs.directory import (
     unwritable,
     write_run_files,
 )
+from zpala.runs.meeting import facts_of, hosts_of, new_facts
 from zpala.runs.metrics_log import read_rows
-from zpala.runs.record import Record, make_record
+from zpala.runs.record import DataFile, make_record
 from zpala.runs.trust import note_as_trusted
 from zpala.system.child_process import run_command
 from zpala.system.global_state import torch_threads
-from zpala.system.stdio import own_stdout
+from zpala.system.stdio import own_stdout, print_result
 from zpala.system.tables_and_progress import progress
 
 if TYPE_CHECKING:
@@ -77,22 +83,33 @@ class Outcome(NamedTuple):
 
 
 def choose_nodes(
-    nodes: int | None, machines: Machines, resumed: Path | None
-) -> int | Machines | None:
+    nodes: int | None, machines: Machines, resumed: Path | None, default: int = 1
+) -> int | Machines:
     """Decides from the command-line options whether a run uses this machine or other machines.
 
     Args:
-        nodes: The number of local nodes (``-n``), if it was given.
+        nodes: The number of nodes (``-n``), if it was given.
         machines: The options for other machines.
         resumed: The directory of the run to resume, if any.
+        default: The number of nodes if none was given.
 
     Returns:
-        ``machines`` if it has --peers or the resumed run had it. Otherwise ``nodes``, which may be
-        None.
+        ``machines`` if it has --peers or --slurm, or the resumed run had one of them. Otherwise the
+        number of nodes.
 
     Raises:
-        ConfigError: Options for local nodes are mixed with options for other machines.
+        ConfigError: Options for different kinds of machines are mixed.
     """
+    if machines.slurm is not None or (resumed is not None and facts_of(resumed) is not None):
+        if machines.peers is not None or machines.data:
+            raise ConfigError(
+                "--peers and --data are for machines that are reached over ssh. Slurm's jobs find "
+                "each other and your data on the shared disk: leave these options out."
+            )
+        sbatch_options(machines.slurm or "")
+        return replace(machines, jobs=nodes or default)
+    if machines.dry_run:
+        raise ConfigError("--dry-run prints the script of a Slurm job. Add --slurm.")
     if machines.peers is not None or (resumed is not None and is_on_machines(resumed)):
         if nodes is not None:
             raise ConfigError(
@@ -103,9 +120,9 @@ def choose_nodes(
     if machines != Machines():
         raise ConfigError(
             "--python, --setup, --export, --data and --detach are for nodes on other machines. "
-            "Name those with --peers hosts.txt."
+            "Name those with --peers hosts.txt, or use --slurm."
         )
-    return nodes
+    return nodes or default
 
 
 def launch(
@@ -133,69 +150,191 @@ def launch(
         output: The stream for the display. The default is stdout.
 
     Raises:
-        ConfigError: A setting is wrong.
+        ConfigError: A setting is wrong, or Slurm refuses a job.
         RunDirectoryError: The run directory can't be used.
         NetworkError: Another machine can't be reached.
         SecurityError: ssh doesn't accept a machine, or a machine doesn't accept the user.
     """
-    if isinstance(nodes, Machines):
-        exported(nodes.export)
-        hosts, nodes = _hosts_and_data(nodes, config, resume)
-        hosts_text = PEERS_HEADER + "".join(f"{host.line}\n" for host in hosts)
-    else:
-        check_wandb(config)
-        ports = enumerate(free_ports(nodes))
-        hosts_text = LAUNCH_HEADER + "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in ports)
-        hosts = list(parse_hosts(hosts_text, "hosts.txt"))
-    load_topology(config.gossip.topology, len(hosts))
-    preload_nodes()  # The fork server prepares while the settings are checked.
-    with progress("trying the environment and the network"), _shown_warnings() as warned:
-        trial, record = _check_before_start(
-            config, len(hosts), resume, local=isinstance(nodes, int)
+    launcher = _Launcher(config, nodes, resume, verbose, output or own_stdout())
+    if launcher.is_on_slurm:
+        return launcher.run_on_slurm([config])[0]
+    return launcher.run(config, node_main)
+
+
+def launch_seeds(
+    config: Config,
+    seeds: Sequence[int],
+    *,
+    nodes: int | Machines,
+    resume: bool | None,
+    verbose: bool,
+) -> int:
+    """Makes one run for each of the ``seeds``, and returns the first exit status that isn't 0.
+
+    On Slurm they run side by side, and elsewhere one after another. A seed that has finished before
+    is not repeated. The other arguments and the errors are those of ``launch``.
+    """
+    if resume:
+        raise ConfigError("--seeds continues its runs if you repeat the command, without --resume.")
+    if isinstance(nodes, Machines) and nodes.detach and not nodes.jobs:
+        raise ConfigError(
+            "--seeds uses the machines for one run after another. Leave out --detach."
         )
-    images = "images " if trial.spec.images else ""
-    facts = [
-        f"observations {images}{trial.spec.observation()}, actions {trial.spec.actions.describe()}"
+    parent = config.run.directory
+    configs = [
+        config.with_run(seed=seed, directory=parent and parent / f"seed-{seed}") for seed in seeds
     ]
-    if isinstance(nodes, Machines) and nodes.data:
-        with progress("reading the files of --data"):
-            data, amount = data_files(nodes.data)
-        record = record.model_copy(update={"data": data})
-        facts.append(amount)
-    command = Command(config, record, hosts_text, node=None)
-    stop_s = REPLAY_LIMIT_S if getattr(config.algorithm, "keep_replay", False) else STOP_LIMIT_S
-    stop_s += config.environment.timeout_s
-    with _taken_run(command, _RESUME[resume]) as run:
-        used_directories = command.own_directories(run)
-        if used_directories and resume is False:
-            raise RunDirectoryError(
-                f"{used_directories[0]}: this run directory is in use. Give another --run-dir. "
-                f"{command.advice(run)}."
+    output = own_stdout()
+    launcher = _Launcher(configs[0], nodes, resume, verbose, output, has_seeds=True)
+    outcomes = launcher.run_on_slurm(configs) if launcher.is_on_slurm else []
+    for seed_config in configs[len(outcomes) :]:
+        outcomes.append(launcher.run(seed_config, run_command))
+        if outcomes[-1].status not in FINISHED_CODES:
+            return outcomes[-1].status
+    runs = " ".join(shlex.quote(str(outcome.run)) for outcome in outcomes)
+    if not (isinstance(nodes, Machines) and nodes.dry_run):
+        print_result(f"\nall seeds: {zpala_executable()} plot {runs} --out seeds.png")
+    return next((outcome.status for outcome in outcomes if outcome.status), ExitCode.FINISHED)
+
+
+class _Launcher:
+    """Checks ``config`` once, and then makes runs that differ from it at most in their seeds."""
+
+    def __init__(
+        self,
+        config: Config,
+        nodes: int | Machines,
+        resume: bool | None,
+        verbose: bool,
+        output: IO[str],
+        *,
+        has_seeds: bool = False,
+    ) -> None:
+        self._resume = resume
+        self._verbose = verbose
+        self._output = output
+        self._has_seeds = has_seeds
+        self._machines = machines = nodes if isinstance(nodes, Machines) else Machines()
+        self._is_local = isinstance(nodes, int)
+        self.is_on_slurm = machines.jobs > 0
+        exported(machines.export)
+        self._hosts: Sequence[Host]
+        if isinstance(nodes, int):
+            check_wandb(config)
+            ports = enumerate(free_ports(nodes))
+            lines = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in ports)
+            self._hosts_text = LAUNCH_HEADER + lines
+            self._hosts = list(parse_hosts(lines, "hosts.txt"))
+        elif self.is_on_slurm:
+            check_wandb(config)
+            check_topology(config)
+            if not machines.dry_run:
+                call("sbatch", "--version")
+            self._hosts = hosts_of((), machines.jobs)
+        else:
+            self._hosts, self._machines = _hosts_and_data(machines, config, resume)
+            self._hosts_text = PEERS_HEADER + "".join(f"{host.line}\n" for host in self._hosts)
+        load_topology(config.gossip.topology, len(self._hosts))
+        preload_nodes()  # The fork server prepares while the settings are checked.
+        with progress("trying the environment and the network"), _shown_warnings() as self._warned:
+            self._trial = _check_before_start(
+                config, len(self._hosts), resume, local=self._is_local
             )
-        if resume is None and used_directories:
-            facts.append(
-                "continuing this run; --no-resume (in Python, resume=False) starts a new one"
-            )
-        resume = resume or bool(used_directories)
-        names = [host.name for host in hosts]
-        display = Display(config, run, names, output or own_stdout(), facts=facts, verbose=verbose)
-        display.omit(warned)
-        for shown in display.nodes.values() if resume else ():
-            display.take_row(shown.name, _counts_before(run, shown.name), outdated=True)
-        if isinstance(nodes, Machines):
-            with closing(RemoteRun(command, run, hosts, nodes, display)) as remote:
-                return Outcome(run, remote.run(stop_s))
-        with _local_plan(command, run, resume) as plan, display:
-            display.introduce()
-            children = [
-                ChildNode(plan, host, config, run, trial, node_main, stop_s=stop_s, resume=resume)
-                for host in plan.hosts
-            ]
-            now = time.monotonic()
-            seen = [first_seen(host.rank, Sighting(), now) for host in hosts]
-            watch = Watch(run, children, Wanted(Goal.RUN, now, stop_s), display)
-            with closing(Loop(children, seen, begun=True)) as loop:
-                return Outcome(run, watch.summarise(watch.run(loop)))
+        spec = self._trial.spec
+        images = "images " if spec.images else ""
+        self._facts = [
+            f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"
+        ]
+        self._data: dict[str, DataFile] = {}
+        if self._machines.data:
+            with progress("reading the files of --data"):
+                self._data, amount = data_files(self._machines.data)
+            self._facts.append(amount)
+        keeps_replay = getattr(config.algorithm, "keep_replay", False)
+        self._stop_s = REPLAY_LIMIT_S if keeps_replay else STOP_LIMIT_S
+        self._stop_s += config.environment.timeout_s
+
+    def run(self, config: Config, node_main: NodeMain) -> Outcome:
+        """Makes one run on this machine, or on those of hosts.txt."""
+        with self._opened(config) as (command, run, display, resume):
+            is_over = resume and has_finished(run) and not (run / UNFETCHED).exists()
+            if self._has_seeds and is_over:
+                display.tell(f"seed {config.run.seed} has finished before, in {run}")
+                return Outcome(run, ExitCode.FINISHED)
+            if resume:
+                _show_earlier_counts(display, run)
+            if not self._is_local:
+                remote = RemoteRun(command, run, self._hosts, self._machines, display)
+                with closing(remote):
+                    return Outcome(run, remote.run(self._stop_s))
+            with _local_plan(command, run, resume) as plan, display:
+                display.introduce()
+                options: dict[str, Any] = {"stop_s": self._stop_s, "resume": resume}
+                children = [
+                    ChildNode(plan, host, config, run, self._trial, node_main, **options)
+                    for host in plan.hosts
+                ]
+                now = time.monotonic()
+                seen = [first_seen(host.rank, Sighting(), now) for host in plan.hosts]
+                watch = Watch(run, children, Wanted(Goal.RUN, now, self._stop_s), display)
+                with closing(Loop(children, seen, begun=True)) as loop:
+                    return Outcome(run, watch.summarise(watch.run(loop)))
+
+    def run_on_slurm(self, configs: Sequence[Config]) -> list[Outcome]:
+        """Submits the jobs of all runs, and then watches one run after another."""
+        machines = self._machines
+        with ExitStack() as stack:
+            runs: dict[Path, SlurmRun] = {}
+            for config in configs:
+                command, run, display, _ = stack.enter_context(self._opened(config))
+                runs[run] = stack.enter_context(closing(SlurmRun(command, run, machines, display)))
+                runs[run].open()
+            with progress("submitting the jobs"):
+                for rank in range(machines.jobs):  # Every run gets a node before one gets two.
+                    for slurm_run in runs.values():
+                        slurm_run.submit(rank)
+                for slurm_run in runs.values():
+                    slurm_run.release()
+            goal = Goal.DETACH if machines.detach else Goal.RUN
+            outcomes = []
+            for run, slurm_run in runs.items():
+                status: int = ExitCode.FINISHED
+                if machines.dry_run:
+                    slurm_run.display.tell(slurm_run.script(0).rstrip())
+                else:
+                    _show_earlier_counts(slurm_run.display, run)
+                    status, goal = slurm_run.watch(goal, self._stop_s)
+                outcomes.append(Outcome(run, status))
+            return outcomes
+
+    @contextmanager
+    def _opened(self, config: Config) -> Iterator[tuple[Command, Path, Display, bool]]:
+        """Yields a run's command, locked directory and display, and whether it is continued."""
+        resume = self._resume
+        record = make_record(config, self._trial.spec).model_copy(update={"data": self._data})
+        hosts_text = (
+            new_facts(len(self._hosts)).hosts_text if self.is_on_slurm else self._hosts_text
+        )
+        command = Command(config, record, hosts_text, node=None, is_seed=self._has_seeds)
+        with _taken_run(command, _RESUME[resume]) as run:
+            facts = list(self._facts)
+            used_directories = command.own_directories(run)
+            if used_directories and resume is False:
+                raise RunDirectoryError(
+                    f"{used_directories[0]}: this run directory is in use. Give another --run-dir. "
+                    f"{command.advice(run)}."
+                )
+            if resume is None and used_directories:
+                facts.append(
+                    "continuing this run; --no-resume (in Python, resume=False) starts a new one"
+                )
+            if self._has_seeds:
+                others = ", and Slurm runs the other seeds meanwhile" if self.is_on_slurm else ""
+                facts.append(f"seed {config.run.seed}{others}")
+            names = [host.name for host in self._hosts]
+            display = Display(config, run, names, self._output, facts=facts, verbose=self._verbose)
+            display.omit(self._warned)
+            yield command, run, display, bool(resume or used_directories)
 
 
 def _hosts_and_data(
@@ -232,11 +371,14 @@ def _shown_warnings() -> Iterator[list[str]]:
             warnings.showwarning = show
 
 
-def _counts_before(run: Path, node: str) -> dict[str, object]:
-    """Returns the env_steps, returns and crash rates in the last row of a node's metrics.jsonl.
+def _show_earlier_counts(display: Display, run: Path) -> None:
+    """Shows each node's last counts until it logs again."""
+    for name in display.nodes:
+        display.take_row(name, _counts_before(run, name), outdated=True)
 
-    The display shows them for a resumed node until it logs again. Without rows, the result is {}.
-    """
+
+def _counts_before(run: Path, node: str) -> dict[str, object]:
+    """Returns the env_steps, returns and crash rates in a node's last row of metrics, or {}."""
     file = node_path(run, node) / "metrics.jsonl"
     last = deque(read_rows(file), maxlen=1) if file.exists() else ()
     shown = (
@@ -318,17 +460,11 @@ def _local_plan(command: Command, run: Path, resume: bool) -> Iterator[Plan]:
         plan.discard()
 
 
-def _check_before_start(
-    config: Config, nodes: int, resume: bool | None, *, local: bool
-) -> tuple[Trial, Record]:
+def _check_before_start(config: Config, nodes: int, resume: bool | None, *, local: bool) -> Trial:
     """Raises early if the environment, neural network, callbacks or checkpoint would fail a node.
 
     With ``local``, it also checks that this number of ``nodes`` fits into this machine's memory. It
     marks the user's code as trusted, so that later commands load the run without --trust.
-
-    Returns:
-        The result of testing the environment, and a snapshot of the run's settings and source
-        files.
     """
     from zpala.node.build import check_memory, check_parts
     from zpala.node.callbacks import find_callback
@@ -360,4 +496,4 @@ def _check_before_start(
     note_as_trusted(record)
     if local:  # other machines have their own memory
         check_memory(config, spec, nodes, free_bytes())
-    return trial, record
+    return trial

@@ -29,9 +29,9 @@ from rich.table import Table
 from rich.text import Text
 
 from zpala.cluster.plan import is_on_machines
-from zpala.cluster.reconciler import FINISHED_CODES, State
+from zpala.cluster.reconciler import State
 from zpala.config.sections import Config
-from zpala.errors import ExitCode
+from zpala.errors import FINISHED_CODES, ExitCode
 from zpala.gossip.messages import EndReason
 from zpala.node.evaluation import describe_best
 from zpala.runs.checkpoints import checkpoint_paths
@@ -81,6 +81,7 @@ class ShownNode:
         reason: The reason why its training has ended, or None until then.
         is_fetched: Whether it is known to have ended, and the run directory has all its files.
         is_apart: Whether it has trained without ever meeting the other nodes.
+        queue_reason: Slurm's reason why its job waits.
     """
 
     name: str
@@ -92,10 +93,15 @@ class ShownNode:
     exit_code: int | None = None
     is_fetched: bool = True
     is_apart: bool = False
+    queue_reason: str = ""
 
     @property
     def has_ended(self) -> bool:
         return self.state in (State.FINISHED, State.STOPPED, State.FAILED)
+
+    @property
+    def state_text(self) -> str:
+        return f"{self.state} ({self.queue_reason})" if self.state is State.QUEUED else self.state
 
     def end(self, facts: ProcessFacts | None) -> None:
         """Takes the reason from its run.json, and the whole run's speed instead of the last one."""
@@ -217,7 +223,7 @@ class Display:
             return
         state.phase = str(row.get("phase", "running"))
         state.rows += 1
-        alive = [state for state in self.nodes.values() if not state.has_ended]
+        alive = [node for node in self._working_nodes() if not node.has_ended]
         # If one node sends nothing, the second new row of another node ends the interval.
         overtaken = state.rows > self._shown_rows[state.name] + 1
         if overtaken or all(other.rows > self._shown_rows[other.name] for other in alive):
@@ -270,6 +276,8 @@ class Display:
                 ),
             )
             parts.append(f"peers {_peers_text(worst_connected)}")
+        if queued := sum(node.state is State.QUEUED for node in self.nodes.values()):
+            parts.append(f"{queued} queued")
         if left := self._time_left():
             parts.append(left)
         if self._verbose and self._gossips:
@@ -318,7 +326,7 @@ class Display:
         self._console.print()
         result = self._result_text(status, stopped_by)
         self.tell(f"{result} after {self._elapsed()} and {self.cluster_env_steps():,} env_steps")
-        if self._returns:
+        if self._mean_of_nodes("charts/cluster_return") is not None:
             line = f"return {self.cluster_return()} (last 100 episodes of all nodes)"
             self.tell(f"{line}  {self._sparkline()}".rstrip())
         best = ""
@@ -331,8 +339,10 @@ class Display:
     def leave(self, last_line: str = "") -> None:
         """Tells the user that remote nodes keep training, and how to watch or stop them later."""
         self._end_live_view()
-        self.tell("the nodes continue on their machines")
-        self.tell(f"watch and fetch: {self._command('launch')} --resume")
+        is_fetched_later = is_on_machines(self._run)
+        self.tell("the nodes continue " + ("on their machines" if is_fetched_later else "in Slurm"))
+        purpose = "watch and fetch" if is_fetched_later else "watch"
+        self.tell(f"{purpose}: {self._command('launch')} --resume")
         self.tell(f"state: {self._command('status')}")
         self.tell(f"stop: {self._command('stop')}")
         self.tell(last_line)
@@ -360,7 +370,7 @@ class Display:
         return [*lines, f"no checkpoint yet, start again: {resume}{count}"]
 
     def _command(self, name: str, model: str = "") -> str:
-        return f"{_zpala_executable()} {name} {shlex.quote(str(self._run / model))}"
+        return f"{zpala_executable()} {name} {shlex.quote(str(self._run / model))}"
 
     def _end_live_view(self) -> None:
         self._print_messages(math.inf)
@@ -430,8 +440,9 @@ class Display:
 
     def _count_states(self) -> str:
         """Returns a text such as "nodes: 3 starting, 1 unreachable"."""
-        counts = Counter(node.state for node in self.nodes.values())
-        return "nodes: " + ", ".join(f"{counts[state]} {state}" for state in State if counts[state])
+        nodes = sorted(self.nodes.values(), key=lambda node: list(State).index(node.state))
+        counts = Counter(node.state_text for node in nodes)
+        return "nodes: " + ", ".join(f"{count} {state}" for state, count in counts.items())
 
     def _table(self, rows_max: int) -> Table:
         """Builds the table with a row per node. Beyond ``rows_max`` rows, it ends with "N more"."""
@@ -475,14 +486,26 @@ class Display:
             "exchanges": format_number(row, "gossip/exchanges"),
             "time waiting": format_percent(row, "gossip/staleness_wait_fraction"),
             "distance to peers": format_number(row, "gossip/consensus_distance", ".1e"),
-            "state": state.state,
+            "state": state.state_text,
         }
 
     def _newest_rows(self) -> list[dict[str, float]]:
         """Returns the newest metrics of each node, without failed nodes unless all have failed."""
-        states = self.nodes.values()
+        states = self._working_nodes()
         healthy = [state for state in states if state.state is not State.FAILED]
-        return [state.row for state in healthy or states]
+        # A node that has left early knows an old return, and has an old speed.
+        furthest = max((state.row.get("cluster_env_steps", 0) for state in healthy), default=0)
+        current = [
+            state
+            for state in healthy
+            if not state.has_ended or state.row.get("cluster_env_steps", 0) >= 0.99 * furthest
+        ]
+        return [state.row for state in current or states]
+
+    def _working_nodes(self) -> list[ShownNode]:
+        """Returns the nodes that aren't queued, or all nodes if there are none."""
+        nodes = list(self.nodes.values())
+        return [node for node in nodes if node.state is not State.QUEUED] or nodes
 
     def _mean_of_nodes(self, key: str) -> float | None:
         """Averages the newest value of the metric ``key`` over the nodes. None if no node has it.
@@ -526,7 +549,7 @@ class Display:
         left = self._config.run.total_env_steps - self.cluster_env_steps()
         rates = [
             state.row.get("charts/cluster_SPS", 0)
-            for state in self.nodes.values()
+            for state in self._working_nodes()
             if not state.has_ended
         ]
         if left <= 0 or max(rates, default=0) < left / 1e9:
@@ -625,7 +648,7 @@ class _Output:
         return getattr(self._output, name)
 
 
-def _zpala_executable() -> str:
+def zpala_executable() -> str:
     """Returns how the user can call zpala: "zpala", or the script's path if it is not in PATH."""
     script = Path(sys.executable).with_name("zpala")
     if shutil.which("zpala") or not script.exists():

@@ -26,7 +26,7 @@ from zpala.cluster.reconciler import (
 from zpala.errors import Error, SecurityError
 from zpala.gossip.hosts import Host
 
-TICK_S = 0.25  # longest pause between two calls of ``reconcile``
+TICK_S = 0.25  # usual pause between two calls of ``reconcile``
 RETRY_S = 3.0  # pause between two attempts to connect
 REFUSED_RETRY_S = 180.0  # pause after a refused login; many machines ban clients that retry fast
 JOIN_S = 10.0
@@ -73,6 +73,7 @@ class Loop:
         self.nodes = list(nodes)
         self.begun = begun
         self._backends = backends
+        self._tick_s = max(TICK_S, backends[0].poll_s / 2)  # A shared disk must not be read often.
         self._reports: queue.SimpleQueue[Report | Exception] = queue.SimpleQueue()
         self._has_news = threading.Event()
         self._inboxes: list[queue.SimpleQueue[NodeAction | None]] = []
@@ -95,7 +96,7 @@ class Loop:
     def collect(self) -> list[Report]:
         """Waits briefly for news, updates ``nodes``, and returns the reports that have arrived."""
         time.sleep(TICK_S / 10)  # A busy machine must not make the command spin.
-        self._has_news.wait(TICK_S)
+        self._has_news.wait(self._tick_s)
         self._has_news.clear()
         reports = []
         for _ in range(self._reports.qsize()):

@@ -47,7 +47,7 @@ from zpala.runs.directory import (
     write_atomically,
     write_run_files,
 )
-from zpala.runs.record import add_revision, describe_differences, digest, parse_record
+from zpala.runs.record import Record, add_revision, describe_differences, digest, parse_record
 from zpala.runs.trained_models import load_agents
 from zpala.system.tables_and_progress import progress
 
@@ -155,28 +155,12 @@ class RemoteRun:
         if self._is_new:
             return False
         before = parse_record(self._plan.record, self._run)
-        record = self._command.record
-        differences = before.differences(record)
-        files = before.checksums().keys() | record.checksums().keys()
-        changes = describe_differences(
-            {name: differences[name] for name in differences.keys() - files}
-        )
+        changes = changed_settings(before, self._command.record)
         if [host.line for host in self._earlier_hosts] != [host.line for host in self._plan.hosts]:
             changes = "it has another hosts.txt"
         attaches = must_attach(sightings, may_fetch=bool(self._unfetched) and not changes)
-        if attaches and changes:
-            raise RunDirectoryError(
-                f"{self._run}: this run is still running, and the command changes it: "
-                f"{changes}. Stop it first: zpala stop {shlex.quote(str(self._run))}"
-            )
-        if edited := sorted(differences.keys() & files):
-            version = (
-                "The nodes keep the earlier version" if attaches else "The run goes on with it"
-            )
-            more = f" and {len(edited) - 5} more" if len(edited) > 5 else ""
-            _log.warning(
-                "%s%s changed since the last start. %s", ", ".join(edited[:5]), more, version
-            )
+        refuse_changes(self._run, changes if attaches else "")
+        warn_of_edits(before, self._command.record, attaches=attaches)
         return attaches
 
     def _renew_plan(self) -> None:
@@ -255,6 +239,31 @@ class RemoteRun:
             lines.append(f"--wait-for {ready} starts without these machines. They can join later.")
         error_type = NetworkError if errors[0].exit_code == ExitCode.NETWORK else type(errors[0])
         raise error_type("\n".join(lines), errors[0].exit_code)
+
+
+def changed_settings(before: Record, now: Record) -> str:
+    """Describes what differs between two records of a run besides files, or returns ""."""
+    differences = before.differences(now)
+    files = before.checksums().keys() | now.checksums().keys()
+    return describe_differences({name: differences[name] for name in differences.keys() - files})
+
+
+def refuse_changes(run: Path, changes: str) -> None:
+    """Raises RunDirectoryError if a command has ``changes`` for a run that is still running."""
+    if changes:
+        raise RunDirectoryError(
+            f"{run}: this run is still running, and the command changes it: "
+            f"{changes}. Stop it first: zpala stop {shlex.quote(str(run))}"
+        )
+
+
+def warn_of_edits(before: Record, now: Record, *, attaches: bool) -> None:
+    """Warns of the files that have changed, and says which version the nodes have."""
+    files = before.checksums().keys() | now.checksums().keys()
+    if edited := sorted(before.differences(now).keys() & files):
+        version = "The nodes keep the earlier version" if attaches else "The run goes on with it"
+        more = f" and {len(edited) - 5} more" if len(edited) > 5 else ""
+        _log.warning("%s%s changed since the last start. %s", ", ".join(edited[:5]), more, version)
 
 
 def exported(names: Sequence[str]) -> dict[str, str]:

@@ -39,6 +39,9 @@ class Machines:
         export: The environment variables for the nodes, each as NAME or NAME=VALUE.
         data: The files and folders to ship besides the code.
         detach: Whether the command returns as soon as the nodes have been started.
+        slurm: The options of sbatch, if the machines come from Slurm.
+        jobs: The number of nodes on Slurm, or 0 elsewhere; see ``choose_nodes``.
+        dry_run: Whether to print a job's script instead of submitting the jobs.
     """
 
     peers: Path | None = None
@@ -47,6 +50,9 @@ class Machines:
     export: Sequence[str] = ()
     data: Sequence[Path] = ()
     detach: bool = False
+    slurm: str | None = None
+    jobs: int = 0
+    dry_run: bool = False
 
 
 class Plan(BaseModel):
@@ -63,6 +69,7 @@ class Plan(BaseModel):
         record: The run's ``Record``, in TOML. The run directory's copy might have been changed.
         cwd: The working directory of ``zpala launch``.
         init_files: The checkpoint files with the initial weights (``run.init_from``).
+        slurm: The options of sbatch. A run on Slurm has no ``hosts``, and no keys here.
     """
 
     id: str
@@ -78,6 +85,7 @@ class Plan(BaseModel):
     setup: str | None = None
     variables: dict[str, str] = {}
     data: list[Path] = []
+    slurm: str | None = None
 
     @property
     def hosts_text(self) -> str:
@@ -98,6 +106,7 @@ class Plan(BaseModel):
 
     def save(self) -> None:
         """Writes the plan beside the keys that ``set_hosts`` has created. Raises OSError."""
+        _folder_of(self.id).mkdir(0o700, exist_ok=True)
         write_atomically(_folder_of(self.id) / _FILE, self.model_dump_json(indent=2))
 
     def discard(self) -> None:

@@ -6,7 +6,8 @@ to a run, ``--detach`` and ``zpala stop`` differ only in ``Wanted``.
 
 A node on another machine is started in two steps. ``Start`` lets it check its machine, and
 ``Release`` lets it train. So no node trains before all machines have passed. A backend whose nodes
-need no checks goes from ``Start`` straight to ``Stage.TRAINING``.
+need no checks goes from ``Start`` straight to ``Stage.TRAINING``. On Slurm, the jobs bring their
+nodes back themselves, so the launcher only follows and stops them.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
 
-from zpala.errors import Error, ExitCode, NetworkError
+from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError
 from zpala.gossip.membership import ENDED, Phase
 from zpala.gossip.messages import Status
 from zpala.gossip.settings import DRAIN_S
@@ -31,7 +32,6 @@ REPORT_S = 120.0  # longest wait for the problems of further machines, once a st
 APART_S = 120.0  # Two nodes that train this long without hearing of each other are apart.
 TRIES_MAX = 5  # number of attempts to signal or release a node, or to fetch its last files
 KILLED = 128 + signal.SIGKILL
-FINISHED_CODES = (ExitCode.FINISHED, ExitCode.TARGET_MISSED)
 STOPPED_CODES = (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED)
 SETUP_CODES = (ExitCode.USAGE, ExitCode.NETWORK, ExitCode.SECURITY)  # They would hit every node.
 
@@ -43,6 +43,7 @@ class Stage(Enum):
     OUTDATED = auto()  # A process of a lost connection, or with other settings, still runs.
     CHECKING = auto()
     READY = auto()  # It has passed its checks, and ends with the connection unless it is released.
+    QUEUED = auto()  # Its job waits for Slurm.
     TRAINING = auto()
     ENDED = auto()
 
@@ -51,6 +52,7 @@ class State(StrEnum):
     """The words for a node's state in ``zpala launch``, ``status``, ``stop`` and the dashboard."""
 
     NOT_STARTED = "not started"
+    QUEUED = "queued"
     STARTING = "starting"
     RUNNING = "running"
     FINISHING = "finishing"
@@ -72,6 +74,9 @@ class Sighting:
         listens: Whether the node's port is open for a ``Probe``.
         phase: The ``Phase`` of a training node, or "" if it is unknown.
         status: The node's own answer, if the backend has asked it.
+        job: The id of its Slurm job.
+        machine: The machine on which it runs, if hosts.txt doesn't say so.
+        reason: Slurm's reason why the job waits.
     """
 
     stage: Stage = Stage.IDLE
@@ -83,6 +88,9 @@ class Sighting:
     phase: str = ""
     status: Status | None = None
     round_trip_s: float = 0.0
+    job: str = ""
+    machine: str = ""
+    reason: str = ""
 
     @property
     def is_alive(self) -> bool:
@@ -103,6 +111,8 @@ class Sighting:
             return State.UNREACHABLE
         if self.stage is Stage.IDLE:
             return State.NOT_STARTED
+        if self.stage is Stage.QUEUED:
+            return State.QUEUED
         if self.stage is Stage.ENDED:
             return State.FAILED
         if self.phase in (*ENDED, Phase.LEAVING):
@@ -140,6 +150,7 @@ class Wanted:
         stop_s: Seconds that a node gets for its checkpoint after ``stop_signal``.
         kills: Whether a node is killed after that time, or only reported.
         wait_for: The number of machines that must answer for a run to begin.
+        starts: Whether the command starts the nodes that don't run.
     """
 
     goal: Goal
@@ -148,6 +159,7 @@ class Wanted:
     stop_signal: int = signal.SIGTERM
     kills: bool = True
     wait_for: int = 1
+    starts: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,6 +291,8 @@ def after_sighting(node: Seen, sighting: Sighting, now: float) -> Seen:
             node = replace(node, signal=0, rows=None, unmet=frozenset())
     if sighting.stage is Stage.TRAINING:
         node = replace(node, used=True, was_alive=True)
+    elif sighting.stage is Stage.QUEUED:
+        node = replace(node, was_alive=True)
     return replace(node, last=sighting)
 
 
@@ -446,7 +460,8 @@ class _Run:
     @staticmethod
     def _may_have_peers(node: Seen) -> bool:
         is_training = node.last.stage is Stage.TRAINING and not node.last.problem
-        return is_training and (node.has_joined or not node.late)
+        is_queued = node.last.stage is Stage.QUEUED
+        return is_queued or (is_training and (node.has_joined or not node.late))
 
     def step(self, node: Seen) -> Action | None:
         """Returns the node's next action if its machine answers, WAIT, or None if it is done."""
@@ -463,7 +478,7 @@ class _Run:
             return self._end(node)
         if node.last.stage is Stage.READY:
             return Release(node.rank) if self._observed.begun else None
-        if node.last.stage is Stage.TRAINING and self._wanted.goal is Goal.DETACH:
+        if node.last.stage in (Stage.QUEUED, Stage.TRAINING) and self._wanted.goal is Goal.DETACH:
             return None
         return self._follow(node)
 
@@ -473,7 +488,7 @@ class _Run:
     def _start(self, node: Seen) -> Action | None:
         """Starts a node that was never started, was killed, or had ended before this command."""
         is_due = node.last.stage is Stage.IDLE or node.last.was_killed or not node.was_alive
-        if not is_due or self.is_stopping or self._over_at is not None:
+        if not (is_due and self._wanted.starts) or self.is_stopping or self._over_at is not None:
             return None
         if not node.starts:
             if not self._observed.begun or not self._has_trained:
@@ -500,7 +515,7 @@ class _Run:
             reason = "it can't reach the other nodes, and would spend the budget again: stopping it"
             return Signal(node.rank, signal.SIGTERM, reason)
         # Within ``DRAIN_S``, every node that has taken part in the run has logged its last row.
-        grace_s = 0.0 if node.late else DRAIN_S
+        grace_s = 0.0 if node.late or node.last.stage is Stage.QUEUED else DRAIN_S
         is_over = self._over_at is not None and self._now >= self._over_at + grace_s
         if is_over and (not node.has_joined or node.last.stage is not Stage.TRAINING):
             reason = "the run is over, so this node can't join it"

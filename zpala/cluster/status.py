@@ -25,6 +25,7 @@ from zpala.cluster.plan import copy_error, find_plan, is_on_machines, load_plan
 from zpala.cluster.ports import PortNode
 from zpala.cluster.reconciler import Sighting, State
 from zpala.cluster.remote.node import RemoteNode
+from zpala.cluster.slurm.node import Backends
 from zpala.errors import RunDirectoryError, describe_status
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import WARM_UPDATES, Liveness, Phase
@@ -33,12 +34,25 @@ from zpala.network.discovery import is_file, read_hosts
 from zpala.network.keys import SecretKey, read_key, secret_keys
 from zpala.network.status_client import ANSWER_S, key_among
 from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, node_path
+from zpala.runs.meeting import facts_of
 from zpala.runs.metrics_log import format_return
 from zpala.runs.node_state import read_process_facts
 from zpala.system.stdio import own_stdout, print_result, printable
 from zpala.system.tables_and_progress import render_table
 
 WATCH_S = 2.0
+_COLUMNS = (
+    "node",
+    "state",
+    "job",
+    "machine",
+    "env_steps since start",
+    "return",
+    "averaged with",
+    "not heard",
+    "round trip",
+)
+_NUMBERS = ("env_steps since start", "return", "round trip")
 
 
 class NodeReport(NamedTuple):
@@ -99,6 +113,11 @@ class Nodes:
                 f"{peers}: this is no run directory or list of nodes: {problem}. Name the "
                 "directory that the run printed, or a file with one host:port per line."
             )
+        if run is not None and facts_of(run) is not None:
+            if not isinstance(self._source, Backends):
+                self._source = Backends(run)
+            self.backends = list(self._source.update())
+            return
         if run is not None and is_on_machines(run) and (run / UNFETCHED).exists():
             plan = load_plan(run)
             if plan != self._source:
@@ -205,31 +224,37 @@ def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str]) -> str:
 def as_text(reports: Sequence[NodeReport]) -> str:
     """Returns a table with a row for every node, then one line of advice for every problem."""
     names = {report.host.rank: report.host.name for report in reports}
-    columns = ["node", "state"]
-    if any(report.sighting.status for report in reports):
-        columns += ["env_steps since start", "return", "averaged with", "not heard", "round trip"]
+    rows = [_cells(report, names) for report in reports]
+    columns = [column for column in _COLUMNS if any(column in row for row in rows)]
     table = Table(*columns, box=box.SIMPLE_HEAD, pad_edge=False)
-    for column in (*table.columns[2:4], *table.columns[6:]):
-        column.justify = "right"
-    for host, sighting, _ in reports:
-        if sighting.status is None:
-            table.add_row(host.name, sighting.state)
-            continue
-        condition = sighting.status.condition
-        peers = remaining_peers(sighting.status)
-        mean_return = condition.return_mean if condition.return_count else None
-        unheard_ranks = [peer.rank for peer in peers if peer.liveness != Liveness.ALIVE]
-        table.add_row(
-            host.name,
-            sighting.state,
-            f"{condition.env_steps:,}",
-            format_return(mean_return, condition.crashed_share),
-            f"{sum(peer.averaged for peer in peers)}/{len(peers)} peers",
-            ", ".join(names.get(rank, str(rank)) for rank in unheard_ranks),
-            f"{1000 * sighting.round_trip_s:.1f} ms",
-        )
+    for column in table.columns:
+        column.justify = "right" if column.header in _NUMBERS else "left"
+    for row in rows:
+        table.add_row(*(Text(row.get(column, "")) for column in columns))
     advice = [f"{report.host.label}: {report.advice}" for report in reports if report.advice]
     return "\n".join([render_table(table), "", *advice] if advice else [render_table(table)])
+
+
+def _cells(report: NodeReport, names: Mapping[int, str]) -> dict[str, str]:
+    """Returns the texts of a node's row by column. ``names`` has the nodes' names by rank."""
+    sighting = report.sighting
+    state = f"{sighting.state} ({sighting.reason})" if sighting.reason else sighting.state
+    known = {"node": report.host.name, "state": state}
+    known |= {"job": sighting.job, "machine": sighting.machine}
+    cells = {column: text for column, text in known.items() if text}
+    if sighting.status is None:
+        return cells
+    condition = sighting.status.condition
+    peers = remaining_peers(sighting.status)
+    mean_return = condition.return_mean if condition.return_count else None
+    cells["env_steps since start"] = f"{condition.env_steps:,}"
+    cells["return"] = format_return(mean_return, condition.crashed_share)
+    cells["averaged with"] = f"{sum(peer.averaged for peer in peers)}/{len(peers)} peers"
+    if report.host.address:  # Otherwise the status comes from a file.
+        unheard = [peer.rank for peer in peers if peer.liveness != Liveness.ALIVE]
+        cells["not heard"] = ", ".join(names.get(rank, str(rank)) for rank in unheard)
+        cells["round trip"] = f"{1000 * sighting.round_trip_s:.1f} ms"
+    return cells
 
 
 def remaining_peers(status: Status) -> list[PeerStatus]:
@@ -246,10 +271,13 @@ def _json_fields(report: NodeReport) -> Mapping[str, object]:
     """Returns a node's name, address, state and progress, for ``zpala status --json``."""
     facts: dict[str, object] = {
         "node": report.host.name,
-        "address": report.host.host_port,
+        "address": report.host.host_port if report.host.address else None,
         "state": report.sighting.state,
         "advice": report.advice,
     }
+    sighting = report.sighting
+    known = {"job": sighting.job, "machine": sighting.machine, "reason": sighting.reason}
+    facts |= {name: text for name, text in known.items() if text}
     if (status := report.sighting.status) is not None:
         condition = status.condition
         facts |= {

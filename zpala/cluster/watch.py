@@ -40,6 +40,7 @@ from zpala.cluster.reconciler import (
     reconcile,
 )
 from zpala.cluster.remote.node import RemoteNode
+from zpala.cluster.slurm.node import SlurmNode
 from zpala.cluster.status import advice_of
 from zpala.errors import ExitCode
 from zpala.gossip.hosts import labels_of
@@ -66,7 +67,7 @@ class Watch:
     def __init__(
         self,
         run: Path,
-        backends: Sequence[ChildNode | RemoteNode],
+        backends: Sequence[ChildNode | RemoteNode | SlurmNode],
         wanted: Wanted,
         display: Display,
         before_action: Callable[[Action], None] = lambda action: None,
@@ -78,13 +79,16 @@ class Watch:
         self._before_action = before_action
         self._names = [backend.host.name for backend in backends]
         self._files = [NodeFollower(node_path(run, name)) for name in self._names]
-        self._is_remote = isinstance(backends[0], RemoteNode)
+        self._is_remote = not isinstance(backends[0], ChildNode)
         self._received: list[int] = []
         self._told = dict.fromkeys(self._names, "")  # the last problem that was shown of each node
 
     def run(self, loop: Loop) -> Observed:
         """Performs the reconciler's actions until it finishes, and returns what was seen."""
         with signals(self._received):
+            for node in loop.nodes if loop.begun else ():  # They may all have ended already.
+                loop.nodes[node.rank] = self._show_node(node, begun=True)
+                self._show_problem(node, None)
             while True:
                 self._update_goal()
                 for action in reconcile(self.wanted, loop.observed):
@@ -129,7 +133,8 @@ class Watch:
             status = self.cancelled()
             stopped_by = signal_name(self._received[0])
         elif status == ExitCode.STOPPED and not is_finished(observed):
-            stopped_by = signal_name(signal.SIGTERM)
+            is_slurm = isinstance(self._backends[0], SlurmNode)
+            stopped_by = "Slurm or zpala stop" if is_slurm else signal_name(signal.SIGTERM)
         for node in observed.nodes:
             shown = self._display.nodes[self._names[node.rank]]
             shown.end(read_process_facts(node_path(self._run, shown.name)))
@@ -178,6 +183,7 @@ class Watch:
         if node.dismissed and shown.state is State.FAILED:
             shown.state = State.STOPPED
         shown.exit_code = node.last.exit_code
+        shown.queue_reason = node.last.reason
         return node
 
     def _show_problem(self, node: Seen, result: Report | None) -> None:

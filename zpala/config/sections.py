@@ -478,6 +478,10 @@ class Config(Section):
             update={"environment": self.environment.model_copy(update={"workers": workers})}
         )
 
+    def with_run(self, **values: object) -> Config:
+        """Returns a copy with other values in the section ``[run]``, which are not validated."""
+        return self.model_copy(update={"run": self.run.model_copy(update=values)})
+
     def with_num_envs(self, num_envs: int) -> Config:
         """Returns a copy with this number of environments, for example one node's share."""
         return self.model_copy(

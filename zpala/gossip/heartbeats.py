@@ -324,6 +324,8 @@ class KnownProcesses:
     def unmet(self) -> tuple[int, ...]:
         """Returns the ranks of the other nodes from which no sign of life has ever arrived."""
         met = {self._node.rank, *self._newest_incarnations}
+        if self._node.hosts.is_meeting:  # Nodes that come and go needn't meet each other.
+            return ()
         return tuple(host.rank for host in self._node.hosts if host.rank not in met)
 
     def episodes(self, now: float) -> ClusterEpisodes:

@@ -45,6 +45,7 @@ class Host:
         num_envs: The number of environments on this node, or None for that of the settings.
         login: The line's ``[user@]host`` as it is written, which ``zpala launch`` gives to ssh.
         python: The Python with which ``zpala launch`` starts the node, or None for the default.
+        addresses: All its numeric addresses, if it has announced them in a meeting.
     """
 
     rank: int
@@ -56,6 +57,7 @@ class Host:
     num_envs: int | None = None
     login: str = field(default="", compare=False)
     python: str | None = None
+    addresses: tuple[str, ...] = ()
 
     @property
     def host_port(self) -> str:
@@ -73,7 +75,9 @@ class Host:
     @property
     def label(self) -> str:
         """Name and address of the node, for messages."""
-        return self.name if self.name == self.host_port else f"{self.name} ({self.host_port})"
+        if self.name == self.host_port or not self.address:
+            return self.name
+        return f"{self.name} ({self.host_port})"
 
     @property
     def identity(self) -> str:
@@ -87,9 +91,26 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class HostList:
-    """All nodes of a hosts.txt."""
+    """All nodes of a hosts.txt, or of a meeting in the run directory.
+
+    Attributes:
+        present: The ranks of the nodes that run, in a meeting. It is None for a hosts.txt.
+        awaits_peer: Whether a node that came earlier is training, so that this one must not start
+            the run alone.
+    """
 
     hosts: tuple[Host, ...]
+    present: frozenset[int] | None = None
+    awaits_peer: bool = False
+
+    @property
+    def is_meeting(self) -> bool:
+        """Whether nodes come and go, each time with another address and key."""
+        return self.present is not None
+
+    def is_present(self, rank: int) -> bool:
+        """Returns whether the node ``rank`` is expected to run."""
+        return self.present is None or rank in self.present
 
     @property
     def keyed(self) -> bool:
@@ -114,6 +135,8 @@ class HostList:
             later: The new list.
             source: The name of the file that the new list was read from, for the message.
         """
+        if self.is_meeting and len(later) >= len(self):
+            return None
         for before, after in zip(self.hosts, later.hosts, strict=False):
             if before.identity != after.identity:
                 if before.name != after.name:

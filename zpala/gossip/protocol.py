@@ -167,6 +167,11 @@ class Protocol:
         """The id of the run; empty while this node waits for the start."""
         return self._node.run_id
 
+    @property
+    def has_peer(self) -> bool:
+        """Whether a live peer is connected in both directions."""
+        return self._sessions.has_live_peers()
+
     def payload_bytes(self, payload: Payload) -> memoryview:
         """Returns the bytes to send, given the reference ``payload``."""
         if payload.source == "part":
@@ -185,12 +190,10 @@ class Protocol:
         node = self._node
         self._lend()
         node.enter(Phase.WAITING, now)
-        if self._topology_name == "full" and len(node.members) < len(node.hosts) - 1:
-            node.out.log(
-                "info",
-                f"topology full: of {len(node.hosts)} nodes each averages with "
-                f"{len(node.members)}, not with all",
-            )
+        size = len(node.hosts.present or node.hosts)
+        if self._topology_name == "full" and len(node.members) < size - 1:
+            text = f"topology full: of {size} nodes each averages with {len(node.members)}"
+            node.out.log("info", f"{text}, not with all")
         self._sessions.start(now)
         self._heartbeats.due_at = now + node.settings.heartbeat_s
         return self._advance(now)
@@ -323,6 +326,8 @@ class Protocol:
             and node.settings.enabled
         )
         peers = [member for member in node.members if member.liveness is not Liveness.LEFT]
+        if node.hosts.is_meeting:  # Being alone is normal there.
+            peers = [member for member in peers if member.live]
         waited_s = now - max(node.since, self._met_at)
         isolated = (
             should_average
@@ -364,7 +369,7 @@ class Protocol:
                     self._record_message(member, now)
                     self._record_progress(member, message.condition, message.run_id, now)
             elif isinstance(message, m.Query):
-                self._node.out.append(SendDown(link, self._status(now)))
+                self._node.out.append(SendDown(link, self.status(now)))
             elif isinstance(message, m.Stop):
                 self._on_stop_message(link, message, key, now)
             else:
@@ -402,7 +407,7 @@ class Protocol:
             self._counters["stops_rejected"] += 1
             self._node.out.append(SendDown(link, m.Reject(code="stop", mine=clip(reason))))
             return
-        self._node.out.append(SendDown(link, self._status(now)))
+        self._node.out.append(SendDown(link, self.status(now)))
         if self._node.phase not in ENDED and self._node.phase is not Phase.LEAVING:
             self._counters["stops"] += 1
             if self._counters["stops"] == 1:
@@ -410,7 +415,7 @@ class Protocol:
                 self._node.out.log("warning", f"zpala stop{with_key} ends this node")
                 self._node.out.append(Terminate())
 
-    def _status(self, now: float) -> m.Status:
+    def status(self, now: float) -> m.Status:
         """Builds the reply to ``zpala status`` or ``stop``: settings, progress and peers."""
         node = self._node
         peers = [
@@ -599,9 +604,11 @@ class Protocol:
     def on_denied(self, now: float) -> list[Action]:
         """Handles a peer's refusal of this node's key, by delaying the start of a new run.
 
-        The user then has ``DENIED_S`` seconds to add the key to the peer's hosts.txt.
+        The user then has ``DENIED_S`` seconds to add the key to the peer's hosts.txt. In a
+        meeting, the peer finds the key by itself.
         """
-        self._node.unknown_until = max(self._node.unknown_until, now + DENIED_S)
+        if not self._node.hosts.is_meeting:
+            self._node.unknown_until = max(self._node.unknown_until, now + DENIED_S)
         return []
 
     def _record_message(self, member: Member, now: float) -> None:

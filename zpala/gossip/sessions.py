@@ -159,8 +159,8 @@ class Sessions:
         """Adapts the connections after hosts.txt has got new nodes or addresses.
 
         It connects to new neighbours, which must already be in ``node.members``. Unconnected peers
-        are tried at their new address. Connected peers get another HELLO, which tells them of the
-        new list.
+        are tried at their new address, and so is a peer with a new key. Connected peers get another
+        HELLO, which tells them of the new list.
 
         Args:
             before: The previous list of hosts.
@@ -176,6 +176,9 @@ class Sessions:
         for member in self._members:
             if member.dialled_at == -math.inf:
                 self._connect(member, now)
+            elif hosts.is_meeting:
+                if before[member.rank].key != hosts[member.rank].key:
+                    self.redial(member, now)
             elif member.session_out:
                 member.hello_sent_at = -math.inf
                 self._send_hello(member, now)
@@ -257,7 +260,7 @@ class Sessions:
         if self.is_in_another_run(hello.condition.phase, hello.run_id, now):
             mine = self._node.run_id.hex()
             theirs = hello.run_id.hex()
-            self._reject(link, "nonce", "run", mine, theirs, fatal=self._has_live_peers())
+            self._reject(link, "nonce", "run", mine, theirs, fatal=self.has_live_peers())
             self._warn_once(
                 member.rank,
                 "another run",
@@ -360,7 +363,7 @@ class Sessions:
                 self._renewed(member, now)
             self._members.reset_process(member, incarnation, now)
 
-    def _has_live_peers(self) -> bool:
+    def has_live_peers(self) -> bool:
         """Returns whether any live peer is connected in both directions."""
         return any(member.live and member.established for member in self._members)
 
@@ -589,7 +592,7 @@ class Sessions:
             "stop the old run, or use other ports for the new one"
         )
         behind = self._node.condition().version < reject.version
-        if self._node.committed and (self._has_live_peers() or (not reject.fatal and not behind)):
+        if self._node.committed and (self.has_live_peers() or (not reject.fatal and not behind)):
             self._warn_once(member.rank, "another run", text)
         elif self._node.committed:
             self._node.fail(ExitCode.NETWORK, text)

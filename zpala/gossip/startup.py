@@ -7,8 +7,9 @@ start as well as later: they copy the parameters and the optimiser state of a no
 
 A node that learns may have to join again. This happens when its parameters have diverged. It also
 happens when two runs have begun at the same time, because some nodes were not connected yet; then
-the younger run joins the older one. Meanwhile the learner continues without waiting for peers. If
-no peer can send its state, the node keeps its own.
+the younger run joins the older one. Nodes that meet in the run directory have one run id, even if
+they began apart; then a node that has been alone copies a first peer that is ahead. Meanwhile the
+learner continues without waiting for peers. If no peer can send its state, the node keeps its own.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import NamedTuple
 from zpala.errors import ExitCode
 from zpala.gossip.events import Start
 from zpala.gossip.heartbeats import KnownProcesses
-from zpala.gossip.hosts import labels_of
+from zpala.gossip.hosts import Host, labels_of
 from zpala.gossip.membership import ACTIVE, Member, NodeState, Phase
 from zpala.gossip.state_transfer import Donor, Joiner
 
@@ -106,6 +107,7 @@ class Startup:
         # Two runs may learn of each other only when the node between them has started.
         self._young_s = YOUNG_S + start_limit_s
         self._predecessor_noticed = False
+        self._was_alone = True  # Whether this process has never been connected to a peer's learner.
         # The peer whose state this node copies when it joins again. None means any peer.
         self._source: Member | None = None
         self._failures_before = 0  # The count of failed transfers when ``rejoin`` was called.
@@ -137,6 +139,8 @@ class Startup:
             self._look_for_run(now)
         elif self._node.phase is Phase.JOINING:
             self._join(now)
+        elif self._was_alone and self._node.hosts.is_meeting:
+            self._merge(now)
 
     # ---- waiting ---------------------------------------------------------------------------------
 
@@ -160,16 +164,19 @@ class Startup:
         elif run_id:
             node.out.log("info", f"joining run {run_id.hex()}")
             node.run_id = run_id
+            self._was_alone = False
             self._joiner.begin()
             node.enter(Phase.JOINING, now)
         elif self._has_enough_nodes(len(seen) + 1, now) and leads(node.rank, node.version, seen):
             connected = {node.rank, *(peer.rank for peer in seen)}
-            missing = [host for host in node.hosts if host.rank not in connected]
+            missing = [host for host in self._expected() if host.rank not in connected]
+            is_unexpected = self._settings.wait_for == "all" and not node.hosts.is_meeting
             without = f" without {labels_of(missing)}" if missing else ""
             node.out.log(
-                "warning" if missing and self._settings.wait_for == "all" else "info",
+                "warning" if missing and is_unexpected else "info",
                 f"starting run {self._own_run_id.hex()}{without}",
             )
+            self._was_alone = not seen
             # The state is captured now, so that the others get it even if the first update is slow.
             self._donor.capture()
 
@@ -190,18 +197,27 @@ class Startup:
     def _has_enough_nodes(self, connected: int, now: float) -> bool:
         """Returns whether the run can start with ``connected`` nodes, this one included.
 
-        It can if all nodes are connected. After a short search for a running cluster, ``wait_for``
-        nodes are enough, and after ``start_timeout_s`` any number is.
+        It can if all expected nodes are connected. After a short search for a running cluster,
+        ``wait_for`` nodes are enough, and after ``start_timeout_s`` any number is.
         """
         node = self._node
-        if connected >= len(node.hosts):
+        wait_for = self._settings.wait_for
+        expected = len(self._expected())
+        if wait_for != "all":  # In a meeting, more nodes may still come.
+            expected = max(expected, min(wait_for, len(node.hosts)))
+        if connected >= expected:
             return True
+        if node.hosts.awaits_peer and connected == 1:
+            return False
         if now < max(node.since + DISCOVER_S, node.unknown_until):  # A run may be under way.
             return False
-        wait_for = self._settings.wait_for
         if wait_for != "all" and connected >= wait_for:
             return True
         return now >= node.since + self._settings.start_timeout_s
+
+    def _expected(self) -> list[Host]:
+        hosts = self._node.hosts
+        return [host for host in hosts if hosts.is_present(host.rank)]
 
     def captured(self, version: int, now: float) -> None:
         """Starts the run, once the learner has copied the initial model for the other nodes.
@@ -311,6 +327,19 @@ class Startup:
         self._joiner.begin()
         self._node.rejoining = True
         self._node.enter(Phase.JOINING, now)
+
+    def _merge(self, now: float) -> None:
+        """Copies the first peer that learns, if it is ahead. Averaging would set that peer back."""
+        node = self._node
+        donors = self._donors()
+        if not donors or node.phase is not Phase.RUNNING or node.finish_reason:
+            return
+        self._was_alone = False
+        furthest = max(donors, key=lambda member: member.condition.version)
+        if furthest.condition.version > node.version and node.settings.enabled:
+            node.out.log("info", f"this node began apart, and copies {node.name(furthest)}'s state")
+            self.rejoin(furthest, now)
+            self._join_again(now)
 
     def gives_way(self, run: str, now: float) -> bool:
         """Switches to a peer's run if two runs began at about the same time and that one is older.

@@ -21,18 +21,23 @@ _log = logging.getLogger(__name__)
 
 
 class Rejections:
-    """Counts the failed handshakes of a node's connections, and logs each reason once."""
+    """Counts the failed handshakes of a node's connections, and logs each reason once.
 
-    def __init__(self) -> None:
+    With ``are_normal``, they are logged only for debugging. In a meeting, a node rejects a new
+    peer until it has read its key, and some of a peer's addresses lead to other machines.
+    """
+
+    def __init__(self, *, are_normal: bool = False) -> None:
+        self._level = logging.DEBUG if are_normal else logging.WARNING
         self.keys_denied = 0
         self.handshakes_failed = 0
         self._logged: set[str] = set()
 
     def log(self, text: str) -> None:
-        """Logs ``text`` as a warning, unless it or ``LOGGED_MAX`` other texts have been logged."""
+        """Logs ``text``, unless it or ``LOGGED_MAX`` other texts have been logged."""
         if text not in self._logged and len(self._logged) < LOGGED_MAX:
             self._logged.add(text)
-            _log.warning("%s", text)
+            _log.log(self._level, "%s", text)
 
 
 class Gatekeeper:

@@ -326,6 +326,35 @@ def _is_loopback(address: str) -> bool:
     return is_numeric(address) and ipaddress.ip_address(address).is_loopback
 
 
+def listen_anywhere(listen: str | None) -> tuple[socket.socket, list[str]]:
+    """Listens on a free port, and returns the socket with the addresses at which peers may find it.
+
+    ``listen`` is the value of ``--listen``, which may fix the address and the port. Raises
+    NetworkError if that can't be used.
+    """
+    address, port = _parse_listen(listen or WILDCARD)
+    try:
+        listener = sockets.listening_socket(address, port or 0)
+    except OSError as error:
+        raise NetworkError(
+            f"--listen {listen}: can't listen there ({error.strerror}). Leave out the port, or "
+            "name another address of this machine."
+        ) from None
+    if address != WILDCARD:
+        return listener, [address]
+    import psutil
+
+    running = {name for name, interface in psutil.net_if_stats().items() if interface.isup}
+    own = [
+        ipaddress.ip_address(entry.address)
+        for name, entries in psutil.net_if_addrs().items()
+        for entry in entries
+        if name.partition(":")[0] in running and entry.family in (socket.AF_INET, listener.family)
+    ]
+    routable = [str(ip) for ip in own if not (ip.is_loopback or ip.is_link_local)]
+    return listener, routable or ["127.0.0.1"]
+
+
 def free_ports(count: int) -> list[int]:
     """Returns ``count`` different TCP ports of 127.0.0.1 that are free now."""
     ports: list[int] = []

@@ -1,13 +1,12 @@
-"""Lists the nodes that ``--peers`` names: in a hosts.txt, behind a DNS name, or in a Slurm job."""
+"""Lists the nodes that ``--peers`` names: in a hosts.txt or behind a DNS name.
+
+With ``dir:PATH`` and ``slurm:``, there is no list: the nodes meet in the run directory.
+"""
 
 from __future__ import annotations
 
 import ipaddress
 import logging
-import os
-import re
-import shutil
-import subprocess
 import time
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -15,38 +14,31 @@ from typing import Literal
 
 from zpala.errors import ConfigError
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.system.paths import decode_text
+from zpala.system.paths import decode_text, user_path
 
 DNS = "dns:"
 SLURM = "slurm:"
-SLURM_PORTS = range(20_000, 32_000)  # below the ports that the kernel gives to outgoing connections
-TASKS_PER_MACHINE = 16  # distance between the first ports of two jobs that share a machine
+DIRECTORY = "dir:"
 POLL_INTERVAL_S = 1.0  # interval between two DNS queries
 
 _log = logging.getLogger(__name__)
 
 
 def is_file(peers: Path) -> bool:
-    """Returns whether the value of ``--peers`` is a file path, not ``dns:...`` or ``slurm:...``.
-
-    It doesn't check that the file exists.
-    """
+    """Returns whether the value of ``--peers`` is a file path, which need not exist."""
     return not str(peers).startswith((DNS, SLURM))
 
 
-def read_hosts(peers: Path, environ: Mapping[str, str] = os.environ) -> tuple[str, HostList]:
+def read_hosts(peers: Path) -> tuple[str, HostList]:
     """Returns the list of nodes that the option ``--peers`` names, as hosts.txt text and parsed.
 
-    ``peers`` is a file, ``dns:NAME:PORT`` or ``slurm:``. For the last two, the text is generated
-    from the name's current addresses, or from the Slurm variables in ``environ``.
+    ``peers`` is a file or ``dns:NAME:PORT``, whose text comes from the name's current addresses.
 
     Raises:
-        ConfigError: The file, DNS name or job can't be read, or a line is invalid.
+        ConfigError: The file or DNS name can't be read, or a line is invalid.
     """
     if str(peers).startswith(DNS):
         text = hosts_from_dns(str(peers))
-    elif str(peers).startswith(SLURM):
-        text = hosts_from_slurm(str(peers), environ)
     else:
         try:
             text = decode_text(peers.read_bytes())
@@ -59,14 +51,11 @@ def read_hosts(peers: Path, environ: Mapping[str, str] = os.environ) -> tuple[st
 
 
 def hosts_at_start(
-    peers: Path,
-    wait_for: int | Literal["all"],
-    limit_s: float,
-    environ: Mapping[str, str] = os.environ,
+    peers: Path, wait_for: int | Literal["all"], limit_s: float
 ) -> tuple[str, HostList]:
     """Returns the nodes that ``--peers`` names, as hosts.txt text and parsed, once all are known.
 
-    A file or a Slurm job is read at once. With ``dns:NAME:PORT``, it first waits until the name has
+    A file is read at once. With ``dns:NAME:PORT``, it first waits until the name has
     exactly ``wait_for`` addresses. The DNS server learns of the nodes one after the other, and
     nodes with different lists would not find each other.
 
@@ -75,7 +64,7 @@ def hosts_at_start(
         NetworkError: The name doesn't have ``wait_for`` addresses after ``limit_s`` seconds.
     """
     if not str(peers).startswith(DNS):
-        return read_hosts(peers, environ)
+        return read_hosts(peers)
     from zpala.errors import NetworkError
 
     name, port = _name_and_port(str(peers))
@@ -104,16 +93,31 @@ def hosts_at_start(
         time.sleep(POLL_INTERVAL_S)
 
 
-def name_in_slurm_job(peers: Path, environ: Mapping[str, str] = os.environ) -> str | None:
-    """Returns the host:port of this Slurm task, or None unless ``peers`` begins with ``slurm:``.
+def meeting_place(peers: Path, run: Path | None, environ: Mapping[str, str]) -> Path | None:
+    """Returns the run directory if ``--peers`` says that the nodes meet there, and otherwise None.
 
-    Call ``read_hosts`` first, which checks that the process is a task of a job.
+    That is the PATH of ``dir:PATH``. For ``slurm:``, it is the setting ``run``, or else a directory
+    that is named after the job. Raises ConfigError if it is missing or named twice.
     """
+    if str(peers).startswith(DIRECTORY):
+        named = str(peers).removeprefix(DIRECTORY)
+        if not named or (run is not None and run.resolve() != user_path(named).resolve()):
+            raise ConfigError(
+                f"--peers {peers}: write dir:PATH with the run directory, and leave out --run-dir."
+            )
+        return user_path(named)
     if not str(peers).startswith(SLURM):
         return None
-    machine = environ["SLURMD_NODENAME"].lower()
-    port = _first_port(str(peers), environ) + int(environ["SLURM_LOCALID"])
-    return f"{machine}:{port}"
+    if str(peers) != SLURM:
+        raise ConfigError(f"--peers {peers}: write slurm: alone. --listen '*:PORT' sets a port.")
+    # Each part of a heterogeneous job has an id of its own.
+    job = environ.get("SLURM_JOB_ID_HET_GROUP_0") or environ.get("SLURM_JOB_ID")
+    if run is None and job is None:
+        raise ConfigError(
+            f"--peers {peers}: this process is in no Slurm job. Start it with srun, or name the "
+            "run directory: --peers dir:PATH."
+        )
+    return run or Path("runs", f"slurm-{job}")
 
 
 def hosts_from_dns(peers: str) -> str:
@@ -159,59 +163,3 @@ def hosts_text(addresses: Collection[str], port: int) -> str:
     if version == 6:
         return "".join(f"[{address}]:{port}\n" for address in chosen)
     return "".join(f"{address}:{port}\n" for address in chosen)
-
-
-def hosts_from_slurm(peers: str, environ: Mapping[str, str]) -> str:
-    """Returns a hosts.txt with a line for every task of this process's Slurm job step.
-
-    ``slurm:PORT`` sets the port of the first task of every machine. Otherwise the port follows from
-    the job's id, so that jobs which share a machine don't collide. The nodes are not named after
-    their machines, because a node finds its checkpoints by its name, and Slurm may restart a
-    preempted job on other machines.
-    """
-    given_port = peers.removeprefix(SLURM)
-    if given_port and not (given_port.isdecimal() and 1 <= int(given_port) <= 65_535):
-        raise ConfigError(
-            f"--peers {peers}: write slurm: or slurm:PORT, with a port from 1 to 65535."
-        )
-    machines = environ.get("SLURM_STEP_NODELIST")
-    tasks = environ.get("SLURM_STEP_TASKS_PER_NODE")
-    if machines is None or tasks is None:
-        raise ConfigError(
-            f"--peers {peers}: this process is no task of a Slurm job. "
-            "Start it with srun, as examples/slurm.sbatch does."
-        )
-    try:
-        scontrol = subprocess.run(
-            [shutil.which("scontrol") or "scontrol", "show", "hostnames", machines],
-            capture_output=True,
-            text=True,
-            timeout=30,
-            check=True,
-        )
-    except (OSError, subprocess.SubprocessError) as error:
-        raise ConfigError(
-            f"--peers {peers}: scontrol can't list the job's machines ({error})."
-        ) from None
-    # Slurm writes the task counts 2, 2, 2, 1 as "2(x3),1".
-    counts = [
-        int(count)
-        for count, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", tasks)
-        for _ in range(int(times or 1))
-    ]
-    first_port = _first_port(peers, environ)
-    addresses = [
-        f"{name}:{first_port + i}"
-        for name, count in zip(scontrol.stdout.split(), counts, strict=True)
-        for i in range(count)
-    ]
-    return "".join(f"n{rank} {address}\n" for rank, address in enumerate(addresses))
-
-
-def _first_port(peers: str, environ: Mapping[str, str]) -> int:
-    """Returns the port of each machine's first Slurm task: from ``slurm:PORT``, or the job's id."""
-    given_port = peers.removeprefix(SLURM)
-    if given_port:
-        return int(given_port)
-    job_id = int(environ["SLURM_JOB_ID"])
-    return SLURM_PORTS[job_id * TASKS_PER_MACHINE % len(SLURM_PORTS)]

@@ -11,7 +11,7 @@ import os
 import re
 import socket
 import stat
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -19,10 +19,10 @@ import zmq
 from zmq.utils import z85
 
 from zpala.errors import ConfigError, SecurityError
-from zpala.gossip.hosts import HostList
 from zpala.system.paths import decode_text, user_path
 
 SUFFIX: Final = ".key"
+IN_MEMORY: Final = Path("(in memory)")
 _FILE_MAX_BYTES: Final = 4096
 _TEXT: Final = (
     "# Secret key of a zpala node. Anyone who has it can pretend to be this node: "
@@ -41,7 +41,7 @@ class SecretKey:
     Attributes:
         public: The public key as 64 lower-case hex digits, as in hosts.txt.
         secret: The secret key as 32 bytes.
-        path: The file that holds the secret key.
+        path: The file that holds the secret key, or ``IN_MEMORY``.
     """
 
     public: str
@@ -64,6 +64,12 @@ def default_folder() -> Path:
         ) from None
 
 
+def key_in_memory() -> SecretKey:
+    """Creates a key pair that is saved nowhere."""
+    public, secret = (z85.decode(text) for text in zmq.curve_keypair())
+    return SecretKey(public.hex(), secret, IN_MEMORY)
+
+
 def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
     """Creates a key pair, and writes the secret key to the new file ``folder/name.key``.
 
@@ -84,7 +90,7 @@ def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
             "'.', '_' or '-', starting with a letter or digit."
         )
     path = folder / f"{name}{SUFFIX}"
-    public, secret = (z85.decode(text) for text in zmq.curve_keypair())
+    key = key_in_memory()
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
@@ -92,7 +98,7 @@ def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
             f"{folder}: can't write the secret key here ({error.strerror}). Choose another --dir."
         ) from None
     try:
-        _write_once(path, _TEXT.format(secret=secret.hex()).encode())
+        _write_once(path, _TEXT.format(secret=key.secret.hex()).encode())
     except FileExistsError:
         raise ConfigError(
             f"{path} exists already. Choose another --name, or print its public key: "
@@ -102,7 +108,7 @@ def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
         raise ConfigError(
             f"{path}: can't write the secret key ({error.strerror}). Choose another --dir."
         ) from None
-    return SecretKey(public.hex(), secret, path)
+    return replace(key, path=path)
 
 
 def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
@@ -129,21 +135,6 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
     else:
         return tuple(read_key(path / name) for name in names if name.endswith(SUFFIX))
     return (read_key(path),)
-
-
-def with_keys(hosts: HostList, folder: Path) -> str:
-    """Returns the text of a hosts.txt for ``hosts``, with a public key added to every line.
-
-    The key of the node NAME comes from the file ``folder/NAME.key``.
-
-    Raises:
-        SecurityError: A key can't be read.
-    """
-    lines = []
-    for host in hosts:
-        key = read_key(folder / f"{host.name}{SUFFIX}")
-        lines.append(f"{host.line} {key.public}\n")
-    return "".join(lines)
 
 
 def read_key(path: Path) -> SecretKey:

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from zpala.gossip.hosts import HostList
+from zpala.gossip.hosts import Host, HostList
 from zpala.network import sockets
 from zpala.network.authentication import Rejections, explain_failure, failed_handshakes
 from zpala.network.dns import look_up
@@ -60,6 +60,14 @@ class _Link:
     failed_handshakes: int = 0
 
 
+def _addresses_of(host: Host) -> Future[tuple[str, ...]]:
+    if not host.addresses:
+        return look_up(host.address)
+    announced: Future[tuple[str, ...]] = Future()
+    announced.set_result(host.addresses)
+    return announced
+
+
 class Links:
     """Opens a node's outgoing connections to its peers, sends on them, and replaces failed ones.
 
@@ -95,7 +103,7 @@ class Links:
     def dial(self, rank: int) -> None:
         """Starts to connect to the peer ``rank`` in the background, unless that has been done."""
         if rank not in self._links:
-            self._links[rank] = _Link(look_up(self.hosts[rank].address))
+            self._links[rank] = _Link(_addresses_of(self.hosts[rank]))
             self._connect(rank, self._links[rank])
 
     def hangup(self, rank: int) -> None:
@@ -157,7 +165,7 @@ class Links:
                 link.failing_since = now
                 link.redial_after_s = min(2 * link.redial_after_s, REDIAL_MAX_S)
                 self._disconnect(link)
-                link.lookup = look_up(self.hosts[rank].address)
+                link.lookup = _addresses_of(self.hosts[rank])
             self._connect(rank, link)
             self._send_hello(link)
         return denied

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from queue import SimpleQueue
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import zmq
 
@@ -45,6 +45,13 @@ _LEVELS: Final = {
 }
 
 _log = logging.getLogger(__name__)
+
+
+class News(NamedTuple):
+    """A node's status, and whether it is connected to a live peer."""
+
+    status: m.Status
+    has_peer: bool
 
 
 class Proxy:
@@ -79,7 +86,8 @@ class Proxy:
         terminate: Callable[[], None] = lambda: None,
     ) -> None:
         self.events: SimpleQueue[events.ToLearnerEvent] = SimpleQueue()
-        self.rejections = Rejections()
+        self.rejections = Rejections(are_normal=hosts.is_meeting)
+        self._news: News | None = None
         self._protocol = protocol
         self._hosts = hosts
         self._claim = claim
@@ -132,13 +140,22 @@ class Proxy:
         """
         self._calls.append((self._on_hosts, (hosts, topology)))
 
+    def news(self) -> News | None:
+        """Returns the node's state at the last call, or None at first. Any thread may call it."""
+        self._calls.append((self._renew_news, ()))
+        return self._news
+
+    def _renew_news(self, now: float) -> list[events.Action]:
+        self._news = News(self._protocol.status(now), self._protocol.has_peer)
+        return []
+
     def _on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[events.Action]:
         """Gives an edited hosts.txt to the key check, the connections and the gossip protocol.
 
         Returns the actions that the protocol asks for in response.
         """
         self._gatekeeper.allowed = {host.key for host in hosts}
-        self._links.hosts = hosts
+        self._hosts = self._links.hosts = hosts
         return self._protocol.on_hosts(hosts, topology, now)
 
     def _run(self, worker: Worker) -> None:

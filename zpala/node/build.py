@@ -33,6 +33,7 @@ from zpala.rl.registry import ALGORITHMS, build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import torch_seed
 from zpala.rl.spec import EnvironmentSpec
+from zpala.system.allocation import lacks_gpu
 from zpala.system.global_state import network_lock
 from zpala.system.memory import STOP_SHARE
 from zpala.system.user_code.files import file_label
@@ -67,7 +68,7 @@ def choose_device(config: NodeConfig, node: int) -> torch.device:
     """
     name = config.device
     if name == "auto":
-        name = automatic_device(node, torch.cuda.device_count())
+        name = automatic_device(node, 0 if lacks_gpu() else torch.cuda.device_count())
     device = torch.device(name)
     if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
         raise Error(
@@ -339,4 +340,6 @@ def agreement(
         "best_by": config.run.best_by,
         "seed": str(config.run.seed),
     }
+    if hosts.is_meeting:  # Each node knows of other nodes, as files become visible.
+        del fields["hosts"], fields["topology graph"]
     return {field: shortened(value) for field, value in fields.items()}

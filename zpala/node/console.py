@@ -17,8 +17,6 @@ from zpala.runs.metrics_log import Row, format_line
 from zpala.system.logging_guard import set_handlers
 from zpala.system.stdio import print_error, print_result
 
-# ``zpala launch`` sets this environment variable for its nodes; see ``followed`` in ``Console``.
-FOLLOWED_VARIABLE = "ZPALA_LOG_FOLLOWED"
 _SHORT_FORMATTER = logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S")
 
 
@@ -66,19 +64,30 @@ class Console:
         self._print(format_line(row))
 
     def summary(
-        self, node: str, reason: EndReason, checkpoint: Path | None, unmet: str = ""
+        self,
+        node: str,
+        reason: EndReason,
+        checkpoint: Path | None,
+        unmet: str = "",
+        *,
+        meets: bool = False,
     ) -> None:
         """Prints why the node has ended, its checkpoint, and how to resume an unfinished run.
 
-        ``unmet`` names the nodes of hosts.txt that it has never reached.
+        ``unmet`` names the nodes of hosts.txt that it has never reached. ``meets`` says that the
+        nodes meet in the run directory instead.
         """
         text = f"[{node}] ended ({reason}), checkpoint {checkpoint or 'none'}"
         if reason not in FINISH_REASONS and checkpoint is not None:
-            run = checkpoint.parents[3]  # The path is RUN/nodes/NAME/checkpoints/final.
-            text += (
-                "\nto continue, repeat the command; with other settings, add "
-                f"--run-dir {shlex.quote(str(run))} --resume auto"
-            )
+            # The path is RUN/nodes/NAME/checkpoints/final.
+            run = shlex.quote(str(checkpoint.parents[3]))
+            if meets:
+                text += f"\nto continue, start a node with --run-dir {run} and the same settings"
+            else:
+                text += (
+                    "\nto continue, repeat the command; with other settings, add "
+                    f"--run-dir {run} --resume auto"
+                )
         if unmet:
             text += (
                 f"\n[{node}] never reached {unmet}: a node that ran there has trained apart from "

@@ -10,8 +10,8 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,30 +24,32 @@ from zpala.averaging.connection import (
     Progress,
 )
 from zpala.config.sections import Config
-from zpala.errors import EnvironmentFailed, Error, ExitCode, Interrupted
+from zpala.errors import FINISHED_CODES, EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.codec import shortened
+from zpala.gossip.events import RunRecord
 from zpala.gossip.hosts import HostList, labels_of
-from zpala.gossip.messages import EndReason
+from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.topology import Topology
 from zpala.network.topology_files import load_topology
+from zpala.node.attendance import Attendance, topology_of
 from zpala.node.build import (
     agreement,
     build_collector,
 )
 from zpala.node.compiler import build_compiler
-from zpala.node.console import FOLLOWED_VARIABLE, Console
+from zpala.node.console import Console
 from zpala.node.environments import evaluation_instances
 from zpala.node.evaluation import Evaluations
 from zpala.node.ignored_settings import warn_of_ignored_settings
 from zpala.node.init_from import Weights, were_replaced_by_peer
 from zpala.node.learner import train
 from zpala.node.metrics import Row, Totals, cluster_return_row, gossip_row
-from zpala.node.preparation import Built, log_setup, peers_have_stepped, prepare_node
+from zpala.node.preparation import Built, log_setup, prepare_node
 from zpala.node.replay_keeping import ReplayKeeping
 from zpala.node.reward_scale import RewardScale
-from zpala.node.save_and_restore import Saver, content_of, restore
+from zpala.node.save_and_restore import Saver, content_of, furthest_checkpoint, restore
 from zpala.node.shared_batch import plan_sharing
 from zpala.node.shutdown import Ending, exit_code_of, log_error
 from zpala.rl.learning.algorithm import start_run
@@ -60,6 +62,7 @@ from zpala.runs.directory import (
     Resume,
     create_node_directory,
 )
+from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.metrics_log import EVAL, MetricsLog
 from zpala.runs.record import add_revision
 from zpala.runs.trust import note_as_trusted
@@ -69,7 +72,7 @@ from zpala.simulators.pool import Options, Pool
 from zpala.simulators.wrapper_state import WrapperState
 from zpala.system.child_process import start_fork_server
 from zpala.system.logging_guard import restore_loggers
-from zpala.system.signals import SAME_SIGNAL_S, signal_name
+from zpala.system.signals import SAME_SIGNAL_S
 from zpala.system.threads import Supervisor
 from zpala.system.waiting import waiting_for
 
@@ -91,6 +94,7 @@ def run_node(
     resume: Resume = Resume.NEVER,
     read_weights: Callable[[], Weights] | None = None,
     watch: Callable[[Totals], None] | None = None,
+    attendance: Attendance | None = None,
 ) -> int:
     """Runs one node to the end of the run, and logs what happened.
 
@@ -107,6 +111,8 @@ def run_node(
         watch: Measures the node: it gets the totals before every wait for the environments, and
             may raise ``StopTraining``. The node then prints nothing on stdout, and writes no final
             checkpoint.
+        attendance: The node's part in the meeting in the run directory, which has given it its
+            rank and port. ``hosts_text`` is "" then.
 
     Returns:
         The exit status; see ``zpala.errors``.
@@ -122,8 +128,12 @@ def run_node(
         ExitStack() as stack,
     ):
         ending.preparing = True
+        if attendance is not None:
+            attendance.end = ending.stop
+            stack.callback(lambda: attendance.close(ending.exit_code))
+            stack.push(ending.take)
         built = prepare_node(
-            config, hosts, hosts_text, hosts_source, name, resume, read_weights, stack
+            config, hosts, hosts_text, hosts_source, name, resume, read_weights, attendance, stack
         )
         directory = create_node_directory(
             built.run,
@@ -133,7 +143,7 @@ def run_node(
             resume=built.resumes,
         )
         ending.preparing = False
-        ending.stop_file = directory.path / STOP_REQUEST
+        ending.stop_file = directory.path / STOP_REQUEST if attendance is None else None
         stack.callback(lambda: directory.finish(ending.exit_code))
         console.log_to(directory.log_path)
         start = 0 if built.earlier is None else int(built.earlier.state["env_steps"])
@@ -182,14 +192,13 @@ class _Node:
         self._metrics = metrics
         self._console = console
         self._ending = ending
-        self._peer_count = len(hosts) - 1
+        self._attendance = built.attendance
         self._gossip = _gossip_settings(built)
         self._progress = Progress()
         self._trained_until = 0.0
         self._run_id = b""
         self._supervisor = Supervisor()
         self._pool: Pool | None = None
-        self._hosts = hosts
         earlier = built.earlier
         weights = built.weights
         parts = built.parts
@@ -243,6 +252,11 @@ class _Node:
             # Nodes without these weights have version 0, so they take them from this one.
             history = History(version=1)
             _log.info("starting with the weights of %s", weights.source)
+        if self._attendance is not None:  # Much may have changed while the simulators started.
+            history = self._continue_run(history, self._attendance.run_id)
+            hosts = self._attendance.hosts()
+            topology = topology_of(hosts)
+        self._hosts = hosts
 
         self._reward_scale = RewardScale()
         self._reward_scale.read(self._collector.pool.states())
@@ -265,6 +279,21 @@ class _Node:
             every_updates=run.checkpoint_updates if run.deterministic else None,
             last=self._announced_checkpoint,
         )
+
+    def _continue_run(self, history: History, run_id: bytes) -> History:
+        """Loads the furthest checkpoint of any node, in case this one finds no live peer."""
+        built = self._built
+        furthest = furthest_checkpoint(built.run, built.earlier)
+        if furthest is not None:
+            history = restore(furthest, self._config, built.record, built.parts, None)
+        record = history.resumed or RunRecord(run_id=run_id, rank=0, incarnation=0, counts=())
+        if furthest is not None:
+            pool = self._collector.pool
+            self._callbacks.load_state(furthest.state.get("callbacks", {}), record.decision.args)
+            pool.set_args(self._callbacks.arguments)
+            if built.earlier is None and furthest.wrapper_states:
+                pool.load_state(furthest.wrapper_states[0])
+        return replace(history, resumed=replace(record, run_id=run_id))
 
     def _build_connection(
         self, hosts: HostList, topology: Topology, hosts_file: Path | None, history: History
@@ -343,7 +372,7 @@ class _Node:
             kept=built.trial.take_kept(),
             states=self._wrapper_states,
             deterministic=self._config.run.deterministic,
-            has_worked=lambda: has_trained or peers_have_stepped(self._hosts, built.claim),
+            has_worked=lambda: has_trained or built.peers_have_stepped(),
             check=self._check,
         )
         instances = numbered_instances(BLOCK * rank, len(seeds), self._directory.instances_path)
@@ -374,10 +403,13 @@ class _Node:
         reason: EndReason | None = None
         failure: Exception | None = None
         try:
-            with connection:
+            with connection, self._attending():
                 ending.stop_file = None  # The port answers now, and a shared disk may be slow.
                 self._directory.record(answers=True)
-                if self._peer_count and self._config.gossip.wait_for != 1:
+                if (
+                    len(self._hosts.present or self._hosts) > 1
+                    and self._config.gossip.wait_for != 1
+                ):
                     _log.info(
                         "%s: waiting for the other nodes, at most %g s",
                         built.host.name,
@@ -389,14 +421,7 @@ class _Node:
                 if built.earlier is None and connection.adoptions:
                     pool = self._collector.pool
                     pool.load_state(self._reward_scale.wrapper_state(pool.states()))
-                if built.weights is not None and were_replaced_by_peer(
-                    built.parts.flat.named_parameters(), built.initial
-                ):
-                    text = (
-                        "this run had begun with other parameters, which replace those of %s. To "
-                        "use those, start all nodes together"
-                    )
-                    _log.warning(text, built.weights.source)
+                self._warn_of_replaced_weights()
                 self._report.start(time.monotonic())
                 self._callbacks.start(self._share_of_budget(connection.view.other_env_steps))
                 reason, last_progress = train(
@@ -411,6 +436,8 @@ class _Node:
                     updated=self._after_update,
                     working=self._note_work,
                 )
+                if self._attendance is not None:
+                    self._attendance.ignore_finish()
                 connection.drain(reason, last_progress, DRAIN_S + 5.0)
         except StopTraining:
             reason = EndReason.STOP
@@ -427,16 +454,39 @@ class _Node:
         if reason and ending.signal != signal.SIGINT:
             ending.exit_code = int(ExitCode.TARGET_MISSED if missed else ExitCode.FINISHED)
         else:
-            ending.exit_code = ending.signal_status or int(ExitCode.MEMORY)
+            ending.exit_code = ending.early_status
         if failure is not None:
             log_error(failure)
             ending.exit_code = exit_code_of(failure)
             return EndReason.FAILURE
         if reason:
             return reason
-        cause = f"received {signal_name(ending.signal)}" if ending.signal else "memory limit"
-        _log.warning("%s: %s; stopping", built.host.name, cause)
+        _log.log(ending.level, "%s: %s; stopping", built.host.name, ending.cause)
         return EndReason.SIGNAL if ending.signal else EndReason.MEMORY
+
+    @contextmanager
+    def _attending(self) -> Iterator[None]:
+        """Lets the meeting, if there is one, tell the connection of new nodes within the block."""
+        if self._attendance is None:
+            yield
+            return
+        self._attendance.connect(self._connection.proxy)
+        try:
+            yield
+        finally:
+            self._attendance.connect(None)
+
+    def _warn_of_replaced_weights(self) -> None:
+        built = self._built
+        # In a meeting, all nodes have the same settings, so the run began with these weights.
+        if built.weights is None or self._attendance is not None:
+            return
+        if were_replaced_by_peer(built.parts.flat.named_parameters(), built.initial):
+            text = (
+                "this run had begun with other parameters, which replace those of %s. To use "
+                "those, start all nodes together"
+            )
+            _log.warning(text, built.weights.source)
 
     def _log_row(self, row: Row) -> None:
         """Adds gossip, evaluation and callback metrics to ``row``, and writes it to all outputs.
@@ -481,6 +531,8 @@ class _Node:
         episodes = self._report.ended
         self._report.ended = []
         cluster_env_steps = self._connection.view.other_env_steps + progress.env_steps
+        if self._attendance is not None:
+            self._attendance.cluster_env_steps = cluster_env_steps
         self._callbacks.updated(episodes, self._share_of_budget(cluster_env_steps))
         if self._compiler is not None:
             self._compiler.updated(self._share_of_budget(cluster_env_steps), time.monotonic())
@@ -577,8 +629,12 @@ class _Node:
             self._call_back(self._callbacks.call, "on_checkpoint", checkpoint)
         self._call_back(self._callbacks.call, "on_run_end", reason.value)
         self._built.monitor.finished()
-        ending.stop_file = self._directory.path / STOP_REQUEST
-        if ending.exit_code in (ExitCode.FINISHED, ExitCode.TARGET_MISSED):
+        has_finished = reason in FINISH_REASONS and ending.exit_code in FINISHED_CODES
+        if self._attendance is None:
+            ending.stop_file = self._directory.path / STOP_REQUEST
+        elif has_finished and not self._saver.failed:
+            self._attendance.finish()
+        if has_finished:
             self._evaluations.finish(
                 self._connection.view.other_env_steps + progress.env_steps, self._interrupted
             )
@@ -590,13 +646,18 @@ class _Node:
                 }
                 self._built.monitor.row = {**training, **news}
                 self._metrics.log(self._built.monitor.row)
-        saved_exit_codes = (ExitCode.FINISHED, ExitCode.TARGET_MISSED, ExitCode.MEMORY)
-        if self._saver.failed and ending.exit_code in saved_exit_codes:
+        if self._saver.failed and ending.exit_code in (*FINISHED_CODES, ExitCode.MEMORY):
             # Without the checkpoint, a script must not take the run for complete.
             ending.exit_code = int(ExitCode.UNEXPECTED)
         self._directory.record(reason=reason, checkpoint=checkpoint)
         unmet = [host for host in self._hosts if host.rank in self._connection.view.unmet]
-        self._console.summary(self._built.host.name, reason, checkpoint, labels_of(unmet))
+        self._console.summary(
+            self._built.host.name,
+            reason,
+            checkpoint,
+            labels_of(unmet),
+            meets=self._hosts.is_meeting,
+        )
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:
         """Runs the user's callbacks at the end of training, through ``call(*arguments)``.
@@ -618,6 +679,8 @@ def _gossip_settings(built: Built) -> GossipSettings:
     If this node started a new run while their simulators start, they could not join it.
     """
     gossip = built.config.gossip
+    if built.attendance is not None:  # This node can resume any node's checkpoint.
+        return gossip
     if built.earlier or not any(map(checkpoint_paths, built.run.glob("nodes/*/checkpoints"))):
         return gossip
     limit_s = gossip.start_timeout_s + built.config.environment.start_limit_s

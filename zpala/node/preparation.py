@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import platform
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -20,7 +21,9 @@ from zpala.gossip.hosts import Host, HostList
 from zpala.network.binding import Claim, Machine, claim_rank
 from zpala.network.keys import secret_keys
 from zpala.network.status_client import ask
+from zpala.node.attendance import Attendance
 from zpala.node.build import (
+    NODE_BYTES,
     Parts,
     build_parts,
     check_deterministic,
@@ -43,7 +46,8 @@ from zpala.runs.directory import (
 )
 from zpala.runs.record import Record, make_record
 from zpala.simulators.names import resolve
-from zpala.simulators.trial import Trial
+from zpala.simulators.trial import WORKER_BYTES, Trial
+from zpala.system.allocation import allocated_cores, lacks_gpu
 from zpala.system.child_process import stop_fork_server
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.tuning import prepare_process, share_of_cores
@@ -66,6 +70,8 @@ class Built:
         earlier: The checkpoint from which the node resumes, if there is one.
         weights: The weights of the run that ``run.init_from`` names, if this node takes them.
         initial: The parameters that the new run takes from ``weights``.
+        attendance: The node's part in the meeting, if no hosts.txt lists the nodes.
+        peers_have_stepped: Returns whether other nodes have made env_steps.
     """
 
     config: Config
@@ -89,6 +95,8 @@ class Built:
     earlier: Checkpoint | None
     weights: Weights | None
     initial: Mapping[str, Tensor]
+    attendance: Attendance | None
+    peers_have_stepped: Callable[[], bool]
 
 
 def prepare_node(
@@ -99,6 +107,7 @@ def prepare_node(
     name: str | None,
     resume: Resume,
     read_weights: Callable[[], Weights] | None,
+    attendance: Attendance | None,
     stack: ExitStack,
 ) -> Built:
     """Prepares a node: reserves its port, builds its network, and finds its run and checkpoint.
@@ -107,16 +116,24 @@ def prepare_node(
     arguments are those of ``run_node``. ``stack`` releases the port at the end.
     """
     check_deterministic(config, len(hosts))
-    machine = Machine()
-    claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
+    peers_have_stepped: Callable[[], bool]
+    if attendance is None:
+        machine = Machine()
+        claim = _claim(config, hosts, hosts_source, name, machine, known_nodes(config, hosts))
+        local_ranks = [host.rank for host, own in machine.own_addresses(hosts).items() if own]
+        peers_have_stepped = partial(_peers_have_stepped, hosts, claim)
+    else:
+        claim = attendance.claim
+        local_ranks = attendance.local_ranks()
+        peers_have_stepped = attendance.peers_have_stepped
     stack.callback(claim.close)
     host = hosts[claim.rank]
     given_envs = config.node.num_envs or host.num_envs
     monitor = Monitor(
         config.node.metrics_port, claim.listener.getsockname()[0], config.environment.start_limit_s
     )
-    local_ranks = [other.rank for other, address in machine.own_addresses(hosts).items() if address]
-    nodes_here = max(1, len(local_ranks))
+    has_own_allocation = attendance is not None and allocated_cores() is not None
+    nodes_here = 1 if has_own_allocation else max(1, len(local_ranks))
     # This imports the environment's module even after a launcher's trial, because some modules
     # expect the main thread.
     with waiting_for(f"the import of {config.environment.label}"):
@@ -124,7 +141,6 @@ def prepare_node(
     if inherited_trials:
         trial = inherited_trials.pop()
     else:
-        peers = partial(peers_have_stepped, hosts, claim)
         trial = check_environment(
             config,
             claim.rank,
@@ -132,7 +148,7 @@ def prepare_node(
             num_envs=host.num_envs,
             nodes_here=nodes_here,
             keep=True,
-            peers_have_stepped=peers,
+            peers_have_stepped=peers_have_stepped,
         )
     stack.callback(trial.close)
     spec = trial.spec
@@ -205,6 +221,8 @@ def prepare_node(
         earlier=earlier,
         weights=weights,
         initial=initial,
+        attendance=attendance,
+        peers_have_stepped=peers_have_stepped,
     )
 
 
@@ -214,6 +232,8 @@ def log_setup(built: Built, requested: Config, hosts: HostList, hosts_source: Pa
     spec = built.spec
     num_envs = built.config.environment.num_envs
     where = f"line {built.host.source_line} of {hosts_source}"
+    if built.attendance is not None:
+        where = f"{platform.node()} ({', '.join(built.host.addresses)}), port {built.host.port}"
     text = "%s: %s, %s, %s, %d thread(s), in %s"
     _log.info(text, name, where, spec.id, built.device, built.threads, built.run)
     if spec.parallel:
@@ -234,9 +254,31 @@ def log_setup(built: Built, requested: Config, hosts: HostList, hosts_source: Pa
     if built.claim.key is not None:
         text = "connections are encrypted and authenticated with the secret key %s"
         _log.info(text, built.claim.key.path)
+    _log_allocation(built, requested)
 
 
-def peers_have_stepped(hosts: HostList, claim: Claim) -> bool:
+def _log_allocation(built: Built, requested: Config) -> None:
+    """Logs what a Slurm job has given the node, and warns in one line of what is too little."""
+    cores = allocated_cores()
+    if cores is None:
+        return
+    workers = built.record.workers
+    needed_mb = (NODE_BYTES + workers * WORKER_BYTES) // 2**20
+    memory_mb = available_bytes() // 2**20
+    _log.info("%s: Slurm has allocated %d core(s) and %d MB", built.host.name, cores, memory_mb)
+    lacking = []
+    if cores < workers:
+        lacking.append(f"{cores} core(s) for {workers} simulators (-c {workers})")
+    if memory_mb < needed_mb:
+        lacking.append(f"{memory_mb} MB of memory (--mem {needed_mb}M or more)")
+    is_idle = requested.node.device == "auto" and lacks_gpu() and torch.cuda.device_count() > 0
+    if is_idle and built.spec.images:
+        lacking.append("none of this machine's GPUs (--gpus 1)")
+    if lacking:
+        _log.warning("Slurm has given this node %s. Ask it for more", " and ".join(lacking))
+
+
+def _peers_have_stepped(hosts: HostList, claim: Claim) -> bool:
     """Asks the other nodes whether they have made any env_steps."""
     if len(hosts) == 1:
         return False

@@ -4,13 +4,13 @@ A command continues the last run with the same settings, code and nodes, unless 
 finished or is still running. Otherwise it starts a new run; only ``--resume`` with the directory
 continues a run that has finished or has other settings.
 
-``zpala launch --peers`` also returns to a run that is still running, or whose results are still on
-its machines.
+``zpala launch`` with ``--peers`` or ``--slurm`` also returns to a run that is still running, or
+whose end no launcher has seen.
 
 Runs without ``--run-dir`` are numbered:
 ``runs/<environment>__<preset>__s<seed>__<origin>__<number>``. The origin is the first node of
-hosts.txt, or the machine of ``zpala launch``. So nodes that share a folder arrive at the same name,
-without clocks or locks.
+hosts.txt, the machine of ``zpala launch``, or "slurm". So nodes that share a folder arrive at the
+same name, without clocks or locks.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from zpala.network.discovery import read_hosts
 from zpala.runs.checkpoints import newest_state
 from zpala.runs.directory import (
     LAUNCH_HEADER,
+    MEETING_HEADER,
     PEERS_HEADER,
     RUNS,
     UNFETCHED,
@@ -40,6 +41,7 @@ from zpala.runs.directory import (
     node_path,
     reserve_run,
 )
+from zpala.runs.meeting import Meeting, facts_of
 from zpala.runs.node_state import read_process_facts
 from zpala.runs.record import (
     Differences,
@@ -63,12 +65,14 @@ class Command:
         hosts_text: The content of its hosts.txt.
         node: The name of the node that it runs. None stands for ``zpala launch``, which runs all
             nodes.
+        is_seed: Whether it is one of several seeds. It then takes a finished run, too.
     """
 
     config: Config
     record: Record
     hosts_text: str
     node: str | None
+    is_seed: bool = False
 
     @property
     def hosts(self) -> HostList:
@@ -77,8 +81,20 @@ class Command:
 
     @property
     def is_remote(self) -> bool:
-        """Whether the command starts nodes on other machines (``zpala launch --peers``)."""
-        return self.node is None and self.hosts_text.startswith(PEERS_HEADER)
+        """Whether the command starts nodes on other machines, over ssh or through Slurm."""
+        return self.node is None and self.hosts_text.startswith((PEERS_HEADER, MEETING_HEADER))
+
+    @property
+    def is_on_slurm(self) -> bool:
+        return self.hosts_text.startswith(MEETING_HEADER)
+
+    @property
+    def origin(self) -> str:
+        """The part of a run's name that tells where it comes from."""
+        if self.node is not None:
+            return self.hosts[0].name
+        # A cluster has several login machines.
+        return "slurm" if self.is_on_slurm else platform.node().partition(".")[0]
 
     def own_directories(self, run: Path) -> list[Path]:
         """Returns the existing directories in ``run`` of the nodes that this command runs.
@@ -120,8 +136,7 @@ def choose_run(command: Command, resume: Resume) -> Path:
         if resume is Resume.UNFINISHED and command.own_directories(named):
             _check_named(command, named)
         return named
-    origin = platform.node().partition(".")[0] if command.node is None else command.hosts[0].name
-    stem = _stem(command.config, origin)
+    stem = _stem(command.config, command.origin)
     runs = _numbered_runs(stem)
     if resume is Resume.UNFINISHED and (unfinished := _unfinished_run(command, runs)):
         return unfinished
@@ -162,19 +177,25 @@ def resumed_launch(
             f"{run}: this is no run directory: it has no config.toml. Name the directory that "
             "zpala launch printed, or start a new run with --no-resume."
         )
-    text, hosts = read_hosts(run / "hosts.txt")
-    if not text.startswith((LAUNCH_HEADER, PEERS_HEADER)):
-        raise ConfigError(
-            f"{run}: zpala launch did not start this run. Repeat the command zpala node of "
-            f"{hosts[0].name}."
-        )
+    facts = facts_of(run)
+    nodes = _launched_nodes(run) if facts is None else facts.nodes or 1
     run = run.resolve()  # The link runs/latest may change.
     if run.is_relative_to(Path.cwd()):
         run = run.relative_to(Path.cwd())
     config = settings_for_resuming(
         run, {**overrides, "run.directory": str(run)}, environ, trust=trust
     )
-    return config, len(hosts)
+    return config, nodes
+
+
+def _launched_nodes(run: Path) -> int:
+    text, hosts = read_hosts(run / "hosts.txt")
+    if not text.startswith((LAUNCH_HEADER, PEERS_HEADER)):
+        raise ConfigError(
+            f"{run}: zpala launch did not start this run. Repeat the command zpala node of "
+            f"{hosts[0].name}."
+        )
+    return len(hosts)
 
 
 def starts_anew(run: Path, node: str, resume: Resume) -> bool:
@@ -208,7 +229,7 @@ def earlier_record(config: Config, resume: Resume) -> Record | None:
     runs = [config.run.directory] if config.run.directory else []
     if not runs:
         numbered = sorted(RUNS.glob(f"{_stem(config, '')}__*/"), reverse=True)
-        runs = [run for run in numbered if not _has_finished(run)]
+        runs = [run for run in numbered if not has_finished(run)]
     for node in (node for run in runs for node in _node_directories(run)):
         with suppress(RunDirectoryError):  # The node that owns the record reports the error.
             record = newest_record(node)
@@ -264,13 +285,13 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
             continue
         if not differences:
             obstacle = _obstacle(command, run)
-            if obstacle and not _has_finished(run):
+            if obstacle and not has_finished(run):
                 _log.info("%s %s, so this is a new run. %s", run, obstacle, command.advice(run))
             return None if obstacle else run
         only_files_differ = differences.keys().isdisjoint(
             command.record.settings | command.record.spaces
         )
-        if run == runs[0] and only_files_differ and not _has_finished(run):
+        if run == runs[0] and only_files_differ and not has_finished(run):
             _log.warning(
                 "%s is not continued, because %s has changed. %s",
                 run,
@@ -303,7 +324,7 @@ def _new_run(command: Command, stem: str, runs: list[Path]) -> Path:
 
 def _awaits_node(command: Command, run: Path) -> bool:
     """Returns whether ``run`` is starting or running without the node of ``command``."""
-    if command.node is None or command.own_directories(run) or _has_finished(run):
+    if command.node is None or command.own_directories(run) or has_finished(run):
         return False
     others = _node_directories(run)
     return not others or any(map(_may_be_running, others))
@@ -316,8 +337,9 @@ def _obstacle(command: Command, run: Path) -> str:
     """
     if command.is_remote and (run / UNFETCHED).exists():
         return ""
-    if _has_finished(run):
-        return "has finished, and trains further only with a larger --total-env-steps"
+    if has_finished(run):
+        advice = "has finished, and trains further only with a larger --total-env-steps"
+        return "" if command.is_seed else advice
     if command.is_remote:
         return ""
     for directory in command.own_directories(run):
@@ -329,12 +351,15 @@ def _obstacle(command: Command, run: Path) -> str:
     return ""
 
 
-def _has_finished(run: Path) -> bool:
+def has_finished(run: Path) -> bool:
     """Returns whether ``run`` has ended for good, for example by its budget or its target.
 
     Only the checkpoints of the nodes that have seen the most env_steps count: a node that was
     killed before the end doesn't know of it.
     """
+    if facts_of(run) is not None:
+        with suppress(OSError):
+            return Meeting(run).listing().is_finished()
     states = [state for state in map(newest_state, _node_directories(run)) if state is not None]
     furthest = max((state.get("cluster_env_steps", 0) for state in states), default=0)
     return any(
@@ -373,8 +398,11 @@ def _differences(command: Command, node: Path) -> Differences | None:
 def _has_same_nodes(command: Command, run: Path) -> bool:
     """Returns whether ``run`` has the nodes of ``command``, at any addresses.
 
-    For ``zpala node``, more nodes may have been appended to hosts.txt since then.
+    For ``zpala node``, more nodes may have been appended to hosts.txt since then. On Slurm, their
+    number may change.
     """
+    if command.is_on_slurm:
+        return facts_of(run) is not None
     try:
         text, before = read_hosts(run / "hosts.txt")
     except ConfigError:
@@ -390,8 +418,11 @@ def _has_same_nodes(command: Command, run: Path) -> bool:
 def _has_same_addresses(command: Command, run: Path) -> bool:
     """Returns whether the hosts.txt files of ``run`` and ``command`` agree in names and addresses.
 
-    If one list is longer, its additional nodes are ignored.
+    If one list is longer, its additional nodes are ignored. On Slurm, the run's id decides.
     """
+    if command.is_on_slurm:
+        facts = facts_of(run)
+        return facts is not None and facts.hosts_text == command.hosts_text
     try:
         _, before = read_hosts(run / "hosts.txt")
     except ConfigError:

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from zpala.averaging.connection import Connection, Progress
 from zpala.config.sections import Config
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.arguments import History
 from zpala.gossip.events import RunRecord
 from zpala.gossip.messages import Decision, EndReason
@@ -34,6 +34,7 @@ from zpala.runs.checkpoints import (
     CheckpointFolder,
     Content,
     checkpoint_paths,
+    cluster_env_steps_of,
     load_checkpoint,
 )
 from zpala.runs.directory import Resume, node_path
@@ -286,12 +287,25 @@ def check_resumable(checkpoint: Checkpoint, record: Record, network: Network) ->
         )
 
 
+def furthest_checkpoint(run: Path, own: Checkpoint | None) -> Checkpoint | None:
+    """Returns the intact checkpoint of ``run`` with the most env_steps, if it is beyond ``own``."""
+    reached = -1 if own is None else own.state["cluster_env_steps"]
+    paths = [path for node in run.glob("nodes/*/checkpoints") for path in checkpoint_paths(node)]
+    env_steps = {path: cluster_env_steps_of(path) for path in paths}
+    for path in sorted(paths, key=env_steps.__getitem__, reverse=True):
+        if env_steps[path] > reached:
+            with suppress(RunDirectoryError):  # Its node may be writing or removing it.
+                return load_checkpoint(path, complete=True)
+    return None
+
+
 def restore(
-    checkpoint: Checkpoint, config: Config, record: Record, parts: Parts, report: Report
+    checkpoint: Checkpoint, config: Config, record: Record, parts: Parts, report: Report | None
 ) -> History:
     """Loads the parameters, optimiser and counters of ``checkpoint`` into ``parts`` and ``report``.
 
-    It logs the settings that have changed, and doesn't load the replay buffer.
+    Without a ``report``, the checkpoint is another node's, whose counters and random generators are
+    not taken. It logs the settings that have changed, and doesn't load the replay buffer.
 
     Returns:
         The state that the connection to the peers starts from: the step counts of model and
@@ -304,22 +318,22 @@ def restore(
     trained = record_of(checkpoint)
     warn_of_changes(trained, record, str(checkpoint.path))
     changed = trained.differences(record)
+    state = checkpoint.state
     try:
         parts.flat.load({name: torch.from_numpy(array) for name, array in checkpoint.model.items()})
         for slot, vector in parts.algorithm.optimizer.state.items():
             vector.copy_(torch.from_numpy(checkpoint.optimizer[slot]))
-        parts.algorithm.load_local_state(
-            {name: torch.from_numpy(array) for name, array in checkpoint.local.items()}
-        )
-        parts.algorithm.optimizer.steps = int(checkpoint.state["optimizer_steps"])
-        report.load_state(
-            checkpoint.state["report"],
-            int(checkpoint.state["env_steps"]),
-            int(checkpoint.state["updates"]),
-        )
-        if trained.task != record.task:
-            report.forget_episodes()
-        run = checkpoint.state["run"]
+        parts.algorithm.optimizer.steps = int(state["optimizer_steps"])
+        if report is None:
+            parts.algorithm.adopted()
+        else:
+            parts.algorithm.load_local_state(
+                {name: torch.from_numpy(array) for name, array in checkpoint.local.items()}
+            )
+            report.load_state(state["report"], int(state["env_steps"]), int(state["updates"]))
+            if trained.task != record.task:
+                report.forget_episodes()
+        run = state["run"]
         counts = tuple((rank, incarnation, steps) for rank, incarnation, steps in run["counts"])
         # Only callbacks set these arguments of the environments. Without this condition, a run that
         # needs no trust could pass some.
@@ -331,25 +345,21 @@ def restore(
             counts=counts,
             decision=decision,
         )
-        history = History(
-            int(checkpoint.state["version"]), parts.algorithm.optimizer.steps, resumed
-        )
+        history = History(int(state["version"]), parts.algorithm.optimizer.steps, resumed)
     except (ValueError, KeyError, TypeError, RuntimeError) as error:
         raise ConfigError(
             f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). "
             f"{_describe_changes(changed)}"
         ) from error
-    _log.info(
-        "resuming from %s: %s env_steps, %s updates",
-        checkpoint.path,
-        f"{checkpoint.state['env_steps']:,}",
-        checkpoint.state["updates"],
-    )
+    counted = f"{state['env_steps']:,} env_steps, {state['updates']} updates"
+    if report is None:
+        counted = f"{state['cluster_env_steps']:,} env_steps of all nodes"
+    _log.info("resuming from %s: %s", checkpoint.path, counted)
     if changed:
         _log.info("%s", _describe_changes(changed))
     if "run.total_env_steps" in changed:
         budget_before, _ = changed["run.total_env_steps"]
-        warn_of_jumps(config, int(str(budget_before)), int(checkpoint.state["cluster_env_steps"]))
+        warn_of_jumps(config, int(str(budget_before)), int(state["cluster_env_steps"]))
     return history
 
 

@@ -53,6 +53,7 @@ class Ending:
         self.exit_code = int(ExitCode.UNEXPECTED)
         self.abandoned = False
         self.stop_file: Path | None = None
+        self._request: tuple[int, str] | None = None  # the exit status and cause of ``stop``
         self._next_look_at = 0.0
         self._signalled_at = 0.0
         self._timer: threading.Timer | None = None
@@ -79,7 +80,8 @@ class Ending:
         if isinstance(error, Exception) and not isinstance(error, RunDirectoryError | Interrupted):
             log_error(error)
         elif error is not None and self.signal is not None:
-            _log.warning("received %s before the run started", signal_name(self.signal))
+            moment = "" if self._request else " before the run started"
+            _log.log(self.level, "%s%s", self.cause, moment)
         if self.abandoned:
             for stream in (sys.stdout, sys.stderr):
                 with suppress(OSError, ValueError, AttributeError):
@@ -102,14 +104,34 @@ class Ending:
         It has the signature of ``__exit__``, for ``ExitStack.push``, and suppresses nothing.
         """
         if isinstance(error, KeyboardInterrupt | Interrupted):
-            self.exit_code = self.signal_status or int(ExitCode.MEMORY)
+            self.exit_code = self.early_status
         elif error is not None:
             self.exit_code = exit_code_of(error)
 
     @property
-    def signal_status(self) -> int:
-        """The exit status for the signal that was received, or 0 without one."""
-        return 0 if self.signal is None else exit_status_after(self.signal)
+    def early_status(self) -> int:
+        """The exit status of a node that a signal, ``stop`` or else its memory limit has ended."""
+        if self._request is not None:
+            return self._request[0]
+        return int(ExitCode.MEMORY) if self.signal is None else exit_status_after(self.signal)
+
+    @property
+    def cause(self) -> str:
+        """The reason for ``early_status``, for the log."""
+        if self._request is not None:
+            return self._request[1]
+        return "memory limit" if self.signal is None else f"received {signal_name(self.signal)}"
+
+    @property
+    def level(self) -> int:
+        """The level at which to log ``cause``."""
+        is_failure = self.early_status in (ExitCode.NETWORK, ExitCode.SECURITY)
+        return logging.ERROR if is_failure else logging.WARNING
+
+    def stop(self, exit_code: int, cause: str) -> None:
+        """Ends the node as SIGTERM does, but with ``exit_code``. Any thread may call it."""
+        self._request = self._request or (int(exit_code), cause)
+        os.kill(os.getpid(), signal.SIGTERM)
 
     def is_requested(self, now: float) -> bool:
         """Returns whether a signal has come, or ``stop_file`` exists."""
@@ -146,7 +168,7 @@ class Ending:
             self.signal = number
             self._signalled_at = now
             if self.preparing:
-                self.exit_code = self.signal_status
+                self.exit_code = self.early_status
                 self.end_within(PREPARATION_LIMIT_S)
                 raise KeyboardInterrupt
         elif number == signal.SIGINT and now - self._signalled_at > SAME_SIGNAL_S:

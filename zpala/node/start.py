@@ -1,23 +1,28 @@
-"""``zpala node``: checks the input, reads hosts.txt and runs the node."""
+"""``zpala node``: checks the input, finds the other nodes and runs the node."""
 
 from __future__ import annotations
 
 import importlib.util
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from zpala.config.sections import Config
-from zpala.errors import ConfigError
-from zpala.gossip.hosts import parse_hosts
-from zpala.network.discovery import SLURM, hosts_at_start, is_file, name_in_slurm_job
-from zpala.network.keys import with_keys
+from zpala.errors import ConfigError, ExitCode
+from zpala.network.discovery import hosts_at_start, is_file, meeting_place
 from zpala.network.topology_files import load_topology
-from zpala.node.console import FOLLOWED_VARIABLE
+from zpala.node.attendance import Attendance, RunIsFinished
 from zpala.runs.directory import Resume
+from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.system.child_process import start_fork_server
 from zpala.system.signals import end_on_signals
+from zpala.system.stdio import print_result
+from zpala.system.user_code.files import FROZEN_VARIABLE
+
+if TYPE_CHECKING:
+    from zpala.node.init_from import Weights
 
 
 def start_node(
@@ -29,53 +34,91 @@ def start_node(
 ) -> int:
     """Runs ``zpala node``: trains as one node of a run until it ends, and returns the exit status.
 
-    ``peers`` lists all nodes. It is a hosts file, ``slurm:`` or ``dns:NAME:PORT``.
+    ``peers`` is a hosts file or ``dns:NAME:PORT``. With ``dir:PATH`` or ``slurm:``, the nodes meet
+    in the run directory.
 
     Raises:
         ConfigError: The input is invalid (exit status 2).
         RunDirectoryError: The run directory can't be used (exit status 2).
         NetworkError: The network has failed (exit status 3).
+        SecurityError: Another user could take over the run (exit status 4).
     """
     end_on_signals()
+    check_wandb(config)
+    if (run := meeting_place(peers, config.run.directory, environ)) is not None:
+        return _attend(config, run, resume, environ)
     if resume in (Resume.AUTO, Resume.MUST) and config.run.directory is None:
         raise ConfigError(
             f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints "
             "are found."
         )
-    check_wandb(config)
-    is_user_code = ":" in config.environment.id
-    is_launched = FOLLOWED_VARIABLE in os.environ
-    if is_user_code and config.environment.workers != 0 and not is_launched:
-        # The server imports PyTorch for the trial while this process imports it, too.
-        start_fork_server("zpala.simulators.worker")
-    text, hosts = hosts_at_start(
-        peers, config.gossip.wait_for, config.gossip.start_timeout_s, environ
-    )
-    # A Slurm job has no hosts file that could hold the public keys.
-    if str(peers).startswith(SLURM) and config.node.key is not None:
-        text = with_keys(hosts, config.node.key)
-        hosts = parse_hosts(text, str(peers))
+    _preload_workers(config)
+    text, hosts = hosts_at_start(peers, config.gossip.wait_for, config.gossip.start_timeout_s)
     load_topology(config.gossip.topology, len(hosts))
     from zpala.node.node import run_node  # This import is slow, so it comes after the checks.
 
-    read_weights = None
-    if config.run.init_from is not None:
-        from zpala.node.init_from import weights
-
-        read_weights = partial(weights, config.run.init_from)
-    name = config.node.name or name_in_slurm_job(peers, environ)
-    # The path is absolute, because an environment may change the working directory.
-    file = peers.absolute() if is_file(peers) else None
     return run_node(
         config,
         hosts=hosts,
         hosts_text=text,
         hosts_source=peers,
-        hosts_file=file,
-        name=name,
+        # The path is absolute, because an environment may change the working directory.
+        hosts_file=peers.absolute() if is_file(peers) else None,
+        name=config.node.name,
         resume=resume,
-        read_weights=read_weights,
+        read_weights=_weights_reader(config),
     )
+
+
+def _attend(config: Config, run: Path, resume: Resume, environ: Mapping[str, str]) -> int:
+    """Runs a node that meets the others in the directory ``run``, and returns its exit status."""
+    if resume in (Resume.NEVER, Resume.MUST):
+        raise ConfigError(
+            f"--resume {resume}: a node continues the run in {run} if there is one, and else "
+            "starts it. Leave out the option."
+        )
+    os.umask(os.umask(0o077) | 0o022)  # Otherwise the group could change checkpoints.
+    try:
+        attendance = Attendance(run, config, environ)
+    except RunIsFinished:
+        print_result(f"{run}: this run has finished. A larger --total-env-steps trains it further.")
+        return ExitCode.FINISHED
+    exit_code: int = ExitCode.UNEXPECTED
+    try:
+        _preload_workers(config)
+        from zpala.node.node import run_node
+
+        exit_code = run_node(
+            config.with_run(directory=run),
+            hosts=attendance.hosts(),
+            hosts_text="",
+            hosts_source=run,
+            hosts_file=None,
+            name=None,
+            resume=Resume.AUTO,
+            read_weights=_weights_reader(config),
+            attendance=attendance,
+        )
+    finally:
+        attendance.close(exit_code)
+    return exit_code
+
+
+def _preload_workers(config: Config) -> None:
+    """Lets the fork server import PyTorch for the trial while this process imports it, too."""
+    is_user_code = ":" in config.environment.id
+    # A launcher has made the trial, unless the node runs frozen code.
+    has_trial = FOLLOWED_VARIABLE in os.environ and FROZEN_VARIABLE not in os.environ
+    if is_user_code and config.environment.workers != 0 and not has_trial:
+        start_fork_server("zpala.simulators.worker")
+
+
+def _weights_reader(config: Config) -> Callable[[], Weights] | None:
+    if config.run.init_from is None:
+        return None
+    from zpala.node.init_from import weights
+
+    return partial(weights, config.run.init_from)
 
 
 def check_wandb(config: Config) -> None:

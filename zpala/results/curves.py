@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.directory import directory_name, node_directories
+from zpala.runs.meeting import facts_of
 from zpala.runs.metrics_log import EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.runs.record import Record, read_revisions
 from zpala.system.paths import decode_text
@@ -140,6 +141,7 @@ class RunCurves:
             .csv file.
         cluster: The content of the run's hosts.txt, followed by ``facts``. Directories from several
             machines belong to one run if these match. Empty for a .csv file.
+        seed: The run's seed, or None for a .csv file.
     """
 
     label: str
@@ -148,6 +150,7 @@ class RunCurves:
     facts: tuple[str, ...] = ()
     settings: Mapping[str, Any] = field(default_factory=dict)
     cluster: tuple[str, ...] = ()
+    seed: int | None = None
 
 
 def read_runs(runs: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurves]:
@@ -182,6 +185,7 @@ def read_runs(runs: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurve
     run_curves = [
         replace(run, label=next(default_labels)) if run.settings else run for run in run_curves
     ]
+    run_curves = _set_repeated_seeds_apart(run_curves)
     lines = list(dict.fromkeys(run.label for run in run_curves))
     if labels and len(labels) != len(lines):
         raise ConfigError(
@@ -194,6 +198,26 @@ def read_runs(runs: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurve
         if labels
         else run_curves
     )
+
+
+def _set_repeated_seeds_apart(runs: Sequence[RunCurves]) -> list[RunCurves]:
+    """Gives a run a line of its own if it repeats the settings and the seed of an earlier one."""
+    first_runs: dict[tuple[str, int | None], RunCurves] = {}
+    result = []
+    for run in runs:
+        first = first_runs.setdefault((run.label, run.seed), run)
+        if first is run or run.seed is None:
+            result.append(run)
+            continue
+        _log.warning(
+            "%s has the settings and the seed (%s) of %s, so it gets a line of its own. "
+            "zpala launch --seeds makes independent runs",
+            run.name,
+            run.seed,
+            first.name,
+        )
+        result.append(replace(run, label=f"{run.label} ({run.name})"))
+    return result
 
 
 def _warn_of_absent_nodes(run: RunCurves) -> None:
@@ -278,8 +302,12 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
     hosts = (run / "hosts.txt").read_text(encoding="utf-8") if (run / "hosts.txt").exists() else ""
     settings = _learning_settings(records)
     host_lines = [line for line in hosts.splitlines() if line.partition("#")[0].strip()]
-    settings["nodes"] = len(host_lines) or len(curves)
-    return RunCurves("", name, curves, facts, settings, (hosts, *facts) if hosts else ())
+    meeting = facts_of(run)
+    settings["nodes"] = len(host_lines) or (meeting and meeting.nodes) or len(curves)
+    cluster = (hosts, *facts) if host_lines else ()
+    return RunCurves(
+        "", name, curves, facts, settings, cluster, records[-1].settings.get("run.seed")
+    )
 
 
 def _learning_settings(records: Sequence[Record]) -> dict[str, Any]:

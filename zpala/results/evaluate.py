@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import gymnasium
 import numpy as np
@@ -28,12 +28,15 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.results.agent import Turn, compare_with_training, load_agent, playing_pool, turns
 from zpala.rl.models.normalizer import STATISTICS
+from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.metrics_log import format_return
 from zpala.runs.ranking import Outcome
 from zpala.runs.record import Record
 from zpala.runs.trained_models import (
     Parameters,
+    are_separate_runs,
     load_agents,
+    load_seeds,
     mean_parameters,
     record_of,
     wrapper_states_of,
@@ -162,8 +165,8 @@ class Evaluation:
         returns = ("mean return", "median", "std", "min", "max", "length")
         columns = ("agent", "episodes", *returns, *metrics[:METRICS_SHOWN], "distance from average")
         column_count = len(columns)
-        if len(self.scores) == 1:
-            column_count -= 1  # A single agent has no distance.
+        if self.scores[-1].node != MEAN:
+            column_count -= 1  # Only the nodes of one run have a distance.
         table = Table(
             *columns[:column_count],
             box=box.SIMPLE_HEAD,
@@ -213,6 +216,12 @@ class Played:
     env_steps: int = 0
 
 
+class _Agent(NamedTuple):
+    name: str
+    parameters: Parameters
+    wrapper_states: Sequence[WrapperState]
+
+
 def evaluate_runs(
     runs: Sequence[Path],
     *,
@@ -231,8 +240,11 @@ def evaluate_runs(
 ) -> Evaluation:
     """Plays episodes with the agent of every node that has a checkpoint, and with their average.
 
+    With the runs of several seeds, only the average of each run plays, and the last score has the
+    statistics over the seeds.
+
     Args:
-        runs: Run directories, one per machine, or the folder of one node or checkpoint.
+        runs: Run directories, one per machine or seed, or the folder of one node or checkpoint.
         episodes: Number of episodes for each agent.
         node: The only node to evaluate, named as in hosts.txt or as its directory. The distance is
             0 then.
@@ -261,15 +273,19 @@ def evaluate_runs(
             f"--device {device}: this machine shows {torch.cuda.device_count()} CUDA device(s). "
             "Use --device cpu."
         )
-    checkpoints, missing = load_agents(runs, node, checkpoint)
+    agents: list[_Agent]
+    are_seeds = are_separate_runs(runs)
+    if are_seeds:
+        by_seed, missing = load_seeds(runs, node, checkpoint)
+        checkpoints = [saved for group in by_seed.values() for saved in group]
+        agents = [_average(f"seed {number}", group) for number, group in by_seed.items()]
+    else:
+        checkpoints, missing = load_agents(runs, node, checkpoint)
+        agents = [_Agent(saved.node, saved.model, saved.wrapper_states) for saved in checkpoints]
+        if len(agents) > 1:
+            agents.append(_average(MEAN, checkpoints))
     record = record_of(*checkpoints)
     config = settings_for_playing(record, runs[0], overrides, trust=trust)
-    mean = mean_parameters(checkpoints)
-    agents: list[tuple[str, Parameters, Sequence[WrapperState]]] = [
-        (saved.node, saved.model, saved.wrapper_states) for saved in checkpoints
-    ]
-    if len(agents) > 1:
-        agents.append((MEAN, mean, wrapper_states_of(checkpoints)))
     scores: list[Score] = []
     metric_filter = MetricFilter()
     total = episodes * len(agents)
@@ -305,9 +321,11 @@ def evaluate_runs(
                 has_worked=has_worked or bool(scores),
                 watch=show_progress,
             )
-            distance = relative_distance(parameters, mean)
+            distance = 0.0 if are_seeds else relative_distance(parameters, agents[-1].parameters)
             scores.append(_score(name, played.episodes, distance, metric_filter))
             cut_off += played.cut_off
+    if are_seeds and len(scores) > 1:
+        scores.append(_score_of_seeds(scores))
     warning = ""
     if cut_off:
         warning = (
@@ -316,6 +334,29 @@ def evaluate_runs(
             "Give the environment a time limit, for example with environment.max_episode_steps."
         )
     return Evaluation(config.environment.id, not stochastic, tuple(scores), tuple(missing), warning)
+
+
+def _average(name: str, checkpoints: Sequence[Checkpoint]) -> _Agent:
+    return _Agent(name, mean_parameters(checkpoints), wrapper_states_of(checkpoints))
+
+
+def _score_of_seeds(scores: Sequence[Score]) -> Score:
+    """Returns the statistics over the seeds' mean returns. Only the seeds are independent."""
+    means = np.array([score.mean for score in scores])
+    return Score(
+        node=f"{len(scores)} seeds",
+        episodes=sum(score.episodes for score in scores),
+        mean=float(means.mean()),
+        median=float(np.median(means)),
+        std=float(means.std(ddof=1)),
+        minimum=float(means.min()),
+        maximum=float(means.max()),
+        length=float(np.mean([score.length for score in scores])),
+        distance=0.0,
+        metrics=metric_means(score.metrics for score in scores),
+        crashed_share=float(np.mean([score.crashed_share for score in scores])),
+        outcomes=(),
+    )
 
 
 def relative_distance(parameters: Parameters, mean: Parameters) -> float:

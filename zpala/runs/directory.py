@@ -2,8 +2,10 @@
 
 RUN/
   run.json config.toml hosts.txt    written by the first node, or by zpala launch
-  records/                          only with launch --peers: the launcher's record
-  unfetched                         only with launch --peers: the machines that may have newer files
+  records/                          only with launch --peers or --slurm: the launcher's record
+  unfetched                         the nodes on other machines whose end no launcher has seen
+  meeting/                          only if no hosts.txt lists the nodes, see ``meeting``
+  code/  slurm/                     only with launch --slurm, see ``frozen`` and ``cluster.slurm``
   stop                              written by zpala stop, for a launcher that watches the run
   nodes/<name>/
     run.json                        command, versions, host, start and end, see ``node_state``
@@ -49,6 +51,7 @@ RUNS = Path("runs")
 # The hosts.txt of a launched run begins with one of these lines.
 LAUNCH_HEADER = "# Written by zpala launch: all nodes on this machine.\n"
 PEERS_HEADER = "# Written by zpala launch --peers.\n"
+MEETING_HEADER = "# The nodes of this run meet in its folder meeting.\n"
 # In a run on other machines, this file names the nodes that may run, or have files that are not
 # fetched yet. It doesn't exist if there are none.
 UNFETCHED = "unfetched"
@@ -152,7 +155,8 @@ def create_node_directory(
 
     Args:
         config_toml: The content of config.toml, the resolved settings.
-        hosts_text: The content of hosts.txt, the list of nodes.
+        hosts_text: The content of hosts.txt, the list of nodes. It is "" if they meet in ``run``.
+            Nothing is locked then, because the meeting gives each name to one process.
         command: The command line for run.json. The default is that of this process.
         resume: Whether to reuse an existing directory. Then logs and metrics continue, and run.json
             lists the earlier processes.
@@ -172,10 +176,11 @@ def create_node_directory(
         if resume and path.is_dir():
             facts["earlier"] = _earlier_processes(path / "run.json")
         else:
-            path.mkdir()  # fails for the second of two nodes with the same name
-            if resume:
+            path.mkdir(exist_ok=not hosts_text)  # fails for the second of two nodes with one name
+            if resume and hosts_text:
                 _log_checkpoints_of_other_nodes(run, node)
-        lock(path)
+        if hosts_text:
+            lock(path)
         (path / STOP_REQUEST).unlink(missing_ok=True)
         write_run_files(run, config_toml=config_toml, hosts_text=hosts_text, command=command)
         # zpala status reads the addresses from the run's hosts.txt. Nodes may be appended during a

@@ -18,8 +18,8 @@ class NodeFollower:
     """Reads the lines that are added to metrics.jsonl and log.txt in a node's ``directory``."""
 
     def __init__(self, directory: Path) -> None:
-        self._metrics = _GrowingFile(directory / "metrics.jsonl")
-        self._log = _GrowingFile(directory / "log.txt")
+        self._metrics = GrowingFile(directory / "metrics.jsonl")
+        self._log = GrowingFile(directory / "log.txt")
         self._level = logging.INFO  # the level of the newest message
 
     def take_rows(self) -> list[dict[str, Any]]:
@@ -36,7 +36,7 @@ class NodeFollower:
         return lines
 
 
-class _GrowingFile:
+class GrowingFile:
     """Reads the lines that are appended to a file from now on. The file may not exist yet.
 
     It is opened anew for each read, so that following many nodes holds no file descriptors.

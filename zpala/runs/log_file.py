@@ -10,6 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+# A launcher sets this environment variable, because it shows both a node's stderr and its log.txt.
+FOLLOWED_VARIABLE = "ZPALA_LOG_FOLLOWED"
 FORMATTER = logging.Formatter(
     "%(asctime)s.%(msecs)03dZ %(levelname)s [%(threadName)s] %(message)s", "%Y-%m-%dT%H:%M:%S"
 )

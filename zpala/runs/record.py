@@ -16,7 +16,7 @@ import os
 from base64 import b64encode
 from collections.abc import Mapping
 from importlib.util import decode_source
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, Field
@@ -25,7 +25,7 @@ from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
 from zpala.runs.directory import package_versions, write_atomically
-from zpala.system.user_code.files import original_path, shipped_path
+from zpala.system.user_code.files import original_path, shipped_path, source_bytes
 from zpala.system.user_code.objects import comparable_name, is_stored_object, pickle_of
 from zpala.system.user_code.sources import checksum, source_files
 
@@ -61,6 +61,13 @@ class SourceFile(BaseModel, frozen=True):
     path: str
     checksum: str
     text: str
+
+    def content(self) -> bytes:
+        """Returns the recorded content. An unchanged file is read, to keep its encoding."""
+        path = Path(self.path)
+        if path.is_file() and checksum(path) == self.checksum:
+            return path.read_bytes()
+        return self.text.encode()
 
 
 class DataFile(BaseModel, frozen=True):
@@ -132,6 +139,14 @@ class Record(BaseModel, frozen=True):
         return [
             path for path in paths if os.path.isfile(path) and checksum(Path(path)) != paths[path]
         ]
+
+    def import_roots(self) -> list[Path]:
+        """Returns the folders from which the user's files are imported."""
+        folders = []
+        for name, source in self.sources.items():
+            depth = len([part for part in PurePosixPath(name).parts if not part.isdecimal()])
+            folders.append(Path(*Path(source.path).parts[:-depth]))
+        return list(dict.fromkeys(folders))
 
     def to_toml(self) -> str:
         """Serialises this record as a TOML document. ``parse_record`` is the inverse."""
@@ -297,7 +312,7 @@ def _source_file(path: Path) -> SourceFile:
     return SourceFile(
         path=original_path(str(path)),
         checksum=checksum(path),
-        text=decode_source(path.read_bytes()),
+        text=decode_source(source_bytes(path)),
     )
 
 

@@ -26,7 +26,8 @@ from zpala.runs.checkpoints import (
     refers_to_best,
 )
 from zpala.runs.directory import directory_name, node_directories
-from zpala.runs.record import Record, parse_record
+from zpala.runs.meeting import facts_of
+from zpala.runs.record import Record, describe_differences, parse_record
 from zpala.runs.trust import settings_for_playing
 from zpala.simulators.wrapper_state import WrapperState
 
@@ -234,6 +235,8 @@ def load_agents(
     directories = find_agents(runs, node, checkpoint)
     checkpoints, missing = load_checkpoints(directories)
     whole_runs = [run for run in map(named_folder, runs) if (run / "nodes").is_dir()]
+    if whole_runs and all(map(facts_of, whole_runs)):  # Their nodes come and go.
+        return checkpoints, []
     if node is not None or checkpoint == BEST or not whole_runs:
         return checkpoints, missing
     available = {name for directory in directories for name, _ in _model_folders(directory)}
@@ -248,6 +251,44 @@ def load_agents(
             f"Copy the nodes of other machines into {run / 'nodes'}, if they have trained."
         )
     return checkpoints, missing
+
+
+def are_separate_runs(runs: Sequence[Path]) -> bool:
+    """Returns whether ``runs`` are several runs, not the directories of one on several machines."""
+    folders = {named_folder(run.parent if refers_to_best(run) else run).resolve() for run in runs}
+    if len(folders) < 2:
+        return False
+    names = [name for folder in folders for name, _ in _model_folders(folder)]
+    return len(set(names)) < len(names) or all(map(facts_of, folders))
+
+
+def load_seeds(
+    runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
+) -> tuple[dict[int, list[Checkpoint]], list[str]]:
+    """Does ``load_agents`` for each of ``runs``, and returns the checkpoints by the run's seed.
+
+    A run that repeats a seed is left out with a message. Raises RunDirectoryError if the runs
+    differ in more than their seeds.
+    """
+    by_seed: dict[int, list[Checkpoint]] = {}
+    missing = []
+    first: Record | None = None
+    for run in {run.resolve(): run for run in runs}.values():
+        checkpoints, absent = load_agents([run], node, checkpoint)
+        record = record_of(*checkpoints)
+        first = first or record
+        differences = first.differences(record)
+        differences.pop("run.seed", None)
+        if differences:
+            raise RunDirectoryError(
+                f"{runs[0]} and {run} differ in more than their seeds: "
+                f"{describe_differences(differences)}. Evaluate one after the other."
+            )
+        seed = record.settings["run.seed"]
+        if by_seed.setdefault(seed, checkpoints) is not checkpoints:
+            absent = [f"{run} repeats the settings and the seed ({seed}) of another run."]
+        missing += absent
+    return dict(sorted(by_seed.items())), missing
 
 
 def load_with_warnings(

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from zpala.system.allocation import allocated_bytes
 from zpala.system.cgroups import group_folders
 
 POLL_INTERVAL_S: Final = 1.0
@@ -33,13 +34,13 @@ _log = logging.getLogger(__name__)
 
 
 def available_bytes(root: Path = Path("/")) -> int:
-    """Returns the total RAM in bytes, used or not: the machine's, or a container's lower limit.
+    """Returns the total RAM in bytes, used or not: the machine's, or a container's or job's.
 
     ``root`` is the root of the file system, which only tests change.
     """
     physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     limits = [limit for limit, _ in _cgroup_limits(root)]
-    return min([physical, *limits])
+    return min([physical, allocated_bytes() or physical, *limits])
 
 
 def free_bytes(root: Path = Path("/")) -> int:

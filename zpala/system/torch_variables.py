@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
+from zpala.system.allocation import allocated_cores
 from zpala.system.cgroups import available_cores, cpu_quota
 
 
@@ -16,10 +17,10 @@ def torch_variables() -> dict[str, str]:
     * Waiting OpenMP threads sleep instead of spinning. Otherwise nodes on one machine block each
       other's cores (two nodes with two threads each on two cores learned 20 to 140 times slower).
     * Large tensors use pages of 2 MB. This saves 2 to 9 % of an update of PPO with images.
-    * A container's quota limits the number of threads, because OpenMP and BLAS ignore the quota.
+    * A container or Slurm job limits the number of threads, because OpenMP and BLAS ignore both.
     """
     variables = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "0", "THP_MEM_ALLOC_ENABLE": "1"}
-    if cpu_quota() is not None:
+    if cpu_quota() is not None or allocated_cores() is not None:
         variables["OMP_NUM_THREADS"] = str(available_cores())
     return variables
 

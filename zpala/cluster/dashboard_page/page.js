@@ -74,8 +74,8 @@ function showRun(run, index) {
     running: `${running} of ${run.nodes.length}`,
   };
   const rows = run.nodes.map((node) => [
-    node.name, make("span", { class: kind(node) }, node.state), returnOf(node), number(node.env_steps), number(node.sps),
-    node.peers || "–", number(node.distance),
+    node.name, make("span", { class: kind(node) }, node.state + (node.reason ? ` (${node.reason})` : "")),
+    returnOf(node), number(node.env_steps), number(node.sps), node.peers || "–", number(node.distance),
   ]);
   return make("section", { class: "run", "aria-labelledby": `run${index}` },
     make("h2", { id: `run${index}` }, prefix(index) + run.name),

@@ -16,7 +16,6 @@ from typing import TypeVar
 
 from zpala.cluster.plan import Plan
 from zpala.cluster.reconciler import (
-    FINISHED_CODES,
     STOPPED_CODES,
     Fetch,
     NodeAction,
@@ -45,6 +44,7 @@ from zpala.cluster.remote.mirror import Mirror
 from zpala.cluster.remote.shipping import Shipment
 from zpala.config.toml_files import toml_tables
 from zpala.errors import (
+    FINISHED_CODES,
     ConfigError,
     Error,
     ExitCode,

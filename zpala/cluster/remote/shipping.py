@@ -10,7 +10,7 @@ import os
 import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 import xxhash
 from rich import filesize
@@ -21,11 +21,10 @@ from zpala.cluster.remote.files import Entry, Files, Folder, copy, digest_of
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError
 from zpala.gossip.hosts import Host
-from zpala.node.console import FOLLOWED_VARIABLE
 from zpala.runs.directory import RUNS
-from zpala.runs.record import DataFile, Record, SourceFile, parse_record
+from zpala.runs.log_file import FOLLOWED_VARIABLE
+from zpala.runs.record import DataFile, Record, parse_record
 from zpala.system.user_code.files import SHIPPED_VARIABLE, import_root
-from zpala.system.user_code.sources import checksum
 
 # A file holds a secret key if its first bytes have one of these. Names don't tell: the input files
 # of some simulators end in .key.
@@ -56,7 +55,7 @@ class Shipment:
         files = [*self._init_files, topology] if topology.is_absolute() else self._init_files
         contents: dict[str, Path | bytes] = {f"{messages.FILES}{file}": file for file in files}
         for source in record.sources.values():
-            contents[f"{messages.FILES}{source.path}"] = _recorded_content(source)
+            contents[f"{messages.FILES}{source.path}"] = source.content()
         contents[messages.RECORD] = plan.record.encode()
         contents[messages.CONFIG] = self._config().encode()
         contents[messages.HOSTS] = plan.hosts_text.encode()
@@ -173,18 +172,6 @@ def _entry(content: Path | bytes) -> Entry:
     return Entry(content.stat().st_size, digest_of(content), os.access(content, os.X_OK))
 
 
-def _recorded_content(source: SourceFile) -> bytes:
-    """Returns the content that a user's source file had when the run was started.
-
-    This way, a node that joins after an edit gets the same code as its peers. An unchanged file is
-    read from disk, to keep its encoding.
-    """
-    path = Path(source.path)
-    if path.is_file() and checksum(path) == source.checksum:
-        return path.read_bytes()
-    return source.text.encode()
-
-
 def _search_folders(record: Record, cwd: Path) -> list[Path]:
     """Returns the folders to add to a remote node's PYTHONPATH, so it can import the user's code.
 
@@ -198,8 +185,4 @@ def _search_folders(record: Record, cwd: Path) -> list[Path]:
             if is_file:
                 path = Path(f"{file}.py")
                 searched |= {path.parent, import_root(path)}
-    folders = []
-    for name, source in record.sources.items():
-        depth = len([part for part in PurePosixPath(name).parts if not part.isdecimal()])
-        folders.append(Path(*Path(source.path).parts[:-depth]))
-    return [folder for folder in dict.fromkeys(folders) if folder not in searched]
+    return [folder for folder in record.import_roots() if folder not in searched]

@@ -33,6 +33,9 @@ SCRIPT = sys.modules["__main__"]  # the main module of the program that imports 
 # On a machine of ``zpala launch --peers``, this environment variable names the folder that the
 # user's files were copied to. Below that folder, they have their original paths.
 SHIPPED_VARIABLE = "SHIPPED_BY_ZPALA"
+# In a job of ``zpala launch --slurm``, this one names the folder with the copies whose text runs in
+# place of the originals'; see ``zpala.runs.frozen``.
+FROZEN_VARIABLE = "FROZEN_BY_ZPALA"
 PACKAGE = Path(__file__).resolve().parents[2]
 
 # In a checkout, zpala's topologies lie beside the package.
@@ -76,6 +79,19 @@ def shipped_path(path: str) -> str:
 def original_path(path: str) -> str:
     """Returns the launcher's path for a shipped file. It is the inverse of ``shipped_path``."""
     return path.removeprefix(os.environ.get(SHIPPED_VARIABLE, ""))
+
+
+def source_bytes(path: str | Path) -> bytes:
+    """Returns the content of a Python file of the user, or of its frozen copy. Raises OSError."""
+    return Path(_frozen_copy(path) or path).read_bytes()
+
+
+def _frozen_copy(path: str | Path) -> str | None:
+    root = os.environ.get(FROZEN_VARIABLE)
+    if root is None or not belongs_to_user(Path(path)):
+        return None
+    copy = root + os.path.realpath(path)
+    return copy if os.path.isfile(copy) else None
 
 
 def absolute_file(name: str) -> str:
@@ -185,7 +201,7 @@ def forget_edited_files() -> None:
     """
     for module, (path, text) in list(_imported_texts.items()):
         with suppress(OSError):
-            if path.read_bytes() != text:
+            if source_bytes(path) != text:
                 sys.modules.pop(module, None)
 
 
@@ -207,6 +223,13 @@ def searched_first(*folders: str) -> Iterator[None]:
                 sys.path.remove(folder)
 
 
+class _FrozenLoader(SourceFileLoader):
+    """Imports the frozen text of a module that the user's code imports."""
+
+    def get_code(self, fullname: str) -> CodeType:
+        return self.source_to_code(source_bytes(self.path), self.path)
+
+
 class _Loader(SourceFileLoader):
     """Imports a file of the user, without bytecode cache and with its folder on ``sys.path``."""
 
@@ -216,7 +239,7 @@ class _Loader(SourceFileLoader):
         The cache misses an edit that keeps the file's size and is made in the same second as the
         previous one.
         """
-        text = self.get_data(self.path)
+        text = source_bytes(self.path)
         _imported_texts[fullname] = Path(self.path), text
         return self.source_to_code(text, self.path)
 
@@ -246,12 +269,12 @@ class _Finder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Returns the import spec of a user's file or folder, or None for any other module.
+        """Returns the import spec of a user's file or folder. Other modules are left to Python.
 
         A user's file has the name ``zpala.system.user_code.files.<hash of its folder>.<file>``.
         """
         if not fullname.startswith(f"{__name__}."):
-            return None
+            return self._frozen_spec(fullname, path) if FROZEN_VARIABLE in os.environ else None
         name = fullname.removeprefix(f"{__name__}.")
         if "." not in name:
             root = next((folder for folder in sys.path if _digest(folder) == name), None)
@@ -264,6 +287,17 @@ class _Finder(MetaPathFinder):
         if file_spec is not None and isinstance(file_spec.loader, SourceFileLoader):
             file_spec.loader = _Loader(fullname, file_spec.loader.path)
         return file_spec
+
+    def _frozen_spec(self, fullname: str, path: Sequence[str] | None) -> ModuleSpec | None:
+        """Returns what the later finders find, with the frozen text if the module has one."""
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            find = getattr(finder, "find_spec", None)
+            spec: ModuleSpec | None = find and find(fullname, path)
+            if spec is not None:
+                if isinstance(spec.loader, SourceFileLoader) and _frozen_copy(spec.loader.path):
+                    spec.loader = _FrozenLoader(fullname, spec.loader.path)
+                return spec
+        return None
 
 
 def _digest(folder: str) -> str:

@@ -20,7 +20,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from zpala.system.paths import user_path
-from zpala.system.user_code.files import belongs_to_user, import_root
+from zpala.system.user_code.files import belongs_to_user, import_root, source_bytes
 from zpala.system.user_code.objects import header_of, is_stored_object
 
 # Matches the string in gymnasium.register(entry_point="package.module:Class").
@@ -81,7 +81,7 @@ def source_files(names: Iterable[str]) -> dict[str, Path]:
 
 def checksum(path: Path) -> str:
     """Returns the SHA-256 of a source file in hex digits. Windows line endings don't change it."""
-    return hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
+    return hashlib.sha256(source_bytes(path).replace(b"\r\n", b"\n")).hexdigest()
 
 
 def _named(name: str) -> Iterator[_Source]:
@@ -115,7 +115,7 @@ def _named(name: str) -> Iterator[_Source]:
 def _imported_by(source: _Source) -> Iterator[_Source]:
     """Yields the files that the code of ``source`` imports."""
     try:
-        tree = ast.parse(source.path.read_bytes())
+        tree = ast.parse(source_bytes(source.path))
     except (SyntaxError, ValueError):  # it can't be imported either
         return
     for module in _imports(tree):

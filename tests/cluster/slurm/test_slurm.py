@@ -1,0 +1,167 @@
+"""``zpala launch --slurm`` and ``--peers slurm:`` on a real Slurm, as a user who isn't root."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import signal
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.slurm.cluster import LIMIT_S, ROOT, SlurmCluster, obstacle, wait_until
+from zpala.errors import ExitCode
+from zpala.runs.checkpoints import newest_state
+
+OBSTACLE = obstacle()
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE))]
+
+ENVIRONMENT = """
+import os, pathlib, signal, time
+import gymnasium
+import helper
+
+def make(dies=False):
+    if dies and "SLURM_JOB_ID" in os.environ:
+        os.kill(os.getpid(), signal.SIGKILL)
+    assert pathlib.Path(__file__).with_name("roads.xml").exists() and os.path.exists("roads.xml")
+    helper.start_solver()
+    return gymnasium.wrappers.TransformReward(gymnasium.make("CartPole-v1"), lambda reward: time.sleep(0.01) or reward)
+"""
+HELPER = "def start_solver():\n    pass\n"
+SMALL = "--env env.py:make --workers 0 --num-envs 2 --set run.log_interval_s=1"
+
+
+@pytest.fixture(scope="module")
+def started() -> Iterator[SlurmCluster]:
+    with closing(SlurmCluster()) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(started: SlurmCluster) -> SlurmCluster:
+    started.run("scancel --me")
+    wait_until(lambda: not started.jobs())
+    shutil.rmtree(started.home / "runs", ignore_errors=True)
+    for name, text in {"env.py": ENVIRONMENT, "helper.py": HELPER, "roads.xml": ""}.items():
+        (started.home / name).write_text(text)
+    return started
+
+
+def wait_for_line(file: Path, pattern: str, count: int = 1) -> list[str]:
+    """Returns the matches of ``pattern`` in a growing ``file``, once there are ``count``."""
+
+    def matches() -> list[str]:
+        found = re.findall(pattern, file.read_text()) if file.exists() else []
+        return found if len(found) >= count else []
+
+    return wait_until(matches)
+
+
+def test_a_run_outlives_its_jobs_and_belongs_to_its_owner(cluster: SlurmCluster) -> None:
+    run = cluster.home / "runs/a"
+    launch = f"zpala launch {SMALL} --run-dir runs/a --slurm '-p spare -x node[3-4] -c 4 -t 20'"
+    cluster.run(f"{launch} -n 3 --detach")
+    (cluster.home / "helper.py").write_text("raise SystemExit('the edited code runs')")
+    wait_for_line(run / "nodes/n1/metrics.jsonl", '"gossip/averaged": ?1')
+    wait_until(lambda: re.search(r"n1 +running +\d+ +node[12] .* 1/1 peers\s+n2 +queued \(\w+", cluster.run("zpala status runs/a")))
+
+    # Another member of the group can read the run, but neither joins nor stops it.
+    assert "belongs to another user" in cluster.run("zpala node --peers dir:runs/a", user="eve", status=ExitCode.SECURITY)
+    assert "refused" in cluster.run("zpala stop runs/a", user="eve", status=ExitCode.NETWORK)
+    assert cluster.run("find runs/a/ -writable ! -name '*.out'", user="eve") == ""
+    assert [state for _, state, _ in cluster.jobs().values()].count("RUNNING") == 2
+
+    # A node that is killed comes back in its job.
+    cluster.send("zpala node .* --name n1$", signal.SIGKILL)
+    assert len(set(wait_for_line(run / "slurm/n1.out", r"job (\d+) starts the node", 2))) == 1
+    wait_for_line(run / "nodes/n0/log.txt", "n1 has restarted")
+
+    # A job that is cancelled stays so. One that is preempted comes back, although its partition cancels it.
+    jobs = cluster.jobs()
+    (cluster.home / "helper.py").unlink()
+    cluster.run(f"scancel {jobs['s1-n2'][0]} {jobs['s1-n1'][0]}")
+    cluster.run(f"sbatch -p urgent -w {jobs['s1-n0'][2]} -c 4 -o /dev/null --wrap true", user="eve")
+    wait_for_line(run / "slurm/n0.out", "DUE TO PREEMPTION")
+    wait_for_line(run / "slurm/n0.out", "starts the node", 2)
+    (cluster.home / "helper.py").write_text(HELPER)
+    wait_for_line(run / "nodes/n0/log.txt", "resuming from")
+    assert cluster.jobs().keys() == {"s1-n0"}
+
+    # The same command returns to the run, with another number of nodes. Ctrl-C stops it.
+    watcher = cluster.start(f"exec {launch} -n 2")
+    watcher.wait_for("continuing this run", LIMIT_S)
+    watcher.wait_for("peers 1/1", LIMIT_S)
+    assert cluster.jobs()["s1-n0"][0] == jobs["s1-n0"][0]
+    cluster.send("zpala launch", signal.SIGINT)
+    watcher.wait_for("stopped by Ctrl-C")
+    assert watcher.end() == ExitCode.INTERRUPTED
+    wait_until(lambda: not cluster.jobs())
+
+    # The end of the run cancels the jobs that wait, although nobody watches.
+    budget = 1000 + max(state["cluster_env_steps"] for state in map(newest_state, run.glob("nodes/*")) if state)
+    cluster.run(f"zpala launch runs/a --resume -n 4 --total-env-steps {budget} --detach")
+    wait_until(lambda: not cluster.jobs())
+    assert not (run / "nodes/n3").exists()
+    spent = max(state["cluster_env_steps"] for state in map(newest_state, run.glob("nodes/*")) if state)
+    assert budget <= spent < budget + 500
+    assert "finished: budget spent" in cluster.run("zpala launch runs/a --resume")
+    assert not cluster.jobs()
+
+
+def test_a_job_stops_its_node_before_the_time_limit_and_comes_back_where_slurm_allows_it(cluster: SlurmCluster) -> None:
+    runs = cluster.home / "runs"
+    cluster.run(f"zpala launch {SMALL} --run-dir runs/a -n 1 --slurm '-t 2' --detach")
+    watcher = cluster.start(f"zpala launch {SMALL} --run-dir runs/b --seed 2 -n 1 --slurm '-t 2 --no-requeue'")
+    watcher.wait_for("will not requeue", LIMIT_S)
+    watcher.wait_for("doesn't requeue the job .*repeat the command", LIMIT_S)
+    assert watcher.end() == ExitCode.STOPPED
+    assert newest_state(runs / "b/nodes/n0")
+    wait_for_line(runs / "a/nodes/n0/log.txt", "resuming from .*final")
+    assert "TIME LIMIT" not in (runs / "a/slurm/n0.out").read_text()
+    assert cluster.run("zpala stop runs/a").endswith("n0: stopped\n")
+    wait_until(lambda: not cluster.jobs())
+
+
+def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster) -> None:
+    launch = f"zpala launch {SMALL} --total-env-steps 400 -n 1 --seeds 1,3 --slurm ''"
+    cluster.run(f"{launch} --detach")
+    assert cluster.jobs().keys() == {"s1-n0", "s3-n0"}
+    runs = cluster.run(launch).rpartition("zpala plot ")[2].split()[:2]
+    assert sorted(path.name for path in (cluster.home / "runs").iterdir()) == [*(Path(run).name for run in runs), "latest"]
+    first, second, both = json.loads(cluster.run("zpala eval runs/* --episodes 2 --json 2>/dev/null"))["scores"]
+    assert (first["node"], second["node"], both["node"]) == ("seed 1", "seed 3", "2 seeds")
+    assert both["mean"] == pytest.approx((first["mean"] + second["mean"]) / 2)
+
+
+def test_refusals_leave_nothing_behind_and_failures_are_not_requeued_forever(cluster: SlurmCluster) -> None:
+    (cluster.home / "bin").mkdir()
+    (cluster.home / "bin/sbatch").write_text('#!/bin/bash\n[[ $* == *n4.sh ]] && set -- -p none "$@"\nexec /usr/bin/sbatch "$@"\n')
+    (cluster.home / "bin/sbatch").chmod(0o755)
+    refused = cluster.run("PATH=$PWD/bin:$PATH zpala launch -n 8 --slurm ''", status=ExitCode.USAGE)
+    assert re.search("refused the job of n4.*invalid partition specified: none", refused, re.DOTALL)
+    assert cluster.run("squeue --noheader --states CANCELLED --format %o").count("__slurm__001/slurm/n") >= 4
+    assert not cluster.jobs()
+    assert not (cluster.home / "runs").exists()
+
+    unshared = cluster.start(f"zpala launch -n 2 --run-dir {cluster.local}/run --slurm ''")
+    dying = cluster.start(f"zpala launch {SMALL} --env-arg dies=true -n 1 --slurm ''")
+    unshared.wait_for("must share that directory", LIMIT_S)
+    dying.wait_for("3 starts in a row have added no env_steps.*SIGKILL", LIMIT_S)
+    assert (unshared.end(), dying.end()) == (ExitCode.USAGE, ExitCode.UNEXPECTED)
+    wait_until(lambda: not cluster.jobs())
+
+
+def test_the_tasks_of_a_batch_script_meet_without_host_names_and_start_their_own_steps(cluster: SlurmCluster) -> None:
+    solver = "srun -N1 -n2 -w $(hostname) true && ! env | grep -E '^SLURM_(STEP_ID|NODELIST)='"
+    (cluster.home / "helper.py").write_text(
+        f"import subprocess\ndef start_solver():\n    subprocess.run({solver!r}, shell=True, check=True)\n"
+    )
+    cluster.run(f"sbatch -N2 -c2 {ROOT}/examples/slurm.sbatch {SMALL} --run-dir runs/a")
+    for name in ("n0", "n1"):
+        wait_for_line(cluster.home / "runs/a/nodes" / name / "metrics.jsonl", '"gossip/averaged": ?1')
+        wait_for_line(cluster.home / "runs/a/nodes" / name / "log.txt", r"\(10\.89\.0\.\d\)[^$]*allocated 2 core")
+    assert cluster.run("zpala stop runs/a").endswith("n0: stopped\nn1: stopped\n")

@@ -1,0 +1,245 @@
+"""A launch on Slurm: submits the jobs of a run or finds them again, and watches them.
+
+The jobs are submitted on hold, and released when Slurm has accepted all of them and the run is
+frozen. So a refusal leaves nothing behind, and changes nothing in a run that exists.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import shlex
+import shutil
+import sys
+import time
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from zpala.cluster.launch_display import Display
+from zpala.cluster.loop import Loop, sight
+from zpala.cluster.machines import changed_settings, exported, refuse_changes, warn_of_edits
+from zpala.cluster.plan import Machines, find_plan, new_plan
+from zpala.cluster.reconciler import Goal, Wanted, first_seen
+from zpala.cluster.slurm.commands import FOLDER, Queue, call, job_file, stop_job
+from zpala.cluster.slurm.node import SlurmNode
+from zpala.cluster.watch import Watch
+from zpala.errors import ConfigError, Error, NetworkError, RunDirectoryError
+from zpala.node.resume import Command
+from zpala.runs.directory import RUNS, UNFETCHED, unwritable, write_atomically, write_run_files
+from zpala.runs.frozen import freeze, protect
+from zpala.runs.meeting import Meeting, RunFacts, hosts_of, node_name, open_meeting
+from zpala.runs.record import add_revision, newest_record
+
+CHECKPOINT_S = 60.0  # A job stops its node this long before its time limit.
+REPLAY_CHECKPOINT_S = 600.0
+# zpala couldn't find or release the jobs with these options of sbatch.
+_REFUSED_OPTIONS = {
+    "-a|--array": "Use -n for the number of nodes, and --seeds for several runs",
+    "-M|--clusters?": "Set the variable SLURM_CLUSTERS, so that all commands of Slurm use it",
+    "-W|--wait|--wrap|--test-only": "Leave it out. --dry-run prints the script",
+}
+
+_log = logging.getLogger(__name__)
+
+
+def sbatch_options(text: str) -> list[str]:
+    """Splits the value of ``--slurm`` as a shell does. Raises ConfigError if it can't be used."""
+    try:
+        options = shlex.split(text)
+    except ValueError as error:
+        raise ConfigError(f"--slurm {text}: {error}. Write the options as for sbatch.") from None
+    for option in options:
+        name = option.partition("=")[0] if option.startswith("--") else option[:2]
+        for pattern, advice in _REFUSED_OPTIONS.items():
+            if re.fullmatch(pattern, name):
+                raise ConfigError(f"--slurm: zpala can't use {name}. {advice}.")
+    return options
+
+
+class SlurmRun:
+    """Runs ``command`` as Slurm jobs, in the locked directory ``run``.
+
+    Call ``submit`` for every rank, then ``release``, then ``watch``. Before ``release``, ``close``
+    cancels the new jobs, and deletes the directory of a new run.
+
+    Raises:
+        ConfigError: Slurm's commands are missing, or sbatch refuses a job.
+        NetworkError: Slurm doesn't answer.
+        RunDirectoryError: The directory can't be used, or the command changes a run that runs.
+    """
+
+    def __init__(self, command: Command, run: Path, machines: Machines, display: Display) -> None:
+        self.display = display
+        self._command = command
+        self._run = run
+        self._machines = machines
+        self._is_new = os.listdir(run) == ["hosts.txt"]
+        self._queue = Queue(run)
+        self._submitted: set[int] = set()
+        self._attaches = False
+        self._is_released = False
+
+    def open(self) -> None:
+        """Finds the run's jobs, and decides whether the command returns to them or starts anew."""
+        run = self._run
+        machines = self._machines
+        self._facts = RunFacts(open_meeting(run).id, len(self.display.nodes))
+        plan = find_plan(run) or new_plan(run, remote=True).model_copy(
+            update={"id": self._facts.id}
+        )
+        if machines.slurm is None and plan.slurm is None:
+            raise ConfigError(f"{run}: give the options of its jobs with --slurm.")
+        plan.slurm = plan.slurm if machines.slurm is None else machines.slurm
+        plan.python = machines.python or plan.python
+        plan.setup = machines.setup or plan.setup
+        plan.variables |= exported(machines.export)
+        self._plan = plan
+        jobs = {} if machines.dry_run and self._is_new else self._queue.by_rank()
+        self._alive = {rank: job for rank, job in jobs.items() if not job.has_ended}
+        before = newest_record(run)
+        changes = "" if before is None else changed_settings(before, self._command.record)
+        self._is_finished = not changes and Meeting(run).listing().is_finished()
+        self._attaches = before is not None and (bool(self._alive) or self._is_finished)
+        if before is not None:
+            refuse_changes(run, changes if self._attaches else "")
+            warn_of_edits(before, self._command.record, attaches=self._attaches)
+
+    def script(self, rank: int) -> str:
+        """Returns the batch script of the node ``rank``."""
+        plan = self._plan
+        config = self._command.config
+        output = str(job_file(self._run, rank, ".out")).replace("%", "%%")
+        keeps_replay = getattr(config.algorithm, "keep_replay", False)
+        checkpoint_s = REPLAY_CHECKPOINT_S if keeps_replay else CHECKPOINT_S
+        job = ["-P", "-m", "zpala.cluster.slurm.job", self._run.resolve(), rank, checkpoint_s]
+        python = os.path.expanduser(plan.python or sys.executable)
+        lines = [
+            # The command "module" may exist only in a login shell.
+            "#!/bin/bash -l" if plan.setup else "#!/bin/bash",
+            f"#SBATCH --job-name=zpala-s{config.run.seed}-{node_name(rank)}",
+            f"#SBATCH --output={shlex.quote(output)}",
+            "#SBATCH --open-mode=append",
+            "#SBATCH --requeue",
+            *([f"#SBATCH {plan.slurm}"] if self._machines.dry_run and plan.slurm else []),
+            f"cd {shlex.quote(str(plan.cwd if self._attaches else Path.cwd()))} || exit",
+            *([f"{{ {plan.setup}\n}} || exit"] if plan.setup else []),
+            f"exec {shlex.join(map(str, [python, *job]))}",
+        ]
+        return "\n".join(lines) + "\n"
+
+    def submit(self, rank: int) -> None:
+        """Submits the job of the node ``rank`` on hold, unless it has one or the run is over."""
+        if rank in self._alive or self._is_finished or self._machines.dry_run:
+            return
+        script = job_file(self._run, rank, ".sh")
+        options = sbatch_options(self._plan.slurm or "")
+        self._submitted.add(rank)
+        try:
+            script.parent.mkdir(0o755, exist_ok=True)
+            script.touch(0o600)  # The line of --setup may hold a secret.
+            script.write_text(self.script(rank), encoding="utf-8")
+            _, notices = call(
+                "sbatch", "--hold", *options, str(script), variables=self._plan.variables
+            )
+        except OSError as error:
+            raise unwritable(self._run, error) from None
+        except NetworkError as refusal:
+            raise ConfigError(
+                f"sbatch has refused the job of {node_name(rank)}, so none was started:\n{refusal}"
+            ) from None
+        finally:
+            with suppress(OSError):
+                script.unlink()  # Slurm has its own copy.
+        self.display.note(node_name(rank), notices)
+
+    def release(self) -> None:
+        """Freezes the run unless it is under way, lets its jobs start, and stops surplus ones."""
+        try:
+            self._save()
+        except OSError as error:
+            raise unwritable(self._run, error) from None
+        if self._machines.dry_run:
+            self._is_released = True
+            return
+        self._queue.forget()
+        jobs = {rank: job for rank, job in self._queue.by_rank().items() if not job.has_ended}
+        if missing := sorted(self._submitted - jobs.keys()):
+            raise ConfigError(
+                f"squeue doesn't list a job for {node_name(missing[0])}. --slurm may hold only "
+                "options of sbatch, and no script."
+            )
+        held = [job.id for job in jobs.values() if job.reason == "JobHeldUser"]
+        if held:
+            call("scontrol", "release", ",".join(held))
+        self._is_released = True
+        for rank in filter(lambda rank: rank >= self._facts.nodes, jobs):
+            stop_job(jobs[rank])
+        self._queue.forget()
+        if not all(job.may_requeue for job in jobs.values()):
+            _log.warning("Slurm will not requeue these jobs. After their end, repeat the command")
+
+    def watch(self, goal: Goal, stop_s: float) -> tuple[int, Goal]:
+        """Follows the jobs, and returns the exit status with the goal that signals have left."""
+        nodes = [
+            SlurmNode(self._run, host, self._queue) for host in hosts_of((), self._facts.nodes)
+        ]
+        now = time.monotonic()
+        seen = [first_seen(node.host.rank, sight(node), now) for node in nodes]
+        for rank in self._submitted:
+            seen[rank] = replace(seen[rank], starts=(now,))
+        watch = Watch(self._run, nodes, Wanted(goal, now, stop_s, starts=False), self.display)
+        with self.display, closing(Loop(nodes, seen, begun=True)) as loop:
+            self.display.introduce()
+            observed = watch.run(loop)
+            if not any(node.last.is_alive or node.last.problem for node in observed.nodes):
+                with suppress(OSError):
+                    (self._run / UNFETCHED).unlink()
+            return watch.summarise(observed), watch.wanted.goal
+
+    def close(self) -> None:
+        if self._is_released:
+            return
+        if self._submitted:
+            self._cancel_new_jobs()
+        if self._is_new:
+            with suppress(RunDirectoryError):
+                if (plan := find_plan(self._run)) is not None:
+                    plan.discard()
+            shutil.rmtree(self._run, ignore_errors=True)
+            with suppress(OSError):
+                if not (RUNS / "latest").exists():
+                    (RUNS / "latest").unlink(missing_ok=True)
+                RUNS.rmdir()
+
+    def _cancel_new_jobs(self) -> None:
+        """Asks Slurm for them, because sbatch may have been interrupted before it told an id."""
+        earlier = {job.id for job in self._alive.values()}
+        try:
+            jobs = [job for job in self._queue.all_jobs() if not job.has_ended]
+            if new := [job.id for job in jobs if job.id not in earlier]:
+                call("scancel", *new)
+        except Error as error:
+            _log.warning("jobs of %s may be left on hold; cancel them. %s", self._run, error)
+
+    def _save(self) -> None:
+        run = self._run
+        plan = self._plan
+        command = self._command
+        (run / FOLDER).mkdir(0o755, exist_ok=True)
+        for rank in self._submitted:  # Its count of fruitless starts begins anew.
+            job_file(run, rank, ".json").unlink(missing_ok=True)
+        write_atomically(run / "hosts.txt", self._facts.hosts_text)
+        write_atomically(run / UNFETCHED, "\n".join(self.display.nodes) + "\n")
+        if not self._attaches:
+            plan.cwd = Path.cwd()
+            freeze(run, add_revision(run, command.record))
+            Meeting(run).reopen()
+            # The directory may be moved between two launches.
+            config_toml = command.config.with_run(directory=None).to_toml()
+            write_run_files(
+                run, config_toml=config_toml, hosts_text=self._facts.hosts_text, resume=True
+            )
+        protect(run)
+        plan.save()

@@ -1,0 +1,214 @@
+"""Calls Slurm's own commands, and reads their output.
+
+No file holds the ids of a run's jobs. squeue lists each job with the path of its script, so a copy
+of a run directory has no jobs, and a job is found even if its launcher was killed.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from zpala.errors import ConfigError, NetworkError
+from zpala.runs.meeting import node_name, rank_of
+from zpala.system.stdio import printable
+
+FOLDER = "slurm"
+LIMIT_S = 120.0  # A busy controller makes sbatch try again for up to two minutes.
+# Sites ask programs to call squeue rarely, so the pause grows while nothing happens.
+PAUSES_S = (1.0, 30.0)
+_FIELDS = ("JobID", "State", "Reason", "BatchHost", "Requeue", "exit_code", "PreemptTime")
+_FORMAT = ",".join(f"{field}:|" for field in (*_FIELDS, "TimeLimit", "TimeLeft", "Command"))
+_RUNNING = frozenset({"RUNNING", "CONFIGURING", "RESIZING", "SIGNALING"})
+_ENDING = frozenset({"COMPLETING", "STAGE_OUT"})
+_FAILED = frozenset({"FAILED", "BOOT_FAIL", "NODE_FAIL", "OUT_OF_MEMORY"})
+_ENDED = _FAILED | {"COMPLETED", "CANCELLED", "DEADLINE", "PREEMPTED", "REVOKED", "TIMEOUT"}
+
+
+class Job(NamedTuple):
+    """A line of squeue.
+
+    Attributes:
+        state: Slurm's word, such as PENDING.
+        reason: Slurm's reason for that state, such as Priority, or "".
+        may_requeue: Whether Slurm allows the job to be requeued.
+        exit_code: The exit status of its script, or 0 if a signal or Slurm itself has ended it.
+        limit_s: Its time limit, or None if it has none.
+        left_s: The rest of that time.
+        script: The path from which it was submitted.
+    """
+
+    id: str
+    state: str
+    reason: str
+    machine: str
+    may_requeue: bool
+    exit_code: int
+    is_preempted: bool
+    limit_s: int | None
+    left_s: int
+    script: Path
+
+    @property
+    def is_running(self) -> bool:
+        return self.state in _RUNNING
+
+    @property
+    def is_ending(self) -> bool:
+        return self.state in _ENDING
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state in _ENDED
+
+    @property
+    def has_failed(self) -> bool:
+        return self.state in _FAILED
+
+
+def call(*command: str, variables: Mapping[str, str] | None = None) -> tuple[str, str]:
+    """Runs a command of Slurm with further environment ``variables``; returns stdout and stderr.
+
+    Raises:
+        ConfigError: There is no such command.
+        NetworkError: It has failed, and the message has its words. Or it has not answered.
+    """
+    # The user's defaults would hide jobs or ask questions, and a job's variables describe that job.
+    hidden = re.compile(r"ZPALA_|SQUEUE_|SCANCEL_|SLURM_(?!CONF|CLUSTERS|JWT)")
+    environ = {name: value for name, value in os.environ.items() if not hidden.match(name)}
+    try:
+        result = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            env=environ | dict(variables or {}),
+            timeout=LIMIT_S,
+            check=False,
+        )
+    except OSError as error:
+        raise ConfigError(
+            f"can't run Slurm's command {command[0]} ({error.strerror}). Give this command on a "
+            "login machine of the cluster, where Slurm is in PATH."
+        ) from None
+    except subprocess.TimeoutExpired:
+        raise NetworkError(f"{command[0]} has not answered within {LIMIT_S:g} s.") from None
+    words = "\n".join(map(printable, result.stderr.strip().splitlines()))
+    # scancel reports a job of another user, and still ends with 0.
+    if result.returncode or ("permission denied" in words and command[0] == "scancel"):
+        raise NetworkError(words or f"{command[0]} has ended with exit status {result.returncode}.")
+    return result.stdout, words
+
+
+def list_jobs(selection: str) -> list[Job]:
+    """Returns the jobs that an option of squeue selects, also those that have just ended."""
+    lines, _ = call("squeue", "--noheader", "--all", "--states=all", selection, f"-O{_FORMAT}")
+    return [job for job in map(parse_job, lines.splitlines()) if job is not None]
+
+
+def parse_job(line: str) -> Job | None:
+    """Returns the job in a line of ``list_jobs``, or None for another line."""
+    fields = line.removesuffix("|").split("|", len(Job._fields) - 1)
+    if len(fields) != len(Job._fields) or not fields[0].isdecimal():
+        return None
+    number, state, reason, machine, requeue, status, preempted_at, limit, left, script = fields
+    # Slurm gives the exit status as "STATUS:SIGNAL", or as the system call wait does.
+    digits, is_split, _ = status.partition(":")
+    exit_code = int(digits) if digits.isdecimal() else 0
+    if not is_split:
+        exit_code = exit_code // 256 if exit_code % 256 == 0 else 0
+    return Job(
+        number,
+        state,
+        "" if reason == "None" else printable(reason),
+        printable(machine),
+        may_requeue=requeue != "0",
+        exit_code=exit_code,
+        is_preempted=preempted_at not in ("", "N/A", "None"),
+        limit_s=_seconds(limit),
+        left_s=_seconds(left) or 0,
+        script=Path(script),
+    )
+
+
+def _seconds(duration: str) -> int | None:
+    """Converts [[DAYS-]HOURS:]MINUTES:SECONDS. Returns None for a word such as UNLIMITED."""
+    match = re.fullmatch(r"(?:(?:(\d+)-)?(\d+):)?(\d+):(\d+)", duration)
+    if match is None:
+        return None
+    days, hours, minutes, seconds = (int(part or 0) for part in match.groups())
+    return ((24 * days + hours) * 60 + minutes) * 60 + seconds
+
+
+def job_file(run: Path, rank: int, suffix: str) -> Path:
+    """Returns the absolute path of a job's script (".sh"), output (".out") or note (".json")."""
+    return run.resolve() / FOLDER / f"{node_name(rank)}{suffix}"
+
+
+class Queue:
+    """The jobs of the run directory ``run``. Several threads share one call of squeue."""
+
+    def __init__(self, run: Path) -> None:
+        self._folder = run.resolve() / FOLDER
+        self._owner = run.stat().st_uid
+        self._lock = threading.Lock()
+        self._jobs: Sequence[Job] = ()
+        self._error: NetworkError | None = None
+        self._asked_at = float("-inf")
+        self._changed_at = time.monotonic()
+
+    def all_jobs(self) -> list[Job]:
+        """Asks Slurm for the jobs now. It raises the errors of ``call``."""
+        jobs = list_jobs(f"--user={self._owner}")
+        return [job for job in jobs if job.script.parent == self._folder]
+
+    def by_rank(self) -> dict[int, Job]:
+        """Returns each node's job that hasn't ended, or else its newest. It may be seconds old."""
+        with self._lock:
+            now = time.monotonic()
+            shortest_s, longest_s = PAUSES_S
+            if now - self._asked_at >= min(
+                max((now - self._changed_at) / 4, shortest_s), longest_s
+            ):
+                self._ask()
+            if self._error is not None:
+                raise self._error
+            jobs = sorted(self._jobs, key=lambda job: (not job.has_ended, int(job.id)))
+        ranks = (rank_of(job.script.stem) for job in jobs)
+        return {rank: job for rank, job in zip(ranks, jobs, strict=True) if rank is not None}
+
+    def expect_change(self) -> None:
+        """Makes the next calls ask Slurm more often, because a job is about to change its state."""
+        self._changed_at = time.monotonic()
+
+    def forget(self) -> None:
+        """Makes the next call ask Slurm, because this process has changed the jobs."""
+        self.expect_change()
+        self._asked_at = float("-inf")
+
+    def _ask(self) -> None:
+        before = [(job.id, job.state) for job in self._jobs]
+        try:
+            self._jobs = self.all_jobs()
+            self._error = None
+        except NetworkError as error:
+            self._error = error
+        self._asked_at = time.monotonic()
+        if [(job.id, job.state) for job in self._jobs] != before:
+            self.expect_change()
+
+
+def stop_job(job: Job) -> None:
+    """Cancels a job that waits, and lets one that runs end with a checkpoint; see ``call``."""
+    if job.is_running:
+        # A job that is cancelled has only Slurm's KillWait, which is too short for a replay buffer.
+        call("scancel", "--batch", "--state=RUNNING", "--signal=INT", job.id)
+    else:
+        call("scancel", job.id)

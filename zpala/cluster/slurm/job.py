@@ -1,0 +1,274 @@
+"""The program in a Slurm job: it runs one node, and sees to it that the node comes back.
+
+A node that is killed or fails is started again in the same job. Before the time limit, the node is
+stopped with a checkpoint, and the job requeues itself. Slurm requeues a job that loses its machine.
+This program imports no PyTorch, so the system doesn't choose it when memory runs out.
+
+It takes these signals:
+
+* SIGINT is ``zpala stop``: the job ends for good.
+* SIGTERM and SIGUSR1 make the job come back, unless Slurm says that it was cancelled.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import BaseModel, ValidationError
+
+from zpala.cluster.slurm.commands import Job, Queue, call, job_file, list_jobs
+from zpala.errors import FINISHED_CODES, Error, ExitCode, describe_status
+from zpala.runs.directory import node_path, unwritable, write_atomically
+from zpala.runs.follower import GrowingFile
+from zpala.runs.frozen import frozen_variables
+from zpala.runs.log_file import FOLLOWED_VARIABLE, FORMATTER, parse_log_line
+from zpala.runs.meeting import Meeting, node_name
+from zpala.system.signals import ending_signals
+from zpala.system.stdio import print_error
+
+FRUITLESS_MAX = 3  # the most starts in a row that add no env_steps
+RESTART_S = 2.0  # pause before a restart, in which Slurm's own signal may arrive
+ASK_S = 600.0  # longest pause between two questions for the time limit, which may be changed
+RETRY_S = 20.0
+# Another start would end in the same way.
+FINAL_CODES = (
+    ExitCode.USAGE,
+    ExitCode.NETWORK,
+    ExitCode.SECURITY,
+    ExitCode.NUMERICAL,
+    ExitCode.DUPLICATE,
+)
+
+
+class JobNote(BaseModel):
+    """What a node's job remembers across its starts, and tells the user.
+
+    Attributes:
+        job: The job's id.
+        fruitless: The number of starts in a row that have not got beyond ``furthest``.
+        furthest: The env_steps of all nodes at the furthest update that this node has made.
+        last_end: The way in which the last start has ended.
+        exit_code: The job's exit status, once it has ended for good.
+        problem: The reason why it has ended before the run, with advice, or "".
+    """
+
+    job: str = ""
+    fruitless: int = 0
+    furthest: int = 0
+    last_end: str = ""
+    exit_code: int | None = None
+    problem: str = ""
+
+
+def read_note(run: Path, rank: int) -> JobNote:
+    """Returns the note of a node's job, or an empty one if it has not written any."""
+    with suppress(OSError, ValidationError):
+        return JobNote.model_validate_json(job_file(run, rank, ".json").read_bytes())
+    return JobNote()
+
+
+def is_cancelled(job: Job) -> bool:
+    """Returns whether a job that got a signal was ended by somebody, or is requeued already."""
+    return not (job.is_running or job.is_preempted or job.reason == "TimeLimit")
+
+
+class Supervisor:
+    """Runs the node ``rank`` of ``run`` in the current job.
+
+    Args:
+        checkpoint_s: Seconds that the node gets to stop, but at most a quarter of the time limit.
+    """
+
+    def __init__(self, run: Path, rank: int, checkpoint_s: float) -> None:
+        self._run = run
+        self._rank = rank
+        self._checkpoint_s = checkpoint_s
+        self._id = os.environ["SLURM_JOB_ID"]
+        self._meeting = Meeting(run)
+        self._note = read_note(run, rank)
+        self._signals: list[int] = []
+        self._ask_at = 0.0
+        self._is_leaving = False  # whether the job has to end now, for its time limit or a signal
+        self._comes_back = True
+        self._is_requeued = False
+
+    def run(self) -> int:
+        """Runs the node until it has ended for good or must leave, and returns the exit status."""
+        for number in ending_signals():
+            signal.signal(number, lambda received, frame: self._signals.append(received))
+        try:
+            return self._supervise()
+        except OSError as error:
+            return self._end(ExitCode.USAGE, str(unwritable(self._run, error)))
+        except Error as error:
+            return self._end(error.exit_code, str(error))
+
+    def _supervise(self) -> int:
+        note = self._note
+        variables = {**os.environ, **frozen_variables(self._run), FOLLOWED_VARIABLE: "1"}
+        while not self._meeting.listing().is_finished():
+            if self._is_leaving and not self._comes_back:
+                return self._end(ExitCode.STOPPED)
+            if self._has_given_up():
+                return self._end(
+                    ExitCode.UNEXPECTED,
+                    f"{FRUITLESS_MAX} starts in a row have added no env_steps, so the job doesn't "
+                    f"come back. The last one {note.last_end or 'has lost its machine'}.",
+                )
+            if self._is_leaving:
+                return self._requeue()
+            self._note = note = JobNote(
+                job=self._id, fruitless=note.fruitless + 1, furthest=note.furthest
+            )
+            self._save()
+            log = node_path(self._run, node_name(self._rank)) / "log.txt"
+            logs = [GrowingFile(job_file(self._run, self._rank, ".out")), GrowingFile(log)]
+            exit_code = self._run_node(variables)
+            if exit_code in FINISHED_CODES and self._meeting.listing().is_finished():
+                return self._finish(exit_code)
+            if exit_code in FINAL_CODES:
+                return self._end(exit_code, f"{self._describe_end(exit_code, logs)}.")
+            if not self._is_leaving:
+                self._pause_after(self._describe_end(exit_code, logs))
+            self._save()
+        return self._finish(ExitCode.FINISHED)
+
+    def _has_given_up(self) -> bool:
+        """Judges the node's last start. One that only repeats lost env_steps adds none."""
+        entry = self._meeting.newest(self._rank)
+        if entry is not None and entry.cluster_env_steps > self._note.furthest:
+            self._note.furthest = entry.cluster_env_steps
+            self._note.fruitless = 0
+        return self._note.fruitless >= FRUITLESS_MAX
+
+    def _run_node(self, variables: dict[str, str]) -> int:
+        name = node_name(self._rank)
+        command = [sys.executable, "-P", "-m", "zpala", "node", str(self._run / "config.toml")]
+        command += ["--peers", f"dir:{self._run}", "--name", name]
+        self._say(f"job {self._id} starts the node on {os.uname().nodename}")
+        # Its rows are in metrics.jsonl, and its log is in log.txt.
+        with subprocess.Popen(command, env=variables, stdout=subprocess.DEVNULL) as node:
+            kill_at = None
+            while node.poll() is None:
+                self._attend()
+                if self._is_leaving and kill_at is None:
+                    node.terminate()
+                    kill_at = time.monotonic() + self._checkpoint_s
+                if kill_at is not None and time.monotonic() > kill_at:
+                    node.kill()
+        exit_code = node.returncode if node.returncode >= 0 else 128 - node.returncode
+        entry = self._meeting.newest(self._rank)
+        if entry is not None and entry.job == self._id and entry.exit_code is None:
+            # The other nodes needn't wait for it.
+            self._meeting.write(entry.model_copy(update={"answers": False, "exit_code": exit_code}))
+        return exit_code
+
+    def _describe_end(self, exit_code: int, logs: Sequence[GrowingFile]) -> str:
+        """Returns how the node has ended, with the last error in its new ``logs``."""
+        lines = [parse_log_line(text, 0) for file in logs for text in file.take_lines()]
+        errors = [
+            line.text.removeprefix("zpala: ")
+            for line in lines
+            if line.level >= logging.ERROR or line.text.startswith("zpala: ")
+        ]
+        reason = errors[-1] if errors else describe_status(exit_code)
+        return f"ended with exit status {exit_code}: {reason.rstrip('.')}"
+
+    def _pause_after(self, end: str) -> None:
+        restart_at = time.monotonic() + RESTART_S
+        while time.monotonic() < restart_at:
+            self._attend()
+        if not self._is_leaving:
+            self._note.last_end = end
+            self._say(f"the node {end}", logging.WARNING)
+
+    def _attend(self) -> None:
+        """Waits briefly, and then acts on signals and on the time limit."""
+        time.sleep(0.2)
+        if self._signals:
+            is_stopped = self._signals.pop(0) == signal.SIGINT
+            job = None if is_stopped else self._job()
+            self._comes_back = self._comes_back and job is not None and not is_cancelled(job)
+            self._leave("was interrupted by Slurm")
+            if self._comes_back and job is not None and not job.is_running:
+                with suppress(Error):  # Slurm will soon kill this program.
+                    self._call_requeue()
+        if not self._is_leaving and time.monotonic() >= self._ask_at:
+            job = self._job()
+            pause_s = RETRY_S if job is None else ASK_S
+            if job is not None and job.limit_s is not None:
+                pause_s = min(job.left_s - min(self._checkpoint_s, job.limit_s / 4), ASK_S)
+            self._ask_at = time.monotonic() + pause_s
+            if pause_s <= 0:
+                self._leave(
+                    "met the job's time limit before an update. Give the jobs more time with -t"
+                )
+
+    def _leave(self, reason: str) -> None:
+        if not self._is_leaving:
+            self._is_leaving = True
+            self._note.last_end = reason
+
+    def _job(self) -> Job | None:
+        with suppress(Error, IndexError):
+            return list_jobs(f"--jobs={self._id}")[0]
+        return None
+
+    def _requeue(self) -> int:
+        self._save()
+        self._say("the job goes back into the queue")
+        try:
+            self._call_requeue()
+        except Error as error:
+            problem = f"Slurm doesn't requeue the job ({error}). To continue, repeat the command."
+            return self._end(ExitCode.STOPPED, problem)
+        return ExitCode.STOPPED
+
+    def _call_requeue(self) -> None:
+        try:
+            if not self._is_requeued:
+                call("scontrol", "requeue", self._id)
+        except Error as error:
+            if "pending" not in str(error):  # Otherwise Slurm itself has requeued the job.
+                raise
+        self._is_requeued = True
+
+    def _finish(self, exit_code: int) -> int:
+        """Cancels the run's jobs that wait. If that fails, each ends as soon as it starts."""
+        with suppress(Error):
+            jobs = Queue(self._run).all_jobs()
+            if waiting := [job.id for job in jobs if not (job.is_running or job.has_ended)]:
+                call("scancel", *waiting)
+        return self._end(exit_code)
+
+    def _end(self, exit_code: int, problem: str = "") -> int:
+        self._note.job = self._id
+        self._note.exit_code = int(exit_code)
+        self._note.problem = problem
+        try:
+            self._save()
+            level = logging.INFO  # A launcher shows the problem in the note.
+        except OSError:
+            level = logging.ERROR
+        self._say(problem or f"the job ends with exit status {exit_code}", level)
+        return exit_code
+
+    def _save(self) -> None:
+        write_atomically(job_file(self._run, self._rank, ".json"), self._note.model_dump_json())
+
+    def _say(self, text: str, level: int = logging.INFO) -> None:
+        """Prints a line into the job's output, in the format of log.txt."""
+        print_error(FORMATTER.format(logging.LogRecord("zpala", level, "", 0, text, None, None)))
+
+
+if __name__ == "__main__":
+    os.umask(os.umask(0o077) | 0o022)
+    sys.exit(Supervisor(Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])).run())

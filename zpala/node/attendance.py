@@ -1,0 +1,367 @@
+"""A node's part in the meeting in the run directory: it announces itself, and finds its peers.
+
+A thread lists the folder every ``POLL_S`` seconds, and gives the connection the addresses and keys
+of new processes. While the node has no peer, the thread also watches the others' signs of life, by
+its own clock. ``zpala.runs.meeting`` describes the files.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+import platform
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn
+
+from zpala.config.sections import Config
+from zpala.errors import ConfigError, ExitCode, SecurityError
+from zpala.gossip import codec
+from zpala.gossip.hosts import HostList
+from zpala.gossip.topology import Topology
+from zpala.network.binding import Claim, listen_anywhere
+from zpala.network.keys import key_in_memory
+from zpala.network.proxy import Proxy
+from zpala.network.topology_files import load_topology
+from zpala.runs.directory import unwritable
+from zpala.runs.meeting import (
+    BEAT_S,
+    RANKS_MAX,
+    Entry,
+    Listing,
+    Meeting,
+    hosts_of,
+    node_name,
+    open_meeting,
+    rank_of,
+)
+from zpala.runs.record import digest
+from zpala.system.stdio import print_error
+
+POLL_S = 2.0
+TOPOLOGY = "full"
+
+_log = logging.getLogger(__name__)
+
+
+class RunIsFinished(Exception):
+    """The run has reached its budget or target before this node came."""
+
+
+@dataclass(slots=True)
+class _Peer:
+    """The newest entry of another node, with times of this node's clock.
+
+    Attributes:
+        changed_at: The time at which the entry was first read, or last found changed.
+        has_changed: Whether it has changed at all, so that its process is known to have lived.
+        is_silent: Whether it was last found unchanged for longer than the patience.
+        missed_since: The time since which this node should have been connected to it.
+    """
+
+    entry: Entry
+    changed_at: float
+    has_changed: bool = False
+    is_silent: bool = False
+    missed_since: float | None = None
+
+
+class Roll:
+    """Judges the other nodes by their entries. It has no I/O, and gets the time as an argument.
+
+    Args:
+        size: The number of nodes that a launcher has submitted.
+        patience_s: A node counts as dead after this time without a sign of life. It counts as
+            unreachable after this time with signs of life.
+    """
+
+    def __init__(self, size: int, patience_s: float) -> None:
+        self.peers: dict[int, _Peer] = {}
+        self._size = size
+        self._patience_s = patience_s
+
+    def take(self, entry: Entry, own: Entry, now: float) -> None:
+        """Records that ``entry`` was read at the time ``now``, by the process ``own``."""
+        peer = self.peers.get(entry.rank)
+        if peer is None or peer.entry.start != entry.start:
+            peer = self.peers[entry.rank] = _Peer(entry, now)
+        elif entry.beat != peer.entry.beat:
+            peer.changed_at = now
+            peer.has_changed = True
+        peer.entry = entry
+        peer.is_silent = now - peer.changed_at > self._patience_s
+        if own.has_met or not (own.answers and entry.answers and _goes_first(entry, own)):
+            peer.missed_since = None
+        elif peer.missed_since is None:
+            peer.missed_since = now
+
+    def hosts(self, own: Entry) -> HostList:
+        """Returns all nodes, as the protocol of the process ``own`` needs them."""
+        self._size = max(self._size, 1 + max([own.rank, *self.peers]))
+        present = [peer for peer in self.peers.values() if _is_present(peer)]
+        return HostList(
+            hosts_of([own, *(peer.entry for peer in self.peers.values())], self._size),
+            present=frozenset([own.rank, *(peer.entry.rank for peer in present)]),
+            awaits_peer=any(peer.has_changed and peer.missed_since is not None for peer in present),
+        )
+
+    def unreachable(self) -> list[Entry]:
+        """Returns the nodes that keep giving signs of life, and that this node should have met."""
+        return [
+            peer.entry
+            for peer in self.peers.values()
+            if peer.missed_since is not None
+            and peer.changed_at > peer.missed_since + self._patience_s
+        ]
+
+
+def _is_present(peer: _Peer) -> bool:
+    return peer.entry.exit_code is None and not peer.is_silent
+
+
+def _goes_first(one: Entry, other: Entry) -> bool:
+    """Returns whether ``one`` is the node that goes on if the two can't connect."""
+    return (not one.has_met, one.arrival, one.rank) < (not other.has_met, other.arrival, other.rank)
+
+
+def check_topology(config: Config) -> None:
+    """Raises ConfigError if the topology can't be laid over nodes that come and go."""
+    if config.gossip.topology != TOPOLOGY:
+        raise ConfigError(
+            f"gossip.topology: {Path(config.gossip.topology).name} would fall apart when nodes "
+            f"leave, and nodes that meet in the run directory come and go. Use {TOPOLOGY}."
+        )
+
+
+def topology_of(hosts: HostList) -> Topology:
+    """Lays the topology over the nodes that are present. The others have no neighbours."""
+    ranks = sorted(host.rank for host in hosts if hosts.is_present(host.rank))
+    graph = load_topology(TOPOLOGY, len(ranks))
+    neighbours = {
+        rank: frozenset(ranks[other] for other in graph.neighbours(index))
+        for index, rank in enumerate(ranks)
+    }
+    adjacency = tuple(neighbours.get(rank, frozenset()) for rank in range(len(hosts)))
+    return Topology(graph.name, graph.source, len(hosts), adjacency)
+
+
+class Attendance:
+    """Takes a rank, a free port and a new key in the run directory ``run``, until ``close``.
+
+    Args:
+        environ: The environment variables, which tell the Slurm job.
+
+    Attributes:
+        claim: The node's rank, listening socket and key.
+        run_id: The run's id, which was fixed when its directory was made.
+        cluster_env_steps: The env_steps of all nodes at this node's last update. The node sets it.
+        end: Ends the node with an exit status, for a reason. The node replaces it while it trains.
+
+    Raises:
+        ConfigError: ``node.name`` or the topology doesn't suit such a run.
+        RunDirectoryError: The directory can't be written, or belongs to another kind of run.
+        RunIsFinished: There is nothing left to do.
+        SecurityError: Another user could write the folder.
+    """
+
+    def __init__(self, run: Path, config: Config, environ: Mapping[str, str]) -> None:
+        check_topology(config)
+        facts = open_meeting(run)
+        self.run_id = bytes.fromhex(facts.id)
+        self.cluster_env_steps = 0
+        self.end: Callable[[int, str], None] = _exit
+        self._meeting = Meeting(run, checks=True)
+        settings = config.run
+        goal = [settings.total_env_steps, list(map(str, settings.targets)), settings.eval_patience]
+        self._goal = digest(goal)[:12]
+        self._patience_s = max(2 * config.gossip.start_timeout_s, 3 * BEAT_S)
+        self._roll = Roll(facts.nodes, self._patience_s)
+        self._lock = threading.Lock()
+        self._proxy: Proxy | None = None
+        self._hosts: HostList | None = None  # the list that the proxy has
+        self._is_ending = False
+        self._closed = threading.Event()
+        try:
+            if self._meeting.listing().is_finished(self._goal):
+                raise RunIsFinished
+            listener, addresses = listen_anywhere(config.node.listen)
+            key = key_in_memory()
+            entry = Entry(
+                rank=0,
+                start=0,
+                arrival=0,
+                key=key.public,
+                addresses=addresses,
+                port=listener.getsockname()[1],
+                machine=platform.node(),
+                job=environ.get("SLURM_JOB_ID", ""),
+                restarts=int(environ.get("SLURM_RESTART_COUNT", "0")),
+            )
+            first_rank = facts.nodes + int(environ.get("SLURM_PROCID", "0"))
+            self._entry = self._take_rank(entry, config.node.name, first_rank)
+        except OSError as error:
+            raise unwritable(run, error) from None
+        self.claim = Claim(self._entry.rank, listener, key)
+        threading.Thread(target=self._attend, name="meeting", daemon=True).start()
+
+    def hosts(self) -> HostList:
+        """Reads all entries, and returns the nodes."""
+        with self._lock:
+            with suppress(OSError):  # The thread reports it.
+                self._read_entries(self._meeting.listing(), everything=True)
+            self._hosts = self._roll.hosts(self._entry)
+            return self._hosts
+
+    def local_ranks(self) -> list[int]:
+        """Returns the ranks of the nodes that share this one's machine and job, with its own."""
+        own = self._entry
+        with self._lock:
+            entries = [peer.entry for peer in self._roll.peers.values() if _is_present(peer)]
+        near = [entry for entry in entries if (entry.machine, entry.job) == (own.machine, own.job)]
+        return sorted(entry.rank for entry in (own, *near))
+
+    def peers_have_stepped(self) -> bool:
+        """Returns whether another node has made an update."""
+        self.hosts()
+        with self._lock:
+            return any(peer.entry.cluster_env_steps for peer in self._roll.peers.values())
+
+    def connect(self, proxy: Proxy | None) -> None:
+        """Keeps ``proxy`` up to date from now on. None says that the node no longer answers."""
+        with self._lock, suppress(OSError):  # The thread tries again.
+            self._proxy = proxy
+            self._update(answers=proxy is not None)
+
+    def ignore_finish(self) -> None:
+        """Lets the node end by itself, because it knows that the run is over."""
+        self._is_ending = True
+
+    def finish(self) -> None:
+        """Tells later nodes that the run has finished. A failure is only logged."""
+        try:
+            self._meeting.finish(self._goal)
+        except OSError as error:
+            _log.warning("%s: can't record the end of the run (%s)", error.filename, error.strerror)
+
+    def close(self, exit_code: int) -> None:
+        """Records the end of this process. Only the first call has an effect."""
+        if not self._closed.is_set():
+            self._closed.set()
+            with self._lock, suppress(OSError):  # The others notice the silence.
+                self._update(answers=False, exit_code=int(exit_code))
+
+    def _take_rank(self, entry: Entry, name: str | None, first_rank: int) -> Entry:
+        """Returns the entry with which this process is the node ``name``, or else a free node."""
+        listing = self._meeting.listing()
+        for rank, start in self._candidates(entry, name, first_rank, listing):
+            numbers = {"rank": rank, "start": start, "arrival": sum(listing.starts.values())}
+            if self._meeting.create(taken := entry.model_copy(update=numbers)):
+                return taken
+        raise ConfigError(f"{self._meeting.path}: all {RANKS_MAX} nodes of this run are in use.")
+
+    def _candidates(
+        self, entry: Entry, name: str | None, first_rank: int, listing: Listing
+    ) -> Iterator[tuple[int, int]]:
+        """Yields the ranks and starts to try. A named process replaces the node's earlier one."""
+        if name is not None:
+            if (rank := rank_of(name)) is None:
+                raise ConfigError(f"--name {name}: the nodes of this run are n0, n1 and so on.")
+            yield from ((rank, start) for start in itertools.count(listing.starts.get(rank, 0) + 1))
+            return
+        for rank in range(first_rank, RANKS_MAX):
+            start = listing.starts.get(rank, 0)
+            if not start or _has_ended(self._meeting.read(rank, start), entry):
+                yield rank, start + 1
+
+    def _attend(self) -> None:
+        has_warned = False
+        for poll in itertools.count(1):
+            if self._closed.wait(POLL_S):
+                return
+            try:
+                with self._lock:
+                    if not self._closed.is_set():
+                        self._look(beats=poll % round(BEAT_S / POLL_S) == 0)
+            except SecurityError as error:
+                self._end_once(ExitCode.SECURITY, str(error))
+            except OSError as error:
+                if not has_warned:
+                    _log.warning("new nodes may not find this one: %s", error)
+                has_warned = True
+
+    def _look(self, *, beats: bool) -> None:
+        """Acts on the folder's news. With ``beats``, it also gives a sign of life."""
+        own = self._entry
+        listing = self._meeting.listing()
+        if listing.starts.get(own.rank, 0) > own.start:
+            # A last checkpoint would be written into the directory of the new process.
+            _exit(ExitCode.DUPLICATE, f"a newer process is the node {node_name(own.rank)} now")
+        news = None if self._proxy is None else self._proxy.news()
+        has_peer = news is not None and news.has_peer
+        if has_peer:
+            self._entry = own.model_copy(update={"has_met": True})
+        self._read_entries(listing, everything=beats and own.answers and not has_peer)
+        if self._proxy is not None and (hosts := self._roll.hosts(self._entry)) != self._hosts:
+            self._hosts = hosts
+            self._proxy.change_hosts(hosts, topology_of(hosts))
+        knows_of_finish = news is not None and bool(news.status.condition.finish_reason)
+        if listing.must_stop(own):
+            self._is_ending = False
+            self._end_once(ExitCode.STOPPED, "zpala stop ends this node")
+        elif listing.is_finished(self._goal) and not knows_of_finish:
+            self._end_once(ExitCode.FINISHED, "other nodes have finished the run")
+        elif not self._entry.has_met and (unreachable := self._roll.unreachable()):
+            self._end_once(ExitCode.NETWORK, self._describe(unreachable))
+        if beats:
+            self._update(status="" if news is None else codec.encode(news.status).hex())
+
+    def _read_entries(self, listing: Listing, *, everything: bool) -> None:
+        """Reads the entries of new processes, or with ``everything`` of all that haven't ended."""
+        for rank, start in listing.starts.items():
+            peer = self._roll.peers.get(rank)
+            is_new = peer is None or peer.entry.start < start
+            may_change = everything and peer is not None and peer.entry.exit_code is None
+            is_due = rank != self._entry.rank and (is_new or may_change)
+            if is_due and (entry := self._meeting.read(rank, start)) is not None:
+                self._roll.take(entry, self._entry, time.monotonic())
+
+    def _update(self, **fields: object) -> None:
+        fields |= {"beat": self._entry.beat + 1, "cluster_env_steps": self.cluster_env_steps}
+        self._entry = self._entry.model_copy(update=fields)
+        self._meeting.write(self._entry)
+
+    def _end_once(self, exit_code: int, reason: str) -> None:
+        if not self._is_ending:
+            self._is_ending = True
+            self.end(exit_code, reason)
+
+    def _describe(self, unreachable: list[Entry]) -> str:
+        tried = [
+            f"{node_name(entry.rank)} on {entry.machine} "
+            f"({', '.join(map(str, entry.addresses))}, port {entry.port})"
+            for entry in unreachable[:4]
+        ]
+        return (
+            f"this node has reached none of the live nodes within {self._patience_s:g} s, and "
+            f"would spend the budget again. It has tried {'; '.join(tried)}. The machines must be "
+            "able to connect to each other; --listen chooses an address and a port"
+        )
+
+
+def _has_ended(earlier: Entry | None, own: Entry) -> bool:
+    """Returns whether a process has ended, or belongs to an earlier start of this one's job."""
+    if earlier is None:
+        return False
+    return earlier.exit_code is not None or (
+        earlier.job == own.job and earlier.restarts < own.restarts
+    )
+
+
+def _exit(exit_code: int, reason: str) -> NoReturn:
+    print_error(reason)
+    os._exit(exit_code)

@@ -1,0 +1,79 @@
+"""Freezes the user's code in the run directory, for jobs that start hours after their launch.
+
+The copy of /home/me/env.py is RUN/code/home/me/env.py. A node imports the text of the copy in place
+of the original's. So ``__file__`` and the working directory are as at the launch, and the code
+finds its data on the shared disk. If an original is gone, the node imports the copies themselves.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from base64 import b64decode
+from pathlib import Path
+
+from zpala.errors import RunDirectoryError
+from zpala.runs.meeting import refuse_foreign
+from zpala.runs.record import Record, newest_record
+from zpala.system.user_code.files import FROZEN_VARIABLE, SHIPPED_VARIABLE
+from zpala.system.user_code.objects import add_pickles
+
+FOLDER = "code"
+
+
+def freeze(run: Path, record: Record) -> None:
+    """Replaces the frozen code of ``run`` with the source files of ``record``. Raises OSError."""
+    if (run / FOLDER).is_symlink():
+        (run / FOLDER).unlink()
+    shutil.rmtree(run / FOLDER, ignore_errors=True)
+    (run / FOLDER).mkdir(0o755)
+    for source in record.sources.values():
+        copy = Path(f"{run / FOLDER}{source.path}")
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_bytes(source.content())
+
+
+def protect(run: Path) -> None:
+    """Lets only the owner write what decides the code that the nodes of ``run`` execute."""
+    for path in _deciding_paths(run):
+        path.chmod(stat.S_IMODE(path.stat().st_mode) & ~0o022)
+
+
+def frozen_variables(run: Path) -> dict[str, str]:
+    """Returns the environment variables with which a node runs the frozen code of ``run``.
+
+    Raises:
+        SecurityError: Another user could have written the code or the settings.
+        RunDirectoryError: The run has no record.
+        OSError: A file is missing.
+    """
+    record = _checked_record(run)
+    root = str(run / FOLDER)
+    variables = {FROZEN_VARIABLE: root}
+    if not all(os.path.exists(source.path) for source in record.sources.values()):
+        folders = [f"{root}{folder}" for folder in record.import_roots()]
+        variables[SHIPPED_VARIABLE] = root
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [*folders, os.getenv("PYTHONPATH")]))
+    return variables
+
+
+def load_frozen_objects() -> None:
+    """Makes the run's stored objects, such as lambdas, loadable if this node runs frozen code."""
+    if root := os.environ.get(FROZEN_VARIABLE):
+        record = _checked_record(Path(root).parent)
+        add_pickles({name: b64decode(pickle) for name, pickle in record.objects.items()})
+
+
+def _checked_record(run: Path) -> Record:
+    for path in _deciding_paths(run):
+        refuse_foreign(path, path.stat())
+    if (record := newest_record(run)) is None:
+        raise RunDirectoryError(f"{run}: the record of the run is missing. Repeat the command.")
+    return record
+
+
+def _deciding_paths(run: Path) -> list[Path]:
+    folders = [run / FOLDER, run / "records"]
+    inside = [path for folder in folders for path in folder.rglob("*")]
+    return [run, run / "config.toml", run / "hosts.txt", *folders, *inside]

@@ -1,0 +1,261 @@
+"""The folder of a run directory in which nodes meet if no hosts.txt lists their addresses.
+
+    meeting/n3.2            the ``Entry`` of the second process of the node n3
+    meeting/n3.2.stop       written by zpala stop, to end that process
+    meeting/finished-GOAL   written when the run has reached its budget or target
+
+The folder may be on NFS. So nothing here uses a lock, a modification time or a host name, and a
+file may become visible late. Only the exclusive creation of a file must be atomic. The names tell
+which processes exist, so a node that has peers only lists the folder, and reads each entry once.
+
+Whoever can write the folder can join the run, so nodes refuse it unless only its owner can.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shlex
+import stat
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from pydantic import BaseModel, Field, IPvAnyAddress, ValidationError
+
+from zpala.errors import RunDirectoryError, SecurityError
+from zpala.gossip.hosts import Host
+from zpala.runs.directory import MEETING_HEADER, reserve_run, unwritable
+
+FOLDER = "meeting"
+RANKS_MAX = 4096
+VISIBLE_S = 120.0  # NFS may hide a new file for a minute.
+BEAT_S = 6.0  # interval between two signs of life of a node
+_NAME = r"n(0|[1-9][0-9]{0,3})"
+_ENTRY = re.compile(rf"{_NAME}\.([1-9][0-9]{{0,8}})")
+_FACTS = re.compile(r"# id ([0-9a-f]{16})\n# ([0-9]{1,3}) nodes\n")
+_FINISHED = "finished-"
+_ENTRY_BYTES_MAX = 100_000
+
+
+class Entry(BaseModel, frozen=True):
+    """What one process of a node tells the others. It has no secret.
+
+    Attributes:
+        start: The number of this process among those of its node, from 1.
+        arrival: The number of processes of all nodes that it found in the folder.
+        key: Its public key. The secret key exists only in its memory.
+        machine: The name of its machine. Nobody connects to it.
+        job: The id of its Slurm job, or "".
+        restarts: The number of times that Slurm had requeued that job.
+        beat: The sign of life: a counter that grows every ``BEAT_S`` seconds.
+        answers: Whether it has started its simulators, and answers on its port.
+        has_met: Whether it has ever been connected to a peer.
+        cluster_env_steps: The env_steps of all nodes at its last update, or 0 before the first.
+        status: Its newest ``Status`` message, in hex digits.
+        exit_code: Its exit status, once it has ended.
+    """
+
+    rank: int = Field(ge=0, lt=RANKS_MAX)
+    start: int
+    arrival: int
+    key: str = Field(pattern="^[0-9a-f]{64}$")
+    addresses: tuple[IPvAnyAddress, ...] = Field(min_length=1)
+    port: int = Field(ge=1, le=65_535)
+    machine: str
+    job: str = ""
+    restarts: int = 0
+    beat: int = 0
+    answers: bool = False
+    has_met: bool = False
+    cluster_env_steps: int = 0
+    status: str = Field("", pattern="^([0-9a-f]{2})*$")
+    exit_code: int | None = None
+
+    @property
+    def file_name(self) -> str:
+        return f"{node_name(self.rank)}.{self.start}"
+
+    @property
+    def host(self) -> Host:
+        """The process as a line of hosts.txt."""
+        addresses = tuple(map(str, self.addresses))
+        name = node_name(self.rank)
+        return Host(self.rank, name, addresses[0], self.port, self.key, 0, addresses=addresses)
+
+
+class Listing(NamedTuple):
+    """The names in the folder, and the ``start`` of each node's newest process, by rank."""
+
+    names: frozenset[str]
+    starts: dict[int, int]
+
+    def is_finished(self, goal: str = "") -> bool:
+        """Returns whether the run has reached ``goal``, or by default any goal."""
+        return any(name.startswith(_FINISHED + goal) for name in self.names)
+
+    def must_stop(self, entry: Entry) -> bool:
+        return f"{entry.file_name}.stop" in self.names
+
+
+class Meeting:
+    """Reads and writes the folder of the run directory ``run``. The methods raise OSError.
+
+    With ``checks``, reading raises SecurityError if another user could have written the folder.
+    """
+
+    def __init__(self, run: Path, *, checks: bool = False) -> None:
+        self.path = run.resolve() / FOLDER
+        self._checks = checks
+
+    def listing(self) -> Listing:
+        descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            if self._checks:
+                refuse_foreign(self.path, os.fstat(descriptor))
+            names = frozenset(os.listdir(descriptor))
+        finally:
+            os.close(descriptor)
+        starts: dict[int, int] = {}
+        for match in filter(None, map(_ENTRY.fullmatch, names)):
+            if (rank := int(match[1])) < RANKS_MAX:
+                starts[rank] = max(int(match[2]), starts.get(rank, 0))
+        return Listing(names, starts)
+
+    def read(self, rank: int, start: int) -> Entry | None:
+        """Returns the entry of a process, or None if it is not written or not visible yet."""
+        path = self.path / f"{node_name(rank)}.{start}"
+        with (
+            suppress(OSError, ValidationError),
+            open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW), "rb") as file,
+        ):
+            if self._checks:
+                refuse_foreign(path, os.fstat(file.fileno()))
+            entry = Entry.model_validate_json(file.read(_ENTRY_BYTES_MAX) or b"")
+            if entry.file_name == path.name:
+                return entry
+        return None
+
+    def newest(self, rank: int) -> Entry | None:
+        """Returns the entry of a node's newest process, or None if there is none."""
+        start = self.listing().starts.get(rank)
+        return None if start is None else self.read(rank, start)
+
+    def create(self, entry: Entry) -> bool:
+        """Writes the first version of ``entry``. Returns False if another process has its name."""
+        try:
+            (self.path / entry.file_name).touch(0o644, exist_ok=False)
+        except FileExistsError:
+            return False
+        self.write(entry)
+        return True
+
+    def write(self, entry: Entry) -> None:
+        partial = self.path / f".{entry.file_name}-{secrets.token_hex(4)}"
+        try:
+            with open(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644), "w") as file:
+                file.write(entry.model_dump_json())
+            os.replace(partial, self.path / entry.file_name)
+        except OSError:
+            partial.unlink(missing_ok=True)
+            raise
+
+    def request_stop(self, entry: Entry) -> None:
+        (self.path / f"{entry.file_name}.stop").touch(0o644)
+
+    def finish(self, goal: str) -> None:
+        """Records that the run has reached ``goal``, a digest of the settings that end it."""
+        (self.path / f"{_FINISHED}{goal}").touch(0o644)
+
+    def reopen(self) -> None:
+        """Forgets that the run has finished, so that nodes train further."""
+        for path in self.path.glob(f"{_FINISHED}*"):
+            path.unlink()
+
+
+class RunFacts(NamedTuple):
+    """A run's id in hex digits, and the number of nodes that a launcher has submitted, or 0."""
+
+    id: str
+    nodes: int
+
+    @property
+    def hosts_text(self) -> str:
+        """The run's hosts.txt, which lists no node."""
+        return f"{MEETING_HEADER}# id {self.id}\n# {self.nodes} nodes\n"
+
+
+def new_facts(nodes: int = 0) -> RunFacts:
+    return RunFacts(secrets.token_hex(8), nodes)
+
+
+def facts_of(run: Path) -> RunFacts | None:
+    """Returns the facts of ``run`` if its nodes meet in its directory, and otherwise None."""
+    try:
+        text = (run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return None
+    match = _FACTS.fullmatch(text.removeprefix(MEETING_HEADER))
+    return RunFacts(match[1], int(match[2])) if match else None
+
+
+def open_meeting(run: Path) -> RunFacts:
+    """Creates the directory ``run`` and its folder unless they exist, and returns its facts.
+
+    Raises:
+        RunDirectoryError: It can't be written, or belongs to a run with a list of nodes.
+        SecurityError: Another user could write the folder.
+    """
+    deadline = time.monotonic() + VISIBLE_S
+    while True:
+        reserve_run(run, new_facts().hosts_text)
+        is_written = (run / "hosts.txt").exists() and (run / "hosts.txt").stat().st_size > 0
+        if is_written or time.monotonic() > deadline:
+            break
+        time.sleep(1.0)
+    if (facts := facts_of(run)) is None:
+        raise RunDirectoryError(
+            f"{run}: the nodes of this run don't meet in its directory. Name another directory; "
+            "--init-from starts a new run with its weights."
+        )
+    try:
+        (run / FOLDER).mkdir(0o755, exist_ok=True)
+        Meeting(run, checks=True).listing()
+    except OSError as error:
+        raise unwritable(run, error) from None
+    return facts
+
+
+def refuse_foreign(path: Path, status: os.stat_result) -> None:
+    """Raises SecurityError unless only this user can write ``path``, which has ``status``."""
+    if status.st_uid != os.geteuid():
+        raise SecurityError(
+            f"{path} belongs to another user (user id {status.st_uid}), and only the owner of a "
+            "run can take part in it. Start your own run in another directory."
+        )
+    if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        raise SecurityError(
+            f"{path}: other users can write this, and so could take over the run. If nobody has "
+            f"changed it, run: chmod -R go-w {shlex.quote(str(path))}"
+        )
+
+
+def node_name(rank: int) -> str:
+    return f"n{rank}"
+
+
+def rank_of(name: str) -> int | None:
+    """Returns 3 for "n3", and None if ``name`` is not the name of such a node."""
+    match = re.fullmatch(_NAME, name)
+    return int(match[1]) if match and int(match[1]) < RANKS_MAX else None
+
+
+def hosts_of(entries: Collection[Entry], size: int) -> tuple[Host, ...]:
+    """Returns a host for each rank below ``size``. One without an entry has no address or key."""
+    known = {entry.rank: entry.host for entry in entries}
+    return tuple(
+        known.get(rank) or Host(rank, node_name(rank), "", 0, "", 0) for rank in range(size)
+    )
