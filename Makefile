@@ -57,7 +57,7 @@ $(STAMP): pyproject.toml constraints.txt
 
 # What only checks and tests need, so that "make demo" starts sooner.
 $(CHECKS): $(STAMP)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev,onnx,wandb]'
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev,onnx,wandb,ray]'
 	touch $@
 
 $(DOCS): $(STAMP)

@@ -3,7 +3,7 @@
 #
 #   sbatch --nodes=4 --cpus-per-task=16 examples/slurm.sbatch examples/pong.toml
 #
-# The run is in runs/slurm-JOBID, unless you add --run-dir. In a job array, each task's number is its seed.
+# The run is in runs/slurm-JOBID-*, unless you add --run-dir. In a job array, each task's number is its seed.
 #SBATCH --job-name=zpala
 #SBATCH --ntasks-per-node=1
 #SBATCH --requeue

@@ -66,7 +66,7 @@ _MEANINGS = {
         "continue, repeat the command"
     ),
     ExitCode.HANGUP: "terminal closed (SIGHUP); start with nohup to prevent this",
-    ExitCode.INTERRUPTED: "interrupted by Ctrl-C (SIGINT)",
+    ExitCode.INTERRUPTED: "interrupted by Ctrl-C (SIGINT), or by zpala stop with --peers dir:",
 }
 _CRASH_SIGNALS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL}
 

@@ -32,19 +32,22 @@ def test_any_node_continues_the_furthest_checkpoint_and_the_budget_is_spent_once
     assert first.end() == ExitCode.STOPPED
     second.wait_for("averaged with 0/0 peers", after=len(second.lines))
     assert stdout_of("stop", "run", cwd=processes.folder).split("\n")[:2] == ["n0: stopped already", "n1: stopped"]
-    assert second.end() == ExitCode.STOPPED
+    assert second.end() == ExitCode.INTERRUPTED
     furthest = load_checkpoint(nodes / "n1").state
 
     budget = furthest["cluster_env_steps"] + 400
     third = node(processes, "--name", "n5", "--total-env-steps", budget)
     assert third.end() == ExitCode.FINISHED, third.text
     last = load_checkpoint(nodes / "n5").state
-    assert (last["env_steps"], last["cluster_env_steps"]) == (400, budget)
+    assert budget <= last["cluster_env_steps"] == furthest["cluster_env_steps"] + last["env_steps"] < budget + 200
     assert last["optimizer_steps"] == furthest["optimizer_steps"] + last["updates"]
     assert last["run"]["nonce"] == furthest["run"]["nonce"] == open_meeting(nodes.parent).id
     late = node(processes, "--total-env-steps", budget)
     assert late.end() == ExitCode.FINISHED
     assert "has finished" in late.text
+    other = node(processes, "--seed", 2)
+    assert other.end() == ExitCode.USAGE
+    assert "seed 1, not 2" in other.text
 
 
 @pytest.mark.parametrize("algorithm", ["a2c", "ppo"])

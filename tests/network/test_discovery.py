@@ -83,10 +83,10 @@ def test_a_name_needs_the_number_of_nodes() -> None:
 
 def test_nodes_meet_in_the_named_directory_or_in_that_of_their_job() -> None:
     part = {"SLURM_JOB_ID": "8", "SLURM_JOB_ID_HET_GROUP_0": "7"}
-    assert meeting_place(Path("hosts.txt"), None, part) is None
-    assert meeting_place(Path("dir:runs/a"), None, part) == Path("runs/a")
-    assert meeting_place(Path("slurm:"), Path("b"), part) == Path("b")
-    assert meeting_place(Path("slurm:"), None, part) == Path("runs/slurm-7")
+    assert meeting_place(Path("hosts.txt"), None, "ab", part) is None
+    assert meeting_place(Path("dir:runs/a"), None, "ab", part) == Path("runs/a")
+    assert meeting_place(Path("slurm:"), Path("b"), "ab", part) == Path("b")
+    assert meeting_place(Path("slurm:"), None, "ab", part) == Path("runs/slurm-7-ab")
     for peers, run in (("slurm:", None), ("slurm:5670", Path("b")), ("dir:", None), ("dir:a", Path("b"))):
         with pytest.raises(ConfigError, match=f"--peers {peers}: "):
-            meeting_place(Path(peers), run, {})
+            meeting_place(Path(peers), run, "ab", {})

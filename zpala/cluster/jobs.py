@@ -11,6 +11,7 @@ import os
 import re
 import shlex
 import shutil
+import stat
 import sys
 import time
 from contextlib import closing, suppress
@@ -22,7 +23,7 @@ from zpala.cluster.loop import Loop, sight
 from zpala.cluster.machines import changed_settings, exported, refuse_changes, warn_of_edits
 from zpala.cluster.plan import Machines, find_plan, new_plan
 from zpala.cluster.reconciler import Goal, Wanted, first_seen
-from zpala.cluster.slurm.commands import FOLDER, Queue, call, job_file, stop_job
+from zpala.cluster.slurm.commands import FOLDER, Job, Queue, call, job_file, stop_job
 from zpala.cluster.slurm.node import SlurmNode
 from zpala.cluster.watch import Watch
 from zpala.errors import ConfigError, Error, NetworkError, RunDirectoryError
@@ -34,6 +35,7 @@ from zpala.runs.record import add_revision, newest_record
 
 CHECKPOINT_S = 60.0  # A job stops its node this long before its time limit.
 REPLAY_CHECKPOINT_S = 600.0
+ENDING_S = 120.0  # longest wait for jobs that Slurm is ending
 # zpala couldn't find or release the jobs with these options of sbatch.
 _REFUSED_OPTIONS = {
     "-a|--array": "Use -n for the number of nodes, and --seeds for several runs",
@@ -85,19 +87,24 @@ class SlurmRun:
         """Finds the run's jobs, and decides whether the command returns to them or starts anew."""
         run = self._run
         machines = self._machines
+        with suppress(OSError):  # ``open_meeting`` says so if it belongs to another user.
+            run.chmod(stat.S_IMODE(run.stat().st_mode) & ~0o022)
         self._facts = RunFacts(open_meeting(run).id, len(self.display.nodes))
         plan = find_plan(run) or new_plan(run, remote=True).model_copy(
             update={"id": self._facts.id}
         )
         if machines.slurm is None and plan.slurm is None:
             raise ConfigError(f"{run}: give the options of its jobs with --slurm.")
+        earlier_options = plan.slurm
         plan.slurm = plan.slurm if machines.slurm is None else machines.slurm
         plan.python = machines.python or plan.python
         plan.setup = machines.setup or plan.setup
         plan.variables |= exported(machines.export)
         self._plan = plan
-        jobs = {} if machines.dry_run and self._is_new else self._queue.by_rank()
-        self._alive = {rank: job for rank, job in jobs.items() if not job.has_ended}
+        self._alive = {} if machines.dry_run and self._is_new else self._lasting_jobs()
+        if self._alive and earlier_options not in (None, plan.slurm):
+            text = "the jobs that exist keep their options (%s). To change them, stop the run first"
+            _log.warning(text, earlier_options)
         before = newest_record(run)
         changes = "" if before is None else changed_settings(before, self._command.record)
         self._is_finished = not changes and Meeting(run).listing().is_finished()
@@ -105,6 +112,15 @@ class SlurmRun:
         if before is not None:
             refuse_changes(run, changes if self._attaches else "")
             warn_of_edits(before, self._command.record, attaches=self._attaches)
+
+    def _lasting_jobs(self) -> dict[int, Job]:
+        """Returns the jobs by rank, once it is known whether those that are ending come back."""
+        deadline = time.monotonic() + ENDING_S
+        while True:
+            jobs = {rank: job for rank, job in self._queue.by_rank().items() if not job.has_ended}
+            if not any(job.is_ending for job in jobs.values()) or time.monotonic() > deadline:
+                return jobs
+            time.sleep(1.0)
 
     def script(self, rank: int) -> str:
         """Returns the batch script of the node ``rank``."""
@@ -140,9 +156,10 @@ class SlurmRun:
             script.parent.mkdir(0o755, exist_ok=True)
             script.touch(0o600)  # The line of --setup may hold a secret.
             script.write_text(self.script(rank), encoding="utf-8")
-            _, notices = call(
-                "sbatch", "--hold", *options, str(script), variables=self._plan.variables
-            )
+            arguments = (*options, str(script))
+            if len(self._submitted) == 1:  # Slurm doesn't check whether a machine fits a held job.
+                call("sbatch", "--test-only", *arguments)
+            _, notices = call("sbatch", "--hold", *arguments, variables=self._plan.variables)
         except OSError as error:
             raise unwritable(self._run, error) from None
         except NetworkError as refusal:
@@ -157,7 +174,8 @@ class SlurmRun:
     def release(self) -> None:
         """Freezes the run unless it is under way, lets its jobs start, and stops surplus ones."""
         try:
-            self._save()
+            if self._is_new or not self._machines.dry_run:
+                self._save()
         except OSError as error:
             raise unwritable(self._run, error) from None
         if self._machines.dry_run:
@@ -175,7 +193,7 @@ class SlurmRun:
             call("scontrol", "release", ",".join(held))
         self._is_released = True
         for rank in filter(lambda rank: rank >= self._facts.nodes, jobs):
-            stop_job(jobs[rank])
+            stop_job(jobs[rank], Meeting(self._run).newest(rank))
         self._queue.forget()
         if not all(job.may_requeue for job in jobs.values()):
             _log.warning("Slurm will not requeue these jobs. After their end, repeat the command")
@@ -196,7 +214,7 @@ class SlurmRun:
             if not any(node.last.is_alive or node.last.problem for node in observed.nodes):
                 with suppress(OSError):
                     (self._run / UNFETCHED).unlink()
-            return watch.summarise(observed), watch.wanted.goal
+            return watch.summarise(observed), watch.wanted.goal if watch.was_signalled else goal
 
     def close(self) -> None:
         if self._is_released:

@@ -7,6 +7,7 @@ the machines of a hosts.txt, and outlive this process; see ``zpala.cluster.remot
 
 from __future__ import annotations
 
+import itertools
 import os
 import shlex
 import time
@@ -30,9 +31,9 @@ from zpala.cluster.reconciler import Goal, Sighting, Wanted, first_seen
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.shipping import data_files
 from zpala.cluster.slurm.commands import call
-from zpala.cluster.watch import Watch
+from zpala.cluster.watch import Watch, signals
 from zpala.config.sections import Config
-from zpala.errors import FINISHED_CODES, ConfigError, ExitCode, RunDirectoryError
+from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
 from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
@@ -53,12 +54,13 @@ from zpala.runs.directory import (
     unwritable,
     write_run_files,
 )
-from zpala.runs.meeting import facts_of, hosts_of, new_facts
+from zpala.runs.meeting import facts_of, hosts_of, new_facts, written_by_owner
 from zpala.runs.metrics_log import read_rows
 from zpala.runs.record import DataFile, make_record
 from zpala.runs.trust import note_as_trusted
 from zpala.system.child_process import run_command
 from zpala.system.global_state import torch_threads
+from zpala.system.signals import exit_status_after, signal_name
 from zpala.system.stdio import own_stdout, print_result
 from zpala.system.tables_and_progress import progress
 
@@ -285,14 +287,18 @@ class _Launcher:
         machines = self._machines
         with ExitStack() as stack:
             runs: dict[Path, SlurmRun] = {}
-            for config in configs:
-                command, run, display, _ = stack.enter_context(self._opened(config))
-                runs[run] = stack.enter_context(closing(SlurmRun(command, run, machines, display)))
-                runs[run].open()
-            with progress("submitting the jobs"):
-                for rank in range(machines.jobs):  # Every run gets a node before one gets two.
-                    for slurm_run in runs.values():
-                        slurm_run.submit(rank)
+            received: list[int] = []  # A signal must not leave jobs on hold.
+            with progress("submitting the jobs"), signals(received), written_by_owner():
+                for config in configs:
+                    command, run, display, _ = stack.enter_context(self._opened(config))
+                    runs[run] = SlurmRun(command, run, machines, display)
+                    stack.enter_context(closing(runs[run])).open()
+                # Every run gets a node before one gets two.
+                for rank, slurm_run in itertools.product(range(machines.jobs), runs.values()):
+                    slurm_run.submit(rank)
+                    if received:
+                        text = f"no job was started, because of {signal_name(received[0])}."
+                        raise Error(text, exit_status_after(received[0]))
                 for slurm_run in runs.values():
                     slurm_run.release()
             goal = Goal.DETACH if machines.detach else Goal.RUN

@@ -449,7 +449,7 @@ class _Run:
         self._has_trained = any(node.has_joined or node.late for node in nodes)
         is_misconfigured = any(node.last.exit_code in SETUP_CODES for node in gone)
         self.is_stopping = wanted.goal in (Goal.STOP, Goal.KILL) or (
-            is_misconfigured and not self._has_trained
+            is_misconfigured and wanted.starts and not self._has_trained
         )
         # A node that is started after the end would find no peers, and begin a run of its own.
         ends = [node.since for node in gone if node.last.state is State.FINISHED]

@@ -111,6 +111,10 @@ class Watch:
                         self._show_problem(node, results.get(node.rank))
                 self._display.refresh()
 
+    @property
+    def was_signalled(self) -> bool:
+        return bool(self._received)
+
     def cancelled(self) -> int:
         """Returns the exit status if a signal or ``zpala stop`` has ended the watch, or else 0."""
         if self._received:

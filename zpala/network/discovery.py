@@ -93,11 +93,14 @@ def hosts_at_start(
         time.sleep(POLL_INTERVAL_S)
 
 
-def meeting_place(peers: Path, run: Path | None, environ: Mapping[str, str]) -> Path | None:
+def meeting_place(
+    peers: Path, run: Path | None, settings: str, environ: Mapping[str, str]
+) -> Path | None:
     """Returns the run directory if ``--peers`` says that the nodes meet there, and otherwise None.
 
     That is the PATH of ``dir:PATH``. For ``slurm:``, it is the setting ``run``, or else a directory
-    that is named after the job. Raises ConfigError if it is missing or named twice.
+    that is named after the job and a digest of the ``settings``, because one job may make several
+    runs. Raises ConfigError if the directory is missing or named twice.
     """
     if str(peers).startswith(DIRECTORY):
         named = str(peers).removeprefix(DIRECTORY)
@@ -117,7 +120,7 @@ def meeting_place(peers: Path, run: Path | None, environ: Mapping[str, str]) -> 
             f"--peers {peers}: this process is in no Slurm job. Start it with srun, or name the "
             "run directory: --peers dir:PATH."
         )
-    return run or Path("runs", f"slurm-{job}")
+    return run or Path("runs", f"slurm-{job}-{settings}")
 
 
 def hosts_from_dns(peers: str) -> str:

@@ -14,7 +14,7 @@ import platform
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
@@ -203,7 +203,10 @@ class Attendance:
                 restarts=int(environ.get("SLURM_RESTART_COUNT", "0")),
             )
             first_rank = facts.nodes + int(environ.get("SLURM_PROCID", "0"))
-            self._entry = self._take_rank(entry, config.node.name, first_rank)
+            with ExitStack() as on_error:
+                on_error.enter_context(listener)
+                self._entry = self._take_rank(entry, config.node.name, first_rank)
+                on_error.pop_all()
         except OSError as error:
             raise unwritable(run, error) from None
         self.claim = Claim(self._entry.rank, listener, key)
@@ -230,6 +233,19 @@ class Attendance:
         self.hosts()
         with self._lock:
             return any(peer.entry.cluster_env_steps for peer in self._roll.peers.values())
+
+    def await_checkpoints(self, check: Callable[[], None]) -> None:
+        """Waits for nodes that are just ending, if none trains on. ``check`` may end the wait."""
+        deadline = time.monotonic() + self._patience_s
+        while time.monotonic() < deadline:
+            self.hosts()
+            with self._lock:
+                entries = [peer.entry for peer in self._roll.peers.values() if _is_present(peer)]
+            stepped = [entry for entry in entries if entry.cluster_env_steps]
+            if not stepped or any(entry.answers for entry in stepped):
+                return
+            check()
+            time.sleep(POLL_S)
 
     def connect(self, proxy: Proxy | None) -> None:
         """Keeps ``proxy`` up to date from now on. None says that the node no longer answers."""
@@ -310,9 +326,9 @@ class Attendance:
             self._hosts = hosts
             self._proxy.change_hosts(hosts, topology_of(hosts))
         knows_of_finish = news is not None and bool(news.status.condition.finish_reason)
-        if listing.must_stop(own):
+        if listing.must_stop(own):  # After 75, a batch script would requeue its job.
             self._is_ending = False
-            self._end_once(ExitCode.STOPPED, "zpala stop ends this node")
+            self._end_once(ExitCode.INTERRUPTED, "zpala stop ends this node")
         elif listing.is_finished(self._goal) and not knows_of_finish:
             self._end_once(ExitCode.FINISHED, "other nodes have finished the run")
         elif not self._entry.has_met and (unreachable := self._roll.unreachable()):

@@ -253,6 +253,7 @@ class _Node:
             history = History(version=1)
             _log.info("starting with the weights of %s", weights.source)
         if self._attendance is not None:  # Much may have changed while the simulators started.
+            self._attendance.await_checkpoints(self._check)
             history = self._continue_run(history, self._attendance.run_id)
             hosts = self._attendance.hosts()
             topology = topology_of(hosts)

@@ -265,13 +265,14 @@ def _log_allocation(built: Built, requested: Config) -> None:
     workers = built.record.workers
     needed_mb = (NODE_BYTES + workers * WORKER_BYTES) // 2**20
     memory_mb = available_bytes() // 2**20
-    _log.info("%s: Slurm has allocated %d core(s) and %d MB", built.host.name, cores, memory_mb)
+    is_idle = requested.node.device == "auto" and lacks_gpu() and torch.cuda.device_count() > 0
+    gpu = ", but no GPU; --device cuda takes one anyway" if is_idle else ""
+    _log.info("Slurm has allocated %d core(s) and %d MB%s", cores, memory_mb, gpu)
     lacking = []
     if cores < workers:
         lacking.append(f"{cores} core(s) for {workers} simulators (-c {workers})")
     if memory_mb < needed_mb:
         lacking.append(f"{memory_mb} MB of memory (--mem {needed_mb}M or more)")
-    is_idle = requested.node.device == "auto" and lacks_gpu() and torch.cuda.device_count() > 0
     if is_idle and built.spec.images:
         lacking.append("none of this machine's GPUs (--gpus 1)")
     if lacking:

@@ -16,6 +16,8 @@ from zpala.network.topology_files import load_topology
 from zpala.node.attendance import Attendance, RunIsFinished
 from zpala.runs.directory import Resume
 from zpala.runs.log_file import FOLLOWED_VARIABLE
+from zpala.runs.meeting import written_by_owner
+from zpala.runs.record import digest, newest_record
 from zpala.system.child_process import start_fork_server
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import print_result
@@ -45,8 +47,11 @@ def start_node(
     """
     end_on_signals()
     check_wandb(config)
-    if (run := meeting_place(peers, config.run.directory, environ)) is not None:
-        return _attend(config, run, resume, environ)
+    learning = {name: value for name, value in config.values().items() if name[:5] != "node."}
+    run = meeting_place(peers, config.run.directory, digest(learning)[:6], environ)
+    if run is not None:
+        with written_by_owner():
+            return _attend(config, run, resume, environ)
     if resume in (Resume.AUTO, Resume.MUST) and config.run.directory is None:
         raise ConfigError(
             f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints "
@@ -77,7 +82,7 @@ def _attend(config: Config, run: Path, resume: Resume, environ: Mapping[str, str
             f"--resume {resume}: a node continues the run in {run} if there is one, and else "
             "starts it. Leave out the option."
         )
-    os.umask(os.umask(0o077) | 0o022)  # Otherwise the group could change checkpoints.
+    _refuse_other_seed(config, run)
     try:
         attendance = Attendance(run, config, environ)
     except RunIsFinished:
@@ -102,6 +107,15 @@ def _attend(config: Config, run: Path, resume: Resume, environ: Mapping[str, str
     finally:
         attendance.close(exit_code)
     return exit_code
+
+
+def _refuse_other_seed(config: Config, run: Path) -> None:
+    for record in filter(None, map(newest_record, sorted(run.glob("nodes/*/"))[:1])):
+        if (seed := record.settings["run.seed"]) != config.run.seed:
+            raise ConfigError(
+                f"{run}: this run has the seed {seed}, not {config.run.seed}. Give each seed a "
+                "directory of its own."
+            )
 
 
 def _preload_workers(config: Config) -> None:

@@ -2,7 +2,7 @@
 
 The copy of /home/me/env.py is RUN/code/home/me/env.py. A node imports the text of the copy in place
 of the original's. So ``__file__`` and the working directory are as at the launch, and the code
-finds its data on the shared disk. If an original is gone, the node imports the copies themselves.
+finds its data on the shared disk. If an original is gone, the node imports the copy itself.
 """
 
 from __future__ import annotations
@@ -51,10 +51,9 @@ def frozen_variables(run: Path) -> dict[str, str]:
     record = _checked_record(run)
     root = str(run / FOLDER)
     variables = {FROZEN_VARIABLE: root}
-    if not all(os.path.exists(source.path) for source in record.sources.values()):
-        folders = [f"{root}{folder}" for folder in record.import_roots()]
+    gone = [source.path for source in record.sources.values() if not os.path.exists(source.path)]
+    if any(f"{path}:" in str(record.settings) for path in gone):
         variables[SHIPPED_VARIABLE] = root
-        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [*folders, os.getenv("PYTHONPATH")]))
     return variables
 
 

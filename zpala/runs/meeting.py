@@ -19,8 +19,8 @@ import secrets
 import shlex
 import stat
 import time
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -227,6 +227,17 @@ def open_meeting(run: Path) -> RunFacts:
     except OSError as error:
         raise unwritable(run, error) from None
     return facts
+
+
+@contextmanager
+def written_by_owner() -> Iterator[None]:
+    """Keeps the group from writing the files that this process and its jobs create in the block."""
+    umask = os.umask(0o077)
+    os.umask(umask | 0o022)
+    try:
+        yield
+    finally:
+        os.umask(umask)
 
 
 def refuse_foreign(path: Path, status: os.stat_result) -> None:

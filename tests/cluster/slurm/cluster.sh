@@ -42,7 +42,7 @@ init() {  # NAME PATH...: the first process of a machine. When it ends, the kern
 machine() {
     setsid unshare --net --uts --pid --fork --mount-proc bash "$0" "$folder" init "$@" </dev/null >>"$folder/machines.log" 2>&1 &
     for _ in $(seq 600); do [ -e "$folder/$1.up" ] || sleep 0.05; done
-    tr -d ' ' <"/proc/$!/task/$!/children" >"$folder/$1.init"
+    xargs <"/proc/$!/task/$!/children" >"$folder/$1.init"
 }
 
 start() {

@@ -24,8 +24,8 @@ import os, pathlib, signal, time
 import gymnasium
 import helper
 
-def make(dies=False):
-    if dies and "SLURM_JOB_ID" in os.environ:
+def make(dies=()):
+    if os.uname().nodename in dies:
         os.kill(os.getpid(), signal.SIGKILL)
     assert pathlib.Path(__file__).with_name("roads.xml").exists() and os.path.exists("roads.xml")
     helper.start_solver()
@@ -42,13 +42,14 @@ def started() -> Iterator[SlurmCluster]:
 
 
 @pytest.fixture
-def cluster(started: SlurmCluster) -> SlurmCluster:
+def cluster(started: SlurmCluster) -> Iterator[SlurmCluster]:
     started.run("scancel --me")
     wait_until(lambda: not started.jobs())
     shutil.rmtree(started.home / "runs", ignore_errors=True)
     for name, text in {"env.py": ENVIRONMENT, "helper.py": HELPER, "roads.xml": ""}.items():
         (started.home / name).write_text(text)
-    return started
+    yield started
+    print(started.run("squeue --states all; tail -n 20 runs/latest/slurm/*.out runs/latest/nodes/*/log.txt || true"))  # shown after a failure
 
 
 def wait_for_line(file: Path, pattern: str, count: int = 1) -> list[str]:
@@ -72,7 +73,7 @@ def test_a_run_outlives_its_jobs_and_belongs_to_its_owner(cluster: SlurmCluster)
     # Another member of the group can read the run, but neither joins nor stops it.
     assert "belongs to another user" in cluster.run("zpala node --peers dir:runs/a", user="eve", status=ExitCode.SECURITY)
     assert "refused" in cluster.run("zpala stop runs/a", user="eve", status=ExitCode.NETWORK)
-    assert cluster.run("find runs/a/ -writable ! -name '*.out'", user="eve") == ""
+    assert cluster.run("find runs/a/ -writable", user="eve") == ""
     assert [state for _, state, _ in cluster.jobs().values()].count("RUNNING") == 2
 
     # A node that is killed comes back in its job.
@@ -145,14 +146,22 @@ def test_refusals_leave_nothing_behind_and_failures_are_not_requeued_forever(clu
     assert re.search("refused the job of n4.*invalid partition specified: none", refused, re.DOTALL)
     assert cluster.run("squeue --noheader --states CANCELLED --format %o").count("__slurm__001/slurm/n") >= 4
     assert not cluster.jobs()
+    assert "node configuration is not available" in cluster.run("zpala launch --slurm '-c 999'", status=ExitCode.USAGE)
     assert not (cluster.home / "runs").exists()
 
     unshared = cluster.start(f"zpala launch -n 2 --run-dir {cluster.local}/run --slurm ''")
-    dying = cluster.start(f"zpala launch {SMALL} --env-arg dies=true -n 1 --slurm ''")
+    dying = cluster.start(f"zpala launch {SMALL} --env-arg dies=[node1] -n 1 --slurm '-w node1'")
     unshared.wait_for("must share that directory", LIMIT_S)
     dying.wait_for("3 starts in a row have added no env_steps.*SIGKILL", LIMIT_S)
     assert (unshared.end(), dying.end()) == (ExitCode.USAGE, ExitCode.UNEXPECTED)
     wait_until(lambda: not cluster.jobs())
+
+
+def test_a_job_leaves_a_machine_on_which_its_node_cannot_start(cluster: SlurmCluster) -> None:
+    cluster.run(f"zpala launch {SMALL} --env-arg dies=[node1] -n 2 --run-dir runs/a --slurm '-c 4 -x node[3-4]' --detach")
+    name = wait_until(lambda: next((name for name, job in cluster.jobs().items() if job[2] == "node1"), None))
+    wait_for_line(cluster.home / f"runs/a/slurm/{name[3:]}.out", "leaves node1 for another machine")
+    wait_until(lambda: cluster.run(f"squeue --noheader --name zpala-{name} --format %T,%x") == "PENDING,node[1,3-4]\n")
 
 
 def test_the_tasks_of_a_batch_script_meet_without_host_names_and_start_their_own_steps(cluster: SlurmCluster) -> None:
@@ -165,3 +174,4 @@ def test_the_tasks_of_a_batch_script_meet_without_host_names_and_start_their_own
         wait_for_line(cluster.home / "runs/a/nodes" / name / "metrics.jsonl", '"gossip/averaged": ?1')
         wait_for_line(cluster.home / "runs/a/nodes" / name / "log.txt", r"\(10\.89\.0\.\d\)[^$]*allocated 2 core")
     assert cluster.run("zpala stop runs/a").endswith("n0: stopped\nn1: stopped\n")
+    wait_until(lambda: not cluster.jobs())

@@ -1,7 +1,8 @@
 """Calls Slurm's own commands, and reads their output.
 
-No file holds the ids of a run's jobs. squeue lists each job with the path of its script, so a copy
-of a run directory has no jobs, and a job is found even if its launcher was killed.
+No file holds the ids of a run's jobs. squeue lists each job with the paths of its script and its
+output. So a copy of a run directory has no jobs, and a job is found even if its launcher was
+killed, or a site's sbatch has copied the script.
 """
 
 from __future__ import annotations
@@ -16,15 +17,29 @@ from pathlib import Path
 from typing import NamedTuple
 
 from zpala.errors import ConfigError, NetworkError
-from zpala.runs.meeting import node_name, rank_of
+from zpala.runs.meeting import Entry, node_name, rank_of
 from zpala.system.stdio import printable
+from zpala.system.torch_variables import torch_variables
 
 FOLDER = "slurm"
 LIMIT_S = 120.0  # A busy controller makes sbatch try again for up to two minutes.
 # Sites ask programs to call squeue rarely, so the pause grows while nothing happens.
 PAUSES_S = (1.0, 30.0)
-_FIELDS = ("JobID", "State", "Reason", "BatchHost", "Requeue", "exit_code", "PreemptTime")
-_FORMAT = ",".join(f"{field}:|" for field in (*_FIELDS, "TimeLimit", "TimeLeft", "Command"))
+_FIELDS = [
+    "JobID",
+    "State",
+    "Reason",
+    "BatchHost",
+    "Requeue",
+    "exit_code",
+    "PreemptTime",
+    "TimeLimit",
+    "TimeLeft",
+    "ExcNodes",
+    "Command",
+    "StdOut",
+]
+_FORMAT = ",".join(f"{field}:\t" for field in _FIELDS)
 _RUNNING = frozenset({"RUNNING", "CONFIGURING", "RESIZING", "SIGNALING"})
 _ENDING = frozenset({"COMPLETING", "STAGE_OUT"})
 _FAILED = frozenset({"FAILED", "BOOT_FAIL", "NODE_FAIL", "OUT_OF_MEMORY"})
@@ -41,7 +56,8 @@ class Job(NamedTuple):
         exit_code: The exit status of its script, or 0 if a signal or Slurm itself has ended it.
         limit_s: Its time limit, or None if it has none.
         left_s: The rest of that time.
-        script: The path from which it was submitted.
+        excluded: The machines on which it may not run, as Slurm lists them.
+        files: The paths of its script and of its output.
     """
 
     id: str
@@ -53,7 +69,8 @@ class Job(NamedTuple):
     is_preempted: bool
     limit_s: int | None
     left_s: int
-    script: Path
+    excluded: str
+    files: tuple[Path, Path]
 
     @property
     def is_running(self) -> bool:
@@ -82,6 +99,9 @@ def call(*command: str, variables: Mapping[str, str] | None = None) -> tuple[str
     # The user's defaults would hide jobs or ask questions, and a job's variables describe that job.
     hidden = re.compile(r"ZPALA_|SQUEUE_|SCANCEL_|SLURM_(?!CONF|CLUSTERS|JWT)")
     environ = {name: value for name, value in os.environ.items() if not hidden.match(name)}
+    for name, value in torch_variables().items():  # They were chosen for this machine.
+        if environ.get(name) == value:
+            del environ[name]
     try:
         result = subprocess.run(
             command,
@@ -115,10 +135,11 @@ def list_jobs(selection: str) -> list[Job]:
 
 def parse_job(line: str) -> Job | None:
     """Returns the job in a line of ``list_jobs``, or None for another line."""
-    fields = line.removesuffix("|").split("|", len(Job._fields) - 1)
-    if len(fields) != len(Job._fields) or not fields[0].isdecimal():
+    fields = line.removesuffix("\t").split("\t")
+    if len(fields) != len(_FIELDS) or not fields[0].isdecimal():
         return None
-    number, state, reason, machine, requeue, status, preempted_at, limit, left, script = fields
+    number, state, reason, machine, requeue, status, preempted_at, limit, left, *rest = fields
+    excluded, script, output = rest
     # Slurm gives the exit status as "STATUS:SIGNAL", or as the system call wait does.
     digits, is_split, _ = status.partition(":")
     exit_code = int(digits) if digits.isdecimal() else 0
@@ -134,7 +155,8 @@ def parse_job(line: str) -> Job | None:
         is_preempted=preempted_at not in ("", "N/A", "None"),
         limit_s=_seconds(limit),
         left_s=_seconds(left) or 0,
-        script=Path(script),
+        excluded=excluded.removeprefix("(null)"),
+        files=(Path(script), Path(output)),
     )
 
 
@@ -166,8 +188,7 @@ class Queue:
 
     def all_jobs(self) -> list[Job]:
         """Asks Slurm for the jobs now. It raises the errors of ``call``."""
-        jobs = list_jobs(f"--user={self._owner}")
-        return [job for job in jobs if job.script.parent == self._folder]
+        return [job for job in list_jobs(f"--user={self._owner}") if self._rank_of(job) is not None]
 
     def by_rank(self) -> dict[int, Job]:
         """Returns each node's job that hasn't ended, or else its newest. It may be seconds old."""
@@ -181,8 +202,7 @@ class Queue:
             if self._error is not None:
                 raise self._error
             jobs = sorted(self._jobs, key=lambda job: (not job.has_ended, int(job.id)))
-        ranks = (rank_of(job.script.stem) for job in jobs)
-        return {rank: job for rank, job in zip(ranks, jobs, strict=True) if rank is not None}
+        return {rank: job for job in jobs if (rank := self._rank_of(job)) is not None}
 
     def expect_change(self) -> None:
         """Makes the next calls ask Slurm more often, because a job is about to change its state."""
@@ -192,6 +212,9 @@ class Queue:
         """Makes the next call ask Slurm, because this process has changed the jobs."""
         self.expect_change()
         self._asked_at = float("-inf")
+
+    def _rank_of(self, job: Job) -> int | None:
+        return next((rank_of(file.stem) for file in job.files if file.parent == self._folder), None)
 
     def _ask(self) -> None:
         before = [(job.id, job.state) for job in self._jobs]
@@ -205,9 +228,9 @@ class Queue:
             self.expect_change()
 
 
-def stop_job(job: Job) -> None:
-    """Cancels a job that waits, and lets one that runs end with a checkpoint; see ``call``."""
-    if job.is_running:
+def stop_job(job: Job, entry: Entry | None) -> None:
+    """Ends a job, with a checkpoint if its node's ``entry`` says that it runs; see ``call``."""
+    if job.is_running and entry is not None and (entry.job, entry.exit_code) == (job.id, None):
         # A job that is cancelled has only Slurm's KillWait, which is too short for a replay buffer.
         call("scancel", "--batch", "--state=RUNNING", "--signal=INT", job.id)
     else:

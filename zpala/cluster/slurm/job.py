@@ -2,6 +2,7 @@
 
 A node that is killed or fails is started again in the same job. Before the time limit, the node is
 stopped with a checkpoint, and the job requeues itself. Slurm requeues a job that loses its machine.
+A job whose node can't train where others can goes to another machine, once.
 This program imports no PyTorch, so the system doesn't choose it when memory runs out.
 
 It takes these signals:
@@ -12,6 +13,7 @@ It takes these signals:
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import signal
@@ -25,27 +27,22 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from zpala.cluster.slurm.commands import Job, Queue, call, job_file, list_jobs
-from zpala.errors import FINISHED_CODES, Error, ExitCode, describe_status
+from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, describe_status
 from zpala.runs.directory import node_path, unwritable, write_atomically
 from zpala.runs.follower import GrowingFile
 from zpala.runs.frozen import frozen_variables
 from zpala.runs.log_file import FOLLOWED_VARIABLE, FORMATTER, parse_log_line
-from zpala.runs.meeting import Meeting, node_name
+from zpala.runs.meeting import VISIBLE_S, Entry, Meeting, node_name, written_by_owner
 from zpala.system.signals import ending_signals
 from zpala.system.stdio import print_error
 
 FRUITLESS_MAX = 3  # the most starts in a row that add no env_steps
 RESTART_S = 2.0  # pause before a restart, in which Slurm's own signal may arrive
 ASK_S = 600.0  # longest pause between two questions for the time limit, which may be changed
-RETRY_S = 20.0
+RETRY_S = 10.0
+REQUEUE_S = 600.0  # longest time for which a requeue is tried while Slurm doesn't answer
 # Another start would end in the same way.
-FINAL_CODES = (
-    ExitCode.USAGE,
-    ExitCode.NETWORK,
-    ExitCode.SECURITY,
-    ExitCode.NUMERICAL,
-    ExitCode.DUPLICATE,
-)
+FINAL_CODES = (ExitCode.NETWORK, ExitCode.SECURITY, ExitCode.NUMERICAL)
 
 
 class JobNote(BaseModel):
@@ -55,6 +52,7 @@ class JobNote(BaseModel):
         job: The job's id.
         fruitless: The number of starts in a row that have not got beyond ``furthest``.
         furthest: The env_steps of all nodes at the furthest update that this node has made.
+        has_moved: Whether it has left a machine during these starts.
         last_end: The way in which the last start has ended.
         exit_code: The job's exit status, once it has ended for good.
         problem: The reason why it has ended before the run, with advice, or "".
@@ -63,6 +61,7 @@ class JobNote(BaseModel):
     job: str = ""
     fruitless: int = 0
     furthest: int = 0
+    has_moved: bool = False
     last_end: str = ""
     exit_code: int | None = None
     problem: str = ""
@@ -80,6 +79,12 @@ def is_cancelled(job: Job) -> bool:
     return not (job.is_running or job.is_preempted or job.reason == "TimeLimit")
 
 
+def _works_elsewhere(entry: Entry | None) -> bool:
+    if entry is None or entry.machine == os.uname().nodename:
+        return False
+    return entry.exit_code is None or entry.cluster_env_steps > 0
+
+
 class Supervisor:
     """Runs the node ``rank`` of ``run`` in the current job.
 
@@ -92,6 +97,8 @@ class Supervisor:
         self._rank = rank
         self._checkpoint_s = checkpoint_s
         self._id = os.environ["SLURM_JOB_ID"]
+        self._restarts = int(os.environ.get("SLURM_RESTART_COUNT", "0"))
+        self._machine = os.environ.get("SLURMD_NODENAME", "")
         self._meeting = Meeting(run)
         self._note = read_note(run, rank)
         self._signals: list[int] = []
@@ -99,47 +106,72 @@ class Supervisor:
         self._is_leaving = False  # whether the job has to end now, for its time limit or a signal
         self._comes_back = True
         self._is_requeued = False
+        self._problem = ""  # the reason why a job doesn't come back although it should
 
     def run(self) -> int:
         """Runs the node until it has ended for good or must leave, and returns the exit status."""
         for number in ending_signals():
             signal.signal(number, lambda received, frame: self._signals.append(received))
-        try:
-            return self._supervise()
-        except OSError as error:
-            return self._end(ExitCode.USAGE, str(unwritable(self._run, error)))
-        except Error as error:
-            return self._end(error.exit_code, str(error))
+        failures = 0
+        while True:
+            try:
+                return self._supervise()
+            except OSError as error:  # A file may be late, and a file server may restart.
+                failures += 1
+                is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+                if is_full or self._signals or failures * RETRY_S > VISIBLE_S:
+                    return self._end(ExitCode.USAGE, str(unwritable(self._run, error)))
+                time.sleep(RETRY_S)
+            except Error as error:
+                return self._end(error.exit_code, str(error))
 
     def _supervise(self) -> int:
         note = self._note
-        variables = {**os.environ, **frozen_variables(self._run), FOLLOWED_VARIABLE: "1"}
-        while not self._meeting.listing().is_finished():
-            if self._is_leaving and not self._comes_back:
-                return self._end(ExitCode.STOPPED)
+        note.job = self._id
+        note.exit_code = None
+        while self._comes_back:
             if self._has_given_up():
-                return self._end(
+                return self._give_up(
                     ExitCode.UNEXPECTED,
-                    f"{FRUITLESS_MAX} starts in a row have added no env_steps, so the job doesn't "
-                    f"come back. The last one {note.last_end or 'has lost its machine'}.",
+                    f"{FRUITLESS_MAX} starts in a row have added no env_steps. The last one "
+                    f"{note.last_end or 'has lost its machine'}.",
                 )
             if self._is_leaving:
                 return self._requeue()
-            self._note = note = JobNote(
-                job=self._id, fruitless=note.fruitless + 1, furthest=note.furthest
-            )
+            variables = {**os.environ, **frozen_variables(self._run), FOLLOWED_VARIABLE: "1"}
+            note.fruitless += 1
+            note.last_end = ""
             self._save()
             log = node_path(self._run, node_name(self._rank)) / "log.txt"
             logs = [GrowingFile(job_file(self._run, self._rank, ".out")), GrowingFile(log)]
             exit_code = self._run_node(variables)
-            if exit_code in FINISHED_CODES and self._meeting.listing().is_finished():
-                return self._finish(exit_code)
+            if exit_code == ExitCode.DUPLICATE:  # The files belong to a newer job now.
+                return exit_code
+            end = self._describe_end(exit_code, logs)
+            if self._meeting.listing().is_finished() and exit_code not in FINAL_CODES:
+                return self._finish(exit_code if exit_code in FINISHED_CODES else ExitCode.FINISHED)
             if exit_code in FINAL_CODES:
-                return self._end(exit_code, f"{self._describe_end(exit_code, logs)}.")
-            if not self._is_leaving:
-                self._pause_after(self._describe_end(exit_code, logs))
-            self._save()
-        return self._finish(ExitCode.FINISHED)
+                return self._end(exit_code, f"{end}.")
+            if exit_code == ExitCode.USAGE:
+                return self._give_up(exit_code, f"{end}.")
+            self._pause_after(end)
+        return self._end(ExitCode.STOPPED, self._problem)
+
+    def _give_up(self, exit_code: int, problem: str) -> int:
+        """Ends the job, unless the cause may be its machine, which would spoil job after job."""
+        starts = self._meeting.listing().starts
+        entries = [self._meeting.read(rank, start) for rank, start in starts.items()]
+        job = self._job()
+        if self._note.has_moved or job is None or not any(map(_works_elsewhere, entries)):
+            return self._end(exit_code, problem)
+        self._say(f"{problem} The job leaves {self._machine} for another machine", logging.WARNING)
+        self._note.has_moved = True
+        self._note.fruitless = 0
+        status = self._requeue(problem)
+        excluded = ",".join(filter(None, [job.excluded, self._machine]))
+        with suppress(Error):
+            call("scontrol", "update", f"JobId={self._id}", f"ExcNodeList={excluded}")
+        return status
 
     def _has_given_up(self) -> bool:
         """Judges the node's last start. One that only repeats lost env_steps adds none."""
@@ -147,6 +179,7 @@ class Supervisor:
         if entry is not None and entry.cluster_env_steps > self._note.furthest:
             self._note.furthest = entry.cluster_env_steps
             self._note.fruitless = 0
+            self._note.has_moved = False
         return self._note.fruitless >= FRUITLESS_MAX
 
     def _run_node(self, variables: dict[str, str]) -> int:
@@ -166,7 +199,8 @@ class Supervisor:
                     node.kill()
         exit_code = node.returncode if node.returncode >= 0 else 128 - node.returncode
         entry = self._meeting.newest(self._rank)
-        if entry is not None and entry.job == self._id and entry.exit_code is None:
+        own = (self._id, self._restarts, None)
+        if entry is not None and (entry.job, entry.restarts, entry.exit_code) == own:
             # The other nodes needn't wait for it.
             self._meeting.write(entry.model_copy(update={"answers": False, "exit_code": exit_code}))
         return exit_code
@@ -184,7 +218,7 @@ class Supervisor:
 
     def _pause_after(self, end: str) -> None:
         restart_at = time.monotonic() + RESTART_S
-        while time.monotonic() < restart_at:
+        while time.monotonic() < restart_at and not self._is_leaving:
             self._attend()
         if not self._is_leaving:
             self._note.last_end = end
@@ -195,7 +229,9 @@ class Supervisor:
         time.sleep(0.2)
         if self._signals:
             is_stopped = self._signals.pop(0) == signal.SIGINT
-            job = None if is_stopped else self._job()
+            job = None if is_stopped else self._job() or self._job()
+            if job is None and not is_stopped:
+                self._problem = "Slurm has not said why it ended the job. Repeat the command."
             self._comes_back = self._comes_back and job is not None and not is_cancelled(job)
             self._leave("was interrupted by Slurm")
             if self._comes_back and job is not None and not job.is_running:
@@ -222,15 +258,26 @@ class Supervisor:
             return list_jobs(f"--jobs={self._id}")[0]
         return None
 
-    def _requeue(self) -> int:
+    def _requeue(self, problem: str = "") -> int:
         self._save()
         self._say("the job goes back into the queue")
-        try:
-            self._call_requeue()
-        except Error as error:
-            problem = f"Slurm doesn't requeue the job ({error}). To continue, repeat the command."
-            return self._end(ExitCode.STOPPED, problem)
-        return ExitCode.STOPPED
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Slurm's answer must not end its commands.
+        deadline = time.monotonic() + REQUEUE_S
+        while signal.SIGINT not in self._signals:
+            try:
+                self._call_requeue()
+            except Error as error:
+                is_refused = "disabled" in str(error) or "denied" in str(error)
+                is_silent = isinstance(error, NetworkError) and not is_refused
+                if is_silent and time.monotonic() < deadline:
+                    time.sleep(RETRY_S)
+                    continue
+                refusal = (
+                    f"Slurm doesn't requeue the job ({error}). To continue, repeat the command"
+                )
+                return self._end(ExitCode.STOPPED, f"{problem} {refusal}.".lstrip())
+            return ExitCode.STOPPED
+        return self._end(ExitCode.STOPPED)
 
     def _call_requeue(self) -> None:
         try:
@@ -270,5 +317,5 @@ class Supervisor:
 
 
 if __name__ == "__main__":
-    os.umask(os.umask(0o077) | 0o022)
-    sys.exit(Supervisor(Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])).run())
+    with written_by_owner():
+        sys.exit(Supervisor(Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])).run())

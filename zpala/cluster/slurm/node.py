@@ -6,6 +6,7 @@ in the meeting, and Slurm tells the rest.
 
 from __future__ import annotations
 
+import shutil
 import signal
 import time
 from collections import deque
@@ -34,8 +35,11 @@ _BLOCKED = (
     "DependencyNeverSatisfied",
     "PerJob",
     "JobHeldAdmin",
+    "JobHoldMaxRequeue",
     "requeued held",
 )
+# Only a job that has run its node ends with one of these.
+_REPORTED = (ExitCode.STOPPED, ExitCode.TARGET_MISSED, ExitCode.NETWORK, ExitCode.NUMERICAL)
 
 
 class MeetingNode:
@@ -137,7 +141,7 @@ class SlurmNode(MeetingNode):
             if action.number == signal.SIGKILL:
                 call("scancel", job.id)
             else:
-                stop_job(job)
+                stop_job(job, self._entry())
         except NetworkError as error:
             if "permission denied" in str(error):
                 raise Error(f"refused: {error}") from None
@@ -168,9 +172,11 @@ class SlurmNode(MeetingNode):
         if job is None:
             return Sighting(Stage.ENDED, ExitCode.STOPPED) if note.job else Sighting(Stage.IDLE)
         sighting = Sighting(Stage.ENDED, job.exit_code or None, job=job.id, machine=job.machine)
+        if job.state == "COMPLETED":  # Its note may be late.
+            return replace(sighting, exit_code=ExitCode.FINISHED)
         if not job.has_failed:
             return replace(sighting, exit_code=ExitCode.STOPPED)
-        if note.job or job.state != "FAILED" or job.exit_code == ExitCode.STOPPED:
+        if note.job or job.state != "FAILED" or job.exit_code in _REPORTED:
             return sighting
         output = job_file(self._run, self.host.rank, ".out")
         failure = RunDirectoryError(
@@ -207,7 +213,8 @@ class Backends:
     def update(self) -> list[MeetingNode]:
         """Returns the backends. Raises the errors of ``call`` if the run has jobs."""
         facts = facts_of(self._run)
-        submitted = set(range(facts.nodes if facts else 0))
+        # Without Slurm, as on a laptop, the files still tell how the nodes have ended.
+        submitted = set(range(facts.nodes if facts and shutil.which("squeue") else 0))
         if submitted:  # An earlier command may have submitted more.
             submitted |= {rank for rank, job in self._queue.by_rank().items() if not job.has_ended}
         started: set[int] = set()

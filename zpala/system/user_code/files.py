@@ -8,6 +8,7 @@ which has the folder. A folder with an ``__init__.py`` is a package, so relative
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import importlib
 import logging
@@ -83,7 +84,11 @@ def original_path(path: str) -> str:
 
 def source_bytes(path: str | Path) -> bytes:
     """Returns the content of a Python file of the user, or of its frozen copy. Raises OSError."""
-    return Path(_frozen_copy(path) or path).read_bytes()
+    copy = _frozen_copy(path)
+    with open(copy or path, "rb") as file:
+        if copy and os.fstat(file.fileno()).st_uid != os.geteuid():  # The run was replaced.
+            raise PermissionError(errno.EPERM, "it belongs to another user", copy)
+        return file.read()
 
 
 def _frozen_copy(path: str | Path) -> str | None:
@@ -297,7 +302,10 @@ class _Finder(MetaPathFinder):
                 if isinstance(spec.loader, SourceFileLoader) and _frozen_copy(spec.loader.path):
                     spec.loader = _FrozenLoader(fullname, spec.loader.path)
                 return spec
-        return None
+        root = os.environ[FROZEN_VARIABLE]  # The original may be gone.
+        copies = [root + os.path.realpath(folder) for folder in path or sys.path]
+        spec = PathFinder.find_spec(fullname, copies)
+        return spec if spec is not None and spec.has_location else None
 
 
 def _digest(folder: str) -> str:
