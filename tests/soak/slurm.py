@@ -58,9 +58,10 @@ def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, i
 
     def at(share: float, fault: str, cause: Callable[[str, str], object]) -> None:
         """Causes a fault once ``share`` of the budget is spent, and two jobs run. ``cause`` gets a node's name and its machine."""
-        running = wait_until(lambda: len(jobs := sample()) > 1 and newest_row(run)["cluster_env_steps"] > share * BUDGET and jobs, 1800.0)
+        wait_until(lambda: len(sample()) > 1 and newest_row(run)["cluster_env_steps"] > share * BUDGET, 1800.0)
+        running = sample()
         faults[fault] = samples[-1][0]
-        name, machine = next(iter(dict(running).items()))  # type: ignore[arg-type]
+        name, machine = next(iter(running.items()))
         cause(name.partition("-")[2], machine)
 
     def lose_machine(name: str, machine: str) -> None:
@@ -74,7 +75,7 @@ def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, i
     at(0.15, "node killed", lambda name, machine: cluster.send(f"zpala node .* --name {name}$", signal.SIGKILL))
     at(0.35, "machine down", lose_machine)
     at(0.6, "preempted", lambda name, machine: cluster.run(f"{rival.replace('-c 4', '-c 4 -N 3 -p urgent')}", user="eve"))
-    wait_until(lambda: (sample() or True) and not cluster.jobs(), 3600.0)
+    wait_until(lambda: not sample() and not cluster.jobs(), 3600.0)
     assert Meeting(run).listing().is_finished()
     outputs = "".join(file.read_text() for file in run.glob("slurm/*.out"))
     events = ("starts the node", "goes back into the queue", "exit status 137", "DUE TO PREEMPTION", "DUE TO TIME LIMIT")
@@ -88,7 +89,7 @@ def result(run: Path) -> dict[str, float]:
     evaluation = subprocess.check_output([sys.executable, "-m", "zpala", "eval", run, "--trust", "--json", "--env-arg", "step_s=0"])
     return {
         "env_steps": max(state["cluster_env_steps"] for state in states),
-        "env_steps made": sum(sum(np.maximum(np.diff([0, *steps]), 0)) for steps in _own_env_steps(run)),
+        "env_steps made": sum(int(np.maximum(np.diff([0, *steps]), 0).sum()) for steps in _own_env_steps(run)),
         "return": round(newest_row(run)["charts/cluster_return"], 2),
         "evaluation": round(json.loads(evaluation)["scores"][-1]["mean"], 2),
     }

@@ -14,7 +14,7 @@ from zpala.errors import ConfigError
 
 @pytest.mark.parametrize(("status", "exit_code"), [("19200", 75), ("75:0", 75), ("4021", 0), ("9", 0)])
 def test_a_line_of_squeue_is_read_in_the_forms_of_all_versions(status: str, exit_code: int) -> None:
-    job = parse_job(f"12|FAILED|None|node1|0|{status}|N/A|2-01:00:05|3:07||/runs/a b/slurm/n3.sh|/out|".replace("|", "\t"))
+    job = parse_job(f"12|FAILED|None|node1|0|{status}|N/A|2-01:00:05|3:07|/runs/a b/slurm/n3.sh|/out|".replace("|", "\t"))
     assert job is not None
     assert (job.exit_code, job.limit_s, job.left_s, job.reason) == (exit_code, 49 * 3600 + 5, 187, "")
     assert (job.files[0], job.may_requeue, job.has_failed) == (Path("/runs/a b/slurm/n3.sh"), False, True)
@@ -33,7 +33,7 @@ def test_a_line_of_squeue_is_read_in_the_forms_of_all_versions(status: str, exit
 def test_only_slurm_can_tell_a_cancelled_job_from_one_that_shall_come_back(
     state: str, reason: str, preempted_at: str, cancelled: bool
 ) -> None:
-    job = parse_job(f"12|{state}|{reason}|node1|1|0|{preempted_at}|UNLIMITED|UNLIMITED||/n0.sh|/out|".replace("|", "\t"))
+    job = parse_job(f"12|{state}|{reason}|node1|1|0|{preempted_at}|UNLIMITED|UNLIMITED|/n0.sh|/out|".replace("|", "\t"))
     assert job is not None
     assert is_cancelled(job) == cancelled
 

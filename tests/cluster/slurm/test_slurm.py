@@ -49,7 +49,9 @@ def cluster(started: SlurmCluster) -> Iterator[SlurmCluster]:
     for name, text in {"env.py": ENVIRONMENT, "helper.py": HELPER, "roads.xml": ""}.items():
         (started.home / name).write_text(text)
     yield started
-    print(started.run("squeue --states all; tail -n 20 runs/latest/slurm/*.out runs/latest/nodes/*/log.txt || true"))  # shown after a failure
+    print(
+        started.run("squeue --states all; tail -n 20 runs/latest/slurm/*.out runs/latest/nodes/*/log.txt || true")
+    )  # shown after a failure
 
 
 def wait_for_line(file: Path, pattern: str, count: int = 1) -> list[str]:

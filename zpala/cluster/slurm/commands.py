@@ -25,21 +25,10 @@ FOLDER = "slurm"
 LIMIT_S = 120.0  # A busy controller makes sbatch try again for up to two minutes.
 # Sites ask programs to call squeue rarely, so the pause grows while nothing happens.
 PAUSES_S = (1.0, 30.0)
-_FIELDS = [
-    "JobID",
-    "State",
-    "Reason",
-    "BatchHost",
-    "Requeue",
-    "exit_code",
-    "PreemptTime",
-    "TimeLimit",
-    "TimeLeft",
-    "ExcNodes",
-    "Command",
-    "StdOut",
-]
-_FORMAT = ",".join(f"{field}:\t" for field in _FIELDS)
+_FIELDS = (
+    "JobID State Reason BatchHost Requeue exit_code PreemptTime TimeLimit TimeLeft Command StdOut"
+)
+_FORMAT = ",".join(f"{field}:0\t" for field in _FIELDS.split())  # The width 0 cuts nothing off.
 _RUNNING = frozenset({"RUNNING", "CONFIGURING", "RESIZING", "SIGNALING"})
 _ENDING = frozenset({"COMPLETING", "STAGE_OUT"})
 _FAILED = frozenset({"FAILED", "BOOT_FAIL", "NODE_FAIL", "OUT_OF_MEMORY"})
@@ -56,7 +45,6 @@ class Job(NamedTuple):
         exit_code: The exit status of its script, or 0 if a signal or Slurm itself has ended it.
         limit_s: Its time limit, or None if it has none.
         left_s: The rest of that time.
-        excluded: The machines on which it may not run, as Slurm lists them.
         files: The paths of its script and of its output.
     """
 
@@ -69,7 +57,6 @@ class Job(NamedTuple):
     is_preempted: bool
     limit_s: int | None
     left_s: int
-    excluded: str
     files: tuple[Path, Path]
 
     @property
@@ -136,10 +123,9 @@ def list_jobs(selection: str) -> list[Job]:
 def parse_job(line: str) -> Job | None:
     """Returns the job in a line of ``list_jobs``, or None for another line."""
     fields = line.removesuffix("\t").split("\t")
-    if len(fields) != len(_FIELDS) or not fields[0].isdecimal():
+    if len(fields) != len(_FIELDS.split()) or not fields[0].isdecimal():
         return None
-    number, state, reason, machine, requeue, status, preempted_at, limit, left, *rest = fields
-    excluded, script, output = rest
+    number, state, reason, machine, requeue, status, preempted_at, limit, left, *files = fields
     # Slurm gives the exit status as "STATUS:SIGNAL", or as the system call wait does.
     digits, is_split, _ = status.partition(":")
     exit_code = int(digits) if digits.isdecimal() else 0
@@ -155,8 +141,7 @@ def parse_job(line: str) -> Job | None:
         is_preempted=preempted_at not in ("", "N/A", "None"),
         limit_s=_seconds(limit),
         left_s=_seconds(left) or 0,
-        excluded=excluded.removeprefix("(null)"),
-        files=(Path(script), Path(output)),
+        files=(Path(files[0]), Path(files[1])),
     )
 
 
@@ -226,6 +211,13 @@ class Queue:
         self._asked_at = time.monotonic()
         if [(job.id, job.state) for job in self._jobs] != before:
             self.expect_change()
+
+
+def exclude_machine(job: str, machine: str) -> None:
+    """Keeps the waiting job with the id ``job`` off one more ``machine``; see ``call``."""
+    before, _ = call("squeue", "--noheader", f"--jobs={job}", "--format=%x")
+    machines = [*before.splitlines()[-1:], machine]
+    call("scontrol", "update", f"JobId={job}", f"ExcNodeList={','.join(filter(None, machines))}")
 
 
 def stop_job(job: Job, entry: Entry | None) -> None:

@@ -26,7 +26,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
 
-from zpala.cluster.slurm.commands import Job, Queue, call, job_file, list_jobs
+from zpala.cluster.slurm.commands import Job, Queue, call, exclude_machine, job_file, list_jobs
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, describe_status
 from zpala.runs.directory import node_path, unwritable, write_atomically
 from zpala.runs.follower import GrowingFile
@@ -161,16 +161,14 @@ class Supervisor:
         """Ends the job, unless the cause may be its machine, which would spoil job after job."""
         starts = self._meeting.listing().starts
         entries = [self._meeting.read(rank, start) for rank, start in starts.items()]
-        job = self._job()
-        if self._note.has_moved or job is None or not any(map(_works_elsewhere, entries)):
+        if self._note.has_moved or not any(map(_works_elsewhere, entries)):
             return self._end(exit_code, problem)
         self._say(f"{problem} The job leaves {self._machine} for another machine", logging.WARNING)
         self._note.has_moved = True
         self._note.fruitless = 0
         status = self._requeue(problem)
-        excluded = ",".join(filter(None, [job.excluded, self._machine]))
         with suppress(Error):
-            call("scontrol", "update", f"JobId={self._id}", f"ExcNodeList={excluded}")
+            exclude_machine(self._id, self._machine)
         return status
 
     def _has_given_up(self) -> bool:
