@@ -55,7 +55,7 @@ def test_nodes_that_began_apart_become_one_run_when_their_files_arrive(processes
     """Each node has its own view of the directory, as two clients of NFS have."""
     views = {"n0": processes.folder / "a", "n1": processes.folder / "b"}
     open_meeting(views["n0"])
-    shutil.copytree(*views.values())
+    shutil.copytree(views["n0"], views["n1"])
     ahead = node(processes, "--algorithm", algorithm, "--name", "n0", run="a")
     ahead.wait_for(r"env_steps \d+,\d{3} ")
     behind = node(processes, "--algorithm", algorithm, "--name", "n1", run="b")

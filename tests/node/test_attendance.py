@@ -89,13 +89,13 @@ def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
     for other in (entry(0), entry(3), entry(9)):
         roll.take(other, own, now=1000.0)
     hosts = roll.hosts(own)
-    assert (len(hosts), hosts.present) == (10, {0, 1, 3, 9})
+    assert (len(hosts), hosts.present) == (10, frozenset({0, 1, 3, 9}))
     assert [sorted(topology_of(hosts).neighbours(rank)) for rank in (1, 2)] == [[0, 3, 9], []]
     for other in (entry(0, beat=1), entry(3), entry(9, beat=1, exit_code=75)):
         roll.take(other, own, now=1001.0 + PATIENCE_S)
-    assert roll.hosts(own).present == {0, 1}
+    assert roll.hosts(own).present == frozenset({0, 1})
     roll.take(entry(3, start=2), own, now=1002.0 + PATIENCE_S)
-    assert roll.hosts(own).present == {0, 1, 3}
+    assert roll.hosts(own).present == frozenset({0, 1, 3})
 
 
 @pytest.mark.parametrize(
