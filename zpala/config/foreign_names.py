@@ -27,7 +27,7 @@ _NO_COUNTERPART = (
     "action_noise alpha autotune capture_video clip_obs clip_reward exploration_noise noise_clip "
     "optimize_memory_usage policy_noise replay_buffer_class replay_buffer_kwargs sde_sample_freq "
     "stats_window_size target_entropy target_noise_clip target_policy_noise tensorboard_log "
-    "use_sde verbose"
+    "verbose"
 )
 _EPSILON = Counterpart("algorithm.epsilon", "It is [start, end, fraction of the run].")
 _ONE_RATE = Counterpart("algorithm.lr", "Policy and critics have the same learning rate.")
@@ -108,6 +108,9 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
         "It is env_steps per optimiser step: train_freq x n_envs / gradient_steps.",
     ),
     "update_epochs": Counterpart("algorithm.epochs"),
+    "use_sde": Counterpart(
+        "network.state_dependent_std", "It isn't gSDE: the noise is drawn again in every step."
+    ),
     "use_rms_prop": Counterpart("algorithm.optimizer"),
     "vf_coef": Counterpart(
         "algorithm.value_coefficient",

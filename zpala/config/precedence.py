@@ -39,6 +39,8 @@ TUNED = (
     "network.separate_critic",
     "network.dueling",
     "network.squash_actions",
+    "network.log_std_init",
+    "network.state_dependent_std",
 )
 
 

@@ -289,6 +289,17 @@ class NetworkConfig(Section):
         description="Box actions: use a tanh-squashed Gaussian instead of clipping a Gaussian; "
         "sac always does.",
     )
+    log_std_init: float = Field(
+        0.0,
+        ge=-20,
+        le=2,
+        description="Box actions with a2c and ppo: initial logarithm of the standard deviation.",
+    )
+    state_dependent_std: bool = Field(
+        False,
+        description="Box actions: the standard deviation depends on the observation; in sac, it "
+        "always does.",
+    )
     dueling: bool = Field(
         False, description="Q-learning: dueling network (state value plus advantages)."
     )

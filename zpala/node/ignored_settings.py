@@ -18,7 +18,7 @@ from zpala.gossip.hosts import HostList
 from zpala.rl.algorithms.nstep_q import NStepQSettings
 from zpala.rl.learning.off_policy import ReplaySettings
 from zpala.rl.models.critics import TwinMLP
-from zpala.rl.models.networks import Network
+from zpala.rl.models.networks import ActorCritic, Network
 from zpala.rl.models.trunks import MLP, Convolutions
 from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
@@ -78,6 +78,9 @@ def _without_effect(
             "network.initial_weights",
             f"with the network {network.trunk.name}: it is for nature_cnn and nips_cnn",
         )
+    if not isinstance(network, ActorCritic) or network.log_std is None:
+        for name in ("network.log_std_init", "network.state_dependent_std"):
+            yield name, "here: it is for a2c and ppo with Box actions"
 
     if algorithm.optimizer != "rmsprop_tf":
         yield (

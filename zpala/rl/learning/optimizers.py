@@ -11,6 +11,7 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any, Literal, NamedTuple, Protocol
 
 import torch
@@ -43,6 +44,8 @@ class Optimizer(Protocol):
         max_grad_norm: The L2 norm to which ``step`` clips the gradients. None means that the caller
             clips them. For your own algorithm, zpala sets it from the settings.
         delay: Which parameters change only in every Nth step. By default, none do.
+        lr_factors: Slices of the flat vector, each with a factor for its learning rate. By default,
+            there are none.
         after_step: Is called after every step. The node uses it to serve its peers and signals.
 
     Example:
@@ -56,6 +59,7 @@ class Optimizer(Protocol):
     steps: int
     max_grad_norm: float | Tensor | None
     delay: Delay
+    lr_factors: Sequence[tuple[slice, float]]
     after_step: Callable[[], None]
 
     @property
@@ -101,22 +105,23 @@ def _whole_vector() -> Sequence[slice]:
 
 
 def _slices_to_update(
-    parts: Sequence[slice], delay: Delay, steps: int
-) -> Iterator[tuple[slice, int]]:
-    """Yields each slice of the parameter vector to update now, with its number of earlier updates.
+    parts: Sequence[slice], optimizer: Optimizer, lr: float
+) -> Iterator[tuple[slice, int, float]]:
+    """Yields each slice to update now, with its number of earlier updates and its learning rate.
 
-    ``parts`` are the slices that are not frozen, and ``steps`` is the number of optimiser steps so
-    far. Parameters before the offset ``delay.stop`` are included only once in ``delay.period``
-    steps.
+    ``parts`` are the slices that are not frozen.
     """
+    delay, steps, factors = optimizer.delay, optimizer.steps, optimizer.lr_factors
+    edges = [edge for span, _ in factors for edge in (span.start, span.stop)]
+    if delay.period > 1:
+        edges.append(delay.stop)
     for part in parts:
-        if delay.period == 1 or part.start >= delay.stop:
-            yield part, steps
-            continue
-        if steps % delay.period == 0:
-            yield slice(part.start, min(part.stop, delay.stop)), steps // delay.period
-        if part.stop > delay.stop:
-            yield slice(delay.stop, part.stop), steps
+        inner = sorted({edge for edge in edges if part.start < edge < part.stop})
+        for start, stop in pairwise([part.start, *inner, part.stop]):
+            period = delay.period if start < delay.stop else 1
+            if steps % period == 0:
+                factor = math.prod(f for span, f in factors if span.start <= start < span.stop)
+                yield slice(start, stop), steps // period, lr * factor
 
 
 class RMSprop:
@@ -143,6 +148,7 @@ class RMSprop:
         self.steps = 0
         self.max_grad_norm: float | Tensor | None = None
         self.delay = Delay()
+        self.lr_factors: Sequence[tuple[slice, float]] = ()
         self.after_step: Callable[[], None] = lambda: None
         self._learning = learning
         self._settings = settings
@@ -158,7 +164,7 @@ class RMSprop:
             clip_gradient_norm(gradients, self.max_grad_norm)
         alpha = self._settings.alpha
         epsilon = self._settings.epsilon
-        for part, _ in _slices_to_update(self._learning(), self.delay, self.steps):
+        for part, _, rate in _slices_to_update(self._learning(), self, lr):
             square_average = self._square_average[part]
             gradient = gradients[part]
             square_average.mul_(alpha).addcmul_(gradient, gradient, value=1.0 - alpha)
@@ -166,7 +172,7 @@ class RMSprop:
                 root = (square_average + epsilon).sqrt_()
             else:
                 root = square_average.sqrt().add_(epsilon)
-            parameters[part].addcdiv_(gradient, root, value=-lr)
+            parameters[part].addcdiv_(gradient, root, value=-rate)
         self.steps += 1
         self.after_step()
 
@@ -190,6 +196,7 @@ class Adam:
         self.steps = 0
         self.max_grad_norm: float | Tensor | None = None
         self.delay = Delay()
+        self.lr_factors: Sequence[tuple[slice, float]] = ()
         self.after_step: Callable[[], None] = lambda: None
         self._learning = learning
         self._constants: Any = {
@@ -213,12 +220,12 @@ class Adam:
         if self.max_grad_norm is not None:
             clip_gradient_norm(gradients, self.max_grad_norm)
         first, second = self.state.values()
-        for part, steps in _slices_to_update(self._learning(), self.delay, self.steps):
+        for part, steps, rate in _slices_to_update(self._learning(), self, lr):
             self._kernel_steps.fill_(steps + 1)
             vectors = [parameters[part]], [gradients[part]], [first[part]], [second[part]]
             # ``torch.optim.adam.adam`` calls the same kernel, but for a small network its checks
             # take longer than the step.
-            torch._fused_adam_(*vectors, [], [self._kernel_steps], lr=lr, **self._constants)
+            torch._fused_adam_(*vectors, [], [self._kernel_steps], lr=rate, **self._constants)
         self.steps += 1
         self.after_step()
 

@@ -50,6 +50,13 @@ class PolicyGradientSettings(AlgorithmSettings):
     value_coefficient: float = Field(
         0.5, ge=0, description="Weight of the mean squared error of the values in the loss."
     )
+    critic_lr_factor: float = Field(
+        1.0,
+        gt=0,
+        allow_inf_nan=False,
+        description="The critic's learning rate is lr times this. Layers that it shares with the "
+        "policy keep lr.",
+    )
     normalize_advantage: bool = Field(
         False, description="Normalise advantages: a2c per rollout, ppo per minibatch."
     )
@@ -96,6 +103,9 @@ class PolicyGradient(Algorithm):
     ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.policy = self.network.distribution
+        if settings.critic_lr_factor != 1.0:
+            spans = map(flat.span, self.network.critic_modules())
+            optimizer.lr_factors = [(span, settings.critic_lr_factor) for span in spans]
         self._entropy_coefficient = torch.zeros((), dtype=torch.float32, device=self.device)
         self._generator = torch.Generator(self.device).manual_seed(seed)
         self._streams["generator"] = self._generator

@@ -51,7 +51,7 @@ Heads = Literal["actor_critic", "action_values", "twin_critics"]
 # The limits of a log standard deviation that the network outputs, from the code of Haarnoja et al.
 # 2018.
 LOG_STD = -20.0, 2.0
-_HEAD_GAINS = {"policy": 0.01, "value": 1.0, "advantage": 1.0}
+_HEAD_GAINS = {"policy": 0.01, "log_std_head": 0.01, "value": 1.0, "advantage": 1.0}
 
 
 # The input of a trunk. It is a batch of observations [B, ...] if an observation is one array.
@@ -245,6 +245,8 @@ class ActorCritic(Network):
         distribution: The distribution over actions that the policy head describes.
         critic: The trunk of the value head, or None to share the policy's trunk.
         core_size: The number of LSTM units after each trunk, or 0 for no LSTM.
+        log_std_init: The initial logarithm of a Gaussian's standard deviations.
+        state_dependent_std: Whether a further head adds to these logarithms.
 
     Attributes:
         distribution: The object that turns policy outputs into actions and log-probabilities.
@@ -265,6 +267,8 @@ class ActorCritic(Network):
         *,
         critic: Trunk | None = None,
         core_size: int = 0,
+        log_std_init: float = 0.0,
+        state_dependent_std: bool = False,
     ) -> None:
         super().__init__(inputs, trunk)
         self.core = LSTM(trunk.size, core_size) if core_size else None
@@ -274,12 +278,14 @@ class ActorCritic(Network):
             self.critic_core = LSTM(critic.size, core_size)
         self.distribution = distribution
         width = core_size or trunk.size
-        self.log_std = None
+        self.log_std = self.log_std_head = None
         if isinstance(distribution, Gaussian):
-            # The head outputs only the means. The deviations don't depend on the observation.
             dimensions = distribution.outputs // 2
-            self.policy = linear(width, dimensions)
-            self.log_std = nn.Parameter(torch.zeros(dimensions, dtype=torch.float32))
+            self.policy = linear(width, dimensions)  # This head outputs only the means.
+            initial = torch.full((dimensions,), log_std_init, dtype=torch.float32)
+            self.log_std = nn.Parameter(initial)
+            if state_dependent_std:
+                self.log_std_head = linear(width, dimensions)
         else:
             self.policy = linear(width, distribution.outputs)
         value_trunk = trunk if critic is None else critic
@@ -348,12 +354,18 @@ class ActorCritic(Network):
         ]
         return Output(self._policy(features[0], flat), self.value(features[-1]).squeeze(-1))
 
+    def critic_modules(self) -> list[nn.Module]:
+        """Returns the modules that only the value depends on."""
+        modules = self.critic, self.critic_core, self.value
+        return [module for module in modules if module is not None and list(module.parameters())]
+
     def describe(self) -> str:
         """Returns the architecture, such as "mlp 2 x 4-64-64 tanh, policy 2, value 1"."""
         twice = "" if self.critic is None else "2 x "
         core = f", lstm {self.core.size}" if self.core is not None else ""
         trunk = f"{self.inputs.describe()}{self.trunk.name} {twice}{self.trunk.describe_layers()}"
-        return f"{trunk}{core}, policy {self.distribution.describe()}, value 1"
+        std = "" if self.log_std_head is None else " with state-dependent std"
+        return f"{trunk}{core}, policy {self.distribution.describe()}{std}, value 1"
 
     def _cores_with_inputs(self, state: Tensor) -> Iterator[tuple[LSTM, Trunk, Tensor]]:
         """Returns (LSTM, its feature extractor, its part of ``state``) for each of the LSTMs.
@@ -370,9 +382,12 @@ class ActorCritic(Network):
         ``observation`` forbids get the logit ``ILLEGAL``.
         """
         outputs: Tensor = self.policy(features)
-        if self.log_std is not None:
-            return torch.cat([outputs, self.log_std.expand_as(outputs)], dim=-1)
-        return self.inputs.legal(outputs, observation)
+        if self.log_std is None:
+            return self.inputs.legal(outputs, observation)
+        log_std = self.log_std.expand_as(outputs)
+        if self.log_std_head is not None:
+            log_std = (log_std + self.log_std_head(features)).clamp(*LOG_STD)
+        return torch.cat([outputs, log_std], dim=-1)
 
 
 class ActionValues(Network):
@@ -498,6 +513,8 @@ def build_network(
     core_size: int = 128,
     normalize_observations: bool = False,
     squash_actions: bool = False,
+    log_std_init: float = 0.0,
+    state_dependent_std: bool = False,
     dueling: bool = False,
     critic_layer_norm: bool = False,
 ) -> Network:
@@ -522,6 +539,8 @@ def build_network(
         normalize_observations: Whether to normalise vectors to mean 0 and standard deviation 1; see
             ``Normalizer``.
         squash_actions: Whether an ``ActorCritic`` uses a ``SquashedGaussian`` for Box actions.
+        log_std_init: See ``ActorCritic``.
+        state_dependent_std: See ``ActorCritic``.
         dueling: Whether ``ActionValues`` has separate heads for value and advantage.
         critic_layer_norm: Whether the critics of ``TwinCritics`` use layer normalisation.
 
@@ -608,7 +627,14 @@ def build_network(
             separate_critic = trunk.name == MLP.name and core == "none"
         distribution = distribution_for(spec.actions, squash=squash_actions)
         critic = new_trunk() if separate_critic else None
-        lstm_size = core_size if core == "lstm" else 0
-        network = ActorCritic(inputs, trunk, distribution, critic=critic, core_size=lstm_size)
+        network = ActorCritic(
+            inputs,
+            trunk,
+            distribution,
+            critic=critic,
+            core_size=core_size if core == "lstm" else 0,
+            log_std_init=log_std_init,
+            state_dependent_std=state_dependent_std,
+        )
     network.initialise(seed)
     return network
