@@ -1,8 +1,8 @@
 """Five jets flatten the waves on a falling liquid film (Viquerat et al. 2024, arXiv 2402.17402).
 
-    git clone https://github.com/jviquerat/beacon && git -C beacon checkout c732225
-    pip install gym numba "numpy<2.4" matplotlib
-    zpala launch examples/falling_film.toml -n 1
+git clone https://github.com/jviquerat/beacon && git -C beacon checkout c732225
+pip install gym numba "numpy<2.4" matplotlib
+zpala launch examples/falling_film.toml -n 1
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class FallingFilm(gymnasium.Env[NDArray[np.float32], NDArray[np.float32]]):
         super().reset(seed=seed)
         if seed is not None:  # It uses the global generators. zpala gives each film a process.
             random.seed(seed)
-            np.random.seed(seed % 2**32)  # noqa: NPY002
+            np.random.seed(seed % 2**32)
         observation, _ = self.film.reset()
         return observation.astype(np.float32), {}
 

@@ -63,9 +63,11 @@ nav:
   - Guides:
       - Environments:
           - guides/slow-simulator.md
+          - guides/solvers.md
           - guides/crashes.md
           - guides/ports-and-folders.md
           - guides/many-agents.md
+          - guides/falling-film.md
           - guides/traffic-lights.md
           - guides/action-masks.md
           - guides/wrappers.md

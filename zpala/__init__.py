@@ -51,6 +51,7 @@ if typing.TYPE_CHECKING:
     from zpala.rl.models.networks import ActionValues, ActorCritic, Network, TwinCritics
     from zpala.rl.rollout import PerStep, Rollout
     from zpala.simulators.instances import Instance
+    from zpala.simulators.loop import LoopEnv
 
 
 __all__ = [
@@ -72,6 +73,7 @@ __all__ = [
     "FlatParameters",
     "Gossip",
     "Instance",
+    "LoopEnv",
     "NStepQ",
     "NStepQSettings",
     "Network",
@@ -132,6 +134,7 @@ _NAMES_BY_MODULE = {
     "zpala.rl.algorithms.ppo": ["PPO", "PPOSettings"],
     "zpala.rl.algorithms.sac": ["SAC", "SACSettings"],
     "zpala.simulators.instances": ["Instance"],
+    "zpala.simulators.loop": ["LoopEnv"],
     "zpala.rl.learning.algorithm": ["Algorithm", "Statistics"],
     "zpala.rl.learning.hyperparameters": ["AlgorithmSettings", "Schedule"],
     "zpala.rl.learning.optimizers": ["Optimizer", "clip_gradient_norm"],

@@ -9,6 +9,8 @@ from operator import index
 from pathlib import Path
 from typing import Any, Literal, TypedDict, Unpack
 
+from numpy.typing import ArrayLike
+
 from zpala.callback import Callback
 from zpala.cluster.launch import choose_nodes, launch
 from zpala.cluster.plan import Machines
@@ -503,6 +505,7 @@ def evaluate(
     *,
     episodes: int = 30,
     checkpoint: str | None = None,
+    constant_action: ArrayLike | None = None,
     stochastic: bool = False,
     seed: int = 0,
     env: Code | None = None,
@@ -520,6 +523,8 @@ def evaluate(
         episodes: Number of episodes per agent.
         checkpoint: "best" for the model with the best evaluation during training, or the name of a
             checkpoint's folder. By default, the newest checkpoint.
+        constant_action: An action of the environment, or one number for all its components. It
+            plays the same episodes, and its score "baseline" comes first.
         stochastic: Whether to sample actions instead of taking the best one.
         seed: Seed of the environments. Their seeds always differ from those of training.
         env: An environment that replaces the run's.
@@ -548,6 +553,7 @@ def evaluate(
         [Path(run)],
         episodes=index(episodes),
         checkpoint=checkpoint,
+        constant_action=constant_action,
         stochastic=stochastic,
         seed=index(seed),
         overrides=overrides,
@@ -609,6 +615,7 @@ def plot(
     *,
     over: str = "env_steps",
     metric: str | None = None,
+    baseline: float | None = None,
 ) -> None:
     """Draws the learning curves of one or several runs, as ``zpala plot`` does.
 
@@ -619,6 +626,7 @@ def plot(
         out: The .png or .svg file to write.
         over: The horizontal axis: "env_steps", "env_steps_per_node" or "minutes".
         metric: A metric to draw instead of the return, such as "env/is_success".
+        baseline: The height of a horizontal line, such as the return without control.
 
     Raises:
         ConfigError: No run has ``metric``, or ``out`` is neither .png nor .svg.
@@ -630,7 +638,9 @@ def plot(
         ```
     """
     paths = [runs] if isinstance(runs, str | os.PathLike) else runs
-    plot_runs([Path(path) for path in paths], out=Path(out), over=over, metric=metric)
+    plot_runs(
+        [Path(path) for path in paths], out=Path(out), over=over, metric=metric, baseline=baseline
+    )
 
 
 def video(

@@ -278,6 +278,12 @@ class Endless(Walk):
         return self.look(), 0.0, False, False, {}
 
 
+class BothEnds(Walk):
+    def step(self, action: np.int64) -> Any:
+        self.steps += 1
+        return self.look(), 0.0, self.steps >= 40, self.steps >= 40, {}
+
+
 class Loud(Walk):
     observation_space = spaces.Box(-1e6, 1e6, (2,), np.float32)
 

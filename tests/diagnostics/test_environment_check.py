@@ -190,6 +190,21 @@ def test_a_warning_of_the_environment_is_printed_once() -> None:
     assert ended.stdout.splitlines()[-1] == "usable       yes"
 
 
+def test_it_says_that_it_has_seen_no_end_unless_it_waits_for_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(environment_check, "LIMIT_S", 0.0)
+    monkeypatch.setattr(environment_check, "EPISODE_STEPS", 300)
+    hurried = check(f"{BROKEN}:BothEnds")
+    assert (hurried.warnings, hurried.verdict()) == ([], "usable       yes, as far as it was checked")
+    assert "none came within 2 steps. --episode" in hurried.not_checked[0]
+
+    def patient(name: str) -> Examination:
+        return examine(EnvironmentConfig(id=f"{BROKEN}:{name}", workers=0), episode=True, in_process=True)
+
+    whole = patient("BothEnds")
+    assert (whole.episodes, whole.length_max, whole.not_checked) == (1, 40, [])
+    assert "no episode ended within 300 steps" in patient("Endless").warnings[0]
+
+
 def steps(env_id: str) -> bool:
     """Can a run step the environments?"""
     try:
@@ -212,7 +227,7 @@ def test_what_is_against_the_rules_is_an_error_only_where_a_run_fails(name: str)
     [
         ("GlobalDice", "Gymnasium's checker: Deterministic step observations are not equivalent"),
         ("OwnDice", "not deterministic: with the same seed and actions, step 0 differs"),
-        ("Endless", "no episode ended within 200 steps"),
+        ("BothEnds", "both terminated and truncated"),
         ("Loud", "observations reach 4,"),
         ("LoudDashboard", "'place': observations reach 4,"),
         ("Cinema", 'Shrink them to about 84 x 84, for example with --wrapper "ResizeObservation((84, 84))"'),

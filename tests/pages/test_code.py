@@ -64,7 +64,7 @@ def _files(tmp_path: Path) -> None:
 def test_no_code_is_left_out() -> None:
     pages = [name for name, page in MANUAL.items() if not all(map(FILE_NAME.match, blocks(page, "python")))]
     assert sorted(pages) == sorted(SCRIPT_PAGES)
-    guides = {"simulator.py", "network.py", "mine.py", "plateau.py", "curriculum.py", "my_ring.py", "walkers.py"}
+    guides = {"simulator.py", "network.py", "mine.py", "plateau.py", "curriculum.py", "my_ring.py", "walkers.py", "solver.py"}
     assert FILES.keys() == {"corridor.py", "zoo.toml", *guides}
 
 
@@ -100,3 +100,4 @@ def test_the_files_of_the_guides(processes: Processes, tmp_path: Path) -> None:
     callbacks = "--callback plateau.py:Plateau --callback curriculum.py:Curriculum"
     run(processes, f"zpala launch -n 2 --num-envs 2 --workers 0 {code} {callbacks}")
     run(processes, "zpala env check walkers.py:Walkers")
+    run(processes, "zpala env check solver.py:make --num-envs 1")

@@ -506,3 +506,24 @@ def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
             play(config, parameters_of(config, 0), episodes=1)
     finally:
         Stuck.released.set()
+
+
+@pytest.mark.parametrize(("space", "action", "expected"), [("box", 0.5, 1.0), ("box", [2, -0.5], 1.5), ("discrete", 4, 4.0)])
+def test_a_constant_action_is_the_first_score(tmp_path: Path, space: str, action: Any, expected: float) -> None:
+    config = configure(f"{__name__}:PaysTheAction", space=space)
+    save(tmp_path, "n0", config, parameters_of(config, 0))
+    baseline, agent = evaluate_runs([tmp_path], episodes=3, constant_action=action).scores
+    assert (baseline.node, baseline.minimum, baseline.maximum, agent.node) == ("baseline", expected, expected, "n0")
+    for wrong in (9, [0, 0, 0], "off", 2.5):
+        with pytest.raises(ConfigError, match="it isn't in the action space"):
+            evaluate_runs([tmp_path], episodes=1, constant_action=wrong)
+
+
+class PaysTheAction(Lengths):
+    def __init__(self, space: str) -> None:
+        super().__init__()
+        spaces: dict[str, Any] = {"box": gymnasium.spaces.Box(-1.0, 2.0, (2,)), "discrete": gymnasium.spaces.Discrete(3, start=2)}
+        self.action_space = spaces[space]
+
+    def step(self, action: Any) -> Any:
+        return np.zeros(2, np.float32), float(np.sum(action)), True, False, {}

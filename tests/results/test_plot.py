@@ -142,8 +142,15 @@ def test_seeds_are_one_line(tmp_path: Path) -> None:
     line = "gamma 0.1: return of 3 runs after 7,000 env_steps per node: interquartile mean -19.5, 95 % interval -19.5 to -19.5"
     assert text.splitlines()[-4:-2] == [line, line.replace("0.1", "0.2")]
     assert [run.label for run in read_runs([tmp_path / "curves.csv"])] == ["gamma 0.1"] * 3 + ["gamma 0.2"] * 3
-    assert "after 1.2 minutes of training" in plot_runs(runs, out=tmp_path / "minutes.svg", over="minutes")
+    assert "after 1.2 minutes of training" in plot_runs(runs, out=tmp_path / "minutes.svg", over="minutes", baseline=-21)
     assert "<!-- 0.2 -->" in (tmp_path / "minutes.svg").read_text()
+    assert "<!-- baseline (-21) -->" in (tmp_path / "minutes.svg").read_text()
+
+
+def test_a_repeated_seed_is_not_taken_for_another_seed(tmp_path: Path) -> None:
+    runs = [make_run(tmp_path / name, {"n0": rows_of([100] * 6)}, run__seed=seed) for name, seed in (("a", 1), ("b", 1), ("c", 2))]
+    assert "interval" not in plot_runs(runs[:2], out=None)
+    assert "return of 2 runs" in plot_runs(runs, out=None)
 
 
 def test_directories_of_several_machines_are_one_run(tmp_path: Path) -> None:

@@ -13,13 +13,13 @@ import sys
 from contextlib import closing
 from enum import Enum
 from pathlib import Path
-from typing import Annotated, NoReturn
+from typing import Annotated, Any, NoReturn
 
 import typer
 
 from zpala.cli.error_handling import Command, Commands
 from zpala.cli.generated_options import WRAPPER_HELP, with_few_settings, with_settings
-from zpala.config.options_and_variables import parse_argument, parse_assignment
+from zpala.config.options_and_variables import parse_argument, parse_assignment, parse_value
 from zpala.config.precedence import load_config
 from zpala.config.toml_files import preset_names
 from zpala.errors import ConfigError, ExitCode
@@ -343,6 +343,14 @@ def evaluate(
     ] = None,
     checkpoint: Checkpoint = None,
     env_arg: ChangedEnvArgs = None,
+    constant_action: Annotated[
+        str | None,
+        typer.Option(
+            "--constant-action",
+            metavar="ACTION",
+            help="Also play with this action in every step, as a baseline: 0, or [0,0.5].",
+        ),
+    ] = None,
     stochastic: Annotated[
         bool,
         typer.Option(
@@ -384,8 +392,10 @@ def evaluate(
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
     with progress("loading PyTorch"):
         from zpala.results.evaluate import evaluate_runs
+    action: Any = None if constant_action is None else parse_value(constant_action)
     evaluation = evaluate_runs(
         runs,
+        constant_action=action,
         episodes=episodes,
         node=node,
         checkpoint=checkpoint,
@@ -438,6 +448,15 @@ def plot(
             help="Draw this instead of the return, such as env/is_success.",
         ),
     ] = None,
+    baseline: Annotated[
+        float | None,
+        typer.Option(
+            "--baseline",
+            metavar="VALUE",
+            help="Draw a horizontal line at this value, such as the return that zpala eval "
+            "--constant-action reports.",
+        ),
+    ] = None,
     sps: Annotated[bool, typer.Option("--sps", help="Also draw env_steps per second.")] = False,
 ) -> None:
     """Plot learning curves, and print the speed of every node.
@@ -448,7 +467,15 @@ def plot(
     from zpala.results.plot import plot_runs
 
     print_result(
-        plot_runs(runs, out=out, labels=labels or (), over=over.value, metric=metric, sps=sps)
+        plot_runs(
+            runs,
+            out=out,
+            labels=labels or (),
+            over=over.value,
+            metric=metric,
+            baseline=baseline,
+            sps=sps,
+        )
     )
 
 
@@ -718,6 +745,10 @@ def env_check(
             "--steps", metavar="N", min=10, help="Number of random steps, over all environments."
         ),
     ] = 4_000,
+    episode: Annotated[
+        bool,
+        typer.Option("--episode", help="Play a whole episode, however slow the simulator is."),
+    ] = False,
     set_: Annotated[
         list[str] | None,
         typer.Option(
@@ -742,10 +773,10 @@ def env_check(
     from zpala.diagnostics.environment_check import examine
 
     if as_json:
-        examination = examine(settings, steps)
+        examination = examine(settings, steps, episode=episode)
         print_result(examination.json())
     else:
-        examination = examine(settings, steps, print_result)
+        examination = examine(settings, steps, print_result, episode=episode)
     raise typer.Exit(ExitCode.FINISHED if examination.usable else ExitCode.USAGE)
 
 

@@ -45,6 +45,7 @@ from zpala.simulators.trial import (
 from zpala.system.tables_and_progress import progress
 
 STEPS = 4_000  # Number of random steps, of all environments together.
+EPISODE_STEPS = 100_000  # The wait for the end of an episode is given up after this many steps.
 COMPARED_STEPS = 100  # Number of steps that must repeat with the same seed and actions.
 LIMIT_S = 5.0  # Stepping ends after this time, so slow environments make fewer steps.
 SLOW_S = 5.0  # A simulator that needs longer for a start and a step is checked only briefly.
@@ -62,6 +63,7 @@ def examine(
     steps: int = STEPS,
     show: Callable[[str], object] = lambda line: None,
     *,
+    episode: bool = False,
     in_process: bool = False,
 ) -> Examination:
     """Steps an environment with random actions, and reports its problems.
@@ -69,6 +71,8 @@ def examine(
     Args:
         steps: Number of random steps, of all environments together.
         show: Gets each line of the report as soon as it is known. The verdict comes last.
+        episode: Whether the first simulator goes on until an episode ends, however long that takes.
+            It makes at most ``EPISODE_STEPS`` steps.
         in_process: Whether simulators that training would step in a thread run in this process.
 
     Raises:
@@ -77,7 +81,7 @@ def examine(
     resolve(settings.id)
     check = _Check(settings, steps, show, in_process)
     try:
-        check.run()
+        check.run(episode)
     except (ConfigError, EnvironmentFailed) as error:
         check.report.errors.append(str(error))
     check.show_new_lines()
@@ -93,6 +97,7 @@ class _Play:
         results: The ``first_results`` of the first ``COMPARED_STEPS`` steps.
         durations: The seconds of each step in the simulator's own thread.
         largest: The largest absolute value in each part of the observations, except uint8 parts.
+        truncations: For each truncated step, whether it was also terminated.
     """
 
     results: list[NDArray[np.float32]] = field(default_factory=list)
@@ -100,6 +105,7 @@ class _Play:
     rewards: list[float] = field(default_factory=list)
     episodes: list[Episode] = field(default_factory=list)
     largest: dict[str, float] = field(default_factory=dict)
+    truncations: list[bool] = field(default_factory=list)
 
 
 class _Check:
@@ -127,7 +133,7 @@ class _Check:
                 self._shown.add(line)
                 self._show(line)
 
-    def run(self) -> None:
+    def run(self, episode: bool) -> None:
         """Fills the report. It raises the first error of a simulator."""
         settings, report = self._settings, self.report
         start_s, kept = self._choose_workers()
@@ -137,24 +143,21 @@ class _Check:
             spec = pool.format.spec
             self._describe(spec)
             steps = max(2, self._steps // spec.columns(settings.num_envs))
-            alone = self._play(pool, steps)
+            alone = self._play(pool, steps, episode)
             step_s = float(np.median(alone.durations))
         report.steps_per_s = len(alone.rewards) / len(alone.durations) / max(step_s, 1e-9)
         if start_s + step_s > SLOW_S:
             self._summarise(alone)
-            report.not_checked = (
-                "whole episodes, several simulators together, repeatability and Gymnasium's "
-                f"checker, because a start takes {start_s:,.1f} s and a step {step_s:,.1f} s"
+            report.not_checked.append(
+                "several simulators together, repeatability and Gymnasium's checker, because a "
+                f"start takes {start_s:,.1f} s and a step {step_s:,.1f} s"
             )
             return
 
         together = alone if size == settings.num_envs else self._play_together(steps)
-        self._summarise(together)
-        if not together.episodes and not _has_time_limit(settings):
-            report.warnings.append(
-                f"no episode ended within {len(together.durations):,} steps. If they never do, set "
-                "a limit: --set environment.max_episode_steps=1000"
-            )
+        self._summarise(
+            max(together, alone, key=lambda play: (len(play.episodes), len(play.rewards)))
+        )
         with self._started(size) as pool:
             self._compare(alone, self._play(pool, len(alone.results)), together)
             try:
@@ -196,14 +199,18 @@ class _Check:
                 pool = stack.enter_context(trial_pool(self._settings, num_envs, options))
             yield pool
 
-    def _play(self, pool: Pool, steps: int) -> _Play:
-        """Makes ``steps`` random steps, or as many as fit into ``LIMIT_S``, but at least two."""
+    def _play(self, pool: Pool, steps: int, episode: bool = False) -> _Play:
+        """Makes ``steps`` random steps, or as many as fit into ``LIMIT_S``, but at least two.
+
+        With ``episode``, it then goes on until an episode has ended.
+        """
         play = _Play()
         row, spec = pool.row, pool.format.spec.without_masks()
         with self._phase("stepping with random actions"):
             deadline = time.monotonic() + LIMIT_S
-            for episodes in islice(random_steps(pool), steps):
+            for episodes in islice(random_steps(pool), max(steps, EPISODE_STEPS)):
                 play.episodes += episodes
+                play.truncations += row.terminated[row.truncated & row.valid].tolist()
                 play.durations.append(pool.busy_s)
                 play.rewards += row.reward[row.valid].tolist()
                 if len(play.results) < COMPARED_STEPS:
@@ -214,7 +221,10 @@ class _Check:
                     if array.dtype != np.uint8:
                         largest = float(np.abs(array).max())
                         play.largest[name] = max(play.largest.get(name, 0.0), largest)
-                if len(play.durations) >= 2 and time.monotonic() > deadline:
+                if episode and not play.episodes:
+                    continue
+                made = len(play.durations)
+                if made >= steps or (made >= 2 and time.monotonic() > deadline):
                     break
         return play
 
@@ -270,6 +280,21 @@ class _Check:
             lengths = [episode.length for episode in play.episodes]
             report.length_min, report.length_max = min(lengths), max(lengths)
             report.return_mean = float(np.mean([episode.return_ for episode in play.episodes]))
+        elif len(play.durations) >= EPISODE_STEPS and not _has_time_limit(self._settings):
+            report.warnings.append(
+                f"no episode ended within {len(play.durations):,} steps. If they never do, set "
+                "environment.max_episode_steps"
+            )
+        else:
+            report.not_checked.append(
+                f"the end of an episode, because none came within {len(play.durations):,} steps. "
+                "--episode waits for one"
+            )
+        if play.truncations and all(play.truncations):
+            report.warnings.append(
+                "the last step of an episode is both terminated and truncated. zpala treats it as "
+                "terminated, and learns that no reward follows. At a time limit, set only truncated"
+            )
         for name, largest in play.largest.items():
             if largest > LARGE_OBSERVATION:
                 prefix = f"{name!r}: " if name else ""

@@ -37,7 +37,7 @@ class Examination:
     steps_per_s: float | None = None
     errors: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    not_checked: str | None = None
+    not_checked: list[str] = field(default_factory=list)
 
     @property
     def usable(self) -> bool:
@@ -71,12 +71,14 @@ class Examination:
             ("episodes", episodes),
             *(("warning", text) for text in self.warnings),
             *(("error", text) for text in self.errors),
-            ("not checked", self.not_checked),
+            *(("not checked", text) for text in self.not_checked),
         ]
         return [_line(name, text) for name, text in rows if text is not None]
 
     def verdict(self) -> str:
         """Returns the last line of the report."""
+        if self.usable and self.not_checked:
+            return _line("usable", "yes, as far as it was checked")
         return _line("usable", "yes" if self.usable else "no")
 
     def json(self) -> str:

@@ -9,6 +9,7 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.node.resume import earlier_record
 from zpala.runs.directory import Resume
+from zpala.simulators.create import is_vector
 from zpala.simulators.instances import (
     BLOCK,
     EVALUATION_MAX,
@@ -18,9 +19,22 @@ from zpala.simulators.instances import (
 )
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.trial import Trial, find_format, try_environment
+from zpala.system.tuning import share_of_cores
 
 # A launcher stores its trial here, so that the node in this process needn't repeat it.
 inherited_trials: list[Trial] = []
+
+
+def given_environments(config: Config, in_hosts: int | None, nodes_here: int) -> int | None:
+    """Returns the node's own number of environments, if a setting or its cores decide one.
+
+    ``in_hosts`` is the number on its line of hosts.txt.
+    """
+    settings = config.environment
+    given = config.node.num_envs or in_hosts
+    if given is None and settings.cores is not None and not is_vector(settings):
+        return settings.fitting(share_of_cores(nodes_here))
+    return given
 
 
 def check_environment(
@@ -46,7 +60,7 @@ def check_environment(
         ConfigError: The environment can't be created, or has other spaces with ``run.eval_args``.
     """
     earlier = earlier_record(config, resume)
-    own_envs = config.node.num_envs or num_envs
+    own_envs = given_environments(config, num_envs, nodes_here)
     if own_envs is not None:
         config = config.with_num_envs(own_envs)
     settings = config.environment

@@ -31,7 +31,7 @@ from zpala.node.build import (
     choose_device,
 )
 from zpala.node.callbacks import Callbacks
-from zpala.node.environments import check_environment, inherited_trials
+from zpala.node.environments import check_environment, given_environments, inherited_trials
 from zpala.node.init_from import Weights
 from zpala.node.metrics import Report
 from zpala.node.prometheus import Monitor
@@ -128,7 +128,6 @@ def prepare_node(
         peers_have_stepped = attendance.peers_have_stepped
     stack.callback(claim.close)
     host = hosts[claim.rank]
-    given_envs = config.node.num_envs or host.num_envs
     monitor = Monitor(
         config.node.metrics_port, claim.listener.getsockname()[0], config.environment.start_limit_s
     )
@@ -138,6 +137,7 @@ def prepare_node(
     # expect the main thread.
     with waiting_for(f"the import of {config.environment.label}"):
         resolve(config.environment.id)
+    given_envs = given_environments(config, host.num_envs, nodes_here)
     if inherited_trials:
         trial = inherited_trials.pop()
     else:
@@ -238,7 +238,7 @@ def log_setup(built: Built, requested: Config, hosts: HostList, hosts_source: Pa
     _log.info(text, name, where, spec.id, built.device, built.threads, built.run)
     if spec.parallel:
         _log.info("%s: up to %d agents in each environment share the policy", name, spec.agents)
-    if requested.node.num_envs or built.host.num_envs:
+    if requested.node.num_envs or built.host.num_envs or requested.environment.cores:
         _log.info("%s: this node steps %d environment(s)", name, num_envs)
     elif num_envs < built.run_envs:
         text = (
@@ -269,8 +269,10 @@ def _log_allocation(built: Built, requested: Config) -> None:
     gpu = ", but no GPU; --device cuda takes one anyway" if is_idle else ""
     _log.info("Slurm has allocated %d core(s) and %d MB%s", cores, memory_mb, gpu)
     lacking = []
-    if cores < workers:
-        lacking.append(f"{cores} core(s) for {workers} simulators (-c {workers})")
+    settings = requested.environment
+    simulators = workers if settings.cores is None else built.config.environment.num_envs
+    if cores < (needed := simulators * (settings.cores or 1)):
+        lacking.append(f"{cores} core(s) for {simulators} simulator(s) (-c {needed})")
     if memory_mb < needed_mb:
         lacking.append(f"{memory_mb} MB of memory (--mem {needed_mb}M or more)")
     if is_idle and built.spec.images:

@@ -9,10 +9,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
+from zpala.rl.action_spaces import Box
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -21,6 +22,7 @@ from zpala.rl.registry import build_algorithm, find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.record import Record, check_observation_parts, make_record, warn_of_changes
 from zpala.runs.trained_models import Parameters
+from zpala.simulators.actions import starts
 from zpala.simulators.create import is_vector
 from zpala.simulators.episodes import Episode
 from zpala.simulators.instances import EVALUATION_MAX, Instance
@@ -82,6 +84,34 @@ def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iter
         yield Turn(ended, actions)
         ended = pool.step(actions)
         episode_starts = row.terminated | row.truncated | ~row.valid
+
+
+def constant_turns(action: ArrayLike, pool: Pool) -> Iterator[Turn]:
+    """Takes the environment's ``action`` without end, and yields before every step.
+
+    Raises:
+        ConfigError: It isn't in the action space, even if it is repeated for all components.
+    """
+    space = pool.format.action_space
+    is_box = isinstance(pool.format.spec.actions, Box)
+    try:
+        given = np.broadcast_to(np.asarray(action, np.float64), space.shape or ())
+        converted = given.astype(space.dtype)
+        is_valid = np.allclose(converted, given) and space.contains(converted)
+    except (TypeError, ValueError):
+        is_valid = False
+    if not is_valid:
+        raise ConfigError(
+            f"--constant-action {action}: it isn't in the action space {space}. Give one number "
+            "for all components, or a list such as [0,0.5]."
+        )
+    generators = [np.random.default_rng(0)] * len(pool.row.valid)
+    actions = pool.format.random_actions(pool.row.next_observation, generators)
+    actions[:] = given.ravel() if is_box else given.ravel() - starts(space)
+    ended: list[Episode] = []
+    while True:
+        yield Turn(ended, actions)
+        ended = pool.step(actions)
 
 
 def compare_with_training(config: Config, spec: EnvironmentSpec, record: Record) -> None:

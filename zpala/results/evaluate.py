@@ -20,13 +20,21 @@ import gymnasium
 import numpy as np
 import torch
 from gymnasium.wrappers import TimeLimit
+from numpy.typing import ArrayLike
 from rich import box
 from rich.table import Table
 
 from zpala.config.measures import RETURN
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
-from zpala.results.agent import Turn, compare_with_training, load_agent, playing_pool, turns
+from zpala.results.agent import (
+    Turn,
+    compare_with_training,
+    constant_turns,
+    load_agent,
+    playing_pool,
+    turns,
+)
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.metrics_log import format_return
@@ -42,7 +50,7 @@ from zpala.runs.trained_models import (
     wrapper_states_of,
 )
 from zpala.runs.trust import settings_for_playing
-from zpala.simulators.create import takes_num_envs
+from zpala.simulators.create import is_vector, takes_num_envs
 from zpala.simulators.episode_metrics import MetricFilter, metric_means
 from zpala.simulators.episodes import Episode
 from zpala.simulators.instances import (
@@ -63,6 +71,7 @@ from zpala.system.tables_and_progress import METRICS_SHOWN, progress, render_tab
 from zpala.system.user_code.files import file_label
 
 MEAN = "average"
+BASELINE = "baseline"
 # Without a time limit, an episode is cut off after CUT_OFF_STEPS env_steps, or after
 # CUT_OFF_FACTOR times the length of the longest recent training episode, whichever is more.
 CUT_OFF_STEPS = 10_000
@@ -75,7 +84,8 @@ class Score:
     """The evaluation result of one agent. Returns are sums of raw rewards.
 
     Attributes:
-        node: Name of the agent's node, or "average" for the mean parameters of all nodes.
+        node: Name of the agent's node, or "average" for the mean parameters of all nodes, or
+            "baseline" for a constant action.
         episodes: Number of episodes.
         mean: Mean return.
         median: Median return.
@@ -119,7 +129,7 @@ class Evaluation:
         environment: The environment's id.
         greedy: Whether the agents took their best actions instead of sampling them.
         scores: One score per node. With several nodes, the score of their average follows as the
-            last one.
+            last one. That of a constant action comes first.
         missing: Messages that explain why some nodes could not be evaluated.
         warning: A message that tells how many episodes were cut off, or "" if none was.
 
@@ -220,6 +230,7 @@ class _Agent(NamedTuple):
     name: str
     parameters: Parameters
     wrapper_states: Sequence[WrapperState]
+    action: ArrayLike | None = None  # It replaces the policy.
 
 
 def evaluate_runs(
@@ -228,6 +239,7 @@ def evaluate_runs(
     episodes: int,
     node: str | None = None,
     checkpoint: str | None = None,
+    constant_action: ArrayLike | None = None,
     stochastic: bool = False,
     seed: int = 0,
     device: str = "cpu",
@@ -249,6 +261,8 @@ def evaluate_runs(
         node: The only node to evaluate, named as in hosts.txt or as its directory. The distance is
             0 then.
         checkpoint: "best" or the name of a checkpoint. The default is the newest.
+        constant_action: An action of the environment, or one number for all its components. It
+            plays the same episodes as a baseline.
         stochastic: Whether to sample from the policy instead of taking its most probable action.
         seed: Seed of the environments and of sampled actions.
         device: The PyTorch device for the network.
@@ -262,7 +276,7 @@ def evaluate_runs(
 
     Raises:
         RunDirectoryError: No node has a readable checkpoint, or the nodes' networks differ.
-        ConfigError: There is no such node or device.
+        ConfigError: There is no such node, device or action.
     """
     try:
         wanted_device = torch.device(device)
@@ -284,6 +298,8 @@ def evaluate_runs(
         agents = [_Agent(saved.node, saved.model, saved.wrapper_states) for saved in checkpoints]
         if len(agents) > 1:
             agents.append(_average(MEAN, checkpoints))
+    if constant_action is not None:
+        agents.insert(0, agents[-1]._replace(name=BASELINE, action=constant_action))
     record = record_of(*checkpoints)
     config = settings_for_playing(record, runs[0], overrides, trust=trust)
     scores: list[Score] = []
@@ -305,13 +321,14 @@ def evaluate_runs(
             advance((len(scores) * episodes + max(len(played.episodes), estimate)) / total)
             watch(played)
 
-        for name, parameters, wrapper_states in agents:
+        for name, parameters, wrapper_states, action in agents:
             played = play(
                 config,
                 parameters,
                 wrapper_states,
                 episodes=episodes,
                 limit=limit,
+                constant_action=action,
                 stochastic=stochastic,
                 seed=seed,
                 device=device,
@@ -324,8 +341,9 @@ def evaluate_runs(
             distance = 0.0 if are_seeds else relative_distance(parameters, agents[-1].parameters)
             scores.append(_score(name, played.episodes, distance, metric_filter))
             cut_off += played.cut_off
-    if are_seeds and len(scores) > 1:
-        scores.append(_score_of_seeds(scores))
+    trained = scores if constant_action is None else scores[1:]
+    if are_seeds and len(trained) > 1:
+        scores.append(_score_of_seeds(trained))
     warning = ""
     if cut_off:
         warning = (
@@ -379,6 +397,7 @@ def play(
     *,
     episodes: int,
     limit: float = CUT_OFF_STEPS,
+    constant_action: ArrayLike | None = None,
     stochastic: bool = False,
     seed: int = 0,
     device: str = "cpu",
@@ -402,8 +421,9 @@ def play(
     """
     settings = config.environment
     played = Played()
+    cores = available_cores()
     options = Options(
-        threads=min(torch.get_num_threads(), available_cores()),
+        threads=min(torch.get_num_threads(), cores),
         states=wrapper_states,
         has_worked=lambda: has_worked or bool(played.episodes),
         check=lambda: watch(played),
@@ -412,7 +432,9 @@ def play(
         instances = instances or temporary
         # If episodes were cut off, new simulators play those that are still missing.
         while missing := episodes - len(played.episodes):
-            count = num_envs or settings.num_envs
+            count = num_envs or (
+                settings.num_envs if is_vector(settings) else settings.fitting(cores)
+            )
             if not takes_num_envs(settings.id):  # The user's vector factory may have only one size.
                 count = min(count, missing, len(instances))
             first = instances[0]
@@ -429,8 +451,12 @@ def play(
                     limit = math.inf
                 # Small networks gain nothing from a second thread, and would wait for it.
                 with torch_threads(options.threads if len(spec.observation_shape) > 1 else 1):
-                    agent = load_agent(config, spec, parameters, torch.device(device))
-                    _play_equal_shares(turns(agent, pool, sampler), pool, missing, limit, played)
+                    if constant_action is None:
+                        agent = load_agent(config, spec, parameters, torch.device(device))
+                        steps = turns(agent, pool, sampler)
+                    else:
+                        steps = constant_turns(constant_action, pool)
+                    _play_equal_shares(steps, pool, missing, limit, played)
     return played
 
 

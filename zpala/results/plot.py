@@ -65,6 +65,7 @@ def plot_runs(
     labels: Sequence[str] = (),
     over: str = "env_steps",
     metric: str | None = None,
+    baseline: float | None = None,
     sps: bool = False,
 ) -> str:
     """Draws the learning curves of ``runs`` to a file, and returns a table of results to print.
@@ -77,6 +78,7 @@ def plot_runs(
         over: The horizontal axis: "env_steps", "env_steps_per_node" or "minutes".
         metric: The metric to draw instead of the return, such as ``env/is_success`` or
             ``charts/episodic_length``.
+        baseline: The height of a horizontal line, such as the return without control.
         sps: Whether to add a second panel with the speed of the nodes.
 
     Raises:
@@ -104,9 +106,9 @@ def plot_runs(
     points = out.with_suffix(".csv")
     try:
         create_folder_of(out)
-        write_atomically(
-            out, draw(run_curves, out.suffix.lower(), over=over, metric=metric, sps=sps)
-        )
+        suffix = out.suffix.lower()
+        image = draw(run_curves, suffix, over=over, metric=metric, baseline=baseline, sps=sps)
+        write_atomically(out, image)
         write_atomically(points, csv_text(run_curves, metric))
     except OSError as error:
         raise RunDirectoryError(
@@ -121,12 +123,13 @@ def draw(
     *,
     over: str = "env_steps",
     metric: str | None = None,
+    baseline: float | None = None,
     sps: bool = False,
 ) -> bytes:
     """Returns the learning curves as an image in the format ``suffix``, ".png" or ".svg".
 
     ``over`` is the x axis, a name in ``AXES``. ``metric`` is drawn instead of the return, and
-    ``sps`` adds a panel with the nodes' env_steps per second.
+    ``sps`` adds a panel with the nodes' env_steps per second. ``baseline`` is a horizontal line.
 
     Several runs with one label are drawn as a thick line for their interquartile mean, a band for
     its 95 % interval, and a thin line per run. For a single run, the thick line is the mean return
@@ -177,6 +180,9 @@ def draw(
             if metric is None or metric.startswith("env/")
             else metric
         )
+        if baseline is not None:
+            label = f"baseline ({baseline:g})"
+            axes[0].axhline(baseline, color=GREY, linestyle="--", linewidth=1.2, label=label)
         if sps:
             _draw_panel(axes[1], runs, x, lambda curve: curve.sps, lambda curve: curve.sps)
             axes[1].set_ylabel("env_steps per second (SPS) of a node")

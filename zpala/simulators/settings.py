@@ -48,6 +48,12 @@ class EnvironmentConfig(Section):
         description="Number of processes that step a node's environments. 0: the node steps them "
         "itself. auto: one process for each environment if steps are slow.",
     )
+    cores: int | None = Field(
+        None,
+        ge=1,
+        description="Cores that one simulator keeps busy, with threads or MPI ranks. A node then "
+        "runs only as many simulators as fit its cores, and limits the threads of each to this.",
+    )
     sticky_action_probability: float = Field(
         0.0, ge=0, lt=1, description="Atari: probability that the last action is repeated."
     )
@@ -112,6 +118,12 @@ class EnvironmentConfig(Section):
     def outage_limit_s(self) -> float:
         """The time after which a command gives up if none of its simulators works."""
         return 20 * self.timeout_s
+
+    def fitting(self, cores: int) -> int:
+        """Returns how many of the ``num_envs`` environments fit ``cores`` cores, but at least 1."""
+        if self.cores is None:
+            return self.num_envs
+        return max(1, min(self.num_envs, cores // self.cores))
 
     def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:
         """Returns a copy in which ``args`` add to or replace the environment's arguments."""

@@ -31,6 +31,7 @@ from zpala.simulators.instances import (
     TRAINING_MAX,
     temporary_instances,
 )
+from zpala.simulators.loop import LoopEnv
 from zpala.simulators.names import AtariGame, resolve
 from zpala.simulators.pool import Options, Pool
 from zpala.simulators.settings import WORKERS_MAX, EnvironmentConfig
@@ -212,8 +213,12 @@ def _need_for_workers(
     """Returns why the simulator of ``pool`` needs a worker, or "". ``results`` gets its steps."""
     if takes_instance(settings.id):
         return f"the environment takes {PARAMETER}, so it holds resources of its own"
+    if settings.cores is not None:
+        return f"each simulator uses {settings.cores} core(s)"
     if pool.busy_s > SLOW_START_S and not deterministic:
         return f"the environment needs {pool.busy_s:.0f} s to start"
+    if pool.inspect(_runs_its_own_loop):
+        return "the simulator runs its own loop, which only the end of its process can interrupt"
     durations = []
     has_ended = False
     for episodes in islice(random_steps(pool), STEPS):
@@ -239,6 +244,10 @@ def _seconds_of_reset(simulator: Simulator) -> float:
     began = time.perf_counter()
     simulator.reset()
     return time.perf_counter() - began
+
+
+def _runs_its_own_loop(simulator: Simulator) -> bool:
+    return isinstance(getattr(simulator.env, "unwrapped", None), LoopEnv)
 
 
 def _has_programs(simulator: Simulator) -> bool:

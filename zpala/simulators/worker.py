@@ -7,6 +7,7 @@ call of a simulator and at the end. So a worker that dies loses only the call th
 
 from __future__ import annotations
 
+import os
 import signal
 import socket
 import struct
@@ -19,6 +20,7 @@ from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
 import torch
+from threadpoolctl import threadpool_limits
 
 from zpala.errors import ConfigError
 from zpala.rl.rollout import StepRow
@@ -33,6 +35,7 @@ from zpala.system.threads import POLL_INTERVAL_S
 # A simulator that is interrupted in a call has this time to leave it. Then it is given up.
 INTERRUPT_S = 2.0
 _INTERRUPT = signal.SIGUSR2  # It raises KeyboardInterrupt in the worker's call of a simulator.
+_THREAD_VARIABLES = tuple(f"{name}_NUM_THREADS" for name in ("OMP", "OPENBLAS", "MKL", "NUMBA"))
 
 
 class Progress(NamedTuple):
@@ -147,6 +150,11 @@ def _main(actor: Connection, job: Job) -> None:
     for number in ending_signals():
         signal.signal(number, lambda *_: None)
     torch.set_flush_denormal(True)  # A node does the same.
+    if (cores := job.settings.cores) is not None:
+        # The variables limit the libraries and programs that the simulator has yet to load.
+        os.environ.update(dict.fromkeys(_THREAD_VARIABLES, str(cores)))
+        threadpool_limits(cores)
+        torch.set_num_threads(cores)
     server = _Server(actor, job)
     if job.avoids_main_thread:
         thread = threading.Thread(target=server.run)

@@ -1,15 +1,21 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pytest
 import torch
 
 from tests.rl.rollouts import act_everywhere, agent_of, categorical, fill_with_noise, noisy_rollout, spec
+from zpala.rl.action_spaces import Box
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.ppo import PPO, Minibatch, PPOSettings, ppo_loss
 from zpala.rl.learning.algorithm import Fixed
+from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout
 
 
@@ -194,3 +200,25 @@ def test_one_bad_minibatch_of_many_ends_the_update() -> None:
     assert not statistics.finite
     assert agent.optimizer.steps == statistics.named["minibatches"] - 1 < 32
     assert agent.flat.parameters.isfinite().all()
+
+
+@pytest.mark.parametrize("core", ["none", "lstm"])
+def test_the_critic_has_its_own_learning_rate_and_the_deviation_follows_the_state(core: str) -> None:
+    """The first step of Adam moves each parameter by its learning rate, whatever the gradient."""
+    given = replace(spec(), actions=Box((-1.0, -1.0), (1.0, 1.0)))
+    options: dict[str, Any] = {"core": core, "core_size": 4, "separate_critic": True, "log_std_init": -0.7, "state_dependent_std": True}
+    network = build_network(given, "auto", (16,), "tanh", False, 1, **options)
+    flat = FlatParameters(network)
+    optimizer = build_optimizer(OptimizerSettings(name="adam", epsilon=1e-12), flat.numel)
+    agent = PPO(network, flat, optimizer, PPOSettings(epochs=1, critic_lr_factor=10), seed=5)
+    observations = torch.randn(8, 3, generator=torch.Generator().manual_seed(0))
+    if core == "none":
+        log_std = agent.network.policies(observations)[:, 2:].detach()
+        assert log_std.mean().item() == pytest.approx(-0.7, abs=0.02)
+        assert len(log_std.unique()) == 16
+
+    before = {name: parameter.detach().clone() for name, parameter in network.named_parameters()}
+    agent.update(noisy_rollout(agent, 8, 4, given), 1e-3, 0.0)
+    for name, parameter in network.named_parameters():
+        expected = 1e-2 if name.startswith(("critic", "value")) else 1e-3
+        assert (parameter - before[name]).abs().max().item() == pytest.approx(expected, rel=1e-2), name

@@ -111,7 +111,7 @@ def test_a_limit_that_may_change_clips_to_the_same_bits() -> None:
 
 @pytest.mark.parametrize("kind", [Adam, RMSprop])
 def test_frozen_parts_and_their_state_stay_and_the_others_step_as_ever(kind: type[Adam | RMSprop]) -> None:
-    parts = [slice(None)]
+    parts = [slice(0, NUMEL)]
     vectors = [torch.ones(NUMEL), torch.ones(NUMEL)]
     free, partly = kind(NUMEL), kind(NUMEL, learning=lambda: parts)
     before: list[torch.Tensor] = []

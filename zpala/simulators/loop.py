@@ -1,0 +1,166 @@
+"""Turns a simulator that runs its own loop, and calls back for actions, into an environment.
+
+Each episode runs in a thread. Two queues let that thread and the caller of ``step`` take turns, so
+they never run at the same time.
+"""
+
+from __future__ import annotations
+
+import copy
+import threading
+from collections.abc import Callable
+from queue import SimpleQueue
+from typing import Any
+
+import gymnasium
+
+Step = tuple[Any, float, bool, bool, dict[str, Any]]
+Result = Step | BaseException
+_STOP = object()  # It takes the place of an action.
+
+
+class Agent:
+    """The solver's end of one episode. ``LoopEnv`` describes how the user's function calls it."""
+
+    class Stopped(BaseException):
+        """The episode is over, so the solver must stop. ``except Exception`` doesn't catch it."""
+
+    def __init__(self, actions: SimpleQueue[Any], results: SimpleQueue[Result]) -> None:
+        self._actions = actions
+        self._results = results
+        self._last: Step | None = None
+        self._is_over = False
+
+    def act(self, observation: Any, reward: float = 0.0) -> Any:
+        """Reports the result of the previous action, and waits for the next one."""
+        self._report((observation, reward, False, False, {}))
+        action = self._actions.get()
+        if action is _STOP:
+            self._is_over = True
+            raise self.Stopped
+        return action
+
+    def end(
+        self,
+        observation: Any,
+        reward: float,
+        *,
+        terminated: bool = False,
+        info: dict[str, Any] | None = None,
+    ) -> None:
+        """Reports the result of the last action."""
+        if self._last is None:
+            raise RuntimeError("the function of the LoopEnv ended without calling agent.act")
+        self._report((observation, reward, terminated, not terminated, info or {}))
+        self._is_over = True
+
+    def play(self, simulate: Callable[[Agent, int], object], seed: int) -> None:
+        """Runs ``simulate``, and reports its exception, or the end of the episode if it doesn't."""
+        try:
+            simulate(self, seed)
+            self.end(self._last and self._last[0], 0.0)
+        except self.Stopped:
+            pass
+        except BaseException as error:  # The environment's thread raises it again.
+            self._results.put(error)
+
+    def _report(self, step: Step) -> None:
+        if self._is_over:
+            raise self.Stopped
+        self._last = copy.deepcopy(step)  # The solver may reuse its arrays.
+        self._results.put(self._last)
+
+
+class LoopEnv(gymnasium.Env[Any, Any]):
+    """An environment for a simulator that has no ``step``, but calls back for each action.
+
+    ``simulate(agent, seed)`` runs one episode, in a thread of its own. It uses these members of
+    ``agent``:
+
+    * ``act(observation, reward)`` returns the next action. ``reward`` is that of the previous
+      action, so the first one is ignored.
+    * ``end(observation, reward, terminated=False, info=None)`` reports the last step. The episode
+      counts as truncated unless ``terminated`` is true. If the function returns without this call,
+      the episode is truncated with the previous observation and the reward 0.
+    * ``Stopped`` is the exception that ``act`` raises if the episode ends early, as in a reset or
+      at a time limit. Let it pass, or catch it and tell the solver to stop.
+
+    ``reset``, ``step`` and ``close`` raise the exceptions of ``simulate``. By default, zpala gives
+    each such environment a worker process, so that it can replace one that hangs.
+
+    Args:
+        simulate: The function. ``seed`` is below 2**31, and differs in every episode.
+        observation_space: The space of its observations.
+        action_space: The space of the actions that it gets.
+
+    Example:
+        ```python
+        def simulate(agent, seed):
+            solver = Solver(seed)
+            solver.run(on_step=lambda state: agent.act(state.sensors, -state.cost))
+            agent.end(solver.state.sensors, -solver.state.cost)
+
+        def make():
+            return zpala.LoopEnv(simulate, Box(-1, 1, (8,)), Box(-1, 1, (2,)))
+        ```
+    """
+
+    def __init__(
+        self,
+        simulate: Callable[[Any, int], object],
+        observation_space: gymnasium.Space[Any],
+        action_space: gymnasium.Space[Any],
+    ) -> None:
+        self.observation_space = observation_space
+        self.action_space = action_space
+        self._simulate = simulate
+        self._actions: SimpleQueue[Any] = SimpleQueue()
+        self._results: SimpleQueue[Result] = SimpleQueue()
+        self._thread: threading.Thread | None = None
+        self._is_computing = False
+        self._wants_action = False
+
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[Any, dict[str, Any]]:
+        """Stops the running episode, and runs a new one until its first call of ``act``."""
+        super().reset(seed=seed)
+        self.close()
+        self._actions, self._results = SimpleQueue(), SimpleQueue()
+        self._thread = threading.Thread(
+            target=Agent(self._actions, self._results).play,
+            args=(self._simulate, int(self.np_random.integers(2**31))),
+            name="simulate",
+            daemon=True,  # A solver that hangs must not keep its process alive.
+        )
+        self._thread.start()
+        return self._next_step()[0], {}
+
+    def step(self, action: Any) -> Step:
+        """Passes ``action`` to the simulator, and waits until it calls back or returns."""
+        if not self._wants_action:
+            raise gymnasium.error.ResetNeeded("no episode is running. Call reset first")
+        self._actions.put(action)
+        return self._next_step()
+
+    def close(self) -> None:
+        """Stops the running episode, and waits until the function has returned."""
+        thread, self._thread = self._thread, None
+        self._wants_action = False
+        self._actions.put(_STOP)
+        # If the wait for a step was interrupted, the solver may hang.
+        if thread is not None and not self._is_computing:
+            thread.join()
+            if not self._results.empty():
+                self._next_step()  # The function has failed after the episode's last step.
+
+    def _next_step(self) -> Step:
+        """Waits until the solver calls back, and raises its exception if it has failed."""
+        self._wants_action, self._is_computing = False, True
+        result = self._results.get()
+        self._is_computing = False
+        if isinstance(result, BaseException):
+            raise result
+        _, _, terminated, truncated, _ = result
+        self._wants_action = not (terminated or truncated)
+        return result
