@@ -10,6 +10,7 @@ import os
 import re
 import signal
 import sys
+from collections.abc import Iterator
 from contextlib import closing
 from enum import Enum
 from pathlib import Path
@@ -94,6 +95,10 @@ Trust = Annotated[
 KeyFile = Annotated[
     Path | None,
     typer.Option("--key", metavar="FILE", help="Secret key file or folder.", parser=user_path),
+]
+MoreRuns = Annotated[
+    list[Path] | None,
+    typer.Argument(metavar="[RUN]...", help="Further runs, such as other seeds.", parser=user_path),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 Axis = Enum(
@@ -575,6 +580,7 @@ def status(
             parser=user_path,
         ),
     ] = None,
+    more: MoreRuns = None,
     watch: Annotated[
         bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until Ctrl-C.")
     ] = False,
@@ -604,13 +610,17 @@ def status(
     from zpala.cluster import status as cluster_status
 
     render = cluster_status.as_json if as_json else cluster_status.as_text
+    if more and (watch or as_json):
+        raise typer.BadParameter("it takes one run.", param_hint="--watch" if watch else "--json")
     if watch:
         cluster_status.watch(peers, key, render)
         return
-    with progress("asking the nodes"), closing(cluster_status.Nodes(peers, key)) as nodes:
-        reports = nodes.reports()
-    print_result(render(reports))
-    has_problems = any(report.advice for report in reports)
+    has_problems = False
+    for run in _each_run(peers, more):
+        with progress("asking the nodes"), closing(cluster_status.Nodes(run, key)) as nodes:
+            reports = nodes.reports()
+        print_result(render(reports))
+        has_problems |= any(report.advice for report in reports)
     raise typer.Exit(ExitCode.NETWORK if has_problems else ExitCode.FINISHED)
 
 
@@ -625,6 +635,7 @@ def stop(
             parser=user_path,
         ),
     ],
+    more: MoreRuns = None,
     key: KeyFile = None,
 ) -> None:
     """Stop all nodes of a run. Each node writes a checkpoint first.
@@ -634,13 +645,26 @@ def stop(
     """
     from zpala.system.tables_and_progress import progress
 
-    with progress("stopping the nodes"):
-        from zpala.cluster import stop as cluster_stop
+    all_ended = True
+    for run in _each_run(peers, more):
+        with progress("stopping the nodes"):
+            from zpala.cluster import stop as cluster_stop
 
-        results = cluster_stop.stop(peers, key)
-    print_result(cluster_stop.as_text(results))
-    all_ended = all(result.ended for result in results)
+            results = cluster_stop.stop(run, key)
+        print_result(cluster_stop.as_text(results))
+        all_ended &= all(result.ended for result in results)
     raise typer.Exit(ExitCode.FINISHED if all_ended else ExitCode.NETWORK)
+
+
+def _each_run(first: Path, more: list[Path] | None) -> Iterator[Path]:
+    """Yields each run once, also if runs/latest names it again, and prints headings for several."""
+    runs: dict[Path, Path] = {}
+    for run in [first, *(more or ())]:
+        runs.setdefault(run.resolve(), run)
+    for run in runs.values():
+        if more:
+            print_result(f"\n{run}")
+        yield run
 
 
 @app.command()

@@ -194,8 +194,13 @@ def launch_seeds(
         if outcomes[-1].status not in FINISHED_CODES:
             return outcomes[-1].status
     runs = " ".join(shlex.quote(str(outcome.run)) for outcome in outcomes)
-    if not (isinstance(nodes, Machines) and nodes.dry_run):
+    if all(has_finished(outcome.run) for outcome in outcomes):
         print_result(f"\nall seeds: {zpala_executable()} plot {runs} --out seeds.png")
+    elif not (isinstance(nodes, Machines) and nodes.dry_run):
+        print_result(
+            "\nall seeds: repeat the command to watch or continue them. "
+            f"zpala status, stop and plot take them together: {runs}"
+        )
     return next((outcome.status for outcome in outcomes if outcome.status), ExitCode.FINISHED)
 
 
@@ -307,6 +312,10 @@ class _Launcher:
                 status: int = ExitCode.FINISHED
                 if machines.dry_run:
                     slurm_run.display.tell(slurm_run.script(0).rstrip())
+                    slurm_run.display.tell(
+                        f"# This is the first of {machines.jobs} job(s) for {run}. None was "
+                        "submitted; repeat the command without --dry-run."
+                    )
                 else:
                     _show_earlier_counts(slurm_run.display, run)
                     status, goal = slurm_run.watch(goal, self._stop_s)
@@ -335,7 +344,7 @@ class _Launcher:
                     "continuing this run; --no-resume (in Python, resume=False) starts a new one"
                 )
             if self._has_seeds:
-                others = ", and Slurm runs the other seeds meanwhile" if self.is_on_slurm else ""
+                others = "; the other seeds don't wait for it" if self.is_on_slurm else ""
                 facts.append(f"seed {config.run.seed}{others}")
             names = [host.name for host in self._hosts]
             display = Display(config, run, names, self._output, facts=facts, verbose=self._verbose)

@@ -21,6 +21,7 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.meeting import facts_of
+from zpala.runs.meeting import started_runs
 from zpala.runs.metrics_log import EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.runs.record import Record, read_revisions
 from zpala.system.paths import decode_text
@@ -169,8 +170,9 @@ def read_runs(runs: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurve
         RunDirectoryError: A path is neither a run directory nor such a .csv file, or no node has
             made a step yet.
     """
-    # Remove duplicates, because runs/latest may be a second name of another run.
-    runs = list({run.resolve(): run for run in runs}.values())
+    runs, waiting = started_runs(runs, "metrics.jsonl")
+    for message in waiting:
+        _log.warning("%s", message)
     names_collide = len({run.resolve().name for run in runs}) < len(runs)
     unmerged: list[RunCurves] = []
     for path in runs:

@@ -356,7 +356,7 @@ def _draw_panel(
                 mean,
                 color=colour,
                 linewidth=2.2,
-                label=f"{LABEL_PREFIX}{label} (mean of {len(seeds)} runs)",
+                label=f"{LABEL_PREFIX}{label} (interquartile mean of {len(seeds)} runs)",
             )
         else:
             thin = []

@@ -19,7 +19,7 @@ import secrets
 import shlex
 import stat
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -270,3 +270,31 @@ def hosts_of(entries: Collection[Entry], size: int) -> tuple[Host, ...]:
     return tuple(
         known.get(rank) or Host(rank, node_name(rank), "", 0, "", 0) for rank in range(size)
     )
+
+
+def started_runs(runs: Sequence[Path], pattern: str) -> tuple[list[Path], list[str]]:
+    """Leaves out runs whose jobs have written no results yet, unless that leaves none.
+
+    Args:
+        runs: Run directories or other paths. Each counts once, also if runs/latest names it again.
+        pattern: A glob for the results in a node's folder.
+
+    Returns:
+        The other paths, and a message for each run that is left out.
+    """
+    runs = list({run.resolve(): run for run in runs}.values())
+    waiting = [
+        run
+        for run in runs
+        if facts_of(run) and not any(map(_has_content, run.glob(f"nodes/*/{pattern}")))
+    ]
+    if len(waiting) == len(runs):
+        return runs, []
+    messages = [f"{run} is left out, because it has no results yet." for run in waiting]
+    return [run for run in runs if run not in waiting], messages
+
+
+def _has_content(path: Path) -> bool:
+    with suppress(OSError):  # A node may just be replacing it.
+        return path.is_dir() or path.stat().st_size > 0
+    return True

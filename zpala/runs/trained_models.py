@@ -26,7 +26,7 @@ from zpala.runs.checkpoints import (
     refers_to_best,
 )
 from zpala.runs.directory import directory_name, node_directories
-from zpala.runs.meeting import facts_of
+from zpala.runs.meeting import facts_of, started_runs
 from zpala.runs.record import Record, describe_differences, parse_record
 from zpala.runs.trust import settings_for_playing
 from zpala.simulators.wrapper_state import WrapperState
@@ -271,9 +271,9 @@ def load_seeds(
     differ in more than their seeds.
     """
     by_seed: dict[int, list[Checkpoint]] = {}
-    missing = []
+    runs, missing = started_runs(runs, "checkpoints/*")
     first: Record | None = None
-    for run in {run.resolve(): run for run in runs}.values():
+    for run in runs:
         checkpoints, absent = load_agents([run], node, checkpoint)
         record = record_of(*checkpoints)
         first = first or record

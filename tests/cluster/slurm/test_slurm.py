@@ -133,8 +133,11 @@ def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster
     launch = f"zpala launch {SMALL} --total-env-steps 400 -n 1 --seeds 1,3 --slurm ''"
     cluster.run(f"{launch} --detach")
     assert cluster.jobs().keys() == {"s1-n0", "s3-n0"}
+    assert re.findall(r"^runs/.*__(s\d)__", cluster.run("zpala status runs/* || true"), re.MULTILINE) == ["s1", "s3"]
     runs = cluster.run(launch).rpartition("zpala plot ")[2].split()[:2]
     assert sorted(path.name for path in (cluster.home / "runs").iterdir()) == [*(Path(run).name for run in runs), "latest"]
+    assert "None was submitted" in cluster.run(f"{launch} --seeds 4 --dry-run")
+    assert re.search("s4__.* is left out", cluster.run("zpala plot runs/*"))
     first, second, both = json.loads(cluster.run("zpala eval runs/* --episodes 2 --json 2>/dev/null"))["scores"]
     assert (first["node"], second["node"], both["node"]) == ("seed 1", "seed 3", "2 seeds")
     assert both["mean"] == pytest.approx((first["mean"] + second["mean"]) / 2)
