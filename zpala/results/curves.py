@@ -20,8 +20,7 @@ from numpy.typing import NDArray
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.directory import directory_name, node_directories
-from zpala.runs.meeting import facts_of
-from zpala.runs.meeting import started_runs
+from zpala.runs.meeting import facts_of, started_runs
 from zpala.runs.metrics_log import EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.runs.record import Record, read_revisions
 from zpala.system.paths import decode_text
