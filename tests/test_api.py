@@ -202,7 +202,7 @@ def test_an_unknown_option_is_named() -> None:
 
 def test_train_has_the_options_of_launch() -> None:
     command: Any = get_command(app)
-    options = {parameter.name for parameter in command.commands["launch"].params} - {"verbose"}
+    options = {parameter.name for parameter in command.commands["launch"].params} - {"verbose", "dry_run", "seeds"}
     repeatable = {name: f"{name}s" for name in ("env_arg", "eval_arg", "network_arg", "wrapper", "callback")} | {"set": "settings"}
     typed = zpala.TrainOptions.__annotations__.keys()
     keywords = inspect.signature(zpala.train).parameters.keys() - {"options"}

@@ -51,6 +51,9 @@ def test_node_and_launch_have_the_same_options(run: Run) -> None:
         "--export",
         "--data",
         "--detach",
+        "--slurm",
+        "--dry-run",
+        "--seeds",
     }
     assert "--max-staleness" in node
 

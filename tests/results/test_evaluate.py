@@ -238,8 +238,11 @@ def test_runs_given_twice_count_once_and_different_runs_are_refused(run: Path) -
     (run.parent / "latest").symlink_to(run)
     assert len(evaluate_runs([run, run.parent / "latest"], episodes=1).scores) == 3
     save(run.parent / "other", "n0", configure(), parameters_of(configure(), 2))
-    with pytest.raises(RunDirectoryError, match="different runs"):
-        evaluate_runs([run, run.parent / "other"], episodes=1)
+    repeated = evaluate_runs([run, run.parent / "other"], episodes=1)
+    assert (len(repeated.scores), "repeats the settings and the seed" in repeated.missing[0]) == (1, True)
+    save(run.parent / "third", "n0", configure(LENGTHS), parameters_of(configure(LENGTHS), 2))
+    with pytest.raises(RunDirectoryError, match="differ in more than their seeds"):
+        evaluate_runs([run, run.parent / "third"], episodes=1)
 
 
 def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> None:

@@ -94,7 +94,7 @@ def test_temporary_files_lie_beside_the_result_where_the_system_has_no_folder(tm
 def test_a_node_whose_name_has_changed_is_told_why_it_does_not_resume(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     for number in (1, 2):
-        create_node_directory(tmp_path, f"10.0.0.{number}:5670", config_toml="", hosts_text="", resume=True)
+        create_node_directory(tmp_path, f"10.0.0.{number}:5670", config_toml="", hosts_text="a:1\n", resume=True)
         (tmp_path / f"nodes/10.0.0.{number}_5670/checkpoints/000001").mkdir(parents=True)
     (text,) = caplog.messages
     assert "no checkpoint of 10.0.0.2:5670, only of 10.0.0.1_5670: starting without one" in text
