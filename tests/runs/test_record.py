@@ -191,3 +191,12 @@ def test_runs_are_pooled_only_if_everything_that_affects_learning_is_equal(tmp_p
     labels = [run.label for run in read_runs(runs)]
     assert labels[0] == labels[1]
     assert len(set(labels)) == len(runs) - 1
+
+
+def test_a_record_without_a_later_setting_equals_one_with_its_default() -> None:
+    now = record_with()
+    later = ("log_std_init", "state_dependent_std", "critic_lr_factor", "cores")
+    older = now.model_copy(update={"settings": {name: value for name, value in now.settings.items() if not name.endswith(later)}})
+    assert older.differences(now) == {}
+    changed = record_with(algorithm__critic_lr_factor=10, environment__cores=2)
+    assert (list(older.differences(changed)), changed.task) == (["algorithm.critic_lr_factor", "environment.cores"], now.task)

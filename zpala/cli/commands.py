@@ -10,7 +10,7 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable
 from contextlib import closing
 from enum import Enum
 from pathlib import Path
@@ -23,7 +23,7 @@ from zpala.cli.generated_options import WRAPPER_HELP, with_few_settings, with_se
 from zpala.config.options_and_variables import parse_argument, parse_assignment, parse_value
 from zpala.config.precedence import load_config
 from zpala.config.toml_files import preset_names
-from zpala.errors import ConfigError, ExitCode
+from zpala.errors import ConfigError, Error, ExitCode
 from zpala.runs.directory import Resume
 from zpala.system.paths import user_path
 from zpala.system.stdio import print_error, print_result
@@ -615,13 +615,14 @@ def status(
     if watch:
         cluster_status.watch(peers, key, render)
         return
-    has_problems = False
-    for run in _each_run(peers, more):
+
+    def show(run: Path) -> bool:
         with progress("asking the nodes"), closing(cluster_status.Nodes(run, key)) as nodes:
             reports = nodes.reports()
         print_result(render(reports))
-        has_problems |= any(report.advice for report in reports)
-    raise typer.Exit(ExitCode.NETWORK if has_problems else ExitCode.FINISHED)
+        return not any(report.advice for report in reports)
+
+    _exit_after_each(show, peers, more)
 
 
 @app.command()
@@ -645,26 +646,34 @@ def stop(
     """
     from zpala.system.tables_and_progress import progress
 
-    all_ended = True
-    for run in _each_run(peers, more):
+    def stop_run(run: Path) -> bool:
         with progress("stopping the nodes"):
             from zpala.cluster import stop as cluster_stop
 
             results = cluster_stop.stop(run, key)
         print_result(cluster_stop.as_text(results))
-        all_ended &= all(result.ended for result in results)
-    raise typer.Exit(ExitCode.FINISHED if all_ended else ExitCode.NETWORK)
+        return all(result.ended for result in results)
+
+    _exit_after_each(stop_run, peers, more)
 
 
-def _each_run(first: Path, more: list[Path] | None) -> Iterator[Path]:
-    """Yields each run once, also if runs/latest names it again, and prints headings for several."""
+def _exit_after_each(act: Callable[[Path], bool], first: Path, more: list[Path] | None) -> NoReturn:
+    """Calls ``act`` once for each run, also after an error, and exits with the first bad status."""
     runs: dict[Path, Path] = {}
     for run in [first, *(more or ())]:
-        runs.setdefault(run.resolve(), run)
+        runs.setdefault(run.resolve(), run)  # runs/latest is a second name of another run.
+    statuses: list[int] = []
     for run in runs.values():
         if more:
             print_result(f"\n{run}")
-        yield run
+        try:
+            statuses.append(ExitCode.FINISHED if act(run) else ExitCode.NETWORK)
+        except Error as error:
+            if not more:
+                raise
+            print_error(f"zpala: {error}")
+            statuses.append(error.exit_code)
+    raise typer.Exit(next(filter(None, statuses), ExitCode.FINISHED))
 
 
 @app.command()
@@ -771,7 +780,7 @@ def env_check(
     ] = 4_000,
     episode: Annotated[
         bool,
-        typer.Option("--episode", help="Play a whole episode, however slow the simulator is."),
+        typer.Option("--episode", help="Play a whole episode, or at most 100,000 steps."),
     ] = False,
     set_: Annotated[
         list[str] | None,

@@ -42,6 +42,7 @@ from zpala.simulators.trial import (
     trial_pool,
     try_environment,
 )
+from zpala.system.cgroups import available_cores
 from zpala.system.tables_and_progress import progress
 
 STEPS = 4_000  # Number of random steps, of all environments together.
@@ -79,6 +80,10 @@ def examine(
         ConfigError: The environment's name is unknown, or its module can't be imported.
     """
     resolve(settings.id)
+    if settings.cores is not None and not is_vector(settings):
+        # Two simulators are needed to see whether they influence each other.
+        fitting = settings.fitting(max(available_cores(), 2 * settings.cores))
+        settings = settings.model_copy(update={"num_envs": fitting})
     check = _Check(settings, steps, show, in_process)
     try:
         check.run(episode)
@@ -286,9 +291,10 @@ class _Check:
                 "environment.max_episode_steps"
             )
         else:
+            made = len(play.durations)
+            advice = ". --episode waits for one" if made < EPISODE_STEPS else ""
             report.not_checked.append(
-                f"the end of an episode, because none came within {len(play.durations):,} steps. "
-                "--episode waits for one"
+                f"the end of an episode, because none came within {made:,} steps{advice}"
             )
         if play.truncations and all(play.truncations):
             report.warnings.append(

@@ -32,9 +32,10 @@ def given_environments(config: Config, in_hosts: int | None, nodes_here: int) ->
     """
     settings = config.environment
     given = config.node.num_envs or in_hosts
-    if given is None and settings.cores is not None and not is_vector(settings):
-        return settings.fitting(share_of_cores(nodes_here))
-    return given
+    # The result of a deterministic run must not depend on the machine.
+    if given or settings.cores is None or config.run.deterministic or is_vector(settings):
+        return given
+    return settings.fitting(share_of_cores(nodes_here))
 
 
 def check_environment(

@@ -64,6 +64,8 @@ def _without_effect(
             "without run.deterministic: checkpoints follow run.checkpoint_interval_s",
         )
 
+    if environment.workers == 0:
+        yield "environment.cores", "on threads with environment.workers = 0"
     if not spec.atari:
         yield (
             "environment.sticky_action_probability",
@@ -80,7 +82,7 @@ def _without_effect(
         )
     if not isinstance(network, ActorCritic) or network.log_std is None:
         for name in ("network.log_std_init", "network.state_dependent_std"):
-            yield name, "here: it is for a2c and ppo with Box actions"
+            yield name, f"with {algorithm.name} and these actions: it is for a2c and ppo with a Box"
 
     if algorithm.optimizer != "rmsprop_tf":
         yield (

@@ -270,7 +270,7 @@ def _log_allocation(built: Built, requested: Config) -> None:
     _log.info("Slurm has allocated %d core(s) and %d MB%s", cores, memory_mb, gpu)
     lacking = []
     settings = requested.environment
-    simulators = workers if settings.cores is None else built.config.environment.num_envs
+    simulators = min(workers, built.config.environment.num_envs)
     if cores < (needed := simulators * (settings.cores or 1)):
         lacking.append(f"{cores} core(s) for {simulators} simulator(s) (-c {needed})")
     if memory_mb < needed_mb:

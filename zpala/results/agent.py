@@ -90,8 +90,10 @@ def constant_turns(action: ArrayLike, pool: Pool) -> Iterator[Turn]:
     """Takes the environment's ``action`` without end, and yields before every step.
 
     Raises:
-        ConfigError: It isn't in the action space, even if it is repeated for all components.
+        ConfigError: It isn't in the action space, or the environment has action masks.
     """
+    if pool.format.spec.masked is not None:
+        raise ConfigError("--constant-action: the environment's action masks may forbid it.")
     space = pool.format.action_space
     is_box = isinstance(pool.format.spec.actions, Box)
     try:

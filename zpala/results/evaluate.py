@@ -129,7 +129,7 @@ class Evaluation:
         environment: The environment's id.
         greedy: Whether the agents took their best actions instead of sampling them.
         scores: One score per node. With several nodes, the score of their average follows as the
-            last one. That of a constant action comes first.
+            last one. The baseline's score comes first.
         missing: Messages that explain why some nodes could not be evaluated.
         warning: A message that tells how many episodes were cut off, or "" if none was.
 
@@ -199,7 +199,7 @@ class Evaluation:
                 mean,
                 *(format_return(value) for value in values),
                 *metric_cells,
-                f"{score.distance:.2e}",
+                "-" if score.node == BASELINE else f"{score.distance:.2e}",
             )
             table.add_row(*cells[:column_count])
         lines = [render_table(table)]

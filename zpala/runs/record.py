@@ -50,7 +50,15 @@ _LOCAL_SETTINGS = (
     "gossip.start_timeout_s",
 )
 # These settings of the environment don't affect the return of a policy.
-_STEPPING_SETTINGS = ("environment.num_envs", "environment.workers", "environment.timeout_s")
+_STEPPING_SETTINGS = tuple(
+    f"environment.{name}" for name in ("num_envs", "workers", "cores", "timeout_s")
+)
+# Older records lack these settings, so their defaults count as absent.
+_LATER_DEFAULTS = (
+    ("network.log_std_init", 0.0),
+    ("network.state_dependent_std", False),
+    ("algorithm.critic_lr_factor", 1.0),
+)
 
 _log = logging.getLogger(__name__)
 
@@ -118,7 +126,7 @@ class Record(BaseModel, frozen=True):
         settings = {
             name: _comparable(value)
             for name, value in self.settings.items()
-            if not name.startswith(_LOCAL_SETTINGS)
+            if not name.startswith(_LOCAL_SETTINGS) and (name, value) not in _LATER_DEFAULTS
         }
         return {**settings, **self.spaces, **self.checksums()}
 
@@ -295,7 +303,7 @@ def digest(value: object) -> str:
 def task_checksum(config: Config) -> str:
     """Returns a checksum of the environment's settings and code, which decide a policy's return.
 
-    It includes wrappers and evaluation arguments, but not ``num_envs``, workers or the timeout.
+    It includes wrappers and evaluation arguments, but not the settings of how it is stepped.
     """
     settings = {
         name: _comparable(value)

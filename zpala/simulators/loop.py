@@ -1,18 +1,20 @@
 """Turns a simulator that runs its own loop, and calls back for actions, into an environment.
 
-Each episode runs in a thread. Two queues let that thread and the caller of ``step`` take turns, so
-they never run at the same time.
+Each episode runs in a thread. Two queues let that thread and the caller of ``step`` take turns
+until the episode's last step.
 """
 
 from __future__ import annotations
 
 import copy
+import os
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any
 
 import gymnasium
+from threadpoolctl import threadpool_limits
 
 Step = tuple[Any, float, bool, bool, dict[str, Any]]
 Result = Step | BaseException
@@ -57,6 +59,9 @@ class Agent:
     def play(self, simulate: Callable[[Agent, int], object], seed: int) -> None:
         """Runs ``simulate``, and reports its exception, or the end of the episode if it doesn't."""
         try:
+            # OpenMP has a limit for each thread, and was loaded before a worker set this variable.
+            if (threads := os.environ.get("OMP_NUM_THREADS", "")).isdecimal():
+                threadpool_limits(int(threads), "openmp")
             simulate(self, seed)
             self.end(self._last and self._last[0], 0.0)
         except self.Stopped:

@@ -217,8 +217,6 @@ def _need_for_workers(
         return f"each simulator uses {settings.cores} core(s)"
     if pool.busy_s > SLOW_START_S and not deterministic:
         return f"the environment needs {pool.busy_s:.0f} s to start"
-    if pool.inspect(_runs_its_own_loop):
-        return "the simulator runs its own loop, which only the end of its process can interrupt"
     durations = []
     has_ended = False
     for episodes in islice(random_steps(pool), STEPS):
@@ -235,6 +233,8 @@ def _need_for_workers(
     step_s = (sum(durations) - max(durations)) / (len(durations) - 1)
     if step_s > SLOW_STEP_S and not deterministic:
         return f"a step takes about {1000 * step_s:,.0f} ms, resets included"
+    if pool.inspect(_runs_its_own_loop):
+        return "the simulator runs its own loop, which only the end of its process can interrupt"
     if pool.uses_workers and pool.inspect(_has_programs):
         return "the environment starts other programs, which end with its worker"
     return ""

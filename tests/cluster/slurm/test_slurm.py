@@ -133,7 +133,7 @@ def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster
     launch = f"zpala launch {SMALL} --total-env-steps 400 -n 1 --seeds 1,3 --slurm ''"
     cluster.run(f"{launch} --detach")
     assert cluster.jobs().keys() == {"s1-n0", "s3-n0"}
-    assert re.findall(r"^runs/.*__(s\d)__", cluster.run("zpala status runs/* || true"), re.MULTILINE) == ["s1", "s3"]
+    assert re.findall(r"^runs/.*__(s\d)__", cluster.run("zpala status env.py runs/* || true"), re.MULTILINE) == ["s1", "s3"]
     runs = cluster.run(launch).rpartition("zpala plot ")[2].split()[:2]
     assert sorted(path.name for path in (cluster.home / "runs").iterdir()) == [*(Path(run).name for run in runs), "latest"]
     assert "None was submitted" in cluster.run(f"{launch} --seeds 4 --dry-run")
