@@ -52,7 +52,7 @@ class EnvironmentConfig(Section):
         None,
         ge=1,
         description="Cores that one simulator keeps busy, with threads or MPI ranks. A node then "
-        "runs only as many simulators as fit its cores, and limits the threads of each worker to this.",
+        "runs only as many simulators as fit its cores, and each worker gets that many threads.",
     )
     sticky_action_probability: float = Field(
         0.0, ge=0, lt=1, description="Atari: probability that the last action is repeated."
