@@ -38,7 +38,7 @@ def test_a_launch_names_its_wait_for_a_slow_start_and_can_be_stopped_in_it(proce
     (processes.folder / "first").touch()  # The trial starts at once.
     (processes.folder / "training.slow").touch()
     launch = processes("launch", "-n", "2", *RUN)
-    launch.wait_for(r"\[n0, n1\] waiting for environment 0 \(client.py:make\)")
+    launch.wait_for(r"\[n0, n1\] waiting for environment (0|256) \(client.py:make\)")  # Either node may report first.
     stop = processes("stop", "run")
     assert stop.end(60.0) == 0
     assert stop.lines[-2:] == ["n0: stopped", "n1: stopped"]

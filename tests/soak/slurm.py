@@ -1,6 +1,6 @@
 """One run of eight nodes on a real Slurm with room for four, which nobody watches while everything goes wrong.
 
-    python -m tests.soak.slurm --picture examples/docs/results/slurm.png      # as root; needs MuJoCo, and takes 20 minutes
+    python -m tests.soak.slurm --picture examples/docs/results/slurm.png      # as root; needs MuJoCo, and takes 40 minutes
 
 The jobs have three minutes, and Slurm lets a requeued job wait for two. A rival's jobs are in the queue, a node is killed, a machine
 goes down, and for a minute the rival takes the whole cluster. Three undisturbed runs on this machine follow, for comparison.
@@ -74,9 +74,13 @@ def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, i
     cluster.run(f"for _ in 1 2; do {rival}; done", user="eve")
     at(0.15, "node killed", lambda name, machine: cluster.send(f"zpala node .* --name {name}$", signal.SIGKILL))
     at(0.35, "machine down", lose_machine)
-    at(0.6, "preempted", lambda name, machine: cluster.run(f"{rival.replace('-c 4', '-c 4 -N 3 -p urgent')}", user="eve"))
+    urgent = "for _ in 1 2 3 4; do sbatch -c 4 -p urgent -o /dev/null --wrap 'sleep 75'; done"
+    at(0.6, "preempted", lambda name, machine: cluster.run(urgent, user="eve"))
     wait_until(lambda: not sample() and not cluster.jobs(), 3600.0)
     assert Meeting(run).listing().is_finished()
+    pause_s = 60 * np.diff([minute for minute, jobs, _ in samples if jobs]).max()
+    print(f"no node ran for {pause_s:.0f} s")
+    assert pause_s > 60
     outputs = "".join(file.read_text() for file in run.glob("slurm/*.out"))
     events = ("starts the node", "goes back into the queue", "exit status 137", "DUE TO PREEMPTION", "DUE TO TIME LIMIT")
     print({event: len(re.findall(event, outputs)) for event in events})
@@ -121,20 +125,22 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seed", type=int, default=301)
     parser.add_argument("--picture", type=Path, default=Path("slurm.png"))
+    parser.add_argument("--undisturbed", type=float, nargs="+", default=[], help="final returns of an earlier comparison")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         with closing(SlurmCluster(requeue_s=120)) as cluster:
             samples, faults = disturbed_run(cluster, options.seed)
             shutil.copytree(cluster.home / "run", Path(folder, "slurm"))
         print("on Slurm:", result(Path(folder, "slurm")), faults, f"{samples[-1][0]:.1f} minutes", flush=True)
-        undisturbed = []
-        for seed in range(options.seed, options.seed + 3):
+        undisturbed = options.undisturbed
+        for seed in () if undisturbed else range(options.seed, options.seed + 3):
             run = Path(folder, str(seed))
             launch = f"launch {TASK} --env-arg step_s=0.004 -n 4 --seed {seed} --run-dir {run}"
             subprocess.run([sys.executable, "-m", "zpala", *launch.split()], stdout=subprocess.DEVNULL, check=True)
-            undisturbed.append(result(run))
-            print(f"undisturbed, seed {seed}:", undisturbed[-1], flush=True)
-    draw(samples, faults, [run["return"] for run in undisturbed], options.picture)
+            figures = result(run)
+            undisturbed.append(figures["return"])
+            print(f"undisturbed, seed {seed}:", figures, flush=True)
+    draw(samples, faults, undisturbed, options.picture)
 
 
 if __name__ == "__main__":
