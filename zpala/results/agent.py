@@ -96,17 +96,17 @@ def constant_turns(action: ArrayLike, pool: Pool) -> Iterator[Turn]:
         raise ConfigError("--constant-action: the environment's action masks may forbid it.")
     space = pool.format.action_space
     is_box = isinstance(pool.format.spec.actions, Box)
+    refusal = ConfigError(
+        f"--constant-action {action!s}: it isn't in the action space {space}. Give one number for "
+        "all components, or a list such as [0,0.5]."
+    )
     try:
         given = np.broadcast_to(np.asarray(action, np.float64), space.shape or ())
-        converted = given.astype(space.dtype)
-        is_valid = np.allclose(converted, given) and space.contains(converted)
     except (TypeError, ValueError):
-        is_valid = False
-    if not is_valid:
-        raise ConfigError(
-            f"--constant-action {action}: it isn't in the action space {space}. Give one number "
-            "for all components, or a list such as [0,0.5]."
-        )
+        raise refusal from None
+    converted = given.astype(space.dtype)
+    if not (np.allclose(converted, given) and space.contains(converted)):
+        raise refusal
     generators = [np.random.default_rng(0)] * len(pool.row.valid)
     actions = pool.format.random_actions(pool.row.next_observation, generators)
     actions[:] = given.ravel() if is_box else given.ravel() - starts(space)

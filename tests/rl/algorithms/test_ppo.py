@@ -215,7 +215,7 @@ def test_the_critic_has_its_own_learning_rate_and_the_deviation_follows_the_stat
     if core == "none":
         log_std = agent.network.policies(observations)[:, 2:].detach()
         assert log_std.mean().item() == pytest.approx(-0.7, abs=0.02)
-        assert len(log_std.unique()) == 16
+        assert len(set(log_std.flatten().tolist())) == 16
 
     before = {name: parameter.detach().clone() for name, parameter in network.named_parameters()}
     agent.update(noisy_rollout(agent, 8, 4, given), 1e-3, 0.0)
