@@ -241,6 +241,7 @@ class Run(os.PathLike[str]):
         *,
         episodes: int = 30,
         checkpoint: str | None = None,
+        constant_action: ArrayLike | None = None,
         stochastic: bool = False,
         seed: int = 0,
         env: Code | None = None,
@@ -262,6 +263,7 @@ class Run(os.PathLike[str]):
             self,
             episodes=episodes,
             checkpoint=checkpoint,
+            constant_action=constant_action,
             stochastic=stochastic,
             seed=seed,
             env=env,
@@ -305,7 +307,12 @@ class Run(os.PathLike[str]):
         )
 
     def plot(
-        self, out: AnyPath | None = None, *, over: str = "env_steps", metric: str | None = None
+        self,
+        out: AnyPath | None = None,
+        *,
+        over: str = "env_steps",
+        metric: str | None = None,
+        baseline: float | None = None,
     ) -> Path:
         """Draws the learning curve of this run, and writes its points to a .csv file too.
 
@@ -323,7 +330,7 @@ class Run(os.PathLike[str]):
             ```
         """
         file = self / "curves.png" if out is None else Path(out)
-        plot(self, file, over=over, metric=metric)
+        plot(self, file, over=over, metric=metric, baseline=baseline)
         return file
 
     def video(
