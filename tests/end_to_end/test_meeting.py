@@ -49,6 +49,13 @@ def test_any_node_continues_the_furthest_checkpoint_and_the_budget_is_spent_once
     assert other.end() == ExitCode.USAGE
     assert "seed 1, not 2" in other.text
 
+    # A node that returns doesn't report the episodes of its old model.
+    before = load_checkpoint(nodes / "n1").state
+    assert node(processes, "--name", "n1", "--total-env-steps", last["cluster_env_steps"] + 20).end() == ExitCode.FINISHED
+    after = load_checkpoint(nodes / "n1").state
+    assert before["report"]["episodes"]
+    assert sum(length for _, length, *_ in after["report"]["episodes"]) <= after["env_steps"] - before["env_steps"]
+
 
 @pytest.mark.parametrize("algorithm", ["a2c", "ppo"])
 def test_nodes_that_began_apart_become_one_run_when_their_files_arrive(processes: Processes, algorithm: str) -> None:

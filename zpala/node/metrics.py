@@ -174,7 +174,7 @@ class Report:
             self._add(self._summary(*episode))
 
     def forget_episodes(self) -> None:
-        """Forgets the episodes so far. Call it if the environment has changed since they ended."""
+        """Forgets the episodes so far, because another environment or model has played them."""
         self._episodes.clear()
         self._fair_episodes.clear()
         self._worst.clear()

@@ -287,6 +287,7 @@ class _Node:
         furthest = furthest_checkpoint(built.run, built.earlier)
         if furthest is not None:
             history = restore(furthest, self._config, built.record, built.parts, None)
+            self._report.forget_episodes()
         record = history.resumed or RunRecord(run_id=run_id, rank=0, incarnation=0, counts=())
         if furthest is not None:
             pool = self._collector.pool
@@ -419,6 +420,8 @@ class _Node:
                 with waiting_for("the other nodes"):
                     connection.join(self._gossip.start_timeout_s + JOIN_MARGIN_S)
                 built.monitor.working()
+                if connection.adoptions:
+                    self._report.forget_episodes()
                 if built.earlier is None and connection.adoptions:
                     pool = self._collector.pool
                     pool.load_state(self._reward_scale.wrapper_state(pool.states()))
