@@ -50,7 +50,7 @@ MUTANTS = {
         "self.is_stopping or self._over_at is not None:\n            return None",
         "self.is_stopping:\n            return None",
     ),
-    "starts during a stop": ("not is_due or self.is_stopping or", "not is_due or"),
+    "starts during a stop": ("starts) or self.is_stopping or", "starts) or"),
     "restarts at once": ("self._now < node.since + PAUSES_S[restarts]", "False"),
     "restarts without a limit": (
         "restarts = sum(self._now - at < RESTARTS_S for at in node.starts[1:])",

@@ -290,7 +290,7 @@ def started_runs(runs: Sequence[Path], pattern: str) -> tuple[list[Path], list[s
     ]
     if len(waiting) == len(runs):
         return runs, []
-    messages = [f"{run} is left out, because it has no results yet." for run in waiting]
+    messages = [f"{run.resolve().name} is left out: it has no results yet." for run in waiting]
     return [run for run in runs if run not in waiting], messages
 
 
