@@ -258,8 +258,10 @@ def are_separate_runs(runs: Sequence[Path]) -> bool:
     folders = {named_folder(run.parent if refers_to_best(run) else run).resolve() for run in runs}
     if len(folders) < 2:
         return False
+    if any(map(facts_of, folders)):  # All nodes of such a run share one directory.
+        return True
     names = [name for folder in folders for name, _ in _model_folders(folder)]
-    return len(set(names)) < len(names) or all(map(facts_of, folders))
+    return len(set(names)) < len(names)
 
 
 def load_seeds(
