@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from examples.benchmarks.slow_environments import CARTPOLE
+from tests.benchmarks.slow_environments import CARTPOLE
 from tests.programs import run_program
 from zpala.cluster.preload import preload_nodes
 from zpala.network.binding import free_ports

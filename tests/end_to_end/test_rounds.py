@@ -148,7 +148,7 @@ def test_two_nodes_of_dqn_make_the_optimiser_steps_of_both_with_half_the_batch(t
     run_file.write_text("[algorithm]\nname = 'dqn'\nlearning_starts = 200\ntrain_frequency = 16\nmin_train_frequency = 8\n")
     run = zpala.train(
         run_file,
-        env="examples.benchmarks.slow_simulator:slow",
+        env="tests.benchmarks.slow_simulator:slow",
         env_args={"id": "CartPole-v1", "step_s": 0.05},
         nodes=2,
         num_envs=8,

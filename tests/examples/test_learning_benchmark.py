@@ -1,4 +1,4 @@
-"""A short run of ``examples/benchmarks/learning.py``: its results, its files, and resuming."""
+"""A short run of ``tests/benchmarks/learning.py``: its results, its files, and resuming."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from examples.benchmarks import learning
-from examples.benchmarks.learning import TASKS, judge
+from tests.benchmarks import learning
+from tests.benchmarks.learning import TASKS, judge
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ import pytest
 from gymnasium import spaces
 from imageio_ffmpeg import count_frames_and_secs
 
-from examples.benchmarks.allreduce import Task, run
+from tests.benchmarks.allreduce import Task, run
 from tests.end_to_end.processes import SMALL, ZPALA, Processes, column, spread
 from zpala.diagnostics.environment_check import examine
 from zpala.gossip.hosts import parse_hosts

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from examples.benchmarks.slow_environments import CARTPOLE
+from tests.benchmarks.slow_environments import CARTPOLE
 from tests.end_to_end.processes import SMALL, ZPALA, Process, Processes, children, column
 from tests.faults import namespaces
 from tests.faults.namespaces import Host, run

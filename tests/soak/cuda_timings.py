@@ -14,7 +14,7 @@ import torch
 from ale_py.vector_env import AtariVectorEnv
 from gymnasium.vector import AutoresetMode
 
-from examples.benchmarks.speeds import measure_nodes
+from tests.benchmarks.speeds import measure_nodes
 from tests.rl.tape import TapeRecorder
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config

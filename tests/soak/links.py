@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from examples.benchmarks.new_rows import NewRows
+from tests.benchmarks.new_rows import NewRows
 from tests.end_to_end.processes import ZPALA, Process, Processes, vector
 from tests.faults import namespaces
 from tests.faults.namespaces import Cable

@@ -37,8 +37,8 @@ from typing import Any
 
 import numpy as np
 
-from examples.benchmarks.new_rows import NewRows
-from examples.benchmarks.slow_environments import CARTPOLE
+from tests.benchmarks.new_rows import NewRows
+from tests.benchmarks.slow_environments import CARTPOLE
 from tests.end_to_end.processes import Process, Processes
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint

@@ -32,7 +32,7 @@ from zpala.runs.metrics_log import read_rows
 BUDGET = 120_000
 STEP_S = 0.05
 TASK = (
-    f"--preset ppo-mujoco --env {ROOT}/examples/benchmarks/slow_simulator.py:Sleeping --env-arg id=Reacher-v5 --workers 4 "
+    f"--preset ppo-mujoco --env {ROOT}/tests/benchmarks/slow_simulator.py:Sleeping --env-arg id=Reacher-v5 --workers 4 "
     f"--set algorithm.minibatch_size=256 --set algorithm.lr=1e-3 --total-env-steps {BUDGET}"
 )
 

@@ -17,7 +17,7 @@ every step is in exactly one rollout.
 Unlike in the paper, steps enter rollouts in segments of a fixed length. A rollout that took all
 finished steps would mostly end while an environment is in a slow step. The rewards of slow steps
 would then be missing from the returns of the steps before them, and the agent would misjudge the
-actions that lead there (the task ``Roads`` in examples/benchmarks/uneven_simulator.py). The price
+actions that lead there (the task ``Roads`` in tests/benchmarks/uneven_simulator.py). The price
 is that a segment may have begun before the last update.
 """
 

@@ -1,1 +1,0 @@
-"""Measurements and comparisons, run by hand: ``python -m examples.benchmarks.NAME --help``."""

@@ -1,0 +1,395 @@
+"""Compares ``zpala.Gossip`` with an all-reduce in three training loops, and measures the cost of ``step()``.
+
+    python -m tests.benchmarks.allreduce curves --png curves.png
+    python -m tests.benchmarks.allreduce step --mb 100
+
+``curves`` runs three examples, each in four processes on this machine. The stable-baselines3 example needs the extra ``bench``. For the
+all-reduce, ``AllReduce`` replaces ``zpala.Gossip`` and averages the gradients of every step over all processes (torch.distributed with
+gloo). The programs and their data stay the same. Both methods also run with one slow process, and with one process that is killed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import io
+import multiprocessing
+import os
+import re
+import resource
+import runpy
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import partial
+from multiprocessing.connection import Connection, wait
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+import zpala
+from zpala.diagnostics.bench import machine, machine_text
+from zpala.network.binding import free_ports
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+KINDS = ("zpala", "all-reduce")
+COLOURS = {"zpala": "#0072B2", "all-reduce": "#D55E00"}
+FAULTS = {"none": "undisturbed", "slow": "one slow process", "killed": "one process killed"}
+SLEEP = 9.0  # the slow process sleeps this many times its CPU time
+START_TIMEOUT_S = 120.0
+PRELOADED = [
+    "torch.distributed",
+    "zpala.averaging.training_loop",
+    "gymnasium",
+    "sklearn.datasets",
+    "torch._dynamo",
+]  # imported once for all processes
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """An example program. It has learned its task when the printed value reaches ``goal``.
+
+    ``pattern`` matches the program's output lines, and has the groups ``steps`` and ``value``.
+    """
+
+    program: str
+    arguments: tuple[str, ...]
+    pattern: str
+    goal: float
+    value: str = "return"
+    steps: str = "env_steps"
+    killed_after: int = 40  # calls of ``gossip.step()``
+
+    def learned(self, value: float) -> bool:
+        return value <= self.goal if self.value == "loss" else value >= self.goal
+
+
+TASKS = {
+    "digits": Task("gossip_supervised.py", ("--epochs", "30"), r"step (?P<steps>\d+)  loss (?P<value>\S+)", 0.1, "loss", "steps", 24),
+    "CartPole": Task("gossip_ppo.py", ("--env-steps", "40960"), r"env_steps (?P<steps>\d+)  return (?P<value>\S+)", 250.0),
+    "stable-baselines3": Task("gossip_sb3.py", (), r"(?s).* ep_rew_mean *\| (?P<value>\S+).* total_timesteps *\| (?P<steps>\d+)", 250.0),
+}
+
+
+@dataclass(slots=True, eq=False)
+class Outcome:
+    """The result of one process.
+
+    Attributes:
+        points: The learning curve, as (seconds since the first process began, steps, value).
+        error: The reason why the process ended early, if it did.
+        exchanges: Number of exchanges with peers; 0 for an all-reduce.
+    """
+
+    points: list[tuple[float, int, float]] = field(default_factory=list)
+    error: str = ""
+    exchanges: int = 0
+
+    def learned_at(self, task: Task) -> tuple[float, int] | None:
+        return next(((seconds, steps) for seconds, steps, value in self.points if task.learned(value)), None)
+
+
+# ---- code of the child processes ---------------------------------------------------------------------------------------------------------
+
+
+class Disturbance:
+    """Slows down or kills the current process. Call it after every step."""
+
+    def __init__(self, fault: str, killed_after: int) -> None:
+        self._fault, self._steps_left = fault, killed_after
+        self._busy_s = time.thread_time()
+
+    def __call__(self) -> None:
+        self._steps_left -= 1
+        if self._fault == "killed" and self._steps_left == 0:
+            os.kill(os.getpid(), signal.SIGKILL)
+        if self._fault == "slow":
+            time.sleep(SLEEP * (time.thread_time() - self._busy_s))
+            self._busy_s = time.thread_time()
+
+
+class AllReduce:
+    """Takes the place of ``zpala.Gossip``: all processes take the same steps, with the mean of their gradients and running statistics."""
+
+    def __init__(self, rank: int, size: int, port: int, model: nn.Module, optimizer: torch.optim.Optimizer, **_: object) -> None:
+        self.rank, self.size, self.peers, self.distance = rank, size, size - 1, 0.0
+        self._address = f"tcp://127.0.0.1:{port}"
+        self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        self._statistics = [buffer for buffer in model.buffers() if buffer.is_floating_point()]
+        self._missing = len(self._parameters)  # number of gradients that this step still has to compute
+        limit = timedelta(seconds=START_TIMEOUT_S)
+        dist.init_process_group("gloo", init_method=self._address, rank=self.rank, world_size=self.size, timeout=limit)
+        for tensor in (*self._parameters, *self._statistics):
+            dist.broadcast(tensor.detach(), 0)
+        for parameter in self._parameters:
+            parameter.register_post_accumulate_grad_hook(self._accumulated)  # type: ignore[no-untyped-call]
+
+    def close(self) -> None:
+        dist.destroy_process_group()
+
+    def __enter__(self) -> AllReduce:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def step(self) -> None:
+        """Does nothing, because ``backward()`` has already averaged the gradients."""
+
+    @torch.no_grad()
+    def _accumulated(self, _: Tensor) -> None:
+        """Averages all gradients in one message after the last one. This runs within ``backward()``, so clipping sees the mean."""
+        self._missing -= 1
+        if self._missing:
+            return
+        self._missing = len(self._parameters)
+        tensors = [*(parameter.grad for parameter in self._parameters if parameter.grad is not None), *self._statistics]
+        mean = torch.cat([tensor.flatten() for tensor in tensors])
+        dist.all_reduce(mean)
+        mean.div_(self.size)
+        for tensor, part in zip(tensors, torch.split(mean, [tensor.numel() for tensor in tensors]), strict=True):
+            tensor.copy_(part.view_as(tensor))
+
+
+class Lines(io.TextIOBase):
+    """Sends printed text into ``pipe``, with the current time."""
+
+    def __init__(self, pipe: Connection) -> None:
+        self._pipe = pipe
+
+    def write(self, text: str) -> int:
+        if text.strip():
+            self._pipe.send((time.monotonic(), text))
+        return len(text)
+
+
+def run_example(pipe: Connection, task: Task, kind: str, fault: str, rank: int, ports: Sequence[int], hosts: str) -> None:
+    """Runs the example in this process, with ``AllReduce`` or ``zpala.Gossip``. Both get the same fault."""
+    torch.set_num_threads(1)
+    own = zpala.Gossip if kind == "zpala" else AllReduce
+
+    class Disturbed(own):  # type: ignore[misc, valid-type]
+        def __init__(self, *arguments: Any, **settings: Any) -> None:
+            super().__init__(*arguments, **settings)
+            self._disturb = Disturbance(fault, task.killed_after)
+            pipe.send((time.monotonic(), "began"))
+
+        def close(self) -> None:
+            if kind == "zpala":
+                pipe.send((time.monotonic(), f"exchanges {self._connection.deltas_applied}"))
+            super().close()
+
+        def step(self) -> None:
+            super().step()
+            self._disturb()
+
+    zpala.__dict__["Gossip"] = Disturbed if kind == "zpala" else partial(Disturbed, rank, len(ports), ports[0])
+    sys.argv = [task.program, "--peers", hosts, *task.arguments]
+    try:
+        with contextlib.redirect_stdout(Lines(pipe)):
+            runpy.run_path(str(EXAMPLES / task.program), run_name="__main__")
+    except Exception as error:
+        reason = re.sub(r" ?\[\S+\](:\d+)?", "", str(error)).partition(". ")[0].strip()  # without addresses and lines of code
+        pipe.send((time.monotonic(), f"failed {type(error).__name__}: {reason}"))
+
+
+# ---- curves ------------------------------------------------------------------------------------------------------------------------------
+
+
+def run(task: Task, kind: str, fault: str, size: int, limit_s: float) -> list[Outcome]:
+    """Runs ``size`` processes, the last one with ``fault``, and collects their output.
+
+    The run ends when the undisturbed processes have ended, or ``limit_s`` seconds after the first process began.
+    """
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(PRELOADED)
+    outcomes = [Outcome() for _ in range(size)]
+    ports = free_ports(size)
+    with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
+        hosts = Path(folder, "hosts.txt")
+        hosts.write_text("".join(f"127.0.0.1:{port}\n" for port in ports), encoding="utf-8")
+        pipes, processes = {}, []
+        for rank in range(size):
+            receiver, sender = context.Pipe(duplex=False)
+            own_fault = fault if rank == size - 1 else "none"
+            arguments = (sender, task, kind, own_fault, rank, ports, str(hosts))
+            processes.append(context.Process(target=run_example, args=arguments, daemon=True))
+            processes[-1].start()
+            sender.close()
+            pipes[receiver] = outcomes[rank]
+        began: float | None = None
+        while any(outcome in pipes.values() for outcome in outcomes[: -1 if fault != "none" else None]):
+            left_s = START_TIMEOUT_S if began is None else began + limit_s - time.monotonic()
+            ready = wait(list(pipes), left_s) if left_s > 0 else []
+            if not ready:
+                for outcome in pipes.values():
+                    outcome.error = f"not within {limit_s:g} s"
+                break
+            for pipe in ready:
+                assert isinstance(pipe, Connection)
+                try:
+                    at, text = pipe.recv()
+                except EOFError:
+                    del pipes[pipe]
+                    continue
+                began = began or at
+                if found := re.match(task.pattern, text):
+                    pipes[pipe].points.append((at - began, int(found["steps"]), float(found["value"])))
+                elif text.startswith("failed "):
+                    pipes[pipe].error = text.removeprefix("failed ")
+                elif text.startswith("exchanges "):
+                    pipes[pipe].exchanges = int(text.removeprefix("exchanges "))
+        for process in processes:
+            process.kill()
+            process.join()
+    return outcomes
+
+
+def row(task: Task, runs: Sequence[Sequence[Outcome]], fault: str) -> str:
+    """Returns the median steps and seconds that the undisturbed processes needed to learn the task, or the reasons why they failed."""
+    outcomes = [outcome for outcomes in runs for outcome in (outcomes if fault == "none" else outcomes[:-1])]
+    learned = [at for outcome in outcomes if (at := outcome.learned_at(task)) is not None]
+    if len(learned) == len(outcomes):
+        seconds, steps = (statistics.median(values) for values in zip(*learned, strict=True))
+        return f"{steps:,.0f} {task.steps}, {seconds:.1f} s"
+    failed = [outcome for outcome in outcomes if not outcome.learned_at(task)]
+    errors = {outcome.error or f"ended with {task.value} {outcome.points[-1][2] if outcome.points else 'unknown'}" for outcome in failed}
+    return f"{len(failed)} of {len(outcomes)} failed: {'; '.join(sorted(errors))}"
+
+
+def draw(found: dict[tuple[str, str, str], list[list[Outcome]]], path: Path) -> None:
+    """Draws one curve per process: over steps without faults, and over time with each fault."""
+    from matplotlib.backends.backend_agg import FigureCanvasAgg
+    from matplotlib.figure import Figure
+
+    names = sorted({name for name, _, _ in found}, reverse=True)
+    figure = Figure(figsize=(13.0, 2.8 * len(names)), dpi=80, layout="constrained")
+    FigureCanvasAgg(figure)
+    panels = figure.subplots(len(names), 1 + len(FAULTS), sharey="row", squeeze=False)
+    for name, axes in zip(names, panels, strict=True):
+        task = TASKS[name]
+        for kind in KINDS:
+            _lines(axes[0], found[name, kind, "none"], kind, 1)
+            for fault, axis in zip(FAULTS, axes[1:], strict=True):
+                _lines(axis, found[name, kind, fault], kind, 0)
+                axis.set(title=FAULTS[fault], xlabel="seconds")
+        axes[0].set(title=f"{name}, undisturbed", xlabel=f"{task.steps} of one process", ylabel=task.value)
+        if task.value == "loss":
+            axes[0].set_yscale("log")
+    panels[0][0].legend(loc="best", fontsize="small")
+    figure.savefig(path, metadata={"Software": None})
+
+
+def _lines(axis: Axes, runs: Sequence[Sequence[Outcome]], kind: str, column: int) -> None:
+    outcomes = [outcome for outcomes in runs for outcome in outcomes if outcome.points]
+    for index, outcome in enumerate(outcomes):
+        points = list(zip(*outcome.points, strict=True))
+        axis.plot(points[column], points[2], color=COLOURS[kind], linewidth=0.8, alpha=0.7, label=None if index else kind)
+
+
+def curves(options: argparse.Namespace) -> None:
+    found: dict[tuple[str, str, str], list[list[Outcome]]] = {}
+    tasks = {name: TASKS[name] for name in options.tasks}
+    for index in range(options.runs):
+        for name, task in tasks.items():
+            for fault in FAULTS:
+                for kind in KINDS if index % 2 == 0 else reversed(KINDS):
+                    found.setdefault((name, kind, fault), []).append(run(task, kind, fault, options.processes, options.limit))
+    for (name, kind, fault), runs in found.items():
+        print(f"{name:<20}{FAULTS[fault]:<30}{kind:<12}{row(TASKS[name], runs, fault)}")
+    if options.png is not None:
+        draw(found, options.png)
+
+
+# ---- the cost of a step ----------------------------------------------------------------------------------------------------------------
+
+
+def time_steps(pipe: Connection, megabytes: float, seconds: float, hosts: str | None) -> None:
+    """Trains a linear layer with Adam. Sends the peak memory in MB, and the wall and CPU time of every ``gossip.step()`` in ms."""
+    torch.set_num_threads(1)
+    width = round((megabytes * 1e6 / 4) ** 0.5)
+    model = nn.Linear(width, width, bias=False)
+    optimizer = torch.optim.Adam(model.parameters(), lr=1e-5)
+    x, times = torch.randn(8, width), []
+    with contextlib.ExitStack() as stack:
+        gossip = None if hosts is None else stack.enter_context(zpala.Gossip(model, optimizer, peers=hosts))
+        began = time.monotonic()
+        while time.monotonic() < began + seconds:
+            optimizer.zero_grad()
+            (model(x) - x).square().mean().backward()
+            optimizer.step()
+            before = time.perf_counter(), time.thread_time()
+            if gossip is not None:
+                gossip.step()
+            times.append((1000 * (time.perf_counter() - before[0]), 1000 * (time.thread_time() - before[1])))
+        exchanges = 0 if gossip is None else gossip._connection.deltas_applied
+        pipe.send({"ms": times, "exchanges": exchanges, "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1000})
+
+
+def steps(options: argparse.Namespace) -> None:
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(PRELOADED)
+    with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
+        hosts = Path(folder, "hosts.txt")
+        hosts.write_text("".join(f"127.0.0.1:{port}\n" for port in free_ports(2)), encoding="utf-8")
+        found = []
+        for peers in (None, str(hosts)):
+            pipes, processes = [], []
+            for _ in range(2):
+                receiver, sender = context.Pipe(duplex=False)
+                processes.append(context.Process(target=time_steps, args=(sender, options.mb, options.seconds, peers), daemon=True))
+                processes[-1].start()
+                sender.close()
+                pipes.append(receiver)
+            for pipe in pipes:
+                if not pipe.poll(START_TIMEOUT_S + 2 * options.seconds):
+                    raise TimeoutError("a process sent no result")
+            found.append([pipe.recv() for pipe in pipes])
+            for process in processes:
+                process.join(START_TIMEOUT_S)
+    alone, together = found
+    ms, cpu_ms = (sorted(values) for values in zip(*(times for process in together for times in process["ms"]), strict=True))
+    print(f"gossip.step() of a model of {options.mb:g} MB, two processes, {len(ms)} steps in {options.seconds:g} s each")
+    print(
+        f"median {statistics.median(ms):.2f} ms, mean {statistics.fmean(ms):.1f} ms, 99 % below {ms[int(0.99 * len(ms))]:.0f} ms, "
+        f"longest {ms[-1]:.0f} ms (CPU time: {cpu_ms[-1]:.0f} ms)"
+    )
+    print(f"{sum(process['exchanges'] for process in together) / 2 / options.seconds:.2f} exchanges/s")
+    print(f"steps without gossip: {sum(len(process['ms']) for process in alone)}")
+    print(f"peak memory {max(p['peak_mb'] for p in together):,.0f} MB, without gossip {max(p['peak_mb'] for p in alone):,.0f} MB")
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    commands = parser.add_subparsers(required=True)
+    command = commands.add_parser("curves", help="compare loss and return with an all-reduce")
+    command.set_defaults(run=curves)
+    command.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+    command.add_argument("--processes", type=int, default=4)
+    command.add_argument("--runs", type=int, default=3, help="number of runs of every combination")
+    command.add_argument("--limit", type=float, default=120.0, help="seconds after which a run is ended")
+    command.add_argument("--png", type=Path, help="draw the curves into this file")
+    command = commands.add_parser("step", help="time and memory of gossip.step()")
+    command.set_defaults(run=steps)
+    command.add_argument("--mb", type=float, default=100.0, help="size of the model")
+    command.add_argument("--seconds", type=float, default=20.0)
+    options = parser.parse_args(arguments)
+    facts = machine()
+    options.run(options)
+    print(machine_text(facts))
+
+
+if __name__ == "__main__":
+    main()

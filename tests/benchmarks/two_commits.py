@@ -1,0 +1,76 @@
+"""Compares the training speed of two checkouts, as the medians of alternating runs of one node.
+
+    python -m tests.benchmarks.two_commits ../before . cartpole halfcheetah
+
+The runs are too short to gain by compiling, so that is off. The machine must do nothing else. The tasks ``halfcheetah`` and ``sumo`` need
+the packages ``mujoco``, ``eclipse-sumo`` and ``sumo-rl``.
+
+On a virtual machine, equal runs may differ by a third. ``--together`` runs both checkouts at once on one core, so that they meet the same
+noise, and counts CPU seconds. That suits only tasks without workers: ``cartpole``, ``halfcheetah`` and ``pong``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from zpala.network.binding import free_ports
+from zpala.runs.metrics_log import read_rows
+
+UNEVEN = ("--env", "tests/benchmarks/uneven_simulator.py:Uneven", "--env-arg", "id=Pendulum-v1", "--env-arg", "step_s=0.002")
+# The env_steps and the arguments of each task.
+TASKS = {
+    "halfcheetah": (14_336, ["--preset", "ppo-mujoco", "--env", "HalfCheetah-v5"]),
+    "cartpole": (90_000, ["examples/cartpole.toml"]),
+    "uneven": (6_144, [*UNEVEN, "--num-envs", "8", "--algorithm", "ppo"]),
+    "pong": (8_000, ["examples/pong.toml"]),
+    "sumo": (7_168, ["examples/traffic_lights.toml", "--set", "run.eval_every=none", "--set", "run.best_by=max return"]),
+}
+
+
+def speed(checkout: Path, task: str, by_cpu: bool) -> float:
+    """Returns the env_steps per second, or per CPU second, of one run with the code in ``checkout``."""
+    env_steps, arguments = TASKS[task]
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "hosts.txt").write_text(f"n0 127.0.0.1:{free_ports(1)[0]}\n")
+        place = ["--peers", f"{folder}/hosts.txt", "--run-dir", f"{folder}/run"]
+        settings = ["--total-env-steps", str(env_steps), "--set", "node.compile=false"]
+        command = [sys.executable, "-m", "zpala", "node", *arguments, *place, *settings]
+        subprocess.run(command, cwd=checkout, env={**os.environ, "PYTHONPATH": str(checkout)}, capture_output=True, check=True)
+        rows: list[Any] = list(read_rows(Path(folder, "run/nodes/n0/metrics.jsonl")))
+    intervals_s = np.diff([0.0, *(row["time_s"] for row in rows)])
+    shares = [row["system/cpu_share"] if by_cpu else 1.0 for row in rows]
+    return float(rows[-1]["env_steps"] / np.dot(intervals_s, shares))
+
+
+def main() -> None:
+    """Prints the speeds of all runs, and the ratio of their medians."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("before", type=Path)
+    parser.add_argument("after", type=Path)
+    parser.add_argument("tasks", nargs="*", default=list(TASKS), help=", ".join(TASKS))
+    parser.add_argument("--runs", type=int, default=5)
+    parser.add_argument("--together", action="store_true")
+    options = parser.parse_args()
+    if options.together:
+        os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+    checkouts = [options.before.resolve(), options.after.resolve()]
+    for task in options.tasks:
+        with ThreadPoolExecutor(2 if options.together else 1) as pool:
+            pairs = [list(pool.map(speed, checkouts, [task] * 2, [options.together] * 2)) for _ in range(options.runs)]
+        before, after = (statistics.median(speeds) for speeds in zip(*pairs, strict=True))
+        runs = ", ".join(f"{first:,.0f} / {second:,.0f}" for first, second in pairs)
+        print(f"{task}: {after / before:.3f} times the speed (env_steps/s before / after: {runs})", flush=True)
+
+
+if __name__ == "__main__":
+    main()
