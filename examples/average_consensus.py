@@ -38,11 +38,15 @@ def run(peers: Path, node: int) -> tuple[np.ndarray, np.ndarray]:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, default=8, help="number of processes")
-    parser.add_argument("--port", type=int, default=28_000, help="port of the first process; the others use the next ones")
+    parser.add_argument(
+        "--port", type=int, default=28_000, help="port of the first process; the others use the next ones"
+    )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, multiprocessing.Pool(options.nodes) as pool:
         hosts = Path(folder) / "hosts.txt"
-        hosts.write_text("".join(f"n{i} 127.0.0.1:{options.port + i}\n" for i in range(options.nodes)), encoding="utf-8")
+        hosts.write_text(
+            "".join(f"n{i} 127.0.0.1:{options.port + i}\n" for i in range(options.nodes)), encoding="utf-8"
+        )
         starts, ends = zip(*pool.map(partial(run, hosts), range(options.nodes), chunksize=1), strict=True)
     mean = np.mean(starts, axis=0, dtype=np.float64)
     for i, (start, end) in enumerate(zip(starts, ends, strict=True)):

@@ -38,15 +38,21 @@ class Reinforce(Algorithm):
     Works with any action space, because the network's ``distribution`` interprets its outputs. The network's value is not used.
     """
 
-    SUPPORTS_UNEVEN_STEPS = True  # ``act`` keeps nothing for ``update``, so no slow environment has to hold up the others
+    SUPPORTS_UNEVEN_STEPS = (
+        True  # ``act`` keeps nothing for ``update``, so no slow environment has to hold up the others
+    )
     Settings = ReinforceSettings
     network: ActorCritic
 
-    def __init__(self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: ReinforceSettings, *, seed: int) -> None:
+    def __init__(
+        self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: ReinforceSettings, *, seed: int
+    ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.settings = settings
         self.policy = self.network.distribution
-        self.generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(seed)  # checkpoints save its state
+        self.generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(
+            seed
+        )  # checkpoints save its state
 
     @torch.no_grad()
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
@@ -73,7 +79,9 @@ class Reinforce(Algorithm):
             returns -= (returns * weight).sum(1, keepdim=True) / weight.sum(1, keepdim=True).clamp(min=1e-9)
 
         outputs = self.network.policies(rollout.observations[:-1].flatten(0, 1).to(self.device))
-        log_probabilities = self.policy.evaluate(outputs, rollout.actions.flatten(0, 1).to(self.device)).log_probabilities
+        log_probabilities = self.policy.evaluate(
+            outputs, rollout.actions.flatten(0, 1).to(self.device)
+        ).log_probabilities
         loss = -torch.dot(log_probabilities, (returns * weight).flatten().to(self.device))
         self.flat.zero_gradients()
         loss.backward()  # type: ignore[no-untyped-call]

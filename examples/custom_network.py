@@ -19,7 +19,9 @@ class Residual(nn.Module):
     def __init__(self, shape: tuple[int, ...], width: int = 64, blocks: int = 2) -> None:
         super().__init__()
         self.first = nn.Linear(math.prod(shape), width)
-        self.blocks = nn.ModuleList(nn.Sequential(nn.LayerNorm(width), nn.Linear(width, width), nn.ReLU()) for _ in range(blocks))
+        self.blocks = nn.ModuleList(
+            nn.Sequential(nn.LayerNorm(width), nn.Linear(width, width), nn.ReLU()) for _ in range(blocks)
+        )
 
     def forward(self, observations: Tensor) -> Tensor:
         x: Tensor = self.first(observations.flatten(1))

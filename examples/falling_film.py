@@ -31,7 +31,9 @@ class FallingFilm(gymnasium.Env[NDArray[np.float32], NDArray[np.float32]]):
     def __init__(self, beacon: str = "beacon", jets: int = 5, render_mode: str | None = None) -> None:
         folder = Path(beacon, "beacon", "shkadov").resolve()
         if not folder.is_dir():
-            raise FileNotFoundError(f"{folder} doesn't exist. Clone beacon, and name the clone with --env-arg beacon=FOLDER")
+            raise FileNotFoundError(
+                f"{folder} doesn't exist. Clone beacon, and name the clone with --env-arg beacon=FOLDER"
+            )
         sys.path.append(str(folder))
         with contextlib.chdir(folder):  # It reads its initial state from the working directory.
             self.film = importlib.import_module("shkadov").shkadov(n_jets=jets)
@@ -39,7 +41,9 @@ class FallingFilm(gymnasium.Env[NDArray[np.float32], NDArray[np.float32]]):
         self.observation_space = gymnasium.spaces.Box(-np.inf, np.inf, self.film.observation_space.shape, np.float32)
         self.action_space = gymnasium.spaces.Box(-1.0, 1.0, (jets,), np.float32)
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[NDArray[np.float32], dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[NDArray[np.float32], dict[str, Any]]:
         super().reset(seed=seed)
         if seed is not None:  # It uses the global generators. zpala gives each film a process.
             random.seed(seed)
@@ -60,5 +64,9 @@ class FallingFilm(gymnasium.Env[NDArray[np.float32], NDArray[np.float32]]):
         for jet, strength in enumerate(film.u):
             middle = film.jet_pos + jet * film.jet_space
             low, high = sorted((1.0, 1.0 + strength))
-            frame[(low - 0.01 <= heights[:, 0]) & (heights[:, 0] <= high + 0.01), middle - 4 : middle + 4] = (210, 50, 40)
+            frame[(low - 0.01 <= heights[:, 0]) & (heights[:, 0] <= high + 0.01), middle - 4 : middle + 4] = (
+                210,
+                50,
+                40,
+            )
         return frame.astype(np.uint8)

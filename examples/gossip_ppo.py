@@ -33,7 +33,9 @@ logging.basicConfig(level=logging.INFO, format="%(message)s")  # shows which pro
 class Agent(nn.Module):
     def __init__(self, inputs: int, actions: int) -> None:
         super().__init__()
-        self.actor = nn.Sequential(nn.Linear(inputs, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, actions))
+        self.actor = nn.Sequential(
+            nn.Linear(inputs, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, actions)
+        )
         self.critic = nn.Sequential(nn.Linear(inputs, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 1))
 
     def forward(self, observations: Tensor) -> tuple[Categorical, Tensor]:
@@ -66,7 +68,9 @@ with zpala.Gossip(agent, optimizer, peers=options.peers) as gossip:
                 observation, reward, terminated, truncated, info = envs.step(actions[t].numpy())
                 done = terminated | truncated
                 rewards[t], dones[t] = torch.as_tensor(reward), torch.as_tensor(done)
-                for n in np.flatnonzero(truncated & ~terminated):  # a time limit ended the episode: add the value of what would follow
+                for n in np.flatnonzero(
+                    truncated & ~terminated
+                ):  # a time limit ended the episode: add the value of what would follow
                     rewards[t, n] += GAMMA * agent(torch.as_tensor(info["final_obs"][n]))[1]
                 episode_returns += reward
                 last_returns.extend(episode_returns[done])

@@ -40,7 +40,15 @@ class Average(BaseCallback):
         return True
 
 
-model = PPO("MlpPolicy", make_vec_env("CartPole-v1", n_envs=8), n_steps=32, batch_size=256, n_epochs=20, learning_rate=1e-3, verbose=1)
+model = PPO(
+    "MlpPolicy",
+    make_vec_env("CartPole-v1", n_envs=8),
+    n_steps=32,
+    batch_size=256,
+    n_epochs=20,
+    learning_rate=1e-3,
+    verbose=1,
+)
 with zpala.Gossip(model.policy, model.policy.optimizer, peers=options.peers) as gossip:
     model.set_random_seed(8 * gossip.rank)
     model.learn(options.env_steps, callback=Average(gossip), log_interval=20)

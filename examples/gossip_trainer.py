@@ -33,7 +33,9 @@ class Average(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         self.gossip = zpala.Gossip(objects["model"], objects["optimizer"], **self.arguments)
-        if self.gossip.steps > state.global_step:  # this process joins late: adopt the others' learning rate, and end with them
+        if (
+            self.gossip.steps > state.global_step
+        ):  # this process joins late: adopt the others' learning rate, and end with them
             state.global_step = objects["lr_scheduler"].last_epoch = self.gossip.steps
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
@@ -50,7 +52,9 @@ class Average(TrainerCallback):
 
 text = torch.tensor(list("".join(topics.values()).encode()))  # Python's documentation, one token per byte
 data = [{"input_ids": block, "labels": block} for block in torch.split(text, 64)[:-1]]
-model = GPT2LMHeadModel(GPT2Config(vocab_size=256, n_positions=64, n_embd=64, n_layer=2, n_head=2, bos_token_id=0, eos_token_id=0))
+model = GPT2LMHeadModel(
+    GPT2Config(vocab_size=256, n_positions=64, n_embd=64, n_layer=2, n_head=2, bos_token_id=0, eos_token_id=0)
+)
 arguments = TrainingArguments(
     "runs/gossip_trainer",
     seed=zpala.rank(options.peers),  # the Trainer sets the seed before the Gossip object exists

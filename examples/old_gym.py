@@ -28,7 +28,11 @@ class Converted(gymnasium.Env[Any, Any]):
         if seed is not None and not takes_seed and hasattr(self.env, "seed"):
             self.env.seed(seed)
         returned = self.env.reset(seed=seed) if takes_seed else self.env.reset()
-        return returned if isinstance(returned, tuple) and len(returned) == 2 and isinstance(returned[1], dict) else (returned, {})
+        return (
+            returned
+            if isinstance(returned, tuple) and len(returned) == 2 and isinstance(returned[1], dict)
+            else (returned, {})
+        )
 
     def step(self, action: Any) -> tuple[Any, Any, bool, bool, dict[str, Any]]:
         observation, reward, *ends, info = self.env.step(action)
@@ -72,5 +76,7 @@ def make(id: str, render_mode: str | None = None, **arguments: Any) -> gymnasium
         return Converted(found(**arguments), render_mode)
     registry = gymnasium if name in gymnasium.registry else importlib.import_module("gym")
     made = registry.make(name, disable_env_checker=True, **arguments)
-    env = Converted(made.unwrapped, render_mode)  # gym's own wrappers need the interface of its last version, and an old NumPy
+    env = Converted(
+        made.unwrapped, render_mode
+    )  # gym's own wrappers need the interface of its last version, and an old NumPy
     return gymnasium.wrappers.TimeLimit(env, made.spec.max_episode_steps) if made.spec.max_episode_steps else env

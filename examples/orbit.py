@@ -23,7 +23,9 @@ def look(solver: Any) -> tuple[NDArray[np.float32], float]:
     """Returns the satellite's distance and its radial and tangential speeds, and a reward that punishes eccentricity."""
     satellite = solver.particles[1]
     velocity = complex(satellite.vx, satellite.vy) / direction(satellite)
-    return np.array([np.hypot(satellite.x, satellite.y) - 1, velocity.real, velocity.imag - 1], np.float32), -satellite.e
+    return np.array(
+        [np.hypot(satellite.x, satellite.y) - 1, velocity.real, velocity.imag - 1], np.float32
+    ), -satellite.e
 
 
 def direction(satellite: Any) -> complex:

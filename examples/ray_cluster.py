@@ -40,7 +40,9 @@ def hosts(group: PlacementGroup, port: int, public_keys: list[str]) -> str:
     machines = {machine["NodeID"]: machine["NodeManagerAddress"] for machine in ray.nodes()}
     places = placement_group_table(group)["bundles_to_node_id"]
     addresses = {bundle: machines.get(places[bundle], "moving.invalid") for bundle in sorted(places)}
-    return "".join(f"n{bundle} {address}:{port + bundle} {public_keys[bundle]}\n" for bundle, address in addresses.items())
+    return "".join(
+        f"n{bundle} {address}:{port + bundle} {public_keys[bundle]}\n" for bundle, address in addresses.items()
+    )
 
 
 def new_keys(count: int) -> tuple[list[str], list[str]]:
@@ -51,7 +53,13 @@ def new_keys(count: int) -> tuple[list[str], list[str]]:
 
 
 def run_node(
-    bundle: int, secret: str, group: PlacementGroup, port: int, public_keys: list[str], run_file: str, arguments: list[str]
+    bundle: int,
+    secret: str,
+    group: PlacementGroup,
+    port: int,
+    public_keys: list[str],
+    run_file: str,
+    arguments: list[str],
 ) -> int:
     """Runs the node of ``bundle`` and keeps its hosts.txt up to date; returns its exit status."""
     with tempfile.TemporaryDirectory() as folder:
@@ -63,7 +71,9 @@ def run_node(
         peers.write_text(hosts(group, port, public_keys))
         options = ("--peers", str(peers), "--name", f"n{bundle}", "--key", str(key), "--resume", "auto")
         command = ["node", str(settings), *options, *arguments]
-        with ChildProcess(run_command, command, grace_s=END_S) as node:  # the node ends with this process, even after a kill
+        with ChildProcess(
+            run_command, command, grace_s=END_S
+        ) as node:  # the node ends with this process, even after a kill
             while (status := node.wait(LOOK_S)) is None:
                 if (text := hosts(group, port, public_keys)) != peers.read_text():
                     peers.write_text(text)
@@ -77,12 +87,17 @@ def train(options: argparse.Namespace, arguments: list[str]) -> int:
     group = placement_group([{"CPU": options.cpus, "GPU": options.gpus}] * options.nodes, strategy="SPREAD")
     if not group.wait(START_S):
         sys.exit(f"Ray has no room for {options.nodes} nodes. See 'ray status', or reduce --nodes, --cpus or --gpus.")
-    task = ray.remote(max_retries=-1, retry_exceptions=[ChildProcessError], num_cpus=options.cpus, num_gpus=options.gpus)(run_node)
+    task = ray.remote(
+        max_retries=-1, retry_exceptions=[ChildProcessError], num_cpus=options.cpus, num_gpus=options.gpus
+    )(run_node)
     arguments = ["--run-dir", str(options.run_dir.absolute()), *arguments]
     public_keys, secrets = new_keys(options.nodes)
     settings = (group, options.port, public_keys, options.run_file.read_text(), arguments)
     places = [PlacementGroupSchedulingStrategy(group, bundle) for bundle in range(options.nodes)]
-    running = [task.options(scheduling_strategy=place).remote(bundle, secrets[bundle], *settings) for bundle, place in enumerate(places)]
+    running = [
+        task.options(scheduling_strategy=place).remote(bundle, secrets[bundle], *settings)
+        for bundle, place in enumerate(places)
+    ]
     statuses: list[int] = []
     while running:
         ended, running = ray.wait(running, timeout=END_S if 0 in statuses else None)
@@ -98,7 +113,10 @@ def search(options: argparse.Namespace, arguments: list[str]) -> None:
 
     def trial(settings: dict[str, float]) -> dict[str, float]:
         Path("run.toml").write_text(run_file)  # in a folder of this trial
-        subprocess.run([*ZPALA, "launch", "run.toml", "-n", "1", "--run-dir", "run", "--lr", str(settings["lr"]), *arguments], check=True)
+        subprocess.run(
+            [*ZPALA, "launch", "run.toml", "-n", "1", "--run-dir", "run", "--lr", str(settings["lr"]), *arguments],
+            check=True,
+        )
         return {"return": zpala.evaluate("run").scores[-1].mean}
 
     tuner = tune.Tuner(
@@ -111,7 +129,9 @@ def search(options: argparse.Namespace, arguments: list[str]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
+    )
     parser.add_argument("run_file", type=Path, metavar="RUN.toml")
     parser.add_argument("--nodes", type=int, default=2)
     parser.add_argument("--cpus", type=float, default=1, help="CPU cores per node")

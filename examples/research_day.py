@@ -38,7 +38,9 @@ class Reach(gymnasium.Env[dict[str, np.ndarray], np.int64]):
         self.observation_space: spaces.Space[Any] = spaces.Dict(camera=camera, position=position)
         self.action_space = spaces.Discrete(len(MOVES))
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
         super().reset(seed=seed)
         self._place = self.np_random.integers(SIZE, size=2)
         self._target = self._place
@@ -53,7 +55,11 @@ class Reach(gymnasium.Env[dict[str, np.ndarray], np.int64]):
         self._steps += 1
         self._moves += int(action != 0)
         success = bool((self._place == self._target).all())
-        metrics = {"is_success": success, "moves": self._moves, "distance_left": int(np.abs(self._place - self._target).sum())}
+        metrics = {
+            "is_success": success,
+            "moves": self._moves,
+            "distance_left": int(np.abs(self._place - self._target).sum()),
+        }
         return self._observation(), success - self.cost * (action != 0), success, self._steps >= 4 * SIZE, metrics
 
     def _observation(self) -> dict[str, np.ndarray]:
@@ -72,7 +78,9 @@ class TwoEncoders(nn.Module):
         self.both = nn.Sequential(nn.Linear(128, 128), nn.ReLU())
 
     def forward(self, observations: Mapping[str, Tensor]) -> Tensor:
-        features: Tensor = self.both(torch.cat([self.camera(observations["camera"]), self.position(observations["position"])], dim=1))
+        features: Tensor = self.both(
+            torch.cat([self.camera(observations["camera"]), self.position(observations["position"])], dim=1)
+        )
         return features
 
 

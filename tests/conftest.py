@@ -20,7 +20,11 @@ from zpala.system.threads import Supervisor
 
 PROGRESS_BAR = "tqdm_monitor"  # a thread that PyTorch's exporter starts once
 LEAVE_LIMIT_S = 5.0
-FIRST_FOLDERS = ("end_to_end", "examples", "sim")  # their files take longest: at the end, one worker would be left alone with one
+FIRST_FOLDERS = (
+    "end_to_end",
+    "examples",
+    "sim",
+)  # their files take longest: at the end, one worker would be left alone with one
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -62,7 +62,9 @@ class Match(gymnasium.Env):
 def test_a_script_trains_and_uses_the_policy(tmp_path: Path) -> None:
     file = tmp_path / "match.py"
     file.write_text(MATCH, encoding="utf-8")
-    run = zpala.train(env=f"{file}:Match", nodes=2, total_env_steps=20_000, run_dir=tmp_path / "run", settings={"algorithm.lr": 0.01})
+    run = zpala.train(
+        env=f"{file}:Match", nodes=2, total_env_steps=20_000, run_dir=tmp_path / "run", settings={"algorithm.lr": 0.01}
+    )
     assert Path(run) == tmp_path / "run"
     policy = zpala.load_policy(run)
     assert [policy({"number": np.array([number], np.float32)}) for number in (1.0, -1.0, 1.0)] == [6, 5, 6]
@@ -73,7 +75,9 @@ def test_a_script_trains_and_uses_the_policy(tmp_path: Path) -> None:
 def test_a_metric_of_the_environment_ends_the_run(tmp_path: Path) -> None:
     file = tmp_path / "match.py"
     file.write_text(MATCH, encoding="utf-8")
-    run = zpala.train(env=f"{file}:Match", nodes=2, total_env_steps=10**9, run_dir=tmp_path / "run", target={"env/answers": ">= 10"})
+    run = zpala.train(
+        env=f"{file}:Match", nodes=2, total_env_steps=10**9, run_dir=tmp_path / "run", target={"env/answers": ">= 10"}
+    )
     assert run.metrics()["env/answers"][-1] == 10
 
 
@@ -91,9 +95,15 @@ def test_objects_that_no_file_has_work_in_workers_evaluations_and_resumed_runs(t
         def forward(self, observation: torch.Tensor) -> torch.Tensor:
             return torch.relu(self.layer(observation))
 
-    given: dict[str, Any] = {"env": lambda: gymnasium.make("CartPole-v1", max_episode_steps=5), "algorithm": Mine, "network": Net}
+    given: dict[str, Any] = {
+        "env": lambda: gymnasium.make("CartPole-v1", max_episode_steps=5),
+        "algorithm": Mine,
+        "network": Net,
+    }
     settings = {"algorithm.bonus": 2.0, "run.eval_episodes": 1}
-    run = zpala.train(**given, settings=settings, workers=2, eval_every=400, total_env_steps=400, run_dir=tmp_path / "run")
+    run = zpala.train(
+        **given, settings=settings, workers=2, eval_every=400, total_env_steps=400, run_dir=tmp_path / "run"
+    )
     assert 5.0 in run.metrics()["eval/return"]
     assert run.evaluate(episodes=2).scores[0].mean == 5.0
     assert isinstance(run.policy().module, torch.nn.Module)
@@ -128,13 +138,22 @@ def test_what_is_neither_a_name_nor_a_function_is_rejected() -> None:
 
 
 def test_metrics_are_columns(tmp_path: Path) -> None:
-    for node, row in (("n0", {"env_steps": 1, "charts/episodic_return": None}), ("n1", {"env_steps": 2, "losses/entropy": 0.5})):
+    for node, row in (
+        ("n0", {"env_steps": 1, "charts/episodic_return": None}),
+        ("n1", {"env_steps": 2, "losses/entropy": 0.5}),
+    ):
         (tmp_path / "nodes" / node).mkdir(parents=True)
         (tmp_path / "nodes" / node / "metrics.jsonl").write_text(json.dumps({"node": node, **row}) + "\n")
     run = zpala.Run(tmp_path)
     columns = run.metrics()
     np.testing.assert_equal(
-        columns, {"node": ["n0", "n1"], "env_steps": [1, 2], "charts/episodic_return": [np.nan] * 2, "losses/entropy": [np.nan, 0.5]}
+        columns,
+        {
+            "node": ["n0", "n1"],
+            "env_steps": [1, 2],
+            "charts/episodic_return": [np.nan] * 2,
+            "losses/entropy": [np.nan, 0.5],
+        },
     )
     assert run.metrics("n1")["env_steps"] == [2]
     with pytest.raises(zpala.ConfigError, match=r"'n2'.*n0, n1"):
@@ -152,7 +171,9 @@ def test_a_policy_takes_only_legal_actions(masks: str, tmp_path: Path) -> None:
         while not over:  # it raises at an illegal action
             observation, _, over, _, info = env.step(policy(observation, info.get("action_mask")))
         if masks == "info":
-            with pytest.raises(ValueError, match="the action mask is None; it must have one number for each action, 7 in all"):
+            with pytest.raises(
+                ValueError, match="the action mask is None; it must have one number for each action, 7 in all"
+            ):
                 policy(observation)
 
 
@@ -162,7 +183,9 @@ def test_ctrl_c_ends_a_loop_over_several_runs(tmp_path: Path, monkeypatch: pytes
         zpala.train(preset="cartpole", run_dir=tmp_path / "run")
 
 
-def test_a_failed_run_is_an_exception_that_other_processes_can_raise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_run_is_an_exception_that_other_processes_can_raise(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("zpala.api.launch", lambda *args, **kwargs: (tmp_path / "run", ExitCode.ACTORS))
     with pytest.raises(zpala.TrainingFailed) as caught:
         zpala.train(preset="cartpole", run_dir=tmp_path / "run")
@@ -173,7 +196,15 @@ def test_a_failed_run_is_an_exception_that_other_processes_can_raise(tmp_path: P
 def settings_of_process() -> list[object]:
     of_torch = torch.get_num_threads(), torch.get_default_dtype(), torch.get_rng_state().tolist()
     handlers = [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)]
-    return [of_torch, sys.float_info.min / 2 > 0, random.getstate(), handlers, dict(os.environ), Path.cwd(), sys.modules["__main__"]]
+    return [
+        of_torch,
+        sys.float_info.min / 2 > 0,
+        random.getstate(),
+        handlers,
+        dict(os.environ),
+        Path.cwd(),
+        sys.modules["__main__"],
+    ]
 
 
 @pytest.mark.slow
@@ -203,7 +234,9 @@ def test_an_unknown_option_is_named() -> None:
 def test_train_has_the_options_of_launch() -> None:
     command: Any = get_command(app)
     options = {parameter.name for parameter in command.commands["launch"].params} - {"verbose", "dry_run", "seeds"}
-    repeatable = {name: f"{name}s" for name in ("env_arg", "eval_arg", "network_arg", "wrapper", "callback")} | {"set": "settings"}
+    repeatable = {name: f"{name}s" for name in ("env_arg", "eval_arg", "network_arg", "wrapper", "callback")} | {
+        "set": "settings"
+    }
     typed = zpala.TrainOptions.__annotations__.keys()
     keywords = inspect.signature(zpala.train).parameters.keys() - {"options"}
     assert keywords | typed == {repeatable.get(name, name) for name in options}
@@ -226,8 +259,12 @@ def test_train_takes_every_setting_by_its_dotted_name(algorithm: str, monkeypatc
 
 def test_the_docstrings_describe_every_argument() -> None:
     for function in (zpala.train, zpala.evaluate, zpala.load_policy, zpala.plot, zpala.video):
-        assert [name for name in inspect.signature(function).parameters if f"{name}: " not in str(function.__doc__)] == []
-    assert [name for name in zpala.TrainOptions.__annotations__ if f" {name}: " not in str(zpala.TrainOptions.__doc__)] == []
+        assert [
+            name for name in inspect.signature(function).parameters if f"{name}: " not in str(function.__doc__)
+        ] == []
+    assert [
+        name for name in zpala.TrainOptions.__annotations__ if f" {name}: " not in str(zpala.TrainOptions.__doc__)
+    ] == []
 
 
 @pytest.mark.parametrize(

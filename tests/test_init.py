@@ -23,7 +23,9 @@ def test_every_public_name_exists() -> None:
 
 
 def test_help_loads_no_library_that_takes_long_to_import() -> None:
-    modules = modules_loaded_by("import runpy; sys.argv = ['zpala', '--help']; runpy.run_module('zpala', run_name='__main__')")
+    modules = modules_loaded_by(
+        "import runpy; sys.argv = ['zpala', '--help']; runpy.run_module('zpala', run_name='__main__')"
+    )
     assert "zpala.cli" in modules
     assert not modules & {"torch", "zmq", "gymnasium", "ale_py"}
 
@@ -33,7 +35,9 @@ def test_launch_can_start_the_fork_server_before_it_imports_pytorch() -> None:
 
 
 def test_status_and_stop_answer_without_pytorch() -> None:
-    assert "torch" not in modules_loaded_by("import zpala.cluster.status, zpala.cluster.stop, zpala.cluster.remote.helper")
+    assert "torch" not in modules_loaded_by(
+        "import zpala.cluster.status, zpala.cluster.stop, zpala.cluster.remote.helper"
+    )
 
 
 @pytest.mark.slow

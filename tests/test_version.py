@@ -10,7 +10,9 @@ from zpala import version
 
 
 def test_the_exact_version_changes_with_the_code_and_not_with_its_place(tmp_path: Path) -> None:
-    package = shutil.copytree(Path(version.__file__).parent, tmp_path / "zpala", ignore=shutil.ignore_patterns("__pycache__"))
+    package = shutil.copytree(
+        Path(version.__file__).parent, tmp_path / "zpala", ignore=shutil.ignore_patterns("__pycache__")
+    )
 
     def version_of_the_copy() -> str:
         return str(runpy.run_path(str(package / "version.py"))["exact_version"]())

@@ -22,7 +22,9 @@ LANGUAGES = {".py": "python", ".toml": "toml", ".yaml": "yaml", ".sbatch": "bash
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Adds a page for every source file that a page links to."""
-    targets = {_target(file, link) for file in files.documentation_pages() for link in LINK.finditer(file.content_string)}
+    targets = {
+        _target(file, link) for file in files.documentation_pages() for link in LINK.finditer(file.content_string)
+    }
     for target in sorted(filter(_is_source_file, targets)):
         language = LANGUAGES.get(target.suffix, "text")
         head = f"---\nsearch:\n  exclude: true\n---\n# `{target.relative_to(ROOT)}`"

@@ -113,7 +113,10 @@ def test_three_nodes_average_while_they_learn(pool: ThreadPoolExecutor) -> None:
     expected = 1.0 + sum(node.drift for node in nodes) / 3
     mean = sum(node.vector.double().numpy() for node in nodes) / 3
     assert np.abs(mean - expected).max() < 1e-5
-    assert max(float(np.linalg.norm(node.vector.numpy() - mean) / np.linalg.norm(mean)) for node in nodes) < 2 * DRAIN_DISTANCE
+    assert (
+        max(float(np.linalg.norm(node.vector.numpy() - mean) / np.linalg.norm(mean)) for node in nodes)
+        < 2 * DRAIN_DISTANCE
+    )
 
 
 def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
@@ -152,7 +155,9 @@ def test_no_learner_runs_further_than_its_staleness_bound(pool: ThreadPoolExecut
     def learn(node: Node, port: Connection) -> None:
         while not port.view.finish_reason and len(seen[node.rank]) < wanted:
             staleness = node.step(port, 1e-4)
-            if port.view.eligible and not port.view.finish_reason:  # there was a peer to wait for when this update began
+            if (
+                port.view.eligible and not port.view.finish_reason
+            ):  # there was a peer to wait for when this update began
                 seen[node.rank].append(staleness)
         port.drain("target", Progress(updates=node.updates, env_steps=node.updates), 15.0)
 
@@ -223,7 +228,9 @@ class Publisher:
         return list(proxy.published[before:])
 
 
-def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(connection, "Proxy", PlayedProxy)
     publisher = Publisher()
     assert publisher.update(0.001) == [1]

@@ -89,7 +89,10 @@ def test_a_new_process_continues_with_the_state_of_the_other(name: str) -> None:
     old_optimizer, new_optimizer = (OPTIMIZERS[name](model.parameters()) for model in (old, new))
     for optimizer in (old_optimizer, new_optimizer):
         optim.lr_scheduler.ConstantLR(getattr(optimizer, "optimizer", optimizer), factor=1.0)
-    states = [OptimizerStates([optimizer], FlatModel(model)) for model, optimizer in ((old, old_optimizer), (new, new_optimizer))]
+    states = [
+        OptimizerStates([optimizer], FlatModel(model))
+        for model, optimizer in ((old, old_optimizer), (new, new_optimizer))
+    ]
     assert states[1].steps == 0
     train(old, old_optimizer, 4)
     copy_state(*states)
@@ -114,7 +117,11 @@ def test_several_optimizers_have_a_part_of_the_model_each() -> None:
 
     def build() -> tuple[nn.Sequential, list[optim.Optimizer], OptimizerStates]:
         model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 3), nn.Linear(3, 1))
-        optimizers = [optim.Adam(model[0].parameters()), optim.SGD(model[1].parameters(), momentum=0.9), optim.Adam(model[2].parameters())]
+        optimizers = [
+            optim.Adam(model[0].parameters()),
+            optim.SGD(model[1].parameters(), momentum=0.9),
+            optim.Adam(model[2].parameters()),
+        ]
         return model, optimizers, OptimizerStates(optimizers, FlatModel(model))
 
     (old, old_optimizers, donor), (new, new_optimizers, joiner) = build(), build()
@@ -128,7 +135,9 @@ def test_several_optimizers_have_a_part_of_the_model_each() -> None:
 
 
 @pytest.mark.parametrize("optimizer", [optim.Adafactor, optim.LBFGS, Counting])
-def test_a_state_that_cannot_be_copied_is_a_warning(optimizer: type[optim.Optimizer], caplog: pytest.LogCaptureFixture) -> None:
+def test_a_state_that_cannot_be_copied_is_a_warning(
+    optimizer: type[optim.Optimizer], caplog: pytest.LogCaptureFixture
+) -> None:
     model = nn.Linear(3, 2)
     states = OptimizerStates([optimizer(model.parameters())], FlatModel(model))  # type: ignore[call-arg]
     assert f"the state of the optimizer {optimizer.__name__} can't be copied" in caplog.text

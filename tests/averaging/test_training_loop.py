@@ -139,7 +139,9 @@ def test_frozen_parameters_stay_local_whatever_their_dtype() -> None:
     """As the base model of adapters, which differ from it in dtype and device."""
     linear = nn.Linear(2, 2)
     base = nn.Sequential(linear, nn.BatchNorm1d(2)).requires_grad_(False).bfloat16()
-    model = nn.ModuleDict({"base": base, "offloaded": nn.Linear(2, 2, device="meta").requires_grad_(False), "adapter": nn.Linear(2, 2)})
+    model = nn.ModuleDict(
+        {"base": base, "offloaded": nn.Linear(2, 2, device="meta").requires_grad_(False), "adapter": nn.Linear(2, 2)}
+    )
     flat = FlatModel(model)
     assert [name for name, *_ in flat.entries] == ["adapter.weight", "adapter.bias"]
     before = flat.frozen_checksum()
@@ -245,7 +247,9 @@ def test_fused_optimizers_continue_with_a_channels_last_model(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("equal", [True, False])
-def test_processes_with_equal_seeds_and_data_are_a_warning(tmp_path: Path, equal: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_processes_with_equal_seeds_and_data_are_a_warning(
+    tmp_path: Path, equal: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     hosts = tmp_path / "hosts.txt"
     hosts.write_text("".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(free_ports(2))), encoding="utf-8")
     both = threading.Barrier(2, timeout=40)
@@ -288,7 +292,9 @@ while gossip.steps < 100 or gossip.peers:
 
 @pytest.mark.slow
 def test_ranks_before_the_model_differ_and_a_program_without_close_leaves_in_order(processes: Processes) -> None:
-    (processes.folder / "hosts.txt").write_text("".join(f"127.0.0.1:{port}\n" for port in free_ports(2)), encoding="utf-8")
+    (processes.folder / "hosts.txt").write_text(
+        "".join(f"127.0.0.1:{port}\n" for port in free_ports(2)), encoding="utf-8"
+    )
     pair = [processes("-c", PROGRAM, command=ZPALA[:1]) for _ in range(2)]
     assert sorted(process.end() for process in pair) == [0, 1], "\n".join(process.text for process in pair)
     assert {process.wait_for(r"^rank (\d)")[1] for process in pair} == {"0", "1"}
@@ -337,7 +343,10 @@ def test_neither_the_port_nor_memory_stays_in_use_after_the_block(tmp_path: Path
     model = nn.Linear(2, 1)
     try:
         for _ in range(2):
-            with torch.device("meta"), zpala.Gossip(model, peers=hosts) as gossip:  # a default that fits no buffer of the network
+            with (
+                torch.device("meta"),
+                zpala.Gossip(model, peers=hosts) as gossip,
+            ):  # a default that fits no buffer of the network
                 gossip.step()
                 copy_of_model = weakref.ref(gossip._connection._buffers[0])
                 if worker.pid is None:
@@ -392,7 +401,9 @@ def test_no_process_waits_for_a_paused_one_and_a_late_one_copies_everything(tmp_
                 before = time.monotonic()
                 gossip.step()
                 longest_s = max(longest_s, time.monotonic() - before)
-                if rank == 1 and step > 60 and time.monotonic() > began + 1.0:  # by now it knows that process 0 has trained
+                if (
+                    rank == 1 and step > 60 and time.monotonic() > began + 1.0
+                ):  # by now it knows that process 0 has trained
                     trained.set()
             return model, optimizer.state[model.encoder.weight]["momentum_buffer"], longest_s
 

@@ -42,12 +42,42 @@ class Machines:
 
     def start(self, ranks: Sequence[int]) -> None:
         """Starts the nodes ``ranks``, which wait for each other."""
-        task = ["--preset", "ppo-mujoco", "--env", SIMULATOR, "--env-arg", "id=Hopper-v4", "--env-arg", f"step_s={self._options.step_s}"]
+        task = [
+            "--preset",
+            "ppo-mujoco",
+            "--env",
+            SIMULATOR,
+            "--env-arg",
+            "id=Hopper-v4",
+            "--env-arg",
+            f"step_s={self._options.step_s}",
+        ]
         for rank in ranks:
-            place = ["--peers", "hosts.txt", "--name", f"n{rank}", "--listen", f"127.0.0.1:{self._ports[rank]}", "--wait-for", len(ranks)]
-            variables = {SLOWNESS_VARIABLE: str(self._slowness(rank)), LEDGER_VARIABLE: str(self._folder / f"steps-{rank}")}
+            place = [
+                "--peers",
+                "hosts.txt",
+                "--name",
+                f"n{rank}",
+                "--listen",
+                f"127.0.0.1:{self._ports[rank]}",
+                "--wait-for",
+                len(ranks),
+            ]
+            variables = {
+                SLOWNESS_VARIABLE: str(self._slowness(rank)),
+                LEDGER_VARIABLE: str(self._folder / f"steps-{rank}"),
+            }
             self.nodes[rank] = self._processes(
-                "node", *task, *place, "--run-dir", "run", "--set", "run.log_interval_s=1", cwd=None, command=ZPALA, **variables
+                "node",
+                *task,
+                *place,
+                "--run-dir",
+                "run",
+                "--set",
+                "run.log_interval_s=1",
+                cwd=None,
+                command=ZPALA,
+                **variables,
             )
 
     def wait_for_updates(self, updates: int) -> float:
@@ -67,11 +97,15 @@ class Machines:
 
     def ideal_speed(self) -> float:
         """Returns the env_steps per second of the running nodes if their simulators never paused."""
-        return float(sum(self._options.simulators[rank] / self._slowness(rank) for rank in self.nodes) / self._options.step_s)
+        return float(
+            sum(self._options.simulators[rank] / self._slowness(rank) for rank in self.nodes) / self._options.step_s
+        )
 
     def steps(self, start: float, stop: float) -> int:
         """Returns the number of steps that all simulators have finished between two times."""
-        return sum(start <= float(line) < stop for file in self._folder.glob("steps-*") for line in file.read_text().split())
+        return sum(
+            start <= float(line) < stop for file in self._folder.glob("steps-*") for line in file.read_text().split()
+        )
 
     def _slowness(self, rank: int) -> int:
         return SLOWNESS if rank == self._options.slow else 1
@@ -110,7 +144,9 @@ def main() -> None:
     parser.add_argument("--step-s", type=float, default=2.0)
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--slow", type=int, help=f"the rank of a machine that is {SLOWNESS} times slower")
-    parser.add_argument("--trouble", choices=("killed", "joining"), help="the last node is killed, or the second half of them joins")
+    parser.add_argument(
+        "--trouble", choices=("killed", "joining"), help="the last node is killed, or the second half of them joins"
+    )
     parser.add_argument("--round-trip-ms", type=float, default=0.0, help="added to every connection")
     options = parser.parse_args()
     print(json.dumps({**vars(options), "commit": source_commit(), **measure(options)}))

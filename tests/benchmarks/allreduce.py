@@ -77,9 +77,21 @@ class Task:
 
 
 TASKS = {
-    "digits": Task("gossip_supervised.py", ("--epochs", "30"), r"step (?P<steps>\d+)  loss (?P<value>\S+)", 0.1, "loss", "steps", 24),
-    "CartPole": Task("gossip_ppo.py", ("--env-steps", "40960"), r"env_steps (?P<steps>\d+)  return (?P<value>\S+)", 250.0),
-    "stable-baselines3": Task("gossip_sb3.py", (), r"(?s).* ep_rew_mean *\| (?P<value>\S+).* total_timesteps *\| (?P<steps>\d+)", 250.0),
+    "digits": Task(
+        "gossip_supervised.py",
+        ("--epochs", "30"),
+        r"step (?P<steps>\d+)  loss (?P<value>\S+)",
+        0.1,
+        "loss",
+        "steps",
+        24,
+    ),
+    "CartPole": Task(
+        "gossip_ppo.py", ("--env-steps", "40960"), r"env_steps (?P<steps>\d+)  return (?P<value>\S+)", 250.0
+    ),
+    "stable-baselines3": Task(
+        "gossip_sb3.py", (), r"(?s).* ep_rew_mean *\| (?P<value>\S+).* total_timesteps *\| (?P<steps>\d+)", 250.0
+    ),
 }
 
 
@@ -123,7 +135,9 @@ class Disturbance:
 class AllReduce:
     """Takes the place of ``zpala.Gossip``: all processes take the same steps, with the mean of their gradients and running statistics."""
 
-    def __init__(self, rank: int, size: int, port: int, model: nn.Module, optimizer: torch.optim.Optimizer, **_: object) -> None:
+    def __init__(
+        self, rank: int, size: int, port: int, model: nn.Module, optimizer: torch.optim.Optimizer, **_: object
+    ) -> None:
         self.rank, self.size, self.peers, self.distance = rank, size, size - 1, 0.0
         self._address = f"tcp://127.0.0.1:{port}"
         self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
@@ -175,7 +189,9 @@ class Lines(io.TextIOBase):
         return len(text)
 
 
-def run_example(pipe: Connection, task: Task, kind: str, fault: str, rank: int, ports: Sequence[int], hosts: str) -> None:
+def run_example(
+    pipe: Connection, task: Task, kind: str, fault: str, rank: int, ports: Sequence[int], hosts: str
+) -> None:
     """Runs the example in this process, with ``AllReduce`` or ``zpala.Gossip``. Both get the same fault."""
     torch.set_num_threads(1)
     own = zpala.Gossip if kind == "zpala" else AllReduce
@@ -201,7 +217,9 @@ def run_example(pipe: Connection, task: Task, kind: str, fault: str, rank: int, 
         with contextlib.redirect_stdout(Lines(pipe)):
             runpy.run_path(str(EXAMPLES / task.program), run_name="__main__")
     except Exception as error:
-        reason = re.sub(r" ?\[\S+\](:\d+)?", "", str(error)).partition(". ")[0].strip()  # without addresses and lines of code
+        reason = (
+            re.sub(r" ?\[\S+\](:\d+)?", "", str(error)).partition(". ")[0].strip()
+        )  # without addresses and lines of code
         pipe.send((time.monotonic(), f"failed {type(error).__name__}: {reason}"))
 
 
@@ -265,7 +283,10 @@ def row(task: Task, runs: Sequence[Sequence[Outcome]], fault: str) -> str:
         seconds, steps = (statistics.median(values) for values in zip(*learned, strict=True))
         return f"{steps:,.0f} {task.steps}, {seconds:.1f} s"
     failed = [outcome for outcome in outcomes if not outcome.learned_at(task)]
-    errors = {outcome.error or f"ended with {task.value} {outcome.points[-1][2] if outcome.points else 'unknown'}" for outcome in failed}
+    errors = {
+        outcome.error or f"ended with {task.value} {outcome.points[-1][2] if outcome.points else 'unknown'}"
+        for outcome in failed
+    }
     return f"{len(failed)} of {len(outcomes)} failed: {'; '.join(sorted(errors))}"
 
 
@@ -296,7 +317,9 @@ def _lines(axis: Axes, runs: Sequence[Sequence[Outcome]], kind: str, column: int
     outcomes = [outcome for outcomes in runs for outcome in outcomes if outcome.points]
     for index, outcome in enumerate(outcomes):
         points = list(zip(*outcome.points, strict=True))
-        axis.plot(points[column], points[2], color=COLOURS[kind], linewidth=0.8, alpha=0.7, label=None if index else kind)
+        axis.plot(
+            points[column], points[2], color=COLOURS[kind], linewidth=0.8, alpha=0.7, label=None if index else kind
+        )
 
 
 def curves(options: argparse.Namespace) -> None:
@@ -306,7 +329,9 @@ def curves(options: argparse.Namespace) -> None:
         for name, task in tasks.items():
             for fault in FAULTS:
                 for kind in KINDS if index % 2 == 0 else reversed(KINDS):
-                    found.setdefault((name, kind, fault), []).append(run(task, kind, fault, options.processes, options.limit))
+                    found.setdefault((name, kind, fault), []).append(
+                        run(task, kind, fault, options.processes, options.limit)
+                    )
     for (name, kind, fault), runs in found.items():
         print(f"{name:<20}{FAULTS[fault]:<30}{kind:<12}{row(TASKS[name], runs, fault)}")
     if options.png is not None:
@@ -335,7 +360,9 @@ def time_steps(pipe: Connection, megabytes: float, seconds: float, hosts: str | 
                 gossip.step()
             times.append((1000 * (time.perf_counter() - before[0]), 1000 * (time.thread_time() - before[1])))
         exchanges = 0 if gossip is None else gossip._connection.deltas_applied
-        pipe.send({"ms": times, "exchanges": exchanges, "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1000})
+        pipe.send(
+            {"ms": times, "exchanges": exchanges, "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1000}
+        )
 
 
 def steps(options: argparse.Namespace) -> None:
@@ -349,7 +376,9 @@ def steps(options: argparse.Namespace) -> None:
             pipes, processes = [], []
             for _ in range(2):
                 receiver, sender = context.Pipe(duplex=False)
-                processes.append(context.Process(target=time_steps, args=(sender, options.mb, options.seconds, peers), daemon=True))
+                processes.append(
+                    context.Process(target=time_steps, args=(sender, options.mb, options.seconds, peers), daemon=True)
+                )
                 processes[-1].start()
                 sender.close()
                 pipes.append(receiver)
@@ -360,15 +389,21 @@ def steps(options: argparse.Namespace) -> None:
             for process in processes:
                 process.join(START_TIMEOUT_S)
     alone, together = found
-    ms, cpu_ms = (sorted(values) for values in zip(*(times for process in together for times in process["ms"]), strict=True))
-    print(f"gossip.step() of a model of {options.mb:g} MB, two processes, {len(ms)} steps in {options.seconds:g} s each")
+    ms, cpu_ms = (
+        sorted(values) for values in zip(*(times for process in together for times in process["ms"]), strict=True)
+    )
+    print(
+        f"gossip.step() of a model of {options.mb:g} MB, two processes, {len(ms)} steps in {options.seconds:g} s each"
+    )
     print(
         f"median {statistics.median(ms):.2f} ms, mean {statistics.fmean(ms):.1f} ms, 99 % below {ms[int(0.99 * len(ms))]:.0f} ms, "
         f"longest {ms[-1]:.0f} ms (CPU time: {cpu_ms[-1]:.0f} ms)"
     )
     print(f"{sum(process['exchanges'] for process in together) / 2 / options.seconds:.2f} exchanges/s")
     print(f"steps without gossip: {sum(len(process['ms']) for process in alone)}")
-    print(f"peak memory {max(p['peak_mb'] for p in together):,.0f} MB, without gossip {max(p['peak_mb'] for p in alone):,.0f} MB")
+    print(
+        f"peak memory {max(p['peak_mb'] for p in together):,.0f} MB, without gossip {max(p['peak_mb'] for p in alone):,.0f} MB"
+    )
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -26,7 +26,12 @@ from zpala.config.sections import Config
 from zpala.diagnostics.bench import machine, machine_text
 from zpala.system.torch_variables import prepare_import
 
-DEFAULTS = {"environment.id": CARTPOLE, "environment.args.step_s": 0.02, "environment.num_envs": 8, "gossip.max_share": 1.0}
+DEFAULTS = {
+    "environment.id": CARTPOLE,
+    "environment.args.step_s": 0.02,
+    "environment.num_envs": 8,
+    "gossip.max_share": 1.0,
+}
 DEFAULTS["algorithm.scale_with_nodes"] = False  # the rivals also use a full batch on every node
 WARMUP_S = 2.0
 
@@ -44,7 +49,8 @@ def measure_cluster(kind: str, config: Config, nodes: int, slow: float, seconds:
         run_file.write_text(endless(config).to_toml(), encoding="utf-8")
         command = [sys.executable, "-m", "tests.benchmarks.cluster_rivals", kind, str(run_file), folder]
         programs = [
-            Program([*command, str(rank), str(nodes)], Path(folder, f"n{rank}.jsonl"), variables.get(rank, {})) for rank in range(nodes)
+            Program([*command, str(rank), str(nodes)], Path(folder, f"n{rank}.jsonl"), variables.get(rank, {}))
+            for rank in range(nodes)
         ]
         return measure(programs, seconds=seconds, warmup_s=WARMUP_S)
 
@@ -53,7 +59,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("rival", choices=("sync", "shm"))
     parser.add_argument(
-        "settings", nargs="*", metavar="SECTION.FIELD=VALUE", help="run file settings for both clusters; the algorithm is A2C"
+        "settings",
+        nargs="*",
+        metavar="SECTION.FIELD=VALUE",
+        help="run file settings for both clusters; the algorithm is A2C",
     )
     parser.add_argument("--nodes", "-n", type=int, default=4)
     parser.add_argument("--slow", type=float, metavar="X", help="also run with one node that is X times slower")
@@ -66,8 +75,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if config.algorithm.name != "a2c":
         parser.error("the rivals learn by A2C only")
     facts = machine()
-    runs = [(kind, slow) for slow in ([1.0, options.slow] if options.slow else [1.0]) for kind in ("zpala", options.rival)]
-    sps: dict[tuple[str, float], list[float]] = {run: [] for run in runs}  # with --slow, the sum leaves out the last node
+    runs = [
+        (kind, slow) for slow in ([1.0, options.slow] if options.slow else [1.0]) for kind in ("zpala", options.rival)
+    ]
+    sps: dict[tuple[str, float], list[float]] = {
+        run: [] for run in runs
+    }  # with --slow, the sum leaves out the last node
     waiting: dict[tuple[str, float], list[float]] = {run: [] for run in runs}
     for order in orders(options.pairs):
         for kind, slow in runs if order == "AB" else reversed(runs):
@@ -75,13 +88,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
             sps[kind, slow].append(sum(speed.sps for speed in speeds))
             waiting[kind, slow].append(statistics.fmean(speed.waiting for speed in speeds))
     if options.json:
-        found = [{"kind": kind, "slow": slow, "steps_per_second": sps[kind, slow], "waiting": waiting[kind, slow]} for kind, slow in runs]
+        found = [
+            {"kind": kind, "slow": slow, "steps_per_second": sps[kind, slow], "waiting": waiting[kind, slow]}
+            for kind, slow in runs
+        ]
         print(json.dumps({"nodes": options.nodes, "runs": found, "machine": facts}))
         return
     print(f"{options.nodes} nodes" + (", env_steps/s without the last one" if options.slow else ", env_steps/s"))
     for kind, slow in runs:
         name = f"{kind}, one node {slow:g} times slower" if slow > 1 else kind
-        print(f"{name:<36}{statistics.median(sps[kind, slow]):>10,.0f}   waiting {statistics.median(waiting[kind, slow]):.1%}")
+        print(
+            f"{name:<36}{statistics.median(sps[kind, slow]):>10,.0f}   waiting {statistics.median(waiting[kind, slow]):.1%}"
+        )
     print(f"zpala : {options.rival}  {ratio(sps['zpala', 1.0], sps[options.rival, 1.0])}")
     for kind in ("zpala", options.rival) if options.slow else ():
         print(f"{kind} keeps  {ratio(sps[kind, options.slow], sps[kind, 1.0])}  of its speed beside a slow node")

@@ -68,7 +68,9 @@ class Ring:
         for name, nbytes in (("buffers", 4 * learners * parameters.numel()), ("unread", learners)):
             with (folder / name).open("ab") as file:
                 file.truncate(nbytes)  # the first learner fills the file with zeros
-        self._buffers = torch.from_numpy(np.memmap(folder / "buffers", np.float32, "r+", shape=(learners, parameters.numel())))
+        self._buffers = torch.from_numpy(
+            np.memmap(folder / "buffers", np.float32, "r+", shape=(learners, parameters.numel()))
+        )
         self._unread = np.memmap(folder / "unread", np.uint8, "r+", shape=(learners,))
 
     @torch.no_grad()
@@ -94,7 +96,13 @@ class Ring:
 
 def main() -> None:
     """Learns until the process is ended."""
-    kind, run_file, folder, rank, learners = sys.argv[1], Path(sys.argv[2]), Path(sys.argv[3]), int(sys.argv[4]), int(sys.argv[5])
+    kind, run_file, folder, rank, learners = (
+        sys.argv[1],
+        Path(sys.argv[2]),
+        Path(sys.argv[3]),
+        int(sys.argv[4]),
+        int(sys.argv[5]),
+    )
     config = load_config(run_file, {}, {})
     learner = Learner(config, rank, learners)
     store, timeout = f"file://{folder / 'group'}", timedelta(seconds=TIMEOUT_S)
@@ -107,7 +115,9 @@ def main() -> None:
     while True:
         learner.update()
         communication.updated()
-        learner.write_metrics(folder / f"n{rank}.jsonl", exchanges=communication.exchanges, staleness_wait_s=communication.waited_s)
+        learner.write_metrics(
+            folder / f"n{rank}.jsonl", exchanges=communication.exchanges, staleness_wait_s=communication.waited_s
+        )
 
 
 if __name__ == "__main__":

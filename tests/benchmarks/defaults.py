@@ -83,7 +83,9 @@ def with_sb3(task: Task, seed: int) -> tuple[float, float]:
     from zpala.simulators.settings import EnvironmentConfig
 
     # With a worker in the settings, a Gymnasium id gives a single environment instead of its vector form.
-    settings = EnvironmentConfig(id=task.environment, wrappers=(task.flat_wrapper,) if task.flat_wrapper else (), workers=1)
+    settings = EnvironmentConfig(
+        id=task.environment, wrappers=(task.flat_wrapper,) if task.flat_wrapper else (), workers=1
+    )
 
     def make() -> Any:
         return create_simulator(settings, Instance(0, temporary_folder())).env
@@ -102,14 +104,23 @@ LIBRARIES = {"zpala": with_zpala, "sb3": with_sb3}
 
 def run(name: str, library: str, seed: int) -> dict[str, Any]:
     """Trains once in a new process, and returns the result. Raises subprocess.SubprocessError if the process fails."""
-    code = "import json, sys; from tests.benchmarks.defaults import LIBRARIES, TASKS; name, library, seed = sys.argv[1:]; "
+    code = (
+        "import json, sys; from tests.benchmarks.defaults import LIBRARIES, TASKS; name, library, seed = sys.argv[1:]; "
+    )
     code += "print('\\n' + json.dumps(LIBRARIES[library](TASKS[name], int(seed))))"
     begin = time.monotonic()
     command = [sys.executable, "-c", code, name, library, str(seed)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=RUN_LIMIT_S, check=True)
     return_, cpu_s = json.loads(done.stdout.splitlines()[-1])
     facts = {"return": round(return_, 2), "cpu_s": round(cpu_s, 1), "wall_s": round(time.monotonic() - begin, 1)}
-    return {"task": name, "library": library, "seed": seed, "env_steps": TASKS[name].env_steps, **facts, "commit": source_commit()}
+    return {
+        "task": name,
+        "library": library,
+        "seed": seed,
+        "env_steps": TASKS[name].env_steps,
+        **facts,
+        "commit": source_commit(),
+    }
 
 
 def table(rows: Sequence[dict[str, Any]]) -> str:
@@ -117,7 +128,9 @@ def table(rows: Sequence[dict[str, Any]]) -> str:
     lines = [f"{'task':<16} {'library':<8} {'return':>9} {'CPU s':>7}  all returns"]
     for name in TASKS:
         for library in LIBRARIES:
-            if own := sorted((row for row in rows if (row["task"], row["library"]) == (name, library)), key=lambda row: row["seed"]):
+            if own := sorted(
+                (row for row in rows if (row["task"], row["library"]) == (name, library)), key=lambda row: row["seed"]
+            ):
                 return_, cpu_s = (statistics.median(row[key] for row in own) for key in ("return", "cpu_s"))
                 returns = " ".join(f"{row['return']:g}" for row in own)
                 lines.append(f"{name:<16} {library:<8} {return_:>9,.2f} {cpu_s:>7,.0f}  {returns}")
@@ -136,7 +149,10 @@ def seeds(text: str) -> list[int]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
-        "--tasks", type=lambda text: text.split(","), default=list(TASKS), help=f"comma-separated tasks from {','.join(TASKS)}"
+        "--tasks",
+        type=lambda text: text.split(","),
+        default=list(TASKS),
+        help=f"comma-separated tasks from {','.join(TASKS)}",
     )
     parser.add_argument("--seeds", type=seeds, default=[1], metavar="FIRST-LAST")
     parser.add_argument("--out", type=Path, default=ROOT / "examples/docs/results/defaults.jsonl")
@@ -147,13 +163,18 @@ def main() -> None:
     for seed in options.seeds:
         for name in options.tasks:
             for library in LIBRARIES:
-                if any((row["task"], row["library"], row["seed"]) == (name, library, seed) for row in read(options.out)):
+                if any(
+                    (row["task"], row["library"], row["seed"]) == (name, library, seed) for row in read(options.out)
+                ):
                     continue
                 try:
                     row = run(name, library, seed)
                 except subprocess.SubprocessError as error:
                     failed = True
-                    print(f"{name}, {library}, seed {seed}: {error}\n{str(getattr(error, 'stderr', ''))[-2000:]}", file=sys.stderr)
+                    print(
+                        f"{name}, {library}, seed {seed}: {error}\n{str(getattr(error, 'stderr', ''))[-2000:]}",
+                        file=sys.stderr,
+                    )
                     continue
                 with options.out.open("a") as file:
                     file.write(json.dumps(row) + "\n")

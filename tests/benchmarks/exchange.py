@@ -62,7 +62,9 @@ def zpala_ms(size: int, seconds: float, *, keys: bool) -> float:
         folder = Path(name)
         secrets = [new_key(folder, node) for node in names] if keys else []
         public = [f" {key.public}" for key in secrets] or ["", ""]
-        lines = [f"{node} 127.0.0.1:{port}{key}\n" for node, port, key in zip(names, free_ports(2), public, strict=True)]
+        lines = [
+            f"{node} 127.0.0.1:{port}{key}\n" for node, port, key in zip(names, free_ports(2), public, strict=True)
+        ]
         (folder / "hosts.txt").write_text("".join(lines))
         (folder / "run.toml").write_text(endless(configuration(size)).to_toml())
         own = [["--key", str(key.path)] for key in secrets] or [[], []]
@@ -155,7 +157,9 @@ def rival_ms(kind: str, size: int) -> float:
     """Returns the median duration of an exchange in ms, from the later side's start to the later side's end."""
     context = multiprocessing.get_context("spawn")
     together, times, (port,) = context.Barrier(2), context.Queue(), free_ports(1)
-    processes = [context.Process(target=repeat, args=(kind, side, port, size, together, times), daemon=True) for side in range(2)]
+    processes = [
+        context.Process(target=repeat, args=(kind, side, port, size, together, times), daemon=True) for side in range(2)
+    ]
     with ExitStack() as stack:
         for process in processes:
             process.start()
@@ -189,7 +193,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(json.dumps({"size": options.size, "keys": options.keys, "exchange_ms": found, "machine": facts}))
         return
     for kind, ms in found.items():
-        print(f"{kind:<6}{statistics.median(ms):8.2f} ms" + ("" if kind == "zpala" else f"   zpala : {kind} {ratio(found['zpala'], ms)}"))
+        print(
+            f"{kind:<6}{statistics.median(ms):8.2f} ms"
+            + ("" if kind == "zpala" else f"   zpala : {kind} {ratio(found['zpala'], ms)}")
+        )
     print(machine_text(facts))
 
 

@@ -36,17 +36,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
     sps: dict[str, list[float]] = {"A": [], "B": []}  # with gossip, without
     gossiping: list[LearnerSpeed] = []
     for side in "".join(orders(options.pairs)):
-        speeds = measure_nodes(config if side == "A" else without, options.nodes, seconds=options.seconds, warmup_s=WARMUP_S)
+        speeds = measure_nodes(
+            config if side == "A" else without, options.nodes, seconds=options.seconds, warmup_s=WARMUP_S
+        )
         sps[side].append(sum(speed.sps for speed in speeds))
         gossiping += speeds if side == "A" else []
     if options.json:
-        print(json.dumps({"nodes": options.nodes, "with_gossip": sps["A"], "without_gossip": sps["B"], "machine": facts}))
+        print(
+            json.dumps({"nodes": options.nodes, "with_gossip": sps["A"], "without_gossip": sps["B"], "machine": facts})
+        )
         return
     print(f"{options.nodes} nodes, env_steps/s with gossip {median(sps['A']):,.0f}, without {median(sps['B']):,.0f}")
     print(f"with : without  {ratio(sps['A'], sps['B'])}")
     exchanges, ms = (fmean(getattr(speed, name) for speed in gossiping) for name in ("exchanges_per_s", "exchange_ms"))
     waiting = fmean(speed.waiting for speed in gossiping)
-    print(f"A node makes {exchanges:.1f} exchanges per second, of {ms:.1f} ms each, and waits {waiting:.1%} of the time.")
+    print(
+        f"A node makes {exchanges:.1f} exchanges per second, of {ms:.1f} ms each, and waits {waiting:.1%} of the time."
+    )
     print(machine_text(facts))
 
 

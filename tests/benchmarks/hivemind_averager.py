@@ -105,7 +105,11 @@ def main() -> None:
     finally:
         for process in processes:
             process.kill()
-    print(json.dumps({"size": options.size, "rounds": len(seconds), "median_s": statistics.median(seconds), "seconds": seconds}))
+    print(
+        json.dumps(
+            {"size": options.size, "rounds": len(seconds), "median_s": statistics.median(seconds), "seconds": seconds}
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -115,7 +115,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--preset", required=True)
     parser.add_argument("--num-envs", type=int, default=16)
-    parser.add_argument("--threads", type=int, default=cores, help="number of PyTorch threads; default: one per available core")
+    parser.add_argument(
+        "--threads", type=int, default=cores, help="number of PyTorch threads; default: one per available core"
+    )
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--set", dest="settings", action="append", default=[], metavar="KEY=VALUE")
     parser.add_argument("--total-env-steps", type=int, default=LATE[1])
@@ -134,7 +136,9 @@ def main() -> int:
         with closing(make_environments(recipe, subprocesses=options.sb3_vector == "subproc")) as environments:
             torch.set_num_threads(options.threads)
             model = make_sb3(recipe, environments)
-            model.learn(options.total_env_steps, callback=MarkedLearner(options.num_envs, options.total_env_steps, marks))
+            model.learn(
+                options.total_env_steps, callback=MarkedLearner(options.num_envs, options.total_env_steps, marks)
+            )
     else:
         play_zpala(words, options.total_env_steps, marks)
     early, late = marks.speed(EARLY), marks.speed(LATE)

@@ -256,7 +256,9 @@ class Book:
         self._write(asdict(result))
 
 
-def play(folder: Path, name: str, task: Task, algorithm: str, seed: int, nodes: int, budget: int, games: int, limit_s: float) -> Result:
+def play(
+    folder: Path, name: str, task: Task, algorithm: str, seed: int, nodes: int, budget: int, games: int, limit_s: float
+) -> Result:
     """Trains and evaluates zpala once, in real processes."""
     variant, run, began = task.variants[algorithm], folder / f"{name}-{algorithm}-{seed}", time.monotonic()
     processes = Processes(folder)
@@ -284,7 +286,9 @@ def play(folder: Path, name: str, task: Task, algorithm: str, seed: int, nodes: 
     return Result(name, algorithm, seed, nodes, budget, env_steps, wall_s, returns, *judge(task, variant, returns))
 
 
-def play_sb3(python: str, name: str, task: Task, algorithm: str, seed: int, budget: int, games: int, limit_s: float) -> Result:
+def play_sb3(
+    python: str, name: str, task: Task, algorithm: str, seed: int, budget: int, games: int, limit_s: float
+) -> Result:
     """Trains and evaluates one stable-baselines3 agent."""
     settings = {"environment": task.environment, "algorithm": algorithm, "budget": budget, "seed": seed, "games": games}
     began = time.monotonic()
@@ -296,11 +300,25 @@ def play_sb3(python: str, name: str, task: Task, algorithm: str, seed: int, budg
         processes.close()
     wall_s = time.monotonic() - began
     if status != 0:
-        return Result(name, f"sb3 {algorithm}", seed, 1, budget, 0, wall_s, {}, False, False, f"status {status}: {trained.text[-600:]}")
+        return Result(
+            name,
+            f"sb3 {algorithm}",
+            seed,
+            1,
+            budget,
+            0,
+            wall_s,
+            {},
+            False,
+            False,
+            f"status {status}: {trained.text[-600:]}",
+        )
     said = json.loads(trained.lines[-1])
     returns = {"sb3": said["mean"]}
     judged = judge(task, Variant(()), returns)
-    return Result(name, f"sb3 {algorithm}", seed, 1, budget, said["env_steps"], wall_s - said["evaluation_s"], returns, *judged)
+    return Result(
+        name, f"sb3 {algorithm}", seed, 1, budget, said["env_steps"], wall_s - said["evaluation_s"], returns, *judged
+    )
 
 
 def summary(results: Sequence[Result]) -> Iterator[str]:
@@ -358,7 +376,9 @@ def main() -> int:
                         result = play(folder, name, task, algorithm, seed, nodes, budget, options.games, limit_s)
                         book.add(result)
                     elif result is None:
-                        result = play_sb3(options.sb3_python, name, task, variant.sb3 or "", seed, budget, options.games, limit_s)
+                        result = play_sb3(
+                            options.sb3_python, name, task, variant.sb3 or "", seed, budget, options.games, limit_s
+                        )
                         book.add(result)
                     results.append(result)
                     if label == algorithm:

@@ -109,14 +109,18 @@ def main() -> None:
     model = ALGORITHMS[asked["algorithm"]]("MlpPolicy", environments, seed=asked["seed"], device="cpu", **values)
     model.learn(asked["budget"])
     began = time.monotonic()
-    games = make_vec_env(asked["environment"], n_envs=EVALUATION_ENVIRONMENTS, seed=(asked["seed"] + EVALUATION_SEED) % 2**31)
+    games = make_vec_env(
+        asked["environment"], n_envs=EVALUATION_ENVIRONMENTS, seed=(asked["seed"] + EVALUATION_SEED) % 2**31
+    )
     if normalize:
         assert isinstance(environments, VecNormalize)
         statistics = environments.obs_rms
         games = VecNormalize(games, training=False, norm_reward=False)
         games.obs_rms = statistics
     returns: Any
-    returns, _ = evaluate_policy(model, games, n_eval_episodes=asked["games"], deterministic=True, return_episode_rewards=True)
+    returns, _ = evaluate_policy(
+        model, games, n_eval_episodes=asked["games"], deterministic=True, return_episode_rewards=True
+    )
     evaluation_s = time.monotonic() - began
     said = {"mean": sum(returns) / len(returns), "env_steps": model.num_timesteps, "evaluation_s": evaluation_s}
     sys.stdout.write(json.dumps(said) + "\n")

@@ -82,16 +82,23 @@ REPLAY = {
 }
 # min_train_frequency equals train_frequency, so that zpala makes no additional optimiser steps.
 SAC = REPLAY | {"algorithm.name": "sac", "algorithm.min_train_frequency": 1.0}
-DQN = REPLAY | {
-    "algorithm.name": "dqn",
-    "algorithm.min_train_frequency": 4.0,
-    "algorithm.epsilon": 0.05,  # with 1, as at the start of a run, stable-baselines3 and SBX wouldn't use the network to act
-    "algorithm.double": False,
-}
+DQN = (
+    REPLAY
+    | {
+        "algorithm.name": "dqn",
+        "algorithm.min_train_frequency": 4.0,
+        "algorithm.epsilon": 0.05,  # with 1, as at the start of a run, stable-baselines3 and SBX wouldn't use the network to act
+        "algorithm.double": False,
+    }
+)
 NO_A2C = {"sbx": "no A2C"}
 NOT_COMPILED = {"zpala-plain": "the same"}  # zpala never compiles networks for images
 TASKS = {
-    "ppo-vectors": Task("PPO, HalfCheetah", CHEETAH | {"algorithm.name": "ppo", "environment.num_envs": 4, "algorithm.num_steps": 512}, {}),
+    "ppo-vectors": Task(
+        "PPO, HalfCheetah",
+        CHEETAH | {"algorithm.name": "ppo", "environment.num_envs": 4, "algorithm.num_steps": 512},
+        {},
+    ),
     "a2c-vectors": Task("A2C, HalfCheetah", CHEETAH | {"algorithm.name": "a2c", "environment.num_envs": 4}, NO_A2C),
     "sac-vectors": Task("SAC, HalfCheetah", CHEETAH | SAC, {}),
     "dqn-vectors": Task(
@@ -156,7 +163,9 @@ def measure_learner(learner: str, config: Config, timing: Timing) -> Measurement
     return measurement
 
 
-def run_node(compiled: bool, config: Config, stopwatch: Mapping[str, object], folder: Path, timing: Timing) -> Measurement:
+def run_node(
+    compiled: bool, config: Config, stopwatch: Mapping[str, object], folder: Path, timing: Timing
+) -> Measurement:
     """Runs ``zpala node`` in ``folder``, and returns its numbers of parameters and optimiser steps, and its log lines about compiling."""
     (folder / "run.toml").write_text(config.to_toml(), encoding="utf-8")
     (folder / "hosts.txt").write_text(f"n0 127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
@@ -172,7 +181,9 @@ def run_node(compiled: bool, config: Config, stopwatch: Mapping[str, object], fo
     }
 
 
-def run_library(library: str, config: Config, stopwatch: Mapping[str, object], folder: Path, timing: Timing) -> Measurement:
+def run_library(
+    library: str, config: Config, stopwatch: Mapping[str, object], folder: Path, timing: Timing
+) -> Measurement:
     """Runs stable-baselines3 or SBX, and returns its numbers of parameters and optimiser steps."""
     counts_file = folder / "counts.json"
     arguments = [library, json.dumps(asdict(translate(config))), json.dumps(stopwatch), str(counts_file)]
@@ -185,7 +196,9 @@ def run_pinned(command: Sequence[str], timing: Timing) -> str:
     """Runs ``command`` on the core of ``timing``, and returns its output."""
     limit_s = LIMIT_S + timing.warmup_s + timing.window_s
     with pinned(timing.core):
-        ended = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=True, timeout=limit_s)
+        ended = subprocess.run(
+            command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=True, timeout=limit_s
+        )
     return ended.stdout.decode(errors="replace")
 
 
@@ -230,7 +243,9 @@ def bare_environments(config: Config) -> Iterator[Step]:
                 env.reset()
 
     with ExitStack() as stack:
-        envs = [stack.enter_context(gymnasium.make(settings.id, disable_env_checker=True)) for _ in range(settings.num_envs)]
+        envs = [
+            stack.enter_context(gymnasium.make(settings.id, disable_env_checker=True)) for _ in range(settings.num_envs)
+        ]
         for env in envs:
             env.reset(seed=config.run.seed)
         yield step
@@ -255,12 +270,18 @@ def markdown(measurements: Measurements, tasks: Sequence[str], learners: Sequenc
     speed_columns = [
         *learner_columns(lambda measured: speed_text(measured["env_steps_per_s"])),
         Column("environments alone", "environments", lambda measured: speed_text(measured["env_steps_per_s"])),
-        Column("in stable-baselines3's wrappers", "environments", lambda measured: speed_text(measured["sb3_env_steps_per_s"])),
+        Column(
+            "in stable-baselines3's wrappers",
+            "environments",
+            lambda measured: speed_text(measured["sb3_env_steps_per_s"]),
+        ),
     ]
     tables = {
         "env_steps/s": speed_columns,
         "first update, peak memory": learner_columns("{first_update_s:.0f} s, {peak_mb:,} MB".format_map),
-        "parameters; optimiser steps per update": learner_columns("{parameters:,}; {optimizer_steps_per_update:g}".format_map),
+        "parameters; optimiser steps per update": learner_columns(
+            "{parameters:,}; {optimizer_steps_per_update:g}".format_map
+        ),
     }
     return "\n\n".join(table(title, columns, measurements, tasks) for title, columns in tables.items())
 
@@ -305,10 +326,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Returns the exit status, which is 1 if a learner has failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS), help="the rows (default: all)")
-    parser.add_argument("--learners", nargs="+", choices=LEARNERS, default=list(LEARNERS), help="the columns (default: all)")
-    parser.add_argument("--warmup", type=float, default=2.0, help="seconds between the first update and the window (default: 2)")
+    parser.add_argument(
+        "--learners", nargs="+", choices=LEARNERS, default=list(LEARNERS), help="the columns (default: all)"
+    )
+    parser.add_argument(
+        "--warmup", type=float, default=2.0, help="seconds between the first update and the window (default: 2)"
+    )
     parser.add_argument("--seconds", type=float, default=6.0, help="shortest duration of the window (default: 6)")
-    parser.add_argument("--out", type=Path, default=ROOT / "examples/docs/results/libraries.jsonl", help="the data file")
+    parser.add_argument(
+        "--out", type=Path, default=ROOT / "examples/docs/results/libraries.jsonl", help="the data file"
+    )
     options = parser.parse_args(arguments)
     facts = machine()
     facts["versions"] |= installed_versions()
@@ -325,7 +352,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 print(json.dumps({"task": task, "learner": learner, **measurement, "machine": facts}), file=file)
     print(markdown(measurements, options.tasks, options.learners))
     print(f"\n{machine_text(facts)}")
-    expected = {(task, learner) for task in options.tasks for learner in options.learners if learner not in TASKS[task].missing}
+    expected = {
+        (task, learner) for task in options.tasks for learner in options.learners if learner not in TASKS[task].missing
+    }
     return 0 if expected <= measurements.keys() else 1
 
 

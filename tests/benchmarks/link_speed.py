@@ -73,7 +73,9 @@ def learn(cable: Cable, config: Config, seconds: float, warmup_s: float) -> tupl
             node_program(folder, label, "--insecure", zpala=[*host.command, *ZPALA])
             for label, host in zip(labels, cable.hosts, strict=True)
         ]
-        return measure_speeds(programs, seconds=seconds, warmup_s=warmup_s), 4 * vector(folder / "run/nodes" / labels[0]).size
+        return measure_speeds(programs, seconds=seconds, warmup_s=warmup_s), 4 * vector(
+            folder / "run/nodes" / labels[0]
+        ).size
 
 
 def link_s(hosts: Sequence[Host], nbytes: int) -> float:
@@ -95,7 +97,9 @@ def link_s(hosts: Sequence[Host], nbytes: int) -> float:
     took = time.monotonic() - began
     for end in ends:
         end.close()
-    assert not any(thread.is_alive() for thread in threads), f"the link takes more than {LIMIT_S:g} s for {VECTORS} vectors"
+    assert not any(thread.is_alive() for thread in threads), (
+        f"the link takes more than {LIMIT_S:g} s for {VECTORS} vectors"
+    )
     return took / VECTORS
 
 
@@ -139,7 +143,9 @@ def measure(mbit: int, options: argparse.Namespace) -> dict[str, Any]:
                 flush=True,
             )
     summary = ratio(sps[True], sps[False])
-    print(f"{mbit} Mbit/s, {nbytes / 1e6:.1f} MB: env_steps/s with gossip : without {summary}; exchanges {statistics.median(shares):.3f}")
+    print(
+        f"{mbit} Mbit/s, {nbytes / 1e6:.1f} MB: env_steps/s with gossip : without {summary}; exchanges {statistics.median(shares):.3f}"
+    )
     return {
         "mbit": mbit,
         "nbytes": nbytes,
@@ -157,12 +163,17 @@ def measure(mbit: int, options: argparse.Namespace) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--mbit", type=int, nargs="+", default=[100, 1000], help="link rates in Mbit/s, in each direction")
+    parser.add_argument(
+        "--mbit", type=int, nargs="+", default=[100, 1000], help="link rates in Mbit/s, in each direction"
+    )
     parser.add_argument("--pairs", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=15.0, help="duration of each run, after --warmup")
     parser.add_argument("--warmup", type=float, default=3.0)
     parser.add_argument(
-        "--hidden", type=int, default=920, help="width of both hidden layers of both networks: 920 make 1.7 million parameters"
+        "--hidden",
+        type=int,
+        default=920,
+        help="width of both hidden layers of both networks: 920 make 1.7 million parameters",
     )
     parser.add_argument("--step-s", type=float, default=0.02, help="seconds that a step of the environments takes")
     parser.add_argument("--json", type=Path, metavar="FILE")

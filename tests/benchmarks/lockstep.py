@@ -82,7 +82,9 @@ class Nodes:
             self.log_temperature,
             *(tensor for network in (self.policy, *self.critics) for pair in network for tensor in pair),
         ]
-        self.targets = [[(weight.detach().clone(), bias.detach().clone()) for weight, bias in critic] for critic in self.critics]
+        self.targets = [
+            [(weight.detach().clone(), bias.detach().clone()) for weight, bias in critic] for critic in self.critics
+        ]
         self.optimizer = torch.optim.Adam(self.parameters, lr=learning_rate, fused=True)
 
     def learn(self, batch: Tensor, observation: int, tau: float) -> None:
@@ -92,7 +94,10 @@ class Nodes:
         with torch.no_grad():
             next_action, log_probability = draw(run(self.policy, following))
             seen = torch.cat([following, next_action], -1)
-            value = torch.minimum(*(run(target, seen).squeeze(-1) for target in self.targets)) - temperature * log_probability
+            value = (
+                torch.minimum(*(run(target, seen).squeeze(-1) for target in self.targets))
+                - temperature * log_probability
+            )
             wanted = reward.squeeze(-1) + GAMMA * (1 - ended.squeeze(-1)) * value
         taken = torch.cat([now, action], -1)
         loss = sum(0.5 * (run(critic, taken).squeeze(-1) - wanted).square().mean(-1).sum() for critic in self.critics)
@@ -128,7 +133,11 @@ class Nodes:
 
     @torch.no_grad()
     def act(self, observations: NDArray[Any]) -> NDArray[np.float32]:
-        return draw(run(self.policy, torch.as_tensor(observations, dtype=torch.float32).unsqueeze(1)))[0].squeeze(1).numpy()
+        return (
+            draw(run(self.policy, torch.as_tensor(observations, dtype=torch.float32).unsqueeze(1)))[0]
+            .squeeze(1)
+            .numpy()
+        )
 
     @torch.no_grad()
     def evaluate(self, environment: gymnasium.Env[Any, Any], scale: float) -> float:
@@ -155,7 +164,9 @@ def make(env: str) -> gymnasium.Env[Any, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("nodes", type=int, help="number of nodes")
-    parser.add_argument("--shared", action="store_true", help="learn from the transitions of all nodes, which zpala doesn't do")
+    parser.add_argument(
+        "--shared", action="store_true", help="learn from the transitions of all nodes, which zpala doesn't do"
+    )
     parser.add_argument("--ratio", type=int, default=1, help="optimiser steps per env_step of all nodes")
     parser.add_argument("--average-every", type=int, default=16, help="optimiser steps between two averagings")
     parser.add_argument("--env", default="HalfCheetah-v5")
@@ -184,14 +195,18 @@ def main() -> None:
         (count, options.steps, 2 * width + action + 2), np.float32
     )  # observation, action, reward, terminated, next observation
     stored = torch.from_numpy(memory)
-    observations = np.stack([each.reset(seed=1_000 * options.seed + number)[0] for number, each in enumerate(environments)])
+    observations = np.stack(
+        [each.reset(seed=1_000 * options.seed + number)[0] for number, each in enumerate(environments)]
+    )
     began, test = time.monotonic(), make(options.env)
     for step in range(options.steps):
         learns = step * count >= FIRST_RANDOM
         actions = nodes.act(observations) if learns else rng.uniform(-1, 1, (count, action)).astype(np.float32)
         for number, each in enumerate(environments):
             following, reward, terminated, truncated, _ = each.step(actions[number] * scale)
-            memory[number, step] = np.concatenate([observations[number], actions[number], [reward, terminated], following])
+            memory[number, step] = np.concatenate(
+                [observations[number], actions[number], [reward, terminated], following]
+            )
             observations[number] = each.reset()[0] if terminated or truncated else following
         for _ in range(options.ratio * count if learns else 0):
             drawn = torch.from_numpy(rng.integers(0, step + 1, (count, batch)))
@@ -223,7 +238,12 @@ def main() -> None:
                 "ratio": options.ratio,
                 "seed": options.seed,
             }
-            print(json.dumps({**row, "env_steps": step + 1, "return": round(found, 1), "s": round(time.monotonic() - began)}), flush=True)
+            print(
+                json.dumps(
+                    {**row, "env_steps": step + 1, "return": round(found, 1), "s": round(time.monotonic() - began)}
+                ),
+                flush=True,
+            )
             if options.target is not None and found >= options.target:
                 break
 

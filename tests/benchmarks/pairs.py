@@ -8,7 +8,25 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 # Student's t: the 97.5 % quantile for 1, 2, 3, ... degrees of freedom (NIST handbook of statistical methods, table 1.3.6.7.2).
-_T_975 = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228, 2.201, 2.179, 2.160, 2.145, 2.131, 2.120, 2.110)
+_T_975 = (
+    12.706,
+    4.303,
+    3.182,
+    2.776,
+    2.571,
+    2.447,
+    2.365,
+    2.306,
+    2.262,
+    2.228,
+    2.201,
+    2.179,
+    2.160,
+    2.145,
+    2.131,
+    2.120,
+    2.110,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +38,9 @@ class Ratio:
     high: float | None
 
     def __str__(self) -> str:
-        return f"{self.median:.3f}" + ("" if self.low is None else f" (95 % interval {self.low:.3f} to {self.high:.3f})")
+        return f"{self.median:.3f}" + (
+            "" if self.low is None else f" (95 % interval {self.low:.3f} to {self.high:.3f})"
+        )
 
 
 def orders(pairs: int) -> list[str]:

@@ -45,14 +45,28 @@ def command(folder: Path, name: str, *arguments: str, interrupt_after_s: float |
             log.write(f"{now - began:7.1f} {line}")
     ended = time.monotonic()
     silence_s = max(silence_s, ended - last_line)
-    print(f"{name}: exit status {process.returncode} after {ended - began:.0f} s, silent for at most {silence_s:.0f} s", flush=True)
+    print(
+        f"{name}: exit status {process.returncode} after {ended - began:.0f} s, silent for at most {silence_s:.0f} s",
+        flush=True,
+    )
     return ended - began
 
 
 def slow(folder: Path) -> None:
     """Runs all commands with the slow simulator. Those that don't depend on each other run at the same time."""
     settings = ["--env", SLOW, "--algorithm", "ppo", "--num-envs", "2", "--set", "algorithm.num_steps=8"]
-    run = ["-n", "2", "--total-env-steps", "384", "--eval-every", "64", "--set", "run.eval_episodes=2", "--run-dir", "run"]
+    run = [
+        "-n",
+        "2",
+        "--total-env-steps",
+        "384",
+        "--eval-every",
+        "64",
+        "--set",
+        "run.eval_episodes=2",
+        "--run-dir",
+        "run",
+    ]
     with ThreadPoolExecutor(4) as beside:
         beside.submit(command, folder, "check", "env", "check", SLOW)
         beside.submit(command, folder, "bench", "bench", *settings)
@@ -86,8 +100,12 @@ def outage(folder: Path) -> None:
         (folder / "outage.away").unlink()
     for name in ("control", "outage"):
         simulated = len((folder / f"{name}.steps").read_text().split())
-        last_rows = [json.loads(path.read_text().splitlines()[-1]) for path in (folder / name).glob("nodes/*/metrics.jsonl")]
-        print(f"{name}: the simulators made {simulated:,} steps, and the nodes counted {sum(row['env_steps'] for row in last_rows):,}")
+        last_rows = [
+            json.loads(path.read_text().splitlines()[-1]) for path in (folder / name).glob("nodes/*/metrics.jsonl")
+        ]
+        print(
+            f"{name}: the simulators made {simulated:,} steps, and the nodes counted {sum(row['env_steps'] for row in last_rows):,}"
+        )
     print(f"An outage of {OUTAGE_S:.0f} s cost {interrupted.result() - control.result():.0f} s.")
 
 

@@ -56,7 +56,12 @@ def train(task: Task, run: Path, nodes: int, seed: int) -> zpala.Run:
     """Starts or resumes the run in the directory ``run`` unless it has finished, and returns it."""
     directories = node_directories(run) if run.exists() else []
     if not directories:
-        settings: dict[str, Any] = {"preset": task.preset, "env": task.env, "total_env_steps": task.total_env_steps, "seed": seed}
+        settings: dict[str, Any] = {
+            "preset": task.preset,
+            "env": task.env,
+            "total_env_steps": task.total_env_steps,
+            "seed": seed,
+        }
         return zpala.train(nodes=nodes, run_dir=run, **settings)
     if max(zpala.Run(run).metrics()["cluster_env_steps"]) < task.total_env_steps:
         return zpala.train(run, resume=True)
@@ -67,7 +72,11 @@ def curve(run: zpala.Run) -> list[tuple[int, float]]:
     """Returns about ``CURVE_POINTS`` points of (env_steps of all nodes, mean return of the cluster's last 100 episodes)."""
     columns = run.metrics(node_directories(run.path)[0].name)
     returns = columns.get("charts/cluster_return", [])
-    points = [(int(steps), float(mean)) for steps, mean in zip(columns["cluster_env_steps"], returns, strict=False) if not math.isnan(mean)]
+    points = [
+        (int(steps), float(mean))
+        for steps, mean in zip(columns["cluster_env_steps"], returns, strict=False)
+        if not math.isnan(mean)
+    ]
     return points[:: max(1, len(points) // CURVE_POINTS)] + points[-1:]
 
 
@@ -110,10 +119,14 @@ def draw(file: Path) -> None:
     legend = {}
     for name, axes in zip(names, figure.subplots(1, len(names), squeeze=False)[0], strict=True):
         task = TASKS[name]
-        legend[f"published, after {task.total_env_steps / 1e6:g} million"] = axes.axhline(task.published, color="grey", linestyle="--")
+        legend[f"published, after {task.total_env_steps / 1e6:g} million"] = axes.axhline(
+            task.published, color="grey", linestyle="--"
+        )
         for row in (row for row in rows if row["task"] == name):
             nodes, (steps, returns) = row["nodes"], zip(*row["curve"], strict=True)
-            (drawn,) = axes.plot([each / nodes / 1e6 for each in steps], returns, color=colours[arm(row)], linewidth=1.2)
+            (drawn,) = axes.plot(
+                [each / nodes / 1e6 for each in steps], returns, color=colours[arm(row)], linewidth=1.2
+            )
             legend[arm(row)] = drawn
         axes.set(title=task.env, xlabel="million env_steps per node", ylabel="mean return")
         axes.spines[["top", "right"]].set_visible(False)
@@ -137,7 +150,9 @@ def main() -> None:
         return
     if options.task is None:
         for name, task in TASKS.items():
-            print(f"{name:12} {task.env:16} {task.total_env_steps:>12,} env_steps  published {task.published:,.0f}  {task.source}")
+            print(
+                f"{name:12} {task.env:16} {task.total_env_steps:>12,} env_steps  published {task.published:,.0f}  {task.source}"
+            )
         return
     task, results = TASKS[options.task], []
     variant = ""

@@ -153,7 +153,16 @@ class LocalCluster:
         if step_ms:
             environment = ["--env", f"{HERE}/slow_simulator.py:slow", "--workers", "0"]
             environment += ["--env-arg", f"id={task.env}", "--env-arg", f"step_s={step_ms / 1000}"]
-        place = ["--peers", "hosts.txt", "--name", f"n{rank}", "--listen", f"127.0.0.1:{self._ports[rank]}", "--wait-for", wait_for]
+        place = [
+            "--peers",
+            "hosts.txt",
+            "--name",
+            f"n{rank}",
+            "--listen",
+            f"127.0.0.1:{self._ports[rank]}",
+            "--wait-for",
+            wait_for,
+        ]
         run = ["--run-dir", "run", "--resume", "auto", "--seed", self._seed, "--set", "run.log_interval_s=0.5"]
         return ["node", *task.options, *environment, *place, *run]
 
@@ -175,7 +184,9 @@ def train(arm: Arm, seed: int) -> Result:
                 deadline = time.monotonic() + SILENCE_LIMIT_S
                 progress = row["cluster_env_steps"] / arm.env_steps
                 if "charts/cluster_return" in row:
-                    curve.append((round(row["time_s"], 1), row["cluster_env_steps"], round(row["charts/cluster_return"], 2)))
+                    curve.append(
+                        (round(row["time_s"], 1), row["cluster_env_steps"], round(row["charts/cluster_return"], 2))
+                    )
             if time.monotonic() > deadline:
                 raise RuntimeError(f"the first node has stopped learning:\n{cluster.nodes[0].text}")
             if progress >= BACK_AT:
@@ -185,7 +196,14 @@ def train(arm: Arm, seed: int) -> Result:
         spent = [time_spent(folder / f"run/nodes/n{rank}") for rank in range(arm.nodes)]
         batches = [batch_counts(folder / f"run/nodes/n{rank}") for rank in range(arm.nodes)]
     thinned = curve[: -1 : max(1, len(curve) // GRID_POINTS)] + curve[-1:]
-    return {"arm": asdict(arm), "seed": seed, "commit": source_commit(), "spent": spent, "batches": batches, "curve": thinned}
+    return {
+        "arm": asdict(arm),
+        "seed": seed,
+        "commit": source_commit(),
+        "spent": spent,
+        "batches": batches,
+        "curve": thinned,
+    }
 
 
 def time_spent(node_directory: Path) -> dict[str, float]:
@@ -258,8 +276,12 @@ def table(arms: dict[Arm, list[Result]]) -> str:
         if env_steps is None:
             speed_up = f"less than {speed_up}"
         total = {name: sum(result["spent"][0][name] for result in results) for name in SUMMED}
-        shares = " : ".join(f"{total[name] / total['time_s']:.0%}" for name in ("simulating_s", "learning_s", "waiting_s"))
-        lines.append(f"| {arm.nodes} | {returns} | {speed_up} | {total['env_steps'] / total['time_s']:.1f} | {shares} |")
+        shares = " : ".join(
+            f"{total[name] / total['time_s']:.0%}" for name in ("simulating_s", "learning_s", "waiting_s")
+        )
+        lines.append(
+            f"| {arm.nodes} | {returns} | {speed_up} | {total['env_steps'] / total['time_s']:.1f} | {shares} |"
+        )
     return "\n".join(lines)
 
 
@@ -272,10 +294,20 @@ def draw(arms: dict[Arm, list[Result]], picture: Path) -> None:
     for (arm, results), colour in zip(arms.items(), COLOURS, strict=False):
         grid, returns = mean_curve(results)
         minutes = grid / (4 * arm.nodes) * PICTURE_STEP_S / 60
-        axes.plot(minutes, returns, color=colour, linewidth=2, label="1 machine" if arm.nodes == 1 else f"{arm.nodes} machines")
+        axes.plot(
+            minutes,
+            returns,
+            color=colour,
+            linewidth=2,
+            label="1 machine" if arm.nodes == 1 else f"{arm.nodes} machines",
+        )
         for result in results:
             axes.plot(minutes, mean_curve([result])[1], color=colour, alpha=0.3, linewidth=0.8)
-    axes.set(title=TASKS[next(iter(arms)).task].env, xlabel=f"minutes with simulators of {PICTURE_STEP_S:g} s per step", ylabel="return")
+    axes.set(
+        title=TASKS[next(iter(arms)).task].env,
+        xlabel=f"minutes with simulators of {PICTURE_STEP_S:g} s per step",
+        ylabel="return",
+    )
     axes.grid(visible=True, linewidth=0.5, alpha=0.4)
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False)
@@ -303,7 +335,9 @@ def main() -> None:
     parser.add_argument("--env-steps", type=int, help="instead of the task's")
     parser.add_argument("--more-env-steps", type=int, default=0, help="added to the runs with several nodes")
     parser.add_argument("--step-ms", type=float, help="instead of the task's")
-    parser.add_argument("--trouble", choices=TROUBLES, default="", help="the last node is slow or is killed, or half of them join late")
+    parser.add_argument(
+        "--trouble", choices=TROUBLES, default="", help="the last node is slow or is killed, or half of them join late"
+    )
     parser.add_argument("--round-trip-ms", type=float, default=0.0, help="added to every connection")
     parser.add_argument("--data", type=Path, default=Path("same-run.jsonl"))
     parser.add_argument("--picture", type=Path)
@@ -313,7 +347,10 @@ def main() -> None:
     step_ms = options.step_ms or task.step_ms
     arms: dict[Arm, list[Result]] = {Arm(options.task, env_steps, 1, task.alone_step_ms): []}
     env_steps += options.more_env_steps
-    arms |= {Arm(options.task, env_steps, nodes, step_ms, options.trouble, options.round_trip_ms): [] for nodes in options.nodes}
+    arms |= {
+        Arm(options.task, env_steps, nodes, step_ms, options.trouble, options.round_trip_ms): []
+        for nodes in options.nodes
+    }
     for seed in options.seeds:
         for arm, results in arms.items():
             results.append(stored_or_trained(arm, seed, options.data))

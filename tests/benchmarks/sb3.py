@@ -48,14 +48,18 @@ def _check(config: Config, images: bool) -> None:
         "algorithm.clip_rewards must be false for vectors": images or not algorithm.clip_rewards,
         "network.name must be auto, mlp or nature_cnn": network.name in ("auto", "mlp", "nature_cnn"),
         "network.lstm_size must be 0": network.lstm_size == 0,
-        "network.separate_critic must be false for images, and true for vectors": network.separate_critic in ("auto", not images),
+        "network.separate_critic must be false for images, and true for vectors": network.separate_critic
+        in ("auto", not images),
         "network.normalize_observations must be false": not network.normalize_observations,
         "network.squash_actions must be false": not network.squash_actions,
         "environment.life_loss must be false": not environment.life_loss,
-        "environment.wrappers and max_episode_steps must be unset": not environment.wrappers and environment.max_episode_steps is None,
+        "environment.wrappers and max_episode_steps must be unset": not environment.wrappers
+        and environment.max_episode_steps is None,
     }
     if isinstance(algorithm, DQNSettings):
-        requirements["algorithm.double and prioritized must be false"] = not algorithm.double and not algorithm.prioritized
+        requirements["algorithm.double and prioritized must be false"] = (
+            not algorithm.double and not algorithm.prioritized
+        )
         requirements["network.dueling must be false"] = not network.dueling
     if unmet := [text for text, is_met in requirements.items() if not is_met]:
         raise ConfigError("stable-baselines3 can't do the same: " + "; ".join(unmet))
@@ -119,7 +123,12 @@ def _algorithm_arguments(config: Config) -> dict[str, Any]:
 
 def _gymnasium_arguments(config: Config) -> dict[str, Any]:
     environment = config.environment
-    return {"env_id": environment.id, "n_envs": environment.num_envs, "seed": config.run.seed, "env_kwargs": dict(environment.args)}
+    return {
+        "env_id": environment.id,
+        "n_envs": environment.num_envs,
+        "seed": config.run.seed,
+        "env_kwargs": dict(environment.args),
+    }
 
 
 def _atari_arguments(config: Config, game: AtariGame) -> dict[str, Any]:

@@ -107,7 +107,9 @@ def count_sbx(model: Any) -> dict[str, int]:
     """Returns the counts of ``count_sb3`` for a model of SBX."""
     import jax
 
-    states = [getattr(model.policy, name) for name in ("actor_state", "vf_state", "qf_state") if hasattr(model.policy, name)]
+    states = [
+        getattr(model.policy, name) for name in ("actor_state", "vf_state", "qf_state") if hasattr(model.policy, name)
+    ]
     return {
         "parameters": sum(array.size for state in states for array in jax.tree.leaves(state.params)),
         "optimizer_steps": max(int(state.step) for state in states),

@@ -95,7 +95,12 @@ def play(size: int, topology: str, seed: int, dead_s: float, short: bool) -> tup
         node.learner.vector += noise
         cluster.ledger.moved(noise)
     at_start = cluster.distance()
-    began, messages, sampled, sampled_bytes = cluster.now, cluster.network.sent.total(), cluster.network.coded, cluster.network.coded_bytes
+    began, messages, sampled, sampled_bytes = (
+        cluster.now,
+        cluster.network.sent.total(),
+        cluster.network.coded,
+        cluster.network.coded_bytes,
+    )
     if not short and cut_and_crash(cluster, watch, rng) < NEAR * at_start:
         problems.append("the cut did not keep the two sides apart")
     healed, applied = cluster.now, cluster.counter("applied")
@@ -104,7 +109,9 @@ def play(size: int, topology: str, seed: int, dead_s: float, short: bool) -> tup
     rounds = (cluster.counter("applied") - applied) / size
     limit = ROUNDS.get(topology, ROUNDS_ELSE)
     if cluster.distance() > NEAR * at_start:
-        problems.append(f"the distance is {cluster.distance() / at_start:.2%} of that at the start after {rounds:.1f} rounds")
+        problems.append(
+            f"the distance is {cluster.distance() / at_start:.2%} of that at the start after {rounds:.1f} rounds"
+        )
     elif rounds > limit:
         problems.append(f"{rounds:.1f} rounds, {limit:g} are allowed")
     bound = max(map(len, cluster.topology.adjacency))
@@ -145,7 +152,9 @@ def main() -> int:
     parser.add_argument("--topologies", default="full,exponential")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--dead-s", type=float, default=GossipSettings().dead_s)
-    parser.add_argument("--short", action="store_true", help="skip the partition and the crashes; meant for very large clusters")
+    parser.add_argument(
+        "--short", action="store_true", help="skip the partition and the crashes; meant for very large clusters"
+    )
     arguments = parser.parse_args()
     print(HEADER)
     print("|---" * HEADER.count(" |") + "|", flush=True)

@@ -125,14 +125,18 @@ class Simulation:
         self._rng = rng
         self._return = np.zeros(arm.envs)
         self._discounted = np.zeros(arm.envs)
-        self._reward_sums = np.outer([1e-4, 0.0, 1e-4], np.ones(arm.envs))  # sums of 1, R and R^2 of the discounted returns R
+        self._reward_sums = np.outer(
+            [1e-4, 0.0, 1e-4], np.ones(arm.envs)
+        )  # sums of 1, R and R^2 of the discounted returns R
 
     def collect(self, networks: Any, sums: Array) -> Array:
         """Returns each node's part [N, steps, columns]: observation, action, log-probability, value and return."""
         nodes, envs = self._arm.nodes, self._arm.envs
 
         def outputs(name: str, observations: Array) -> Array:
-            return mlp(networks[name], normalised(sums, observations.reshape(nodes, envs // nodes, -1))).reshape(envs, -1)
+            return mlp(networks[name], normalised(sums, observations.reshape(nodes, envs // nodes, -1))).reshape(
+                envs, -1
+            )
 
         log_std = np.repeat(networks["log_std"], envs // nodes, axis=0)
         rows, rewards, ends = [], [], []
@@ -140,7 +144,9 @@ class Simulation:
             noise = self._rng.normal(size=log_std.shape)
             actions = outputs("policy", self.observations) + np.exp(log_std) * noise
             log_probabilities = (-0.5 * noise**2 - log_std).sum(-1, keepdims=True)
-            rows.append(np.hstack([self.observations, actions, log_probabilities, outputs("critic", self.observations)]))
+            rows.append(
+                np.hstack([self.observations, actions, log_probabilities, outputs("critic", self.observations)])
+            )
             self.observations, reward, terminated, truncated, _ = self.envs.step(np.clip(actions, -1, 1))
             self._return += reward
             reward = self._scaled(reward)
@@ -186,10 +192,14 @@ def make_update(unravel: Any, size: int, arm: Arm) -> Any:
         clipped = old_values + jnp.clip(values - old_values, -CLIP, CLIP)
         return 0.25 * jnp.maximum((returns - values) ** 2, (returns - clipped) ** 2).mean() - objective.mean()
 
-    def step(batches: Array, lr: float, state: tuple[Array, ...], inputs: tuple[Array, ...]) -> tuple[tuple[Array, ...], None]:
+    def step(
+        batches: Array, lr: float, state: tuple[Array, ...], inputs: tuple[Array, ...]
+    ) -> tuple[tuple[Array, ...], None]:
         parameters, first, second, steps, mean_square = state
         indices, is_active, partners = inputs
-        gradients = jax.vmap(lambda own, batch, chosen: jax.grad(loss)(own, batch[chosen]))(parameters, batches, indices)
+        gradients = jax.vmap(lambda own, batch, chosen: jax.grad(loss)(own, batch[chosen]))(
+            parameters, batches, indices
+        )
         square = (gradients**2).sum(1, keepdims=True)
         # A node with a share of the minibatch estimates the norm of the whole from its last shares.
         mean_square = jnp.where(mean_square > 0, mean_square + (square - mean_square) / arm.nodes, square)
@@ -295,7 +305,9 @@ def train(task: str, arm: Arm, seed: int, env_steps: int) -> dict[str, float]:
             batches[node, : len(steps)] = np.column_stack([inputs, steps[:, size:], advantages])
             sums[node] += [np.full(size, len(steps)), observations.sum(0), (observations**2).sum(0)]
         lr = LR * (1 - number * BATCH / SCHEDULE_STEPS) * math.sqrt(arm.nodes if arm.divides else 1)
-        parameters, *optimizer = map(np.array, update(models, batches, lr, plan_steps(rng, arm, [len(steps) for steps in received])))
+        parameters, *optimizer = map(
+            np.array, update(models, batches, lr, plan_steps(rng, arm, [len(steps) for steps in received]))
+        )
         models = Models(parameters, sums, *optimizer)
         if is_absent and arm.absent == "copies":
             donor = rng.integers(1, arm.nodes)
@@ -306,7 +318,10 @@ def train(task: str, arm: Arm, seed: int, env_steps: int) -> dict[str, float]:
             for array in (models.parameters, models.sums):
                 array[:] = (array + array[partners]) / 2
     networks = jax.tree.map(np.asarray, unravel_all(models.parameters))
-    return {"last_half": round(float(np.mean(simulation.returns)), 1), "evaluation": round(evaluate(task, seed, networks, models.sums), 1)}
+    return {
+        "last_half": round(float(np.mean(simulation.returns)), 1),
+        "evaluation": round(evaluate(task, seed, networks, models.sums), 1),
+    }
 
 
 def ratio_interval(pairs: list[Array]) -> Array:
@@ -320,7 +335,9 @@ def ratio_interval(pairs: list[Array]) -> Array:
         return np.mean([np.divide(*sample.mean(0)) for sample in samples], axis=0)
 
     rng = np.random.default_rng(0)
-    low, high = np.percentile([ratio([rng.choice(pair, len(pair)) for pair in pairs]) for _ in range(RESAMPLES)], [5, 95], axis=0)
+    low, high = np.percentile(
+        [ratio([rng.choice(pair, len(pair)) for pair in pairs]) for _ in range(RESAMPLES)], [5, 95], axis=0
+    )
     return np.array([low, ratio(pairs), high])
 
 

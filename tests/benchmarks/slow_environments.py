@@ -33,7 +33,9 @@ class Slowed(VectorWrapper):
         real_time: Whether the time since the last step counts towards the duration, as for a robot or a free-running simulator.
     """
 
-    def __init__(self, env: VectorEnv[Any, Any, Any], seconds: float, pareto: float = 0.0, real_time: bool = False) -> None:
+    def __init__(
+        self, env: VectorEnv[Any, Any, Any], seconds: float, pareto: float = 0.0, real_time: bool = False
+    ) -> None:
         super().__init__(env)
         self._seconds = seconds * float(os.environ.get(SLOWNESS_VARIABLE, "1"))
         self._pareto = pareto
@@ -48,11 +50,20 @@ class Slowed(VectorWrapper):
         return self.env.step(actions)
 
 
-def cartpole(num_envs: int, step_s: float = 0.002, pareto: float = 0.0, real_time: bool = False) -> VectorEnv[Any, Any, Any]:
-    return Slowed(gymnasium.make_vec("CartPole-v1", num_envs=num_envs, vectorization_mode="vector_entry_point"), step_s, pareto, real_time)
+def cartpole(
+    num_envs: int, step_s: float = 0.002, pareto: float = 0.0, real_time: bool = False
+) -> VectorEnv[Any, Any, Any]:
+    return Slowed(
+        gymnasium.make_vec("CartPole-v1", num_envs=num_envs, vectorization_mode="vector_entry_point"),
+        step_s,
+        pareto,
+        real_time,
+    )
 
 
 def pong(num_envs: int, step_s: float = 0.02) -> VectorEnv[Any, Any, Any]:
     """Returns slow Pong environments with raw rewards. Reward clipping is left to the algorithm."""
     same_step = AutoresetMode.SAME_STEP
-    return Slowed(AtariVectorEnv("pong", num_envs, num_threads=1, autoreset_mode=same_step, reward_clipping=False), step_s)
+    return Slowed(
+        AtariVectorEnv("pong", num_envs, num_threads=1, autoreset_mode=same_step, reward_clipping=False), step_s
+    )

@@ -64,7 +64,12 @@ def endless(config: Config) -> Config:
 
 
 def measure_nodes(
-    config: Config, nodes: int, *, seconds: float, warmup_s: float, variables: Mapping[int, Mapping[str, str]] | None = None
+    config: Config,
+    nodes: int,
+    *,
+    seconds: float,
+    warmup_s: float,
+    variables: Mapping[int, Mapping[str, str]] | None = None,
 ) -> list[LearnerSpeed]:
     """Runs ``nodes`` nodes, measures ``seconds`` after ``warmup_s`` seconds of training, and stops them.
 
@@ -78,7 +83,9 @@ def measure_nodes(
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
         run_file, hosts = Path(folder, "run.toml"), Path(folder, "hosts.txt")
         run_file.write_text(endless(config).to_toml(), encoding="utf-8")
-        hosts.write_text("".join(f"{name} 127.0.0.1:{port}\n" for name, port in zip(names, free_ports(nodes), strict=True)))
+        hosts.write_text(
+            "".join(f"{name} 127.0.0.1:{port}\n" for name, port in zip(names, free_ports(nodes), strict=True))
+        )
         programs = [node_program(Path(folder), name, variables=own.get(rank, {})) for rank, name in enumerate(names)]
         return measure(programs, seconds=seconds, warmup_s=warmup_s)
 
@@ -88,7 +95,11 @@ def node_program(
 ) -> Program:
     """Returns the program of the node ``name``, which reads hosts.txt and run.toml in ``folder``."""
     files = ["--peers", f"{folder}/hosts.txt", f"{folder}/run.toml", "--run-dir", f"{folder}/run"]
-    return Program([*zpala, "node", *files, "--name", name, *options], folder / "run/nodes" / name / "metrics.jsonl", variables or {})
+    return Program(
+        [*zpala, "node", *files, "--name", name, *options],
+        folder / "run/nodes" / name / "metrics.jsonl",
+        variables or {},
+    )
 
 
 def measure(programs: Sequence[Program], *, seconds: float, warmup_s: float) -> list[LearnerSpeed]:
@@ -101,13 +112,21 @@ def measure(programs: Sequence[Program], *, seconds: float, warmup_s: float) -> 
     with tempfile.NamedTemporaryFile() as output, ExitStack() as stack:
         children = []
         for program in programs:
-            child = ChildProcess(run_program, program.command, stdout=output.fileno(), stderr=output.fileno(), variables=program.variables)
+            child = ChildProcess(
+                run_program,
+                program.command,
+                stdout=output.fileno(),
+                stderr=output.fileno(),
+                variables=program.variables,
+            )
             children.append(stack.enter_context(child))
         while not all(intervals := [measured_rows(_rows(program.metrics), seconds, warmup_s) for program in programs]):
             statuses = [child.poll() for child in children]
             if time.monotonic() > deadline or any(status is not None for status in statuses):
                 text = Path(output.name).read_text(encoding="utf-8", errors="replace")
-                raise RuntimeError(f"no speed was measured. The exit statuses are {statuses}, and the output was:\n{text}")
+                raise RuntimeError(
+                    f"no speed was measured. The exit statuses are {statuses}, and the output was:\n{text}"
+                )
             time.sleep(ROW_INTERVAL_S)
         for child in children:
             child.send_signal(signal.SIGTERM)  # nodes write their checkpoints

@@ -66,12 +66,16 @@ def train(library: str, seed: int, env_steps: int, folder: Path) -> list[Model]:
     output = folder / "output"
     output.mkdir(parents=True)
     run_file = folder / "run.toml"
-    run_file.write_text(load_config(ROOT / "examples" / "traffic_lights.toml", settings, {}).to_toml(), encoding="utf-8")
+    run_file.write_text(
+        load_config(ROOT / "examples" / "traffic_lights.toml", settings, {}).to_toml(), encoding="utf-8"
+    )
     if library == "zpala":
         command = ["zpala", "launch", str(run_file), "-n", "1", "--run-dir", str(output)]
     else:
         command = ["tests.benchmarks.traffic_lights_sb3", str(run_file), str(output)]
-    process = subprocess.run([sys.executable, "-m", *command], cwd=ROOT, capture_output=True, text=True, timeout=TRAINING_TIMEOUT_S)
+    process = subprocess.run(
+        [sys.executable, "-m", *command], cwd=ROOT, capture_output=True, text=True, timeout=TRAINING_TIMEOUT_S
+    )
     if process.returncode != 0:
         raise RuntimeError(f"{library} ended with status {process.returncode}:\n{process.stdout}{process.stderr}")
 
@@ -80,7 +84,9 @@ def train(library: str, seed: int, env_steps: int, folder: Path) -> list[Model]:
 
     if library == "zpala":
         files = output.glob("nodes/*/checkpoints/*/model.safetensors")
-        return sorted(Model(seconds(file), load_checkpoint(file.parent).state["env_steps"], file.parent) for file in files)
+        return sorted(
+            Model(seconds(file), load_checkpoint(file.parent).state["env_steps"], file.parent) for file in files
+        )
     return sorted(Model(seconds(file), int(file.name), file) for file in output.iterdir())
 
 
@@ -102,7 +108,9 @@ def policy_of(name: str, path: Path | None) -> Callable[[ByAgent], ByAgent]:
         generator = np.random.default_rng(0)
         return lambda observations: {agent: generator.integers(2) for agent in observations}
     if name == "busier street":  # Entries 3 to 6 are the densities of the two lanes of each street.
-        return lambda observations: {agent: np.argmax([lanes[3:5].sum(), lanes[5:7].sum()]) for agent, lanes in observations.items()}
+        return lambda observations: {
+            agent: np.argmax([lanes[3:5].sum(), lanes[5:7].sum()]) for agent, lanes in observations.items()
+        }
     assert path is not None
     if name == "zpala":
         return zpala.load_policy(path, trust=True)
@@ -128,7 +136,9 @@ def evaluate(name: str, path: Path | None, episodes: int) -> Result:
                 observations, _, _, _, infos = lights.step(policy(observations))
                 if episode == 0 and lights.simulator.sim_step == SNAPSHOT_S:
                     vehicle = lights.simulator.sumo.vehicle
-                    vehicles = np.round([(*vehicle.getPosition(car), vehicle.getSpeed(car)) for car in vehicle.getIDList()], 2).tolist()
+                    vehicles = np.round(
+                        [(*vehicle.getPosition(car), vehicle.getSpeed(car)) for car in vehicle.getIDList()], 2
+                    ).tolist()
             waiting_times.append(infos[lights.possible_agents[0]]["waiting_time"])
     return {"waiting_time": round(statistics.fmean(waiting_times), 2), "vehicles": vehicles}
 
@@ -138,16 +148,25 @@ def compare(seeds: Sequence[int], env_steps: int, episodes: int, folder: Path) -
     facts = machine()
     models = {}
     for index, seed in enumerate(seeds):
-        for library in LIBRARIES if index % 2 == 0 else reversed(LIBRARIES):  # A drift of the machine's speed then cancels.
+        for library in (
+            LIBRARIES if index % 2 == 0 else reversed(LIBRARIES)
+        ):  # A drift of the machine's speed then cancels.
             models[library, seed] = spaced(train(library, seed, env_steps, folder / f"{library}-{seed}"))
             print(f"{library}, seed {seed}: trained in {models[library, seed][-1].seconds:.0f} s", flush=True)
 
     with ProcessPoolExecutor(facts["cores"], multiprocessing.get_context("spawn")) as pool:
         controls = {name: pool.submit(evaluate, name, None, episodes) for name in CONTROLS}
-        scores = {model: pool.submit(evaluate, library, model.path, episodes) for (library, _), run in models.items() for model in run}
+        scores = {
+            model: pool.submit(evaluate, library, model.path, episodes)
+            for (library, _), run in models.items()
+            for model in run
+        }
     runs = []
     for (library, seed), run in models.items():
-        curve = [{"seconds": m.seconds, "env_steps": m.env_steps, "waiting_time": scores[m].result()["waiting_time"]} for m in run]
+        curve = [
+            {"seconds": m.seconds, "env_steps": m.env_steps, "waiting_time": scores[m].result()["waiting_time"]}
+            for m in run
+        ]
         runs.append({"library": library, "seed": seed, "curve": curve})
     return {
         "machine": facts,
@@ -163,13 +182,23 @@ def compare(seeds: Sequence[int], env_steps: int, episodes: int, folder: Path) -
 
 def report(result: Result) -> str:
     """Return the waiting times of the controls, and a Markdown table of the runs."""
-    lines = [f"{name}: {waiting_time:.1f} s of waiting per vehicle" for name, waiting_time in result["controls"].items()]
-    heads = ["library", "seed", *(f"below {name} of fixed-time" for name in THRESHOLDS), "whole training", "final waiting time"]
+    lines = [
+        f"{name}: {waiting_time:.1f} s of waiting per vehicle" for name, waiting_time in result["controls"].items()
+    ]
+    heads = [
+        "library",
+        "seed",
+        *(f"below {name} of fixed-time" for name in THRESHOLDS),
+        "whole training",
+        "final waiting time",
+    ]
     rows = [heads, ["---"] * len(heads)]
     for run in sorted(result["runs"], key=lambda run: LIBRARIES.index(run["library"])):
         row = [run["library"], str(run["seed"])]
         for share in THRESHOLDS.values():
-            below = [point for point in run["curve"] if point["waiting_time"] < share * result["controls"]["fixed-time"]]
+            below = [
+                point for point in run["curve"] if point["waiting_time"] < share * result["controls"]["fixed-time"]
+            ]
             row.append(f"after {below[0]['seconds']:.1f} s" if below else "never")
         last = run["curve"][-1]
         rows.append([*row, f"{last['seconds']:.1f} s", f"{last['waiting_time']:.1f} s"])
@@ -194,19 +223,30 @@ def draw(result: Result, file: Path) -> None:
         axes.set(title=f"{title}\n{snapshot['waiting_time']:.0f} s of waiting per vehicle")
         axes.axis("equal")
         axes.set_axis_off()
-    maps[0].legend(loc="upper center", bbox_to_anchor=(1, 0), ncols=2, frameon=False, markerscale=2).set_in_layout(False)
+    maps[0].legend(loc="upper center", bbox_to_anchor=(1, 0), ncols=2, frameon=False, markerscale=2).set_in_layout(
+        False
+    )
 
     for name, style in zip(CONTROLS, ("-", "--", ":"), strict=True):
         curves.axhline(result["controls"][name], color="0.35", linestyle=style, linewidth=1)
-        curves.text(1.01, result["controls"][name], name, transform=curves.get_yaxis_transform(), color="0.35", va="center")
+        curves.text(
+            1.01, result["controls"][name], name, transform=curves.get_yaxis_transform(), color="0.35", va="center"
+        )
     colours = dict(zip(LIBRARIES, ("#0072B2", "#E69F00"), strict=True))
     lines = {}
     for run in result["runs"]:
         minutes = [point["seconds"] / 60 for point in run["curve"]]
         waiting_times = [point["waiting_time"] for point in run["curve"]]
-        (lines[run["library"]],) = curves.plot(minutes, waiting_times, ".-", color=colours[run["library"]], linewidth=1.2)
+        (lines[run["library"]],) = curves.plot(
+            minutes, waiting_times, ".-", color=colours[run["library"]], linewidth=1.2
+        )
     curves.legend(lines.values(), lines.keys(), loc="lower right", ncols=2, frameon=False)
-    curves.set(xlabel="minutes since the command started", ylabel="waiting time per vehicle (s)", xlim=(0, None), ylim=(0, None))
+    curves.set(
+        xlabel="minutes since the command started",
+        ylabel="waiting time per vehicle (s)",
+        xlim=(0, None),
+        ylim=(0, None),
+    )
     curves.spines[["top", "right"]].set_visible(False)
     figure.savefig(file, metadata={"Software": None})
 

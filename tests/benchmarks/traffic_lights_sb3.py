@@ -40,7 +40,9 @@ class Simulations(SB3VecEnvWrapper):
 def train(settings: dict[str, Any], folder: Path) -> None:
     algorithm, network, environment = settings["algorithm"], settings["network"], settings["environment"]
     lights = supersuit.pettingzoo_env_to_vec_env_v1(TrafficLights(**environment["args"]))
-    simulations = Simulations(supersuit.concat_vec_envs_v1(lights, environment["num_envs"], num_cpus=environment["num_envs"]))
+    simulations = Simulations(
+        supersuit.concat_vec_envs_v1(lights, environment["num_envs"], num_cpus=environment["num_envs"])
+    )
     torch.set_num_threads(1)
     model = PPO(
         "MlpPolicy",

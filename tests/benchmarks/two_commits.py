@@ -26,14 +26,24 @@ import numpy as np
 from zpala.network.binding import free_ports
 from zpala.runs.metrics_log import read_rows
 
-UNEVEN = ("--env", "tests/benchmarks/uneven_simulator.py:Uneven", "--env-arg", "id=Pendulum-v1", "--env-arg", "step_s=0.002")
+UNEVEN = (
+    "--env",
+    "tests/benchmarks/uneven_simulator.py:Uneven",
+    "--env-arg",
+    "id=Pendulum-v1",
+    "--env-arg",
+    "step_s=0.002",
+)
 # The env_steps and the arguments of each task.
 TASKS = {
     "halfcheetah": (14_336, ["--preset", "ppo-mujoco", "--env", "HalfCheetah-v5"]),
     "cartpole": (90_000, ["examples/cartpole.toml"]),
     "uneven": (6_144, [*UNEVEN, "--num-envs", "8", "--algorithm", "ppo"]),
     "pong": (8_000, ["examples/pong.toml"]),
-    "sumo": (7_168, ["examples/traffic_lights.toml", "--set", "run.eval_every=none", "--set", "run.best_by=max return"]),
+    "sumo": (
+        7_168,
+        ["examples/traffic_lights.toml", "--set", "run.eval_every=none", "--set", "run.best_by=max return"],
+    ),
 }
 
 
@@ -45,7 +55,9 @@ def speed(checkout: Path, task: str, by_cpu: bool) -> float:
         place = ["--peers", f"{folder}/hosts.txt", "--run-dir", f"{folder}/run"]
         settings = ["--total-env-steps", str(env_steps), "--set", "node.compile=false"]
         command = [sys.executable, "-m", "zpala", "node", *arguments, *place, *settings]
-        subprocess.run(command, cwd=checkout, env={**os.environ, "PYTHONPATH": str(checkout)}, capture_output=True, check=True)
+        subprocess.run(
+            command, cwd=checkout, env={**os.environ, "PYTHONPATH": str(checkout)}, capture_output=True, check=True
+        )
         rows: list[Any] = list(read_rows(Path(folder, "run/nodes/n0/metrics.jsonl")))
     intervals_s = np.diff([0.0, *(row["time_s"] for row in rows)])
     shares = [row["system/cpu_share"] if by_cpu else 1.0 for row in rows]

@@ -130,7 +130,11 @@ def speed(trainer: str, seconds: float) -> dict[str, object]:
         raise RuntimeError(f"{trainer} ended too early")
     busy_s = np.clip(calls["start"] + calls["duration"], begin, end) - np.clip(calls["start"], begin, end)
     steps = np.count_nonzero(is_step & (calls["start"] >= begin) & (calls["start"] < end))
-    return {"trainer": trainer, "env_steps_per_s": round(steps / seconds, 1), "share": round(busy_s.sum() / INSTANCES / seconds, 3)}
+    return {
+        "trainer": trainer,
+        "env_steps_per_s": round(steps / seconds, 1),
+        "share": round(busy_s.sum() / INSTANCES / seconds, 3),
+    }
 
 
 def learning(name: str, uneven: bool, seed: int) -> dict[str, object]:

@@ -33,7 +33,10 @@ def test_launch_passes_the_number_of_nodes_and_its_status(run: Run, monkeypatch:
         return launch.Outcome(Path("run"), 7)
 
     monkeypatch.setattr(launch, "launch", record)
-    assert run("launch", str(ROOT / "examples/cartpole.toml"), "-n", "3", "--seed", "5", "--target-return", "475", "-v")[0] == 7
+    assert (
+        run("launch", str(ROOT / "examples/cartpole.toml"), "-n", "3", "--seed", "5", "--target-return", "475", "-v")[0]
+        == 7
+    )
     ((config, nodes),) = calls
     assert (nodes, config.run.seed, config.run.target_return) == (3, 5, 475)
 
@@ -56,18 +59,38 @@ CHOICES, PARTS, UNBOUNDED = (f"tests.rl.scripted_spaces:make_{name}" for name in
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        (("--env", "Pendulum-v1"), ("algorithm.name: ", "supports only Discrete actions", "box 1: -2 to 2", "Use ", *POLICIES)),
-        (("--env", CHOICES), ("algorithm.name: ", "supports only Discrete actions", "multi_discrete 2,3", "Use ", *POLICIES)),
-        (("--set", "network.lstm_size=8"), ("network.lstm_size: ", "can't use an LSTM", "Set it to 0, or use ", *POLICIES)),
+        (
+            ("--env", "Pendulum-v1"),
+            ("algorithm.name: ", "supports only Discrete actions", "box 1: -2 to 2", "Use ", *POLICIES),
+        ),
+        (
+            ("--env", CHOICES),
+            ("algorithm.name: ", "supports only Discrete actions", "multi_discrete 2,3", "Use ", *POLICIES),
+        ),
+        (
+            ("--set", "network.lstm_size=8"),
+            ("network.lstm_size: ", "can't use an LSTM", "Set it to 0, or use ", *POLICIES),
+        ),
         (("--set", "network.separate_critic=true"), ("network.separate_critic: ", "no critic", "auto")),
         (("--set", "network.squash_actions=true"), ("network.squash_actions: ", "discrete 2", "Set it to false")),
         (("--set", "network.name=nature_cnn"), ("network: nature_cnn needs images", "Use mlp for vectors")),
     ],
 )
 def test_unsupported_combinations_with_action_values_are_rejected(
-    run: Run, name: str, options: tuple[str, ...], words: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run,
+    name: str,
+    options: tuple[str, ...],
+    words: tuple[str, ...],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    refused(run, ("--algorithm", name, *options), (name, *words) if words[0] == "algorithm.name: " else words, tmp_path, monkeypatch)
+    refused(
+        run,
+        ("--algorithm", name, *options),
+        (name, *words) if words[0] == "algorithm.name: " else words,
+        tmp_path,
+        monkeypatch,
+    )
 
 
 @pytest.mark.parametrize("name", POLICIES)
@@ -75,15 +98,29 @@ def test_unsupported_combinations_with_action_values_are_rejected(
     ("options", "words"),
     [
         (("--set", "network.dueling=true"), ("network.dueling: ", "doesn't learn action values", "Set it to false")),
-        (("--set", "network.critic_layer_norm=true"), ("network.critic_layer_norm: ", "only the critics of sac", "Set it to false")),
+        (
+            ("--set", "network.critic_layer_norm=true"),
+            ("network.critic_layer_norm: ", "only the critics of sac", "Set it to false"),
+        ),
         (("--set", "network.squash_actions=true"), ("network.squash_actions: ", "discrete 2", "Set it to false")),
-        (("--env", CHOICES, "--set", "network.squash_actions=true"), ("network.squash_actions: ", "multi_discrete 2,3")),
-        (("--env", PARTS, "--set", "network.name=nips_cnn"), ("network: nips_cnn needs images", "doesn't have", "Use mlp for vectors")),
+        (
+            ("--env", CHOICES, "--set", "network.squash_actions=true"),
+            ("network.squash_actions: ", "multi_discrete 2,3"),
+        ),
+        (
+            ("--env", PARTS, "--set", "network.name=nips_cnn"),
+            ("network: nips_cnn needs images", "doesn't have", "Use mlp for vectors"),
+        ),
         (("--set", "network.name=impala_resnet"), ("network: impala_resnet needs images", "Use mlp for vectors")),
     ],
 )
 def test_unsupported_combinations_with_a_policy_are_rejected(
-    run: Run, name: str, options: tuple[str, ...], words: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run,
+    name: str,
+    options: tuple[str, ...],
+    words: tuple[str, ...],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     refused(run, ("--algorithm", name, *options), words, tmp_path, monkeypatch)
 
@@ -91,13 +128,27 @@ def test_unsupported_combinations_with_a_policy_are_rejected(
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        (("--env", "CartPole-v1"), ("algorithm.name: sac supports only Box actions with finite bounds", "discrete 2", "Use ", *POLICIES)),
+        (
+            ("--env", "CartPole-v1"),
+            ("algorithm.name: sac supports only Box actions with finite bounds", "discrete 2", "Use ", *POLICIES),
+        ),
         (
             ("--env", UNBOUNDED),
-            ("algorithm.name: sac supports only Box actions with finite bounds", "box 1: -inf to inf", "Use ", *POLICIES),
+            (
+                "algorithm.name: sac supports only Box actions with finite bounds",
+                "box 1: -inf to inf",
+                "Use ",
+                *POLICIES,
+            ),
         ),
-        (("--env", "Pendulum-v1", "--set", "network.lstm_size=8"), ("network.lstm_size: ", "can't use an LSTM", "Set it to 0")),
-        (("--env", "Pendulum-v1", "--set", "network.separate_critic=false"), ("network.separate_critic: ", "always", "Set it to auto")),
+        (
+            ("--env", "Pendulum-v1", "--set", "network.lstm_size=8"),
+            ("network.lstm_size: ", "can't use an LSTM", "Set it to 0"),
+        ),
+        (
+            ("--env", "Pendulum-v1", "--set", "network.separate_critic=false"),
+            ("network.separate_critic: ", "always", "Set it to auto"),
+        ),
     ],
 )
 def test_unsupported_combinations_with_sac_are_rejected(
@@ -106,11 +157,21 @@ def test_unsupported_combinations_with_sac_are_rejected(
     refused(run, ("--algorithm", "sac", *options), words, tmp_path, monkeypatch)
 
 
-def test_launch_reports_errors_of_the_users_own_algorithm(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    refused(run, ("--algorithm", "values.py:Unlicensed"), ("Unlicensed: ValueError: no licence", "values.py:"), tmp_path, monkeypatch)
+def test_launch_reports_errors_of_the_users_own_algorithm(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refused(
+        run,
+        ("--algorithm", "values.py:Unlicensed"),
+        ("Unlicensed: ValueError: no licence", "values.py:"),
+        tmp_path,
+        monkeypatch,
+    )
 
 
-def refused(run: Run, options: Sequence[str], words: Sequence[str], folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def refused(
+    run: Run, options: Sequence[str], words: Sequence[str], folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """``zpala launch`` says why in one paragraph, and makes nothing."""
     (folder / "values.py").write_text(VALUES)
     monkeypatch.chdir(folder)
@@ -162,7 +223,9 @@ def test_status_without_hosts_checks_this_machine(run: Run, tmp_path: Path, monk
 
 
 def test_the_module_is_the_command() -> None:
-    done = subprocess.run([sys.executable, "-m", "zpala", "plot", "absent"], capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run(
+        [sys.executable, "-m", "zpala", "plot", "absent"], capture_output=True, text=True, timeout=30, check=False
+    )
     assert done.returncode == ExitCode.USAGE
     assert done.stderr.startswith("zpala: absent")
 
@@ -228,11 +291,15 @@ def test_an_environment_that_does_not_exist_is_exit_2_with_the_closest(run: Run)
     assert "ALE/Pong-v5" in run("env", "list", "pong")[1]
 
 
-def test_launch_refuses_a_replay_beyond_the_memory_of_all_its_nodes(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_launch_refuses_a_replay_beyond_the_memory_of_all_its_nodes(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """9 of 10 free GB for three nodes, of which each needs half a GB for itself: 2.5 GB each."""
     monkeypatch.setattr("zpala.system.memory.free_bytes", lambda: 10_000_000_000)
     folder = tmp_path / "run"
-    status, _, text = run("launch", "-n", "3", "--algorithm", "dqn", "--set", "algorithm.capacity=100_000_000", "--run-dir", str(folder))
+    status, _, text = run(
+        "launch", "-n", "3", "--algorithm", "dqn", "--set", "algorithm.capacity=100_000_000", "--run-dir", str(folder)
+    )
     assert status == ExitCode.USAGE
     said = re.search(
         r"algorithm.capacity = 100,000,000 env_steps of CartPole-v1 need .* GB of memory, but this node may use 2.5 GB.* about ([\d,]+)",

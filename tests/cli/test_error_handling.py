@@ -34,9 +34,18 @@ from zpala.rl.registry import ALGORITHMS
         (["launch", "--env", "CartPol-v1", "-n", "2"], ["environment.id", "CartPole-v1"]),
         (["launch", "--algorithm", "ppp", "-n", "2"], ["--algorithm", ", ".join(ALGORITHMS), "Did you mean 'ppo'"]),
         (["launch", "--algorithm", "absent.py:Mine", "-n", "2"], ["algorithm.name: ", "absent.py:Mine: file "]),
-        (["launch", "--algorithm", "tests.rl.scripted:GuessEnv", "-n", "2"], ["GuessEnv", "not a subclass of Algorithm"]),
-        (["launch", "--set", "algorithm.speed=3", "-n", "2"], ["--set algorithm.speed: unknown field 'speed' in [algorithm] of a2c"]),
-        (["launch", "--set", "network.name=nature_cnn", "-n", "2"], ["network: nature_cnn needs images", "Use mlp for vectors"]),
+        (
+            ["launch", "--algorithm", "tests.rl.scripted:GuessEnv", "-n", "2"],
+            ["GuessEnv", "not a subclass of Algorithm"],
+        ),
+        (
+            ["launch", "--set", "algorithm.speed=3", "-n", "2"],
+            ["--set algorithm.speed: unknown field 'speed' in [algorithm] of a2c"],
+        ),
+        (
+            ["launch", "--set", "network.name=nature_cnn", "-n", "2"],
+            ["network: nature_cnn needs images", "Use mlp for vectors"],
+        ),
     ],
 )
 def test_wrong_input_is_one_paragraph_and_exit_2(
@@ -53,7 +62,9 @@ def test_wrong_input_is_one_paragraph_and_exit_2(
     assert not list(tmp_path.iterdir()), "nothing was started, nothing was written"
 
 
-@pytest.mark.parametrize("error", [BrokenPipeError("gone"), EOFError("gone"), SystemExit("gone")], ids=lambda error: type(error).__name__)
+@pytest.mark.parametrize(
+    "error", [BrokenPipeError("gone"), EOFError("gone"), SystemExit("gone")], ids=lambda error: type(error).__name__
+)
 def test_an_error_of_an_environment_is_never_taken_for_an_end_of_zpala(error: BaseException) -> None:
     app = typer.Typer()
 

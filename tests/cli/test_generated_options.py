@@ -11,7 +11,9 @@ from tests.cli.helpers import Run
 from zpala.config.sections import Config
 
 
-def test_every_option_of_the_issue_reaches_its_setting(run: Run, started: list[tuple[Config, Path]], tmp_path: Path) -> None:
+def test_every_option_of_the_issue_reaches_its_setting(
+    run: Run, started: list[tuple[Config, Path]], tmp_path: Path
+) -> None:
     options = (
         "--env pong --algorithm a2c --total-env-steps 1000 --num-envs 8 --num-steps 7 --lr 1e-3 --seed 9 --device cpu --topology ring "
         "--max-staleness 32 "
@@ -23,11 +25,20 @@ def test_every_option_of_the_issue_reaches_its_setting(run: Run, started: list[t
     assert status == 0
     ((config, peers),) = started
     assert peers == Path("hosts.txt")
-    assert (config.environment.id, config.environment.num_envs, config.environment.args) == ("pong", 8, {"size": 3, "kind": "small"})
+    assert (config.environment.id, config.environment.num_envs, config.environment.args) == (
+        "pong",
+        8,
+        {"size": 3, "kind": "small"},
+    )
     assert (config.run.total_env_steps, config.run.seed, config.run.target_return) == (1000, 9, 475)
     assert config.run.directory == tmp_path / "r"
     assert (config.algorithm.name, config.algorithm.num_steps, config.algorithm.lr) == ("a2c", 7, 1e-3)
-    assert (config.node.device, config.node.listen, config.node.name, config.node.insecure) == ("cpu", "127.0.0.1:1", "n3", True)
+    assert (config.node.device, config.node.listen, config.node.name, config.node.insecure) == (
+        "cpu",
+        "127.0.0.1:1",
+        "n3",
+        True,
+    )
     assert (config.gossip.topology, config.gossip.max_staleness, config.gossip.enabled) == ("ring", 32, False)
     assert (config.gossip.wait_for, config.gossip.start_timeout_s, config.gossip.dead_s) == (2, 5, 11)
     assert config.network.hidden_sizes == (8,)
@@ -65,7 +76,9 @@ def test_names_that_users_of_other_code_bases_know(run: Run, started: list[tuple
     assert "--total-timesteps" not in run("node", "--help")[1]
 
 
-def test_the_environment_variable_is_read(run: Run, started: list[tuple[Config, Path]], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_environment_variable_is_read(
+    run: Run, started: list[tuple[Config, Path]], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("ZPALA_PEERS", "from-variable.txt")
     monkeypatch.setenv("ZPALA_LR", "0.25")
     assert run("node")[0] == 0
@@ -75,7 +88,11 @@ def test_the_environment_variable_is_read(run: Run, started: list[tuple[Config, 
 
 @pytest.mark.parametrize(
     ("option", "setting"),
-    [("--num-minibatches", "algorithm.minibatch_size"), ("--learning-rate", "algorithm.lr"), ("--target-kl", "algorithm.target_kl")],
+    [
+        ("--num-minibatches", "algorithm.minibatch_size"),
+        ("--learning-rate", "algorithm.lr"),
+        ("--target-kl", "algorithm.target_kl"),
+    ],
 )
 def test_an_unknown_option_is_shown_its_setting(run: Run, option: str, setting: str) -> None:
     status, _, error = run("config", "show", option, "4")

@@ -33,8 +33,12 @@ def test_every_option_is_shown_whole(run: Run, words: str) -> None:
     assert status == 0
     assert max(map(len, text.splitlines())) <= 80
     assert "<bool>" not in text
-    options = [option for option in dict(commands())[words].params if option.param_type_name == "option" and not option.hidden]
-    assert {name for option in options for name in (*option.opts, *option.secondary_opts)} <= set(text.replace(",", " ").split())
+    options = [
+        option for option in dict(commands())[words].params if option.param_type_name == "option" and not option.hidden
+    ]
+    assert {name for option in options for name in (*option.opts, *option.secondary_opts)} <= set(
+        text.replace(",", " ").split()
+    )
     assert [option.name for option in options if not option.is_flag and not option.metavar] == []
 
 

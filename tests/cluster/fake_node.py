@@ -51,7 +51,9 @@ def start(arguments: Sequence[str], console: Console) -> int:
         return 7
     if plan == "exit early":  # its environment calls exit when it is imported
         return 0
-    directory = create_node_directory(run, name, config_toml="", hosts_text="", command=[], resume="--resume" in arguments)
+    directory = create_node_directory(
+        run, name, config_toml="", hosts_text="", command=[], resume="--resume" in arguments
+    )
     console.log_to(Path("/dev/full") if plan == "full" else directory.log_path)
     _log.info("%s is here", name)
     with MetricsLog(directory.path, tensorboard=False) as metrics:
@@ -62,7 +64,14 @@ def start(arguments: Sequence[str], console: Console) -> int:
 
 def follow_plan(plan: int | str, directory: NodeDirectory, metrics: MetricsLog) -> int:
     name, run = directory.node, directory.run
-    row: Row = {"node": name, "env_steps": 500, "cluster_env_steps": 1000, "charts/SPS": 250.0, "gossip/averaged": 1, "gossip/live": 1}
+    row: Row = {
+        "node": name,
+        "env_steps": 500,
+        "cluster_env_steps": 1000,
+        "charts/SPS": 250.0,
+        "gossip/averaged": 1,
+        "gossip/live": 1,
+    }
     match plan:
         case int():
             if plan == 0:

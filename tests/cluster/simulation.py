@@ -32,7 +32,16 @@ END_S = 20_000.0  # Every command must have ended by then.
 STOP_S = 25.0
 OUTAGES_S = (2, 2, 20, 20, 200, 200, 3000, math.inf)
 START_TIMEOUT_S = 60.0  # After this time, a node without peers trains alone.
-FAULTS = ("lost connection", "killed node", "hanging node", "restarted machine", "killed launcher", "second launcher", "stop", "Ctrl-C")
+FAULTS = (
+    "lost connection",
+    "killed node",
+    "hanging node",
+    "restarted machine",
+    "killed launcher",
+    "second launcher",
+    "stop",
+    "Ctrl-C",
+)
 
 
 class Violation(AssertionError):
@@ -120,10 +129,15 @@ class Launcher:
         sightings = [self.sight(rank) for rank in range(len(world.machines))]
         self.begun = goal is rules.Goal.STOP or rules.must_attach(sightings, may_fetch=bool(world.unfetched))
         if not self.begun:
-            require(all(sighting.stage is not rules.Stage.TRAINING for sighting in sightings), "a running run is not started anew")
+            require(
+                all(sighting.stage is not rules.Stage.TRAINING for sighting in sightings),
+                "a running run is not started anew",
+            )
             self.generation += 1
             sightings = [rules.renewed(sighting) for sighting in sightings]
-        self.nodes = [rules.first_seen(rank, seen, world.now, used=rank in world.unfetched) for rank, seen in enumerate(sightings)]
+        self.nodes = [
+            rules.first_seen(rank, seen, world.now, used=rank in world.unfetched) for rank, seen in enumerate(sightings)
+        ]
 
     def sight(self, rank: int) -> Any:
         rules, world = self.rules, self.world
@@ -159,7 +173,10 @@ class Launcher:
             machine.generation = None
             machine.process = Process(self, world.now + world.random.uniform(1, 20))
         elif isinstance(action, rules.Release) and process and process.held and process.owner is self:
-            require(world.generation >= self.generation and action.rank in world.unfetched, "a later command finds every node")
+            require(
+                world.generation >= self.generation and action.rank in world.unfetched,
+                "a later command finds every node",
+            )
             process.held = worker.listens = False
             process.joins_at = world.now + world.random.uniform(1, 30)
             machine.generation = self.generation
@@ -248,11 +265,18 @@ class Launcher:
         if isinstance(action, rules.Release):
             require(self.begun, "no node trains before all have passed their checks")
             world.unfetched.add(action.rank)
-        if isinstance(action, rules.Signal) and action.number == signal.SIGKILL and self.wanted.goal is not rules.Goal.KILL:
+        if (
+            isinstance(action, rules.Signal)
+            and action.number == signal.SIGKILL
+            and self.wanted.goal is not rules.Goal.KILL
+        ):
             require(node.signal and world.now - node.signalled_at >= STOP_S, "a node gets its time for a checkpoint")
         if isinstance(action, rules.Signal) and not self.begun:
             process = world.machines[action.rank].process
-            require(world.had_two_launchers or not process or process.held, "a launch that has not begun stops no node that trains")
+            require(
+                world.had_two_launchers or not process or process.held,
+                "a launch that has not begun stops no node that trains",
+            )
         if isinstance(action, rules.Signal) and action.dismisses:
             process = world.machines[action.rank].process
             is_member = process and process.joined and process.joins_at < world.now - 10 and not world.had_two_launchers
@@ -263,7 +287,10 @@ class Launcher:
     def begin(self) -> None:
         world = self.world
         ready = [node for node in self.nodes if node.last.stage is self.rules.Stage.READY and not node.last.problem]
-        require(len(ready) >= world.wait_for and all(node.probed for node in ready), "a run begins with enough connected machines")
+        require(
+            len(ready) >= world.wait_for and all(node.probed for node in ready),
+            "a run begins with enough connected machines",
+        )
         require(
             not any(worker.failure for worker, node in zip(self.workers, self.nodes, strict=True) if node.failures),
             "a failed check ends the start",
@@ -282,10 +309,19 @@ class Launcher:
         for node, machine in zip(observed.nodes, world.machines, strict=True):
             is_training = machine.process is not None and not machine.process.held
             if rules.is_fetched(node) and not world.had_two_launchers:
-                require(not is_training and world.copies[node.rank] == machine.version, "a node that counts as fetched is fetched")
+                require(
+                    not is_training and world.copies[node.rank] == machine.version,
+                    "a node that counts as fetched is fetched",
+                )
                 world.unfetched.discard(node.rank)
-            if is_quiet and world.now > machine.down_until and (self.wanted.goal is not rules.Goal.DETACH or rules.is_finished(observed)):
-                require(not is_training and rules.is_fetched(node), "without faults, no node is left running or unfetched")
+            if (
+                is_quiet
+                and world.now > machine.down_until
+                and (self.wanted.goal is not rules.Goal.DETACH or rules.is_finished(observed))
+            ):
+                require(
+                    not is_training and rules.is_fetched(node), "without faults, no node is left running or unfetched"
+                )
         if self.wanted.goal is rules.Goal.DETACH and is_quiet and not rules.is_finished(observed):
             require(any(machine.process for machine in world.machines), "a detached run trains")
         if self.wanted.goal is rules.Goal.RUN:
@@ -331,7 +367,11 @@ class World:
         file = self.folder / f"model-{rank}"
         try:
             with suppress(Changed):
-                copy(Source(self, machine), Folder(self.folder), {file.name: Entry(len(content), xxhash.xxh3_128_hexdigest(content))})
+                copy(
+                    Source(self, machine),
+                    Folder(self.folder),
+                    {file.name: Entry(len(content), xxhash.xxh3_128_hexdigest(content))},
+                )
         finally:
             if file.exists():
                 fetched = file.read_bytes()
@@ -363,8 +403,14 @@ class World:
             machine.version += self.random.random() < 0.05
         elif process.joined or self.now > process.joins_at + START_TIMEOUT_S:
             seen_at = process.owner.saw_the_end_at
-            could_act = process.owner in self.launchers and seen_at is not None and self.now > max(seen_at, machine.down_until) + 40
-            require(process.joined or not could_act or self.now < FAULTS_UNTIL_S + 40, "no node spends the budget again")
+            could_act = (
+                process.owner in self.launchers
+                and seen_at is not None
+                and self.now > max(seen_at, machine.down_until) + 40
+            )
+            require(
+                process.joined or not could_act or self.now < FAULTS_UNTIL_S + 40, "no node spends the budget again"
+            )
             self.has_finished = True
             process.ends_at = self.now + self.random.uniform(0, 40)
 
@@ -416,7 +462,10 @@ class World:
             if self.unfetched or not self.has_finished:
                 self.launchers.append(Launcher(self, goal))
                 self.run_to_the_end()
-        require(not works or (self.has_finished and not self.unfetched), "after the faults, the same command finishes the run")
+        require(
+            not works or (self.has_finished and not self.unfetched),
+            "after the faults, the same command finishes the run",
+        )
 
     def run_to_the_end(self) -> None:
         began = self.now

@@ -88,7 +88,9 @@ def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.Mo
     returns = []
     for condition in (Condition(phase="running"), Condition(phase="running", return_mean=25.0, return_count=50)):
         status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=())
-        monkeypatch.setattr(run._nodes, "reports", lambda status=status: [NodeReport(HOST, Sighting(Stage.TRAINING, status=status))])
+        monkeypatch.setattr(
+            run._nodes, "reports", lambda status=status: [NodeReport(HOST, Sighting(Stage.TRAINING, status=status))]
+        )
         run._ask()
         returns += [node["return"] for node in cast(Any, run.state["nodes"])]
     assert returns == [20.0, 25.0]
@@ -145,7 +147,9 @@ def test_a_chart_shows_the_chosen_metric_of_the_environment() -> None:
         found = cast(Any, dashboard.chart_lines(runs, over_time=False, metric=metric))
         assert found["metrics"] == ["env/is_success", "env/energy"]
         assert [line["metric"][-1] for line in found["lines"]] == [last, None, last]
-    without = dashboard.chart_lines([RunCurves("", "", (curve("n0", [{"time_s": 1.0, "env_steps": 1}]),))], over_time=False)
+    without = dashboard.chart_lines(
+        [RunCurves("", "", (curve("n0", [{"time_s": 1.0, "env_steps": 1}]),))], over_time=False
+    )
     assert without["metrics"] == []
 
 
@@ -154,6 +158,8 @@ def test_every_evaluation_is_a_point_of_the_chart() -> None:
     evaluations = {301: 5.0, 304: 9.0, 307: 1.0}
     for step, value in evaluations.items():
         rows[step + 20] |= {"eval/return": value, "eval/cluster_env_steps": step}
-    chart = cast(Any, dashboard.chart_lines([RunCurves("", "", (curve("n0", rows),))], over_time=False, metric="eval/return"))
+    chart = cast(
+        Any, dashboard.chart_lines([RunCurves("", "", (curve("n0", rows),))], over_time=False, metric="eval/return")
+    )
     for line in chart["lines"]:
         assert evaluations.items() <= set(zip(chart["x"], line["metric"], strict=True))

@@ -32,7 +32,9 @@ def configure(tmp_path: Path, **plan: int | str) -> Config:
     (tmp_path / "plan.json").write_text(json.dumps(plan))
     if {"interrupt", "hangup", "patient"} & set(plan.values()):
         os.mkfifo(tmp_path / "ready")
-    return load_config(None, {"run.directory": str(tmp_path / "run"), "run.total_env_steps": 2000, "run.target_return": 98}, {})
+    return load_config(
+        None, {"run.directory": str(tmp_path / "run"), "run.total_env_steps": 2000, "run.target_return": 98}, {}
+    )
 
 
 def start(config: Config, *, verbose: bool = False) -> tuple[int, str]:
@@ -102,7 +104,9 @@ def test_nodes_that_are_stopped_over_the_network_have_not_failed(tmp_path: Path)
 def test_a_child_that_ends_early_with_status_0_has_failed(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0=0, n1="exit"))
     assert status == ExitCode.UNEXPECTED
-    assert 0 <= text.find("[n1] no licence\n") < text.find("[n1] ended before the run was finished"), text  # n0's row may come between
+    assert 0 <= text.find("[n1] no licence\n") < text.find("[n1] ended before the run was finished"), (
+        text
+    )  # n0's row may come between
 
 
 def test_a_child_that_cannot_start_ends_the_others(tmp_path: Path) -> None:
@@ -120,7 +124,9 @@ def test_a_killed_node_is_started_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_restarts_have_a_limit_and_a_node_with_an_error_gets_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restarts_have_a_limit_and_a_node_with_an_error_gets_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(reconciler, "PAUSES_S", (0.0, 0.1))
     status, text = start(configure(tmp_path, n0=7, n1="killed"))
     assert len((tmp_path / "run/n1.starts").read_text()) == 3
@@ -161,11 +167,15 @@ def test_ctrl_c_reaches_every_child_and_ends_all(tmp_path: Path) -> None:
 def test_a_resumed_node_shows_what_it_had_reached(tmp_path: Path) -> None:
     assert launching._counts_before(tmp_path, "n0") == {}
     (tmp_path / "nodes/n0").mkdir(parents=True)
-    (tmp_path / "nodes/n0/metrics.jsonl").write_text('{"env_steps": 5}\n{"env_steps": 700, "charts/SPS": 9.0}\n{"env_st')
+    (tmp_path / "nodes/n0/metrics.jsonl").write_text(
+        '{"env_steps": 5}\n{"env_steps": 700, "charts/SPS": 9.0}\n{"env_st'
+    )
     assert launching._counts_before(tmp_path, "n0") == {"env_steps": 700}
 
 
-def test_a_run_that_another_launch_has_just_taken_is_left_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_that_another_launch_has_just_taken_is_left_to_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(directory, "LOCK_S", 0.0)
     stopped = start_run(launch_command())
@@ -228,7 +238,9 @@ def test_a_run_directory_in_use_is_rejected_before_anything_starts(tmp_path: Pat
 
 
 @pytest.mark.parametrize(("name", "value"), [("algorithm.name", "ppo"), ("network.hidden_sizes", [3])])
-def test_settings_that_dont_fit_the_checkpoint_are_not_kept_for_the_next_resume(tmp_path: Path, name: str, value: object) -> None:
+def test_settings_that_dont_fit_the_checkpoint_are_not_kept_for_the_next_resume(
+    tmp_path: Path, name: str, value: object
+) -> None:
     run = untrained(tmp_path / "run")
     files = run / "config.toml", run / "hosts.txt"  # the second has the number of nodes
     before = [file.read_text() for file in files]

@@ -115,7 +115,13 @@ def test_the_same_lines_of_several_nodes_are_printed_once_with_their_names() -> 
             shown.note(name, "twice")
         shown.note("n2", "alone [not markup]")
     lines = output.getvalue().splitlines()
-    assert lines == ["[n0, n1] leaving", "[n0, n1] the run", "[n0, n1] twice", "[n0, n1] twice", "[n2] alone [not markup]"]
+    assert lines == [
+        "[n0, n1] leaving",
+        "[n0, n1] the run",
+        "[n0, n1] twice",
+        "[n0, n1] twice",
+        "[n2] alone [not markup]",
+    ]
 
 
 def test_a_warning_of_the_start_is_printed_once_even_if_a_node_is_late() -> None:
@@ -132,8 +138,18 @@ def test_a_warning_of_the_start_is_printed_once_even_if_a_node_is_late() -> None
 
 @pytest.mark.parametrize("value", ["\x1b[2J", None, [1], float("nan"), float("inf"), 10**400, 1e-320, -1, 0, True])
 def test_the_metrics_of_a_machine_cannot_crash_the_display_or_control_the_terminal(value: object) -> None:
-    names = [*row(0, 0, 0), "time_s", "cluster_env_steps", "phase", "eval/return", "eval/cluster_env_steps", "gossip/exchanges"]
-    names += [f"charts/{name}" for name in ("cluster_SPS", "cluster_return", "episodic_return", "cluster_crashed_share")]
+    names = [
+        *row(0, 0, 0),
+        "time_s",
+        "cluster_env_steps",
+        "phase",
+        "eval/return",
+        "eval/cluster_env_steps",
+        "gossip/exchanges",
+    ]
+    names += [
+        f"charts/{name}" for name in ("cluster_SPS", "cluster_return", "episodic_return", "cluster_crashed_share")
+    ]
     output = io.StringIO()
     with display(output, verbose=True) as shown:
         for node in shown.nodes:

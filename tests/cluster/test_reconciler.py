@@ -45,7 +45,10 @@ MUTANTS = {
         "node.last.stage is not Stage.ENDED or",
     ),
     "releases before the checks": ("Release(node.rank) if self._observed.begun else None", "Release(node.rank)"),
-    "begins without probing": ("if unprobed := [rank for rank in ranks if not nodes[rank].probed]:", "if unprobed := []:"),
+    "begins without probing": (
+        "if unprobed := [rank for rank in ranks if not nodes[rank].probed]:",
+        "if unprobed := []:",
+    ),
     "starts after the end": (
         "self.is_stopping or self._over_at is not None:\n            return None",
         "self.is_stopping:\n            return None",
@@ -106,7 +109,9 @@ def test_the_smaller_of_two_groups_that_never_met_is_stopped() -> None:
         return [action.rank for action in reconcile(RUN, Observed(until, nodes, True)) if isinstance(action, Signal)]
 
     assert signalled(APART_S + 1, {1, 2}, {0}, {0}) == [0]
-    assert signalled(APART_S + 1, {1, 2}, {0, 3}, {0, 3}, {1, 2}) == [1, 2], "of equal groups, that of the first node goes on"
+    assert signalled(APART_S + 1, {1, 2}, {0, 3}, {0, 3}, {1, 2}) == [1, 2], (
+        "of equal groups, that of the first node goes on"
+    )
     assert signalled(APART_S - 1, {1, 2}, {0}, {0}) == []
     assert signalled(APART_S + 1, {1}, set()) == [], "one of them has heard of the other"
 

@@ -60,7 +60,9 @@ def look(peers: Path, key: Path | None) -> list[NodeReport]:
     return Nodes(peers, key).reports()
 
 
-def found(hosts: Path, key: Path | None = None, until: Callable[[dict[str, str]], bool] = lambda problems: True) -> dict[str, str]:
+def found(
+    hosts: Path, key: Path | None = None, until: Callable[[dict[str, str]], bool] = lambda problems: True
+) -> dict[str, str]:
     """The problem of every node, as soon as ``until`` holds."""
     deadline = time.monotonic() + 30
     while True:
@@ -74,12 +76,16 @@ def test_every_problem_has_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     hosts = tmp_path / "hosts.txt"
     lines = [f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(ports)]
     hosts.write_text("".join([*lines, "n3 no-such-host.invalid:5670\n"]), encoding="utf-8")
-    with training(*[lambda i=i: zpala.Gossip(nn.Linear(2, 2), peers=hosts, name=f"n{i}", wait_for=2) for i in range(2)]):
+    with training(
+        *[lambda i=i: zpala.Gossip(nn.Linear(2, 2), peers=hosts, name=f"n{i}", wait_for=2) for i in range(2)]
+    ):
         expected = {"n0": "", "n1": "", "n2": "port closed", "n3": "unknown name"}
         assert found(hosts, until=lambda problems: problems == expected) == expected
         text = as_text(look(hosts, None))
         assert f"n2 (127.0.0.1:{ports[2]}): port closed: no program listens on port {ports[2]}" in text
-        monkeypatch.setitem(codec._PREFIXES, Query, codec.MAGIC + bytes([codec.VERSION + 1, codec._PREFIXES[Query][-1]]))
+        monkeypatch.setitem(
+            codec._PREFIXES, Query, codec.MAGIC + bytes([codec.VERSION + 1, codec._PREFIXES[Query][-1]])
+        )
         assert found(hosts)["n0"] == "other version"
 
 
@@ -91,10 +97,14 @@ def test_nodes_that_differ_from_most_others() -> None:
         peers = (PeerStatus(rank=0, liveness="alive", averaged=rank != 4),)
         agreement = {"network": network}
         condition = Condition(phase="running", updates=10)
-        sent = Status(node="", rank=rank, run_id=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers)
+        sent = Status(
+            node="", rank=rank, run_id=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers
+        )
         return Sighting(Stage.TRAINING, phase="running", status=sent)
 
-    reports = compared(hosts.hosts, [status(0), status(1), status(2, network="nature_cnn"), status(3, run=2), status(4)])
+    reports = compared(
+        hosts.hosts, [status(0), status(1), status(2, network="nature_cnn"), status(3, run=2), status(4)]
+    )
     assert [report.advice.partition(";")[0] for report in reports] == [
         "",
         "",
@@ -116,7 +126,11 @@ def test_a_run_directory_tells_how_its_nodes_ended(tmp_path: Path) -> None:
     write_facts(tmp_path, "n1", exit_code=130)
     create_node_directory(tmp_path, "n2", config_toml="", hosts_text=hosts, command=[])
     reports = look(tmp_path, None)
-    assert [report.sighting.state for report in reports] == [State.FINISHED, State.STOPPED, State.STARTING]  # this process holds the lock
+    assert [report.sighting.state for report in reports] == [
+        State.FINISHED,
+        State.STOPPED,
+        State.STARTING,
+    ]  # this process holds the lock
     assert not any(report.advice for report in reports)
     assert "finished" in as_text(reports)
     with pytest.raises(RunDirectoryError, match="no run directory"):

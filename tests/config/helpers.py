@@ -11,7 +11,9 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 
 
-def error_of(path: Path | None = None, overrides: dict[str, object] | None = None, environ: dict[str, str] | None = None) -> str:
+def error_of(
+    path: Path | None = None, overrides: dict[str, object] | None = None, environ: dict[str, str] | None = None
+) -> str:
     with pytest.raises(ConfigError) as caught:
         load_config(path, overrides or {}, environ or {})
     text = str(caught.value)
@@ -27,5 +29,9 @@ def write(directory: Path, text: str) -> Path:
 
 def values(texts: st.SearchStrategy[str], others: st.SearchStrategy[object]) -> st.SearchStrategy[object]:
     """None, numbers and the like, and lists and tables of them."""
-    single = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_subnormal=False) | texts | others
-    return st.recursive(single, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(texts, inner, max_size=3), max_leaves=5)
+    single = (
+        st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_subnormal=False) | texts | others
+    )
+    return st.recursive(
+        single, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(texts, inner, max_size=3), max_leaves=5
+    )

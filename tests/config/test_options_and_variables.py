@@ -27,7 +27,9 @@ def test_a_variable_is_named_after_its_option(caplog: pytest.LogCaptureFixture) 
 
 
 @pytest.mark.parametrize("variable", ["ZPALA_NODE_THREADS", "ZPALA_NODE_METRICS_PORT", "ZPALA_ALGORITHM_EPOCHS"])
-def test_a_variable_named_after_a_field_is_ignored_with_a_warning(variable: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_variable_named_after_a_field_is_ignored_with_a_warning(
+    variable: str, caplog: pytest.LogCaptureFixture
+) -> None:
     assert load_config(None, {}, {variable: "4"}) == Config()
     (message,) = caplog.messages
     assert variable in message
@@ -97,7 +99,9 @@ def test_targets_are_the_return_or_metrics_of_the_environment(tmp_path: Path) ->
     given = dict(parse_argument("run.target", text) for text in ("return=475", "env/a<=0.5", "env/is_success=0.9"))
     config = load_config(path, given, {})
     assert list(map(str, config.run.targets)) == ["return 475", "env/a <= 0.5", "env/b.c >= 1", "env/is_success >= 0.9"]
-    assert load_config(path, dict([parse_argument("run.target", "env/b.c=none")]), {}).run.targets == [(("return", False), 400)]
+    assert load_config(path, dict([parse_argument("run.target", "env/b.c=none")]), {}).run.targets == [
+        (("return", False), 400)
+    ]
     (tmp_path / "again.toml").write_text(config.to_toml())
     assert load_config(tmp_path / "again.toml", {}, {}).run == config.run
     for text, error in {

@@ -35,18 +35,26 @@ def test_the_preset_itself_follows_the_precedence(tmp_path: Path) -> None:
 def test_an_algorithm_has_its_own_defaults_in_every_section() -> None:
     config = load_config(None, {"algorithm.name": "sac"}, {})
     assert config.algorithm == SACSettings()
-    assert (config.environment.num_envs, config.network.hidden_sizes, config.network.activation) == (1, (256, 256), "relu")
+    assert (config.environment.num_envs, config.network.hidden_sizes, config.network.activation) == (
+        1,
+        (256, 256),
+        "relu",
+    )
 
 
 def test_another_algorithm_starts_from_its_own_defaults(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The values of preset and run file were chosen for A2C. Those of the command line stay, and so does what describes the task."""
-    run_file = write(tmp_path, 'preset = "cartpole"\n[run]\nseed = 7\n[algorithm]\ngamma = 0.9\n[environment]\nworkers = 2\n')
+    run_file = write(
+        tmp_path, 'preset = "cartpole"\n[run]\nseed = 7\n[algorithm]\ngamma = 0.9\n[environment]\nworkers = 2\n'
+    )
     config = load_config(run_file, {"algorithm.name": "dqn", "algorithm.batch_size": 64}, {})
     assert config.algorithm == DQNSettings(batch_size=64)
     assert (config.network.hidden_sizes, config.environment.num_envs) == ((64, 64), 16)
     assert (config.run.seed, config.environment.workers, config.network.name) == (7, 2, "mlp")
     (message,) = caplog.messages
-    assert message.startswith(f"dqn starts from its own defaults. Not used: the values for a2c in {run_file} and preset cartpole (")
+    assert message.startswith(
+        f"dqn starts from its own defaults. Not used: the values for a2c in {run_file} and preset cartpole ("
+    )
     assert "algorithm.gamma" in message
     caplog.clear()
     again = load_config(write(tmp_path, config.to_toml()), {}, {})  # as the nodes of ``launch`` read it
@@ -62,11 +70,15 @@ def test_a_subclass_keeps_the_values_for_its_parent(tmp_path: Path, caplog: pyte
 
 
 def test_a_run_file_without_an_algorithm_is_for_all(tmp_path: Path) -> None:
-    assert load_config(write(tmp_path, "[algorithm]\ngamma = 0.9\n"), {"algorithm.name": "ppo"}, {}).algorithm.gamma == 0.9
+    assert (
+        load_config(write(tmp_path, "[algorithm]\ngamma = 0.9\n"), {"algorithm.name": "ppo"}, {}).algorithm.gamma == 0.9
+    )
 
 
 def test_a_number_replaces_the_whole_schedule_of_a_default_a_preset_or_a_run_file(tmp_path: Path) -> None:
-    assert load_config(None, {"algorithm.name": "dqn", "algorithm.epsilon": 0.5}, {}).algorithm == DQNSettings(epsilon=0.5)
+    assert load_config(None, {"algorithm.name": "dqn", "algorithm.epsilon": 0.5}, {}).algorithm == DQNSettings(
+        epsilon=0.5
+    )
     assert load_config(None, {"preset": "cartpole"}, {"ZPALA_LR": "0.1"}).algorithm.lr == 0.1
     assert load_config(write(tmp_path, "[algorithm]\nlr = [0.2, 0.0]\n"), {"algorithm.lr": 0.3}, {}).algorithm.lr == 0.3
 
@@ -78,5 +90,7 @@ def test_arguments_of_the_environment_are_merged(tmp_path: Path) -> None:
 
 
 def test_a_run_file_can_unset_what_its_preset_sets(tmp_path: Path) -> None:
-    config = load_config(write(tmp_path, "[run]\ntarget_return = {none = true}\n[environment.args]\ngoal = {none = true}\n"), {}, {})
+    config = load_config(
+        write(tmp_path, "[run]\ntarget_return = {none = true}\n[environment.args]\ngoal = {none = true}\n"), {}, {}
+    )
     assert (config.run.target_return, config.environment.args) == (None, {"goal": None})

@@ -30,7 +30,9 @@ def test_values_of_numpy_and_pytorch_become_those_of_python() -> None:
         "algorithm.name": PPO,
         "algorithm.lr": (np.float64(0.5), torch.tensor(0.25)),
         "network.hidden_sizes": np.array([8, 4]),
-        "environment.args": {np.str_("map"): {"file": Path("a/b"), "walls": [np.eye(2, dtype=bool)[0]], "open": np.True_}},
+        "environment.args": {
+            np.str_("map"): {"file": Path("a/b"), "walls": [np.eye(2, dtype=bool)[0]], "open": np.True_}
+        },
     }
     expected = {
         "run.seed": 3,

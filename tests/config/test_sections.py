@@ -37,13 +37,24 @@ def test_a_schedule_is_a_straight_line(schedule: Schedule, values: list[float]) 
 def test_a_schedule_may_be_a_function_of_the_progress(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("def falls(progress):\n    return 0.5 * (1 - progress) ** 2\n")
     for name, field in (("a2c", "lr"), ("ppo", "entropy_coefficient"), ("ppo", "clip_range"), ("dqn", "epsilon")):
-        settings = load_config(None, {"algorithm.name": name, f"algorithm.{field}": f"{tmp_path}/mine.py:falls"}, {}).algorithm
-        assert [value_at(getattr(settings, field), progress) for progress in (0.0, 0.5, 1.0, 1.1)] == [0.5, 0.125, 0.0, 0.0]
+        settings = load_config(
+            None, {"algorithm.name": name, f"algorithm.{field}": f"{tmp_path}/mine.py:falls"}, {}
+        ).algorithm
+        assert [value_at(getattr(settings, field), progress) for progress in (0.0, 0.5, 1.0, 1.1)] == [
+            0.5,
+            0.125,
+            0.0,
+            0.0,
+        ]
     assert dict([parse_assignment("algorithm.lr=mine.py:falls")]) == {"algorithm.lr": "mine.py:falls"}
 
 
-@pytest.mark.parametrize(("code", "warned"), [("1e-3 * p", True), ("1e-3 * (1 - p)", False), ("min(1e-3, p / 100)", False)])
-def test_a_schedule_of_stable_baselines3_is_noticed(code: str, warned: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    ("code", "warned"), [("1e-3 * p", True), ("1e-3 * (1 - p)", False), ("min(1e-3, p / 100)", False)]
+)
+def test_a_schedule_of_stable_baselines3_is_noticed(
+    code: str, warned: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     (tmp_path / "mine.py").write_text(f"def f(p):\n    return {code}\n")
     warn_of_rising_functions(A2CSettings(lr=f"{tmp_path}/mine.py:f"))
     assert ("algorithm.lr" in caplog.text) == warned
@@ -66,7 +77,9 @@ def test_a_function_that_is_no_schedule_is_rejected_when_training_starts(code: s
         check_functions(A2CSettings(entropy_coefficient=f"{tmp_path}/mine.py:g"))
 
 
-def test_an_environment_of_a_file_is_named_by_its_absolute_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_environment_of_a_file_is_named_by_its_absolute_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     config = load_config(None, {"environment.id": "envs/mine.py:make"}, {})
     assert config.environment.id == f"{tmp_path}/envs/mine.py:make"
@@ -93,7 +106,9 @@ def test_a_file_of_a_run_from_another_machine_is_found_below_the_working_directo
     assert found("absent/mine.py") == f"{tmp_path}/absent/mine.py"
 
 
-def test_files_of_an_algorithm_and_a_topology_are_absolute_from_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_of_an_algorithm_and_a_topology_are_absolute_from_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine.py").write_text("from zpala import A2C as Mine\n")
     config = load_config(None, {"algorithm.name": "./mine.py:Mine", "gossip.topology": "sub/../graph.edges"}, {})
@@ -111,7 +126,10 @@ def test_the_home_directory_in_every_path(tmp_path: Path, monkeypatch: pytest.Mo
     run_file = write(tmp_path, '[run]\ndirectory = "~/runs/x"\n[node]\nkey = "~/n0.key"\n')
     config = load_config(run_file, {"environment.id": "~/envs/mine.py:make", "algorithm.name": "~/mine.py:Mine"}, {})
     assert (config.run.directory, config.node.key) == (tmp_path / "runs/x", tmp_path / "n0.key")
-    assert (config.environment.id, config.algorithm.name) == (f"{tmp_path}/envs/mine.py:make", f"{tmp_path}/mine.py:Mine")
+    assert (config.environment.id, config.algorithm.name) == (
+        f"{tmp_path}/envs/mine.py:make",
+        f"{tmp_path}/mine.py:Mine",
+    )
 
 
 def test_without_a_home_directory_a_path_from_there_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -55,7 +55,9 @@ def test_arguments_survive_the_run_file_that_nodes_read(args: dict[str, object])
     """``launch`` writes it, its nodes and ``eval`` read it."""
     config = load_config(None, {f"environment.args.{name}": value for name, value in args.items()}, {})
     loaded = toml_source(config.to_toml(), "config.toml").values["environment.args"]
-    assert pformat(loaded) == pformat(args)  # tells 1 from 1.0 and True, and sorts the keys, which have no order in TOML
+    assert pformat(loaded) == pformat(
+        args
+    )  # tells 1 from 1.0 and True, and sorts the keys, which have no order in TOML
 
 
 @settings(max_examples=100, deadline=None, derandomize=True, database=None)
@@ -66,7 +68,11 @@ def test_a_value_survives_the_option_of_a_child_process(value: object) -> None:
 
 @pytest.mark.parametrize(
     ("text", "words"),
-    [("{1: 2}", "keys of a table must be strings, not 1"), ("{('a', 'b'): 2}", "must be strings"), ("\udcff", "not valid UTF-8")],
+    [
+        ("{1: 2}", "keys of a table must be strings, not 1"),
+        ("{('a', 'b'): 2}", "must be strings"),
+        ("\udcff", "not valid UTF-8"),
+    ],
 )
 def test_an_argument_that_no_run_file_can_hold_is_rejected(text: str, words: str) -> None:
     error = error_of(overrides=dict([parse_argument("environment.args", f"x={text}")]))

@@ -13,7 +13,9 @@ from zpala.config.options_and_variables import parse_assignment
 from zpala.config.validation import hint_for_option
 
 
-@pytest.mark.parametrize("schedule", ["fast", "[1]", "[1, 0, 0.5, 1]", "[0, 1]", "[1, -1]", "[1, 0, 0]", "[1, 0, 2]", "true"])
+@pytest.mark.parametrize(
+    "schedule", ["fast", "[1]", "[1, 0, 0.5, 1]", "[0, 1]", "[1, -1]", "[1, 0, 0]", "[1, 0, 2]", "true"]
+)
 def test_a_schedule_that_is_none_is_rejected(schedule: str) -> None:
     error = error_of(overrides=dict([parse_assignment(f"algorithm.lr={schedule}")]))
     assert error.startswith("--lr (or --set algorithm.lr): algorithm.lr = ")
@@ -26,7 +28,10 @@ def test_a_schedule_that_is_none_is_rejected(schedule: str) -> None:
         ("optimizer.lr", "unknown field 'optimizer.lr'. Did you mean algorithm.lr?"),
         ("algorithm.epochs", "unknown field 'epochs' in [algorithm] of a2c. It is a setting of ppo."),
         ("algorithm.gama", "unknown field 'gama' in [algorithm] of a2c. Did you mean gamma?"),
-        ("algorithm.num_envs", "unknown field 'num_envs' in [algorithm] of a2c. Did you mean environment.num_envs or node.num_envs?"),
+        (
+            "algorithm.num_envs",
+            "unknown field 'num_envs' in [algorithm] of a2c. Did you mean environment.num_envs or node.num_envs?",
+        ),
     ],
 )
 def test_a_setting_in_the_wrong_place_is_shown_its_place(key: str, words: str) -> None:
@@ -88,7 +93,9 @@ def test_errors_name_the_option_or_the_variable() -> None:
     assert error_of(overrides={"algorithm.lr": "fast"}).startswith("--lr ")
     assert error_of(overrides={"gossip.dead_s": "long"}).startswith("--set gossip.dead_s")
     assert error_of(environ={"ZPALA_LR": "fast"}).startswith("environment variable ZPALA_LR")
-    assert error_of(overrides={"network.hidden_sizes": 64}).partition(": expected ")[2].startswith("a list of numbers. (")
+    assert (
+        error_of(overrides={"network.hidden_sizes": 64}).partition(": expected ")[2].startswith("a list of numbers. (")
+    )
     assert "at most 1" in error_of(overrides={"algorithm.name": "dqn", "algorithm.epsilon": [1.0, 2.0]})
 
 
@@ -109,7 +116,9 @@ def test_a_section_that_is_no_table(tmp_path: Path) -> None:
         ("ppo", "batch_size", ["algorithm.minibatch_size"]),
     ],
 )
-def test_a_name_of_another_library_gets_only_the_setting_with_its_meaning(algorithm: str, name: str, offered: list[str]) -> None:
+def test_a_name_of_another_library_gets_only_the_setting_with_its_meaning(
+    algorithm: str, name: str, offered: list[str]
+) -> None:
     text = error_of(overrides={"algorithm.name": algorithm, f"algorithm.{name}": 2})
     assert re.findall(r"algorithm\.\w+", text) == [f"algorithm.{name}", *offered]
     assert "Did you mean" not in text

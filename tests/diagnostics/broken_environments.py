@@ -297,7 +297,9 @@ class Dashboard(Walk):
     observation_space = spaces.Dict(
         {
             "camera": spaces.Box(0, 255, (1, 8, 8), np.uint8),
-            "dials": spaces.Dict({"place": spaces.Box(-2.0, 2.0, (1,), np.float32), "side": spaces.Discrete(3, start=-1)}),
+            "dials": spaces.Dict(
+                {"place": spaces.Box(-2.0, 2.0, (1,), np.float32), "side": spaces.Discrete(3, start=-1)}
+            ),
         }
     )
     action_space = spaces.MultiDiscrete([3, 2], start=[-1, 0])
@@ -371,10 +373,15 @@ class ReusesItsDashboard(Dashboard):
 
 
 class LoudDashboard(Dashboard):
-    observation_space = spaces.Dict({"camera": spaces.Box(0, 255, (8, 8, 3), np.uint8), "place": spaces.Box(-1e6, 1e6, (1,), np.float32)})
+    observation_space = spaces.Dict(
+        {"camera": spaces.Box(0, 255, (8, 8, 3), np.uint8), "place": spaces.Box(-1e6, 1e6, (1,), np.float32)}
+    )
 
     def look(self) -> Observation:
-        return {"camera": np.full((8, 8, 3), self.steps, dtype=np.uint8), "place": np.array([5000 * self.place], dtype=np.float32)}
+        return {
+            "camera": np.full((8, 8, 3), self.steps, dtype=np.uint8),
+            "place": np.array([5000 * self.place], dtype=np.float32),
+        }
 
 
 class Steered(Walk):
@@ -430,7 +437,13 @@ class ForgetsTheFinal(SyncVectorEnv):
 
     def step(self, actions: Any) -> Any:
         observation, reward, terminated, truncated, info = super().step(actions)
-        return observation, reward, terminated, truncated, {key: value for key, value in info.items() if key != "final_obs"}
+        return (
+            observation,
+            reward,
+            terminated,
+            truncated,
+            {key: value for key, value in info.items() if key != "final_obs"},
+        )
 
 
 class NanRewards(SyncVectorEnv):

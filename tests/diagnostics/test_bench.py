@@ -61,7 +61,9 @@ def totals(time_s: float, env_steps: int) -> Totals:
     """Returns the totals of a node that spends half of its time in the environments, a tenth in inference and a fifth in learning."""
     updates, in_rollout = divmod(env_steps, NUM_ENVS * NUM_STEPS)
     stages_s = {"env_step": 0.5 * time_s, "inference": 0.1 * time_s, "learn": 0.2 * time_s}
-    return Totals(time_s, 1.5 * time_s, stages_s, updates, env_steps - in_rollout, in_rollout, in_rollout // NUM_ENVS, NUM_STEPS)
+    return Totals(
+        time_s, 1.5 * time_s, stages_s, updates, env_steps - in_rollout, in_rollout, in_rollout // NUM_ENVS, NUM_STEPS
+    )
 
 
 def measure(moments: Iterable[Totals]) -> tuple[float, NodeSpeed]:

@@ -166,7 +166,9 @@ def test_a_crash_in_gymnasiums_checker_is_a_warning() -> None:
 
 
 @pytest.mark.slow
-def test_a_slow_simulator_starts_once_and_its_findings_are_shown_at_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_slow_simulator_starts_once_and_its_findings_are_shown_at_once(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(trial, "SLOW_START_S", 0.1)
     monkeypatch.setattr(environment_check, "SLOW_S", 0.1)
     monkeypatch.setattr(environment_check, "LIMIT_S", 0.1)
@@ -185,7 +187,9 @@ def test_a_slow_simulator_starts_once_and_its_findings_are_shown_at_once(monkeyp
 def test_a_warning_of_the_environment_is_printed_once() -> None:
     command = ["env", "check", f"{BROKEN}:Warns", "--num-envs", "2", "--steps", "100", "--set", "environment.workers=2"]
     root = Path(__file__).parents[2]
-    ended = subprocess.run([sys.executable, "-m", "zpala", *command], cwd=root, capture_output=True, text=True, timeout=60, check=True)
+    ended = subprocess.run(
+        [sys.executable, "-m", "zpala", *command], cwd=root, capture_output=True, text=True, timeout=60, check=True
+    )
     assert (ended.stdout + ended.stderr).count("the licence ends soon") == 1
     assert ended.stdout.splitlines()[-1] == "usable       yes"
 
@@ -215,7 +219,17 @@ def steps(env_id: str) -> bool:
 
 
 @pytest.mark.parametrize(
-    "name", ["Doubles", "Lists", "Outside", "ArrayReward", "NumberForBool", "OtherDashboard", "rewards_its_resets", "doubles_in_a_vector"]
+    "name",
+    [
+        "Doubles",
+        "Lists",
+        "Outside",
+        "ArrayReward",
+        "NumberForBool",
+        "OtherDashboard",
+        "rewards_its_resets",
+        "doubles_in_a_vector",
+    ],
 )
 def test_what_is_against_the_rules_is_an_error_only_where_a_run_fails(name: str) -> None:
     assert check(f"{BROKEN}:{name}").usable is steps(f"{BROKEN}:{name}")
@@ -299,7 +313,8 @@ def test_a_name_that_nothing_has() -> None:
 
 
 @pytest.mark.parametrize(
-    ("env_id", "observation"), [("CartPole-v1", "float32[4]"), pytest.param("breakout", "uint8[4,84,84]", marks=pytest.mark.slow)]
+    ("env_id", "observation"),
+    [("CartPole-v1", "float32[4]"), pytest.param("breakout", "uint8[4,84,84]", marks=pytest.mark.slow)],
 )
 def test_native_vector_environments(env_id: str, observation: str) -> None:
     found = check(env_id, max_episode_steps=20)

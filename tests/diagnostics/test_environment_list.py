@@ -27,7 +27,9 @@ def test_every_name_of_a_game_means_the_game() -> None:
 @pytest.mark.filterwarnings("ignore:.*out of date:DeprecationWarning")
 def test_gymnasium_ids_are_usable_unless_it_is_said_why_not() -> None:
     entries = {entry.id: entry for entry in listing().gymnasium}
-    assert {"CartPole-v1", "Acrobot-v1", "MountainCar-v0"} <= {name for name, entry in entries.items() if not entry.problem}
+    assert {"CartPole-v1", "Acrobot-v1", "MountainCar-v0"} <= {
+        name for name, entry in entries.items() if not entry.problem
+    }
     for name, entry in entries.items():
         if not entry.problem:
             assert entry.action == environment_spec(name).actions.describe()
@@ -53,6 +55,8 @@ def test_an_unknown_word_gets_similar_names() -> None:
 
 
 def test_an_environment_without_its_package_is_not_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(gymnasium.registry, "Absent-v0", gymnasium.envs.registration.EnvSpec("Absent-v0", "absent_package:Env"))
+    monkeypatch.setitem(
+        gymnasium.registry, "Absent-v0", gymnasium.envs.registration.EnvSpec("Absent-v0", "absent_package:Env")
+    )
     with pytest.raises(ConfigError, match=r"^Absent-v0: can't be created here. 'zpala env check Absent-v0'"):
         listing("absent")

@@ -37,7 +37,9 @@ class Cues(gymnasium.Env[Any, Any]):
             "discrete": spaces.Discrete(2, start=3),
         }
         self.observation_space = observation_spaces[observations]
-        self.action_space = spaces.Discrete(2, start=FIRST_ACTION) if actions == "discrete" else spaces.Box(-5.0, 5.0, (1,), np.float32)
+        self.action_space = (
+            spaces.Discrete(2, start=FIRST_ACTION) if actions == "discrete" else spaces.Box(-5.0, 5.0, (1,), np.float32)
+        )
         self._observations = observations
         self._offset = offset
         self._fixed_cues = cues
@@ -59,7 +61,13 @@ class Cues(gymnasium.Env[Any, Any]):
             reward = float(np.clip(0.5 + number * DIRECTIONS[cue], 0.0, 1.0))
         if len(self._actions) == 1:
             return self._observe(), reward, False, False, {}
-        return self._observe(), reward, True, False, {"first_action": self._actions[0], "second_action": number, "offset": self._offset}
+        return (
+            self._observe(),
+            reward,
+            True,
+            False,
+            {"first_action": self._actions[0], "second_action": number, "offset": self._offset},
+        )
 
     def _observe(self) -> Any:
         step = len(self._actions)

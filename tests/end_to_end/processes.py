@@ -27,7 +27,16 @@ from zpala.system.child_process import ChildProcess, run_command
 LIMIT_S = 100.0  # Beside the other tests, a process may get a tenth of a core.
 ZPALA = (sys.executable, "-m", "zpala")
 # CartPole with a network so small that an update takes a millisecond, and rows often enough to see what happened when.
-SMALL = ("--preset", "cartpole", "--num-envs", "4", "--set", "network.hidden_sizes=[16]", "--set", "run.log_interval_s=0.25")
+SMALL = (
+    "--preset",
+    "cartpole",
+    "--num-envs",
+    "4",
+    "--set",
+    "network.hidden_sizes=[16]",
+    "--set",
+    "run.log_interval_s=0.25",
+)
 # At most 2,000 env_steps per second and node on any machine, so that a small budget outlasts what a test does meanwhile.
 PACED = ("--env", CARTPOLE, "--env-arg", "step_s=0.002")
 
@@ -123,7 +132,9 @@ class Processes:
         self.folder = folder
         self._started: list[Process] = []
 
-    def __call__(self, *arguments: object, cwd: Path | None = None, command: Sequence[str] = ZPALA, **variables: str) -> Process:
+    def __call__(
+        self, *arguments: object, cwd: Path | None = None, command: Sequence[str] = ZPALA, **variables: str
+    ) -> Process:
         """``zpala`` with ``arguments``; ``variables`` of the environment besides the inherited ones that are not zpala's."""
         process = Process([*command, *map(str, arguments)], cwd or self.folder, variables)
         self._started.append(process)

@@ -38,10 +38,16 @@ class Case:
 USAGE, NETWORK = ExitCode.USAGE, ExitCode.NETWORK
 CASES = {  # one for each stage of a node's start; the tests of each check have its other mistakes
     "malformed line of hosts.txt": Case("", USAGE, ("hosts.txt:3:",), hosts="# two\n127.0.0.1:PORT0\n127.0.0.1\n"),
-    "port of a stranger": Case("", NETWORK, ("hosts.txt", "line 2", "STRANGER"), hosts="# one\nn0 127.0.0.1:STRANGER\n"),
-    "address that others reach": Case("--listen 0.0.0.0:PORT0 --name n0", ExitCode.SECURITY, ("hosts.txt", "--insecure")),
+    "port of a stranger": Case(
+        "", NETWORK, ("hosts.txt", "line 2", "STRANGER"), hosts="# one\nn0 127.0.0.1:STRANGER\n"
+    ),
+    "address that others reach": Case(
+        "--listen 0.0.0.0:PORT0 --name n0", ExitCode.SECURITY, ("hosts.txt", "--insecure")
+    ),
     "replay beyond the memory": Case(
-        "--algorithm dqn --set algorithm.capacity=100_000_000 --set node.max_memory_mb=1500", USAGE, ("algorithm.capacity", "1.0 GB")
+        "--algorithm dqn --set algorithm.capacity=100_000_000 --set node.max_memory_mb=1500",
+        USAGE,
+        ("algorithm.capacity", "1.0 GB"),
     ),
     "directory of another node": Case(
         "--name n1",
@@ -82,7 +88,11 @@ def answers(shared: Processes) -> dict[str, Answer]:
             ports = free_ports(3)
             names = {f"PORT{i}": str(port) for i, port in enumerate(ports)} | {"STRANGER": str(stranger)}
             filled = Case(
-                fill(case.options, names), case.status, tuple(fill(part, names) for part in case.says), case.files, fill(case.hosts, names)
+                fill(case.options, names),
+                case.status,
+                tuple(fill(part, names) for part in case.says),
+                case.files,
+                fill(case.hosts, names),
             )
             for file, content in (("hosts.txt", filled.hosts), *filled.files):
                 (folder / file).parent.mkdir(parents=True, exist_ok=True)
@@ -114,7 +124,9 @@ def a_stranger() -> Iterator[int]:
 def test_one_paragraph_an_exit_status_and_nothing_else(answers: dict[str, Answer], name: str) -> None:
     answer = answers[name]
     assert answer.status == answer.case.status, answer.text
-    lines = [line for line in answer.text.splitlines() if not line.endswith(" s)")]  # A busy machine adds notices of waits.
+    lines = [
+        line for line in answer.text.splitlines() if not line.endswith(" s)")
+    ]  # A busy machine adds notices of waits.
     assert len(lines) == 1, answer.text
     for part in answer.case.says:
         assert part in answer.text
@@ -146,7 +158,9 @@ def test_two_networks_meet_at_the_start(processes: Processes) -> None:
 @pytest.mark.slow
 def test_two_algorithms_meet_at_the_start(processes: Processes) -> None:
     hosts = processes.hosts(2)
-    pair = [processes.node(hosts, "--name", f"n{index}", "--algorithm", name) for index, name in enumerate(("a2c", "ppo"))]
+    pair = [
+        processes.node(hosts, "--name", f"n{index}", "--algorithm", name) for index, name in enumerate(("a2c", "ppo"))
+    ]
     for process, mine, theirs in zip(pair, ("a2c", "ppo"), ("ppo", "a2c"), strict=True):
         meets(process, USAGE, "algorithm", mine, theirs)
 
@@ -169,7 +183,10 @@ def test_the_line_of_a_running_node_is_not_taken_twice(processes: Processes) -> 
     hosts = processes.hosts(1)
     running = processes.node(hosts, "--total-env-steps", "2_000_000")
     running.wait_for("starting run")
-    again, by_name = processes.node(hosts, "--run-dir", "again"), processes.node(hosts, "--run-dir", "again", "--name", "n0")
+    again, by_name = (
+        processes.node(hosts, "--run-dir", "again"),
+        processes.node(hosts, "--run-dir", "again", "--name", "n0"),
+    )
     assert (again.end(), by_name.end()) == (NETWORK, NETWORK)
     port = hosts.read_text().rpartition(":")[2].strip()
     for process in (again, by_name):

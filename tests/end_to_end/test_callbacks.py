@@ -94,8 +94,17 @@ def test_one_that_fails_ends_the_node_with_a_checkpoint_and_one_may_stop_the_res
     failed.wait_for(r"callback mine.py:Count\(fail=7\): on_update raised ValueError: broken \(.*mine.py:18\)")
     stopped = processes.node(hosts, "--callback", "mine.py:Count(stop=20)", "--resume", "must")
     assert stopped.end() == ExitCode.FINISHED
-    printed = [line for node in (failed, stopped) for line in node.lines if line.startswith(("started", "saved", "ended"))]
-    assert printed == ["started at 0 False", "saved final", "ended at 7 failure", "started at 7 True", "saved final", "ended at 20 stop"]
+    printed = [
+        line for node in (failed, stopped) for line in node.lines if line.startswith(("started", "saved", "ended"))
+    ]
+    assert printed == [
+        "started at 0 False",
+        "saved final",
+        "ended at 7 failure",
+        "started at 7 True",
+        "saved final",
+        "ended at 20 stop",
+    ]
 
 
 @pytest.mark.slow
@@ -118,11 +127,19 @@ def test_the_first_node_decides_about_the_environments_and_the_end_of_all(proces
         *_, last = read_rows(processes.folder / "run/nodes" / name / "metrics.jsonl")
         assert last["env_args/gravity"] == 12.5
     resumed = processes.node(
-        processes.hosts(1, "one.txt"), "--callback", "mine.py:Misspelt", "--callback", "mine.py:Gravity(1.0)", "--resume", "must"
+        processes.hosts(1, "one.txt"),
+        "--callback",
+        "mine.py:Misspelt",
+        "--callback",
+        "mine.py:Gravity(1.0)",
+        "--resume",
+        "must",
     )
     assert resumed.end() == ExitCode.UNEXPECTED
     resumed.wait_for("gravity 12.5")
-    resumed.wait_for("callback mine.py:Misspelt: on_update raised .*environment 'CartPole-v1' has no attribute 'gravty'")
+    resumed.wait_for(
+        "callback mine.py:Misspelt: on_update raised .*environment 'CartPole-v1' has no attribute 'gravty'"
+    )
 
 
 @pytest.mark.slow
@@ -142,4 +159,6 @@ def test_the_last_return_of_the_cluster_includes_a_peer_that_ended_first(process
     assert slow.end() == ExitCode.FINISHED
     *_, last = read_rows(processes.folder / "run/nodes/n0/metrics.jsonl")
     assert last["gossip/live"] == 0
-    assert float(last["charts/cluster_return"]) < 0 < float(last["charts/episodic_return"]), "only n1 has negative returns"
+    assert float(last["charts/cluster_return"]) < 0 < float(last["charts/episodic_return"]), (
+        "only n1 has negative returns"
+    )

@@ -36,7 +36,13 @@ NUM_ENVS = 16
 NUM_STEPS = 4
 LR = 0.005
 TINY_LR = 1e-6  # after resuming or init_from, so that a lost model can't be learned anew
-REPLAY = {"batch_size": 64, "train_frequency": 32.0, "min_train_frequency": 32.0, "learning_starts": 64, "capacity": 2_000}
+REPLAY = {
+    "batch_size": 64,
+    "train_frequency": 32.0,
+    "min_train_frequency": 32.0,
+    "learning_starts": 64,
+    "capacity": 2_000,
+}
 ALGORITHMS: dict[str, dict[str, Any]] = {
     "a2c": {"normalize_advantage": True},
     "ppo": {"epochs": 2},
@@ -63,7 +69,12 @@ class Combination(NamedTuple):
     def __str__(self) -> str:
         words = [self.algorithm, self.observations, self.actions, self.network, f"{self.nodes}nodes"]
         return "-".join(
-            words + [name for name in ("normalized", "wrapped", "workers", "objects", "resumed", "init_from") if getattr(self, name)]
+            words
+            + [
+                name
+                for name in ("normalized", "wrapped", "workers", "objects", "resumed", "init_from")
+                if getattr(self, name)
+            ]
         )
 
     def is_supported(self) -> bool:
@@ -167,7 +178,11 @@ def code_settings(combination: Combination, lr: float, *, objects: bool) -> dict
 def command(*arguments: object) -> str:
     """Runs ``zpala`` in this process, and returns its output."""
     argv = ["zpala", *map(str, arguments)]
-    with mock.patch.object(sys, "argv", argv), redirect_stdout(io.StringIO()) as output, pytest.raises(SystemExit) as caught:
+    with (
+        mock.patch.object(sys, "argv", argv),
+        redirect_stdout(io.StringIO()) as output,
+        pytest.raises(SystemExit) as caught,
+    ):
         main()
     assert not caught.value.code
     return output.getvalue()
@@ -236,7 +251,9 @@ def exported_policy(run: zpala.Run, file: Path) -> Callable[[Any], Any]:
     """The policy of the ONNX file, for one episode."""
     command("export", run, "--out", file)
     session = onnxruntime.InferenceSession(file)
-    inputs = {given.name: np.zeros((1, given.shape[1]), np.float32) for given in session.get_inputs() if given.name == "state"}
+    inputs = {
+        given.name: np.zeros((1, given.shape[1]), np.float32) for given in session.get_inputs() if given.name == "state"
+    }
 
     def policy(observation: Any) -> Any:
         inputs.update({name: np.array([part]) for name, part in by_dotted_name({"observation": observation}).items()})
@@ -258,7 +275,13 @@ def test_every_supported_pair_is_drawn() -> None:
 def test_a_run_has_its_settings_learns_and_acts_alike_everywhere(combination: Combination, tmp_path: Path) -> None:
     def train(name: str, budget: int, lr: float, init_from: zpala.Run | None = None) -> zpala.Run:
         settings = plain_settings(combination) | code_settings(combination, lr, objects=combination.objects)
-        return zpala.train(settings=settings, nodes=combination.nodes, total_env_steps=budget, run_dir=tmp_path / name, init_from=init_from)
+        return zpala.train(
+            settings=settings,
+            nodes=combination.nodes,
+            total_env_steps=budget,
+            run_dir=tmp_path / name,
+            init_from=init_from,
+        )
 
     run = train("first", BUDGET, LR)
     check_settings(run, combination, BUDGET, LR)

@@ -60,7 +60,11 @@ def wait(condition: Callable[[], bool]) -> None:
 def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: Processes) -> None:
     """In evaluations, the environment has another reward. A node that is gone had evaluated a better model."""
     (processes.folder / "slow.py").write_text(ENVIRONMENT)
-    settings = {"environment.id": f"{processes.folder}/slow.py:make", "run.eval_every": 200, "run.eval_args.reward": 0.5}
+    settings = {
+        "environment.id": f"{processes.folder}/slow.py:make",
+        "run.eval_every": 200,
+        "run.eval_args.reward": 0.5,
+    }
     config = load_config(None, {"preset": "cartpole", **settings}, {})
     task = make_record(config, specification(config.environment)).task
     gone = CheckpointFolder(processes.folder / "run/nodes/gone/checkpoints", "gone", 1.0)
@@ -68,13 +72,18 @@ def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: P
     (model / EVALUATION).write_text(evaluation_json(5.5))
     gone.keep_as_best(model)
     hosts = processes.hosts(2)
-    nodes = [processes.node(hosts, "--name", name, *LONG, "--eval-arg", "reward=0.5", "--eval-patience", 1) for name in ("n1", "n0")]
+    nodes = [
+        processes.node(hosts, "--name", name, *LONG, "--eval-arg", "reward=0.5", "--eval-patience", 1)
+        for name in ("n1", "n0")
+    ]
     assert [node.end(60.0) for node in nodes] == [ExitCode.FINISHED] * 2
     assert "mean return 5.00 of 10 episodes, the best has return 5.50" in nodes[1].text
     for name, evaluated in (("n0", [5.0]), ("n1", [])):
         directory = processes.folder / "run/nodes" / name
         assert load_checkpoint(directory).state["finish_reason"] == "patience"
-        assert [row["eval/return"] for row in read_rows(directory / "metrics.jsonl") if "eval/return" in row] == evaluated
+        assert [
+            row["eval/return"] for row in read_rows(directory / "metrics.jsonl") if "eval/return" in row
+        ] == evaluated
 
 
 def test_a_killed_node_leaves_no_evaluation(processes: Processes) -> None:

@@ -15,7 +15,9 @@ def test_one_node_has_the_weights_and_all_keep_what_is_frozen(processes: Process
     """The node that has them is not the first in the list. Counters are new. After resuming, the same parameters are frozen."""
     old_steps = 10_000  # more than the new run can have, which ends some hundred env_steps after its budget
     normalised = "--set", "network.normalize_observations=true"
-    first = processes.node(processes.hosts(1, "old.txt"), *normalised, "--total-env-steps", old_steps, "--run-dir", "old")
+    first = processes.node(
+        processes.hosts(1, "old.txt"), *normalised, "--total-env-steps", old_steps, "--run-dir", "old"
+    )
     assert first.end() == ExitCode.FINISHED
     old = load_checkpoint(processes.folder / "old/nodes/n0").model
     hosts = processes.hosts(2)

@@ -31,11 +31,16 @@ def test_live_instances_have_their_own_indices_and_folders(tmp_path: Path) -> No
     (tmp_path / "simulator.py").write_text(SIMULATOR)
     log, run = tmp_path / "log", tmp_path / "run"
     env = f"{tmp_path}/simulator.py:make"
-    zpala.train(env=env, env_args={"log": str(log)}, nodes=2, num_envs=2, total_env_steps=300, eval_every=300, run_dir=run)
+    zpala.train(
+        env=env, env_args={"log": str(log)}, nodes=2, num_envs=2, total_env_steps=300, eval_every=300, run_dir=run
+    )
     probe, *created = map(json.loads, log.read_text().splitlines())
     assert not Path(probe[2]).exists()
     assert Counter(index for index, evaluation, _ in created if not evaluation) == {0: 1, 1: 1, 256: 1, 257: 1}
     assert {index for index, evaluation, _ in created if evaluation} in ({224}, {224, 480}, {480})
-    assert all(directory == str(run / "nodes" / f"n{index // 256}" / "instances" / str(index)) for index, _, directory in created)
+    assert all(
+        directory == str(run / "nodes" / f"n{index // 256}" / "instances" / str(index))
+        for index, _, directory in created
+    )
     assert "workers = 2, because" in (run / "nodes/n1/log.txt").read_text()
     assert "failed" not in (run / "nodes/n0/log.txt").read_text()

@@ -21,7 +21,9 @@ def make_keys(folder: Path, names: list[str]) -> list[SecretKey]:
 
 
 def write_hosts(path: Path, ports: list[int], public: list[str]) -> Path:
-    path.write_text("".join(f"n{line} 127.0.0.1:{port} {key}\n" for line, (port, key) in enumerate(zip(ports, public, strict=True))))
+    path.write_text(
+        "".join(f"n{line} 127.0.0.1:{port} {key}\n" for line, (port, key) in enumerate(zip(ports, public, strict=True)))
+    )
     return path
 
 
@@ -40,10 +42,33 @@ def mechanism(port: int) -> bytes:
 
 @pytest.mark.slow
 def test_the_same_command_twice_with_a_folder_of_keys_is_one_run(processes: Processes, tmp_path: Path) -> None:
-    ports, keys = free_ports(2), make_keys(tmp_path / "zpala", ["k0", "k1"])  # the default folder: $XDG_CONFIG_HOME/zpala
+    ports, keys = (
+        free_ports(2),
+        make_keys(tmp_path / "zpala", ["k0", "k1"]),
+    )  # the default folder: $XDG_CONFIG_HOME/zpala
     hosts = write_hosts(tmp_path / "hosts.txt", ports, [key.public for key in keys])
-    options = ("--preset", "cartpole", "--num-envs", "4", "--set", "network.hidden_sizes=[16]", "--set", "run.log_interval_s=0.25")
-    command = ("node", "--peers", hosts, *options, "--run-dir", "run", "--total-env-steps", BUDGET, "--set", "gossip.max_staleness=64")
+    options = (
+        "--preset",
+        "cartpole",
+        "--num-envs",
+        "4",
+        "--set",
+        "network.hidden_sizes=[16]",
+        "--set",
+        "run.log_interval_s=0.25",
+    )
+    command = (
+        "node",
+        "--peers",
+        hosts,
+        *options,
+        "--run-dir",
+        "run",
+        "--total-env-steps",
+        BUDGET,
+        "--set",
+        "gossip.max_staleness=64",
+    )
     pair = [processes(*command, XDG_CONFIG_HOME=str(tmp_path)) for _ in range(2)]
     for process in pair:
         process.wait_for("connections are encrypted and authenticated")
@@ -52,13 +77,19 @@ def test_the_same_command_twice_with_a_folder_of_keys_is_one_run(processes: Proc
     directories = [tmp_path / "run/nodes" / name for name in ("n0", "n1")]
     assert spread(directories) <= 0.01
     assert min(column(directory, "gossip/exchanges")[-1] for directory in directories) > 10
-    assert [column(directory, key)[-1] for directory in directories for key in ("gossip/keys_denied", "gossip/unconfirmed")] == [0.0] * 4
+    assert [
+        column(directory, key)[-1] for directory in directories for key in ("gossip/keys_denied", "gossip/unconfirmed")
+    ] == [0.0] * 4
     for path in (tmp_path / "run").rglob("*"):
         if path.is_file():
-            assert not any(key.secret in path.read_bytes() or key.secret.hex().encode() in path.read_bytes() for key in keys), path
+            assert not any(
+                key.secret in path.read_bytes() or key.secret.hex().encode() in path.read_bytes() for key in keys
+            ), path
 
 
-def test_unknown_keys_are_rejected_by_name_and_accepted_after_the_correction(processes: Processes, tmp_path: Path) -> None:
+def test_unknown_keys_are_rejected_by_name_and_accepted_after_the_correction(
+    processes: Processes, tmp_path: Path
+) -> None:
     ports, keys = free_ports(2), make_keys(tmp_path / "keys", ["k0", "k1", "stranger"])
     public = [key.public for key in keys]
     right = write_hosts(tmp_path / "hosts.txt", ports, public[:2])
@@ -69,7 +100,9 @@ def test_unknown_keys_are_rejected_by_name_and_accepted_after_the_correction(pro
 
     stranger = processes.node(forged, *long, "--name", "n1", "--key", keys[2].path, "--run-dir", "stranger")
     first.wait_for(f"a connection from 127.0.0.1 was rejected: its key {public[2]} is not in hosts.txt")
-    stranger.wait_for(f"127.0.0.1:{ports[0]} rejects this node, because its hosts.txt doesn't contain this node's key {public[2]}")
+    stranger.wait_for(
+        f"127.0.0.1:{ports[0]} rejects this node, because its hosts.txt doesn't contain this node's key {public[2]}"
+    )
     assert mechanism(ports[0]) == b"CURVE"
     first.wait_for("a connection to this node was rejected: the peer doesn't use keys")
     assert first.running()

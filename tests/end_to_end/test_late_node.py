@@ -38,11 +38,24 @@ def directories(processes: Processes) -> list[Path]:
 
 
 # Every batch is one minibatch, and so gives 3 optimiser steps.
-PPO = ("--algorithm", "ppo", "--num-steps", "16", "--set", "algorithm.epochs=3", "--set", "algorithm.minibatch_size=256")
+PPO = (
+    "--algorithm",
+    "ppo",
+    "--num-steps",
+    "16",
+    "--set",
+    "algorithm.epochs=3",
+    "--set",
+    "algorithm.minibatch_size=256",
+)
 
 
-@pytest.mark.parametrize(("options", "steps"), [pytest.param((), 1, id="a2c"), pytest.param(PPO, 3, id="ppo", marks=pytest.mark.slow)])
-def test_it_adopts_before_its_first_update_and_ends_with_the_others(processes: Processes, options: tuple[str, ...], steps: int) -> None:
+@pytest.mark.parametrize(
+    ("options", "steps"), [pytest.param((), 1, id="a2c"), pytest.param(PPO, 3, id="ppo", marks=pytest.mark.slow)]
+)
+def test_it_adopts_before_its_first_update_and_ends_with_the_others(
+    processes: Processes, options: tuple[str, ...], steps: int
+) -> None:
     early, late = start_late(processes, *PACED, "--total-env-steps", str(BUDGET), *options)
     assert (late.end(limit_s=80.0), early.end()) == (0, 0), early.text + late.text
     adopted = int(late.wait_for(r"received parameters of version (\d+)").group(1))
@@ -79,7 +92,9 @@ def test_what_it_adopts_are_the_learned_parameters(processes: Processes) -> None
     early_end, late_end = map(vector, directories(processes))
     config = load_config(directories(processes)[1] / "config.toml", {}, {})
     network = build_network(specification(config.environment), "mlp", (16,), "tanh", False, config.run.seed)
-    start = np.concatenate([tensor.detach().numpy().ravel().astype(float) for _, tensor in sorted(network.named_parameters())])
+    start = np.concatenate(
+        [tensor.detach().numpy().ravel().astype(float) for _, tensor in sorted(network.named_parameters())]
+    )
     assert distance(late_end, start) > 0.01, "it did not begin with the initial parameters"
     assert distance(late_end, early_end) < distance(start, early_end), "but on the early node's way"
 

@@ -177,10 +177,14 @@ def survive_everything(tmp_path: Path, processes: Processes, cut_s: float) -> No
         for name, log in logs.items():
             assert (desk.run / "nodes" / name / "log.txt").read_bytes() == log.read_bytes()
             assert load_checkpoint(desk.run / "nodes" / name, complete=True).path.name == "final"
-        assert not [path for machine in place.machines for path in machine.home.glob("zpala-runs/**/*")], "the machines are tidy"
+        assert not [path for machine in place.machines for path in machine.home.glob("zpala-runs/**/*")], (
+            "the machines are tidy"
+        )
         assert len(list(desk.folder.glob("runs/*__*"))) == 1
         best_states = [json.loads(file.read_text()) for file in desk.run.glob("nodes/*/checkpoints/best/state.json")]
-        assert any(f"best evaluation at {state['cluster_env_steps']:,} env_steps" in launcher.text for state in best_states)
+        assert any(
+            f"best evaluation at {state['cluster_env_steps']:,} env_steps" in launcher.text for state in best_states
+        )
         wait_until(lambda: not place.leftovers())
         assert not list(tmp_path.rglob("executed"))
         (desk.folder / "data/length.txt").write_text("1")
@@ -238,7 +242,9 @@ def test_a_detached_run_of_a_script_is_stopped_and_gets_its_missing_machine(
         assert re.search(r"m0 +running", status), status
         assert re.search(r"m1 +unreachable", status), status
         (desk.folder / "more.txt").write_text((place.project / "hosts.txt").read_text() + "m2 nowhere.invalid:1\n")
-        assert "still running" in desk.result("launch", desk.run, "--resume", "--peers", "more.txt", status=ExitCode.USAGE)
+        assert "still running" in desk.result(
+            "launch", desk.run, "--resume", "--peers", "more.txt", status=ExitCode.USAGE
+        )
         assert "m0: stopped" in desk.result("stop", desk.run, status=ExitCode.NETWORK)
         stopped_at = load_checkpoint(desk.run / "nodes/m0").state["env_steps"]
 
@@ -248,7 +254,9 @@ def test_a_detached_run_of_a_script_is_stopped_and_gets_its_missing_machine(
         place.boot(second)
         launcher.wait_for(r"\[m1\] the node is not running: starting it", LIMIT_S)
         desk.wait_for_rows("m1")
-        wait_until(lambda: column(desk.run / "nodes/m1", "updates")[-1] > 0, LIMIT_S)  # A row may precede the first update.
+        wait_until(
+            lambda: column(desk.run / "nodes/m1", "updates")[-1] > 0, LIMIT_S
+        )  # A row may precede the first update.
         launcher.send(signal.SIGINT)
         assert launcher.end(LIMIT_S) == ExitCode.INTERRUPTED, launcher.text
         steps = column(desk.run / "nodes/m0", "env_steps")
@@ -258,14 +266,18 @@ def test_a_detached_run_of_a_script_is_stopped_and_gets_its_missing_machine(
         wait_until(lambda: not place.leftovers())
 
 
-def test_machines_with_their_own_users_pythons_and_modules(tmp_path: Path, processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_machines_with_their_own_users_pythons_and_modules(
+    tmp_path: Path, processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("LICENCE", "27000@licences")
     monkeypatch.setenv("TOKEN", "secret")
     with site(tmp_path, 2) as place:
         first, second = place.machines
         with (first.home / ".passwd").open("a") as users:
             users.write(f"kim:x:0:0::{first.home}:/bin/bash\n")
-        (place.desk.home / ".ssh/config").write_text(f"ForwardAgent yes\nHost Lab.invalid\n HostName {second.address}\n")
+        (place.desk.home / ".ssh/config").write_text(
+            f"ForwardAgent yes\nHost Lab.invalid\n HostName {second.address}\n"
+        )
         for machine in place.machines:
             (machine.home / ".profile").write_text('module() { export LOADED="$2"; }\n')
             (machine.home / "python").write_text(f'#!/bin/sh\nWHICH={machine.address} exec {sys.executable} "$@"\n')
@@ -277,13 +289,27 @@ def test_machines_with_their_own_users_pythons_and_modules(tmp_path: Path, proce
         names = ("USER", "WHICH", "LOADED", "LICENCE", "TOKEN", "SSH_AUTH_SOCK")
         note = f"import os\nopen(os.path.expanduser('~/seen'), 'w').write(repr([os.environ.get(name) for name in {names}]))\n"
         warn = "import warnings\nwarnings.warn('old ' + 'solver')\n"
-        (desk.folder / "env.py").write_text(f"{note}{warn}import gymnasium\nmake = lambda: gymnasium.make('CartPole-v1')\n")
-        options = ("--env", "env.py:make", *SETTINGS, "--total-env-steps", 1000, "--setup", "module load sumo", "--export", "LICENCE")
+        (desk.folder / "env.py").write_text(
+            f"{note}{warn}import gymnasium\nmake = lambda: gymnasium.make('CartPole-v1')\n"
+        )
+        options = (
+            "--env",
+            "env.py:make",
+            *SETTINGS,
+            "--total-env-steps",
+            1000,
+            "--setup",
+            "module load sumo",
+            "--export",
+            "LICENCE",
+        )
         agent = (*place.desk.at_home, "ssh-agent", *ZPALA)
         launcher = processes("launch", "--peers", "../hosts.txt", *options, command=agent, cwd=desk.folder)
         assert launcher.end(LIMIT_S) == ExitCode.FINISHED, launcher.text
         for machine, user in ((first, "kim"), (second, "root")):
-            assert (machine.home / "seen").read_text() == repr([user, machine.address, "sumo", "27000@licences", None, None])
+            assert (machine.home / "seen").read_text() == repr(
+                [user, machine.address, "sumo", "27000@licences", None, None]
+            )
         assert "peers 1/1" in launcher.text
         assert launcher.text.count("old solver") == 1, launcher.text
 

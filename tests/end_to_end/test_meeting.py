@@ -19,7 +19,9 @@ pytestmark = pytest.mark.slow
 
 
 def node(processes: Processes, *options: object, run: str = "run") -> Process:
-    return processes.node(Path(f"dir:{run}"), "--run-dir", run, "--listen", "127.0.0.1", *PACED, "--total-env-steps", 10**8, *options)
+    return processes.node(
+        Path(f"dir:{run}"), "--run-dir", run, "--listen", "127.0.0.1", *PACED, "--total-env-steps", 10**8, *options
+    )
 
 
 def test_any_node_continues_the_furthest_checkpoint_and_the_budget_is_spent_once(processes: Processes) -> None:
@@ -51,7 +53,9 @@ def test_any_node_continues_the_furthest_checkpoint_and_the_budget_is_spent_once
 
     # A node that returns doesn't report the episodes of its old model.
     before = load_checkpoint(nodes / "n1").state
-    assert node(processes, "--name", "n1", "--total-env-steps", last["cluster_env_steps"] + 20).end() == ExitCode.FINISHED
+    assert (
+        node(processes, "--name", "n1", "--total-env-steps", last["cluster_env_steps"] + 20).end() == ExitCode.FINISHED
+    )
     after = load_checkpoint(nodes / "n1").state
     assert before["report"]["episodes"]
     assert sum(length for _, length, *_ in after["report"]["episodes"]) <= after["env_steps"] - before["env_steps"]

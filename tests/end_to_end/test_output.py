@@ -21,5 +21,7 @@ def test_an_environment_that_prints_disturbs_no_command(tmp_path: Path) -> None:
     check = json.loads(stdout_of("env", "check", CHATTY, "--num-envs", 2, "--steps", 100, "--json", cwd=tmp_path))
 
     assert "env_steps 1,000 (100 %)" in shown
-    assert any(line.startswith("[n0] ") and "{from a process" in line and "{from C" in line for line in shown.splitlines())
+    assert any(
+        line.startswith("[n0] ") and "{from a process" in line and "{from C" in line for line in shown.splitlines()
+    )
     assert (evaluation["environment"], check["id"]) == (CHATTY, CHATTY)

@@ -47,7 +47,17 @@ def test_a_launch_names_its_wait_for_a_slow_start_and_can_be_stopped_in_it(proce
 
 def test_only_a_run_that_resumes_waits_for_its_servers(processes: Processes) -> None:
     hosts = processes.hosts(1)
-    options = (*RUN, "--total-env-steps", 10**8, "--eval-every", 10**7, "--eval-arg", "role=evaluation", "--resume", "auto")
+    options = (
+        *RUN,
+        "--total-env-steps",
+        10**8,
+        "--eval-every",
+        10**7,
+        "--eval-arg",
+        "role=evaluation",
+        "--resume",
+        "auto",
+    )
     outages = {role: processes.folder / f"{role}.away" for role in ("training", "evaluation")}
     outages["training"].touch()
     assert processes.node(hosts, *options).end() == ExitCode.USAGE

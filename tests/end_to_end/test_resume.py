@@ -45,12 +45,24 @@ DQN = ("--algorithm", "dqn", "--total-env-steps", "2400", "--set", "algorithm.ca
 
 @pytest.mark.parametrize(
     "options",
-    [("--total-env-steps", "6400"), pytest.param((*DQN, "--set", "algorithm.learning_starts=200"), marks=pytest.mark.slow)],
+    [
+        ("--total-env-steps", "6400"),
+        pytest.param((*DQN, "--set", "algorithm.learning_starts=200"), marks=pytest.mark.slow),
+    ],
     ids=["a2c", "dqn"],
 )
-def test_a_killed_deterministic_run_ends_as_if_nothing_had_happened(processes: Processes, options: tuple[str, ...]) -> None:
+def test_a_killed_deterministic_run_ends_as_if_nothing_had_happened(
+    processes: Processes, options: tuple[str, ...]
+) -> None:
     (processes.folder / "heavier.py").write_text(HEAVIER)
-    learning = ("--wrapper", "NormalizeReward", "--set", "network.normalize_observations=true", "--callback", "heavier.py:Heavier")
+    learning = (
+        "--wrapper",
+        "NormalizeReward",
+        "--set",
+        "network.normalize_observations=true",
+        "--callback",
+        "heavier.py:Heavier",
+    )
     options = ("--deterministic", "--set", "run.checkpoint_updates=20", *learning, *options)
     undisturbed = processes.node(processes.hosts(1, "a.txt"), *options, "--run-dir", "a")
     killed = processes.node(processes.hosts(1, "b.txt"), *options, "--run-dir", "b")
@@ -73,10 +85,13 @@ def test_a_killed_deterministic_run_ends_as_if_nothing_had_happened(processes: P
     assert one.model["inputs.normalizer.origin"].all()
 
 
-def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_damaged_checkpoint(processes: Processes) -> None:
+def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_damaged_checkpoint(
+    processes: Processes,
+) -> None:
     hosts = processes.hosts(2)
     nodes = [
-        processes.node(hosts, "--name", name, "--total-env-steps", 10**8, "--set", "run.checkpoint_interval_s=0.5") for name in ("n0", "n1")
+        processes.node(hosts, "--name", name, "--total-env-steps", 10**8, "--set", "run.checkpoint_interval_s=0.5")
+        for name in ("n0", "n1")
     ]
     for node in nodes:
         node.wait_for("averaged with 1/1 peers")
@@ -87,7 +102,9 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
         node.send(number)
         assert node.end(20.0) == ExitCode.STOPPED
     before = [load_checkpoint(directory).state for directory in directories]
-    waiting = processes.node(hosts, "--name", "n0", "--resume", "must")  # for n1, which doesn't come: nothing is learned, nothing lost
+    waiting = processes.node(
+        hosts, "--name", "n0", "--resume", "must"
+    )  # for n1, which doesn't come: nothing is learned, nothing lost
     waiting.wait_for("resuming from")
     waiting.send(signal.SIGTERM)
     assert waiting.end(20.0) == ExitCode.STOPPED
@@ -106,7 +123,9 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
         processes.node(hosts, *options, "--name", "n0"),
     ]
     resumed[0].wait_for(r"model\.safetensors: damaged.*trying the previous checkpoint")
-    resumed[0].wait_for(r"Changed since the checkpoint: environment\.num_envs 4 -> 6, run\.total_env_steps 100000000 -> ")
+    resumed[0].wait_for(
+        r"Changed since the checkpoint: environment\.num_envs 4 -> 6, run\.total_env_steps 100000000 -> "
+    )
     resumed[0].wait_for(r"algorithm\.lr jumps from")
     for node in resumed:
         node.wait_for("averaged with 1/1 peers")

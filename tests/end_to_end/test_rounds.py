@@ -32,7 +32,9 @@ UPDATES = 3
 
 
 @pytest.mark.parametrize(("env", "agents", "lstm_size"), [("Signed", 1, 0), ("Signed", 1, 8), ("SignedPair", 2, 0)])
-def test_three_nodes_make_the_update_that_one_makes_from_their_batch(tmp_path: Path, env: str, agents: int, lstm_size: int) -> None:
+def test_three_nodes_make_the_update_that_one_makes_from_their_batch(
+    tmp_path: Path, env: str, agents: int, lstm_size: int
+) -> None:
     run_file = tmp_path / "run.toml"
     run_file.write_text(
         f"[environment]\nid = '{TASK}:{env}'\nnum_envs = {NUM_ENVS}\n[network]\nlstm_size = {lstm_size}\n"
@@ -69,13 +71,24 @@ def test_three_nodes_make_the_update_that_one_makes_from_their_batch(tmp_path: P
 
 def test_simulators_that_are_faster_than_the_network_lose_no_steps(processes: Processes) -> None:
     ports = free_ports(2)
-    settings = ("--algorithm", "ppo", "--num-steps", 32, "--set", "algorithm.gae_lambda=0.5", "--set", "algorithm.epochs=1")
+    settings = (
+        "--algorithm",
+        "ppo",
+        "--num-steps",
+        32,
+        "--set",
+        "algorithm.gae_lambda=0.5",
+        "--set",
+        "algorithm.epochs=1",
+    )
     with BadLink(("127.0.0.1", ports[0])) as first, BadLink(("127.0.0.1", ports[1])) as second:
         first.delay_s = second.delay_s = 0.025
         hosts = processes.folder / "hosts.txt"
         hosts.write_text(f"n0 127.0.0.1:{first.port}\nn1 127.0.0.1:{second.port}\n")
         nodes = [
-            processes.node(hosts, "--name", f"n{rank}", "--listen", f"127.0.0.1:{port}", "--total-env-steps", 8_000, *settings)
+            processes.node(
+                hosts, "--name", f"n{rank}", "--listen", f"127.0.0.1:{port}", "--total-env-steps", 8_000, *settings
+            )
             for rank, port in enumerate(ports)
         ]
         assert [node.end() for node in nodes] == [0, 0]
@@ -87,7 +100,9 @@ def test_simulators_that_are_faster_than_the_network_lose_no_steps(processes: Pr
 def test_one_node_with_its_own_number_of_simulators_learns_from_the_batch_of_the_settings(tmp_path: Path) -> None:
     run_file = tmp_path / "run.toml"
     run_file.write_text("[node]\nnum_envs = 4\n[algorithm]\nname = 'ppo'\nnum_steps = 256\nepochs = 1\n")
-    run = zpala.train(run_file, env="CartPole-v1", nodes=1, num_envs=1, total_env_steps=4 * 256, run_dir=tmp_path / "run")
+    run = zpala.train(
+        run_file, env="CartPole-v1", nodes=1, num_envs=1, total_env_steps=4 * 256, run_dir=tmp_path / "run"
+    )
     assert run.metrics("n0")["batch/env_steps"][-1] == pytest.approx(256, abs=30)  # A reset is no env_step.
 
 
@@ -126,8 +141,28 @@ def test_unequal_nodes_add_up_and_one_that_was_paused_copies_a_state(processes: 
 
 def test_a_node_that_joins_starts_with_the_reward_scale_of_the_run(processes: Processes) -> None:
     hosts = processes.hosts(2)
-    task = ("--env", f"{TASK}:Signed", "--wrapper", "NormalizeReward", "--num-envs", 1, "--workers", 1, "--total-env-steps", 10**6)
-    settings = ("--algorithm", "ppo", "--set", "algorithm.num_steps=32", "--set", "run.log_interval_s=0.1", "--wait-for", 1)
+    task = (
+        "--env",
+        f"{TASK}:Signed",
+        "--wrapper",
+        "NormalizeReward",
+        "--num-envs",
+        1,
+        "--workers",
+        1,
+        "--total-env-steps",
+        10**6,
+    )
+    settings = (
+        "--algorithm",
+        "ppo",
+        "--set",
+        "algorithm.num_steps=32",
+        "--set",
+        "run.log_interval_s=0.1",
+        "--wait-for",
+        1,
+    )
     command = ("node", "--peers", hosts, "--run-dir", "run", *task, *settings)
     first = processes(*command, "--name", "n0")
     first.wait_for(r"env_steps [2-9]\d\d ", 60.0)
@@ -145,7 +180,9 @@ def test_a_node_that_joins_starts_with_the_reward_scale_of_the_run(processes: Pr
 
 def test_two_nodes_of_dqn_make_the_optimiser_steps_of_both_with_half_the_batch(tmp_path: Path) -> None:
     run_file = tmp_path / "run.toml"
-    run_file.write_text("[algorithm]\nname = 'dqn'\nlearning_starts = 200\ntrain_frequency = 16\nmin_train_frequency = 8\n")
+    run_file.write_text(
+        "[algorithm]\nname = 'dqn'\nlearning_starts = 200\ntrain_frequency = 16\nmin_train_frequency = 8\n"
+    )
     run = zpala.train(
         run_file,
         env="tests.benchmarks.slow_simulator:slow",

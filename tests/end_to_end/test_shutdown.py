@@ -25,7 +25,10 @@ from zpala.runs.checkpoints import load_checkpoint
 
 HERE = Path(__file__).parent
 LIMIT_S = 10.0  # between the event and the end
-LONG = ("--total-env-steps", "2_000_000")  # minutes: nothing but the event ends it, and a process that is left behind ends too
+LONG = (
+    "--total-env-steps",
+    "2_000_000",
+)  # minutes: nothing but the event ends it, and a process that is left behind ends too
 FAULTY = ("--env", f"{HERE / 'faulty_environment.py'}:make", "--workers", "0", *LONG)
 SHORT_OUTAGE = ("--set", "environment.timeout_s=0.35")  # A node ends after an outage of 7 s.
 
@@ -39,9 +42,12 @@ def status_of(directory: Path) -> object:
 
 
 @pytest.mark.parametrize(
-    ("number", "name", "status"), [(signal.SIGINT, "Ctrl-C", ExitCode.INTERRUPTED), (signal.SIGTERM, "SIGTERM", ExitCode.STOPPED)]
+    ("number", "name", "status"),
+    [(signal.SIGINT, "Ctrl-C", ExitCode.INTERRUPTED), (signal.SIGTERM, "SIGTERM", ExitCode.STOPPED)],
 )
-def test_a_signal_ends_a_node_in_order(processes: Processes, number: signal.Signals, name: str, status: ExitCode) -> None:
+def test_a_signal_ends_a_node_in_order(
+    processes: Processes, number: signal.Signals, name: str, status: ExitCode
+) -> None:
     node = processes.node(processes.hosts(1), *LONG)
     node.wait_for(r"env_steps [1-9]")
     node.send(number)
@@ -90,7 +96,9 @@ def failed(shared: Processes) -> dict[str, Process]:
     broken_learner = ("--algorithm", f"{HERE / 'broken_learner.py'}:BrokenLearner")
     short = ("--total-env-steps", "4000", *SHORT_OUTAGE)
     started = {
-        fault: shared.node(shared.hosts(1, f"{fault}.txt"), "--run-dir", fault, *FAULTY, *short, "--env-arg", f"fault={fault}")
+        fault: shared.node(
+            shared.hosts(1, f"{fault}.txt"), "--run-dir", fault, *FAULTY, *short, "--env-arg", f"fault={fault}"
+        )
         for fault in ("exception", "reward", "disk")
     }
     started["loss"] = shared.node(shared.hosts(1, "loss.txt"), "--run-dir", "loss", *LONG, "--lr", "1e30")
@@ -111,7 +119,9 @@ def directory_of(shared: Processes, fault: str) -> Path:
     return shared.folder / fault / "nodes/n0"
 
 
-def test_an_exception_in_an_actor_is_exit_7_with_the_environments_own_words(shared: Processes, failed: dict[str, Process]) -> None:
+def test_an_exception_in_an_actor_is_exit_7_with_the_environments_own_words(
+    shared: Processes, failed: dict[str, Process]
+) -> None:
     node = failed["exception"]
     assert node.end() == ExitCode.ACTORS
     node.wait_for("env_step 50: RuntimeError: the joint of the arm is broken.* Replacing it")
@@ -123,7 +133,9 @@ def test_an_exception_in_an_actor_is_exit_7_with_the_environments_own_words(shar
     assert load_checkpoint(directory, complete=True).state["finish_reason"] == "failure"
 
 
-def test_a_reward_that_is_not_finite_ends_the_node_with_its_place(shared: Processes, failed: dict[str, Process]) -> None:
+def test_a_reward_that_is_not_finite_ends_the_node_with_its_place(
+    shared: Processes, failed: dict[str, Process]
+) -> None:
     assert failed["reward"].end() == ExitCode.ACTORS
     failed["reward"].wait_for(r"environment \d .*env_step 50.* the reward is nan, .*finite")
 
@@ -133,7 +145,9 @@ def test_a_run_that_cannot_write_its_final_model_does_not_end_as_a_success(faile
     assert failed["disk"].end() == ExitCode.UNEXPECTED
 
 
-def test_a_loss_that_is_not_finite_is_exit_5_and_leaves_the_batch(shared: Processes, failed: dict[str, Process]) -> None:
+def test_a_loss_that_is_not_finite_is_exit_5_and_leaves_the_batch(
+    shared: Processes, failed: dict[str, Process]
+) -> None:
     node = failed["loss"]
     assert node.end() == ExitCode.NUMERICAL
     said = node.wait_for(r"the loss or gradient of update (\d+) is not finite.* The batch is saved in (\S+safetensors)")
@@ -146,7 +160,9 @@ def test_a_loss_that_is_not_finite_is_exit_5_and_leaves_the_batch(shared: Proces
     assert all(np.isfinite(array).all() for array in load_checkpoint(directory, complete=True).model.values())
 
 
-def test_an_exception_in_the_learner_is_exit_1_with_its_traceback(shared: Processes, failed: dict[str, Process]) -> None:
+def test_an_exception_in_the_learner_is_exit_1_with_its_traceback(
+    shared: Processes, failed: dict[str, Process]
+) -> None:
     node = failed["learner"]
     assert node.end() == ExitCode.UNEXPECTED
     node.wait_for("unexpected error: ArithmeticError: the learner lost its way")
@@ -221,7 +237,8 @@ def launch(processes: Processes) -> tuple[Process, list[int]]:
 
 
 @pytest.mark.parametrize(
-    ("number", "status"), [pytest.param(signal.SIGINT, ExitCode.INTERRUPTED, marks=pytest.mark.slow), (signal.SIGTERM, ExitCode.STOPPED)]
+    ("number", "status"),
+    [pytest.param(signal.SIGINT, ExitCode.INTERRUPTED, marks=pytest.mark.slow), (signal.SIGTERM, ExitCode.STOPPED)],
 )
 def test_a_signal_to_launch_ends_all_in_order(processes: Processes, number: signal.Signals, status: ExitCode) -> None:
     process, pids = launch(processes)
@@ -245,7 +262,9 @@ def test_only_the_owner_of_a_launch_can_see_and_stop_it(processes: Processes, tm
     assert not any(sighting.status for sighting in Nodes(without_keys, None, 1.0).sightings())
     with pytest.raises(RunDirectoryError, match="this is a copy of"):
         stop(shutil.copytree(processes.folder / "run", tmp_path / "copy"), None)
-    assert [sighting.state for sighting in Nodes(processes.folder / "run/hosts.txt", None).sightings()] == ["running"] * 2
+    assert [sighting.state for sighting in Nodes(processes.folder / "run/hosts.txt", None).sightings()] == [
+        "running"
+    ] * 2
     keys = load_plan(processes.folder / "run").key_file(read_hosts(without_keys)[1][0]).parent
     assert [result.text for result in stop(processes.folder / "run", None)] == ["stopped"] * 2
     assert not any(map(alive, pids))
@@ -255,7 +274,9 @@ def test_only_the_owner_of_a_launch_can_see_and_stop_it(processes: Processes, tm
 
 @pytest.mark.slow
 def test_a_signal_ends_launch_before_it_has_nodes(processes: Processes) -> None:
-    process = processes("launch", *SMALL, *LONG, PYTHONUNBUFFERED="1")  # an interpreter of its own, without handlers for signals
+    process = processes(
+        "launch", *SMALL, *LONG, PYTHONUNBUFFERED="1"
+    )  # an interpreter of its own, without handlers for signals
     deadline = time.monotonic() + LIMIT_S
     while not children(process.pid):
         assert time.monotonic() < deadline, process.text
@@ -281,7 +302,9 @@ def test_nodes_end_in_order_when_launch_is_killed(processes: Processes) -> None:
 
 @pytest.mark.slow
 def test_launch_ends_with_the_status_of_the_node_that_failed(processes: Processes) -> None:
-    process = processes("launch", "-n", "2", *SMALL, *FAULTY, *SHORT_OUTAGE, "--env-arg", "fault=exception", "--run-dir", "run")
+    process = processes(
+        "launch", "-n", "2", *SMALL, *FAULTY, *SHORT_OUTAGE, "--env-arg", "fault=exception", "--run-dir", "run"
+    )
     assert process.end() == ExitCode.ACTORS
     process.wait_for(r"\[n[01].*\] .*RuntimeError: the joint of the arm is broken")
     process.wait_for(rf"\[n[01].*\] ended with exit status 7: {ExitCode.ACTORS.meaning}")

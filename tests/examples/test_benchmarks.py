@@ -96,14 +96,21 @@ def test_settings_that_stable_baselines3_lacks_are_refused() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.skipif(sys.platform != "linux", reason="pins processes to a core")
-def test_the_libraries_do_the_same_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_libraries_do_the_same_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     pytest.importorskip("stable_baselines3", reason="needs the extra speed")
     monkeypatch.setattr(libraries, "ENVIRONMENTS_S", 0.05)
     learners = ["zpala-plain", "sb3"]
     if importlib.util.find_spec("sbx"):
         learners.append("sbx")
     out = tmp_path / "libraries.jsonl"
-    assert libraries.main(["--tasks", "dqn-vectors", "--learners", *learners, "--warmup", "0", "--seconds", "0.1", "--out", str(out)]) == 0
+    assert (
+        libraries.main(
+            ["--tasks", "dqn-vectors", "--learners", *learners, "--warmup", "0", "--seconds", "0.1", "--out", str(out)]
+        )
+        == 0
+    )
     parameters = (6 + 1) * 256 + (256 + 1) * 256 + (256 + 1) * 3  # Acrobot has 6 observations and 3 actions
     work = f" {parameters:,}; {64 // 4} |"
     assert "| DQN, Acrobot |" + work * len(learners) in capsys.readouterr().out.splitlines()

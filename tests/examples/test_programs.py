@@ -33,7 +33,9 @@ def needs(module: str, extra: str) -> pytest.MarkDecorator:
 
 def command_in(file: str, program: str) -> list[str]:
     """The words after ``program`` in the first line of ``file`` that shows how to use it."""
-    found = re.search(rf"^#? {{2,}}(?:cd examples && )?{re.escape(program)} (.*)$", (EXAMPLES / file).read_text(), re.MULTILINE)
+    found = re.search(
+        rf"^#? {{2,}}(?:cd examples && )?{re.escape(program)} (.*)$", (EXAMPLES / file).read_text(), re.MULTILINE
+    )
     assert found is not None
     return shlex.split(found[1])
 
@@ -52,7 +54,17 @@ def test_the_hosts_file_gives_four_nodes_to_four_times_the_same_command(processe
     peers.write_text(text)
     node, option, file, run_file = command_in("hosts.localhost.txt", "zpala")
     assert (node, option, file) == ("node", "--peers", "examples/hosts.localhost.txt")
-    command = (node, option, peers, ROOT / run_file, *SMALL[2:], "--total-env-steps", "30_000", "--run-dir", processes.folder / "run")
+    command = (
+        node,
+        option,
+        peers,
+        ROOT / run_file,
+        *SMALL[2:],
+        "--total-env-steps",
+        "30_000",
+        "--run-dir",
+        processes.folder / "run",
+    )
     nodes = [processes(*command) for _ in range(4)]
     assert [process.end(50.0) for process in nodes] == [0, 0, 0, 0], "\n".join(process.text for process in nodes)
     assert {process.wait_for(r"127.0.0.1:(\d+): line \d ").group(1) for process in nodes} == set(map(str, ports))
@@ -65,7 +77,9 @@ def test_the_hosts_file_gives_four_nodes_to_four_times_the_same_command(processe
 def test_average_consensus_finds_the_mean(processes: Processes) -> None:
     usage = command_in("average_consensus.py", "python examples/average_consensus.py")
     assert usage == ["--nodes", "8"]
-    done = processes("examples/average_consensus.py", "--nodes", "3", "--port", free_ports(1)[0], cwd=ROOT, command=ZPALA[:1])
+    done = processes(
+        "examples/average_consensus.py", "--nodes", "3", "--port", free_ports(1)[0], cwd=ROOT, command=ZPALA[:1]
+    )
     assert done.end(50.0) == 0, done.text
     found = re.findall(r"distance from the mean (\S+) at the start, (\S+) at the end", done.text)
     assert len(found) == 3
@@ -86,14 +100,35 @@ def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
 @pytest.mark.parametrize(
     "task",
     [
-        Task("gossip_supervised.py", ("--epochs", "4"), r"step (?P<steps>\d+) .*accuracy (?P<value>\S+)%  peers 1 ", goal=80.0),
-        Task("gossip_ppo.py", ("--env-steps", "8192"), r"env_steps (?P<steps>\d+)  return (?P<value>\S+)  peers 1 ", goal=40.0),
+        Task(
+            "gossip_supervised.py",
+            ("--epochs", "4"),
+            r"step (?P<steps>\d+) .*accuracy (?P<value>\S+)%  peers 1 ",
+            goal=80.0,
+        ),
+        Task(
+            "gossip_ppo.py",
+            ("--env-steps", "8192"),
+            r"env_steps (?P<steps>\d+)  return (?P<value>\S+)  peers 1 ",
+            goal=40.0,
+        ),
         pytest.param(
-            Task("gossip_trainer.py", ("--steps", "60"), r"step (?P<steps>\d+)  loss (?P<value>\S+)  peers 1 ", 3.2, "loss"),
+            Task(
+                "gossip_trainer.py",
+                ("--steps", "60"),
+                r"step (?P<steps>\d+)  loss (?P<value>\S+)  peers 1 ",
+                3.2,
+                "loss",
+            ),
             marks=[needs("transformers", extra="trainers"), pytest.mark.timeout(180)],
         ),
         pytest.param(
-            Task("gossip_lightning.py", ("--epochs", "4"), r"step (?P<steps>\d+)  accuracy (?P<value>\S+)%  peers 1 ", goal=80.0),
+            Task(
+                "gossip_lightning.py",
+                ("--epochs", "4"),
+                r"step (?P<steps>\d+)  accuracy (?P<value>\S+)%  peers 1 ",
+                goal=80.0,
+            ),
             marks=[needs("lightning", extra="trainers"), pytest.mark.timeout(180)],
         ),
         pytest.param(
@@ -130,11 +165,22 @@ def test_an_environment_of_ones_own_is_learned(processes: Processes) -> None:
 
 
 @pytest.mark.slow
-def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     command = command_in("custom_algorithm.py", "zpala")
     assert "examples/custom_algorithm.py:Reinforce" in command
     run = processes.folder / "run"
-    small = ("--total-env-steps", "40_000", "--set", "algorithm.baseline=true", "--set", "run.log_interval_s=0.5", "--run-dir", run)
+    small = (
+        "--total-env-steps",
+        "40_000",
+        "--set",
+        "algorithm.baseline=true",
+        "--set",
+        "run.log_interval_s=0.5",
+        "--run-dir",
+        run,
+    )
     done = processes(*command, *small, cwd=ROOT)
     assert done.end(55.0) == 0, done.text
     done.wait_for(r"2 nodes learn CartPole-v1 \(custom_algorithm.py:Reinforce,")
@@ -146,7 +192,9 @@ def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(processe
 
 
 @pytest.mark.slow
-def test_a_network_of_ones_own_learns_resumes_and_is_evaluated_from_anywhere(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_network_of_ones_own_learns_resumes_and_is_evaluated_from_anywhere(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     command = command_in("custom_network.py", "zpala")
     assert "examples/custom_network.py:Residual" in command
     run = processes.folder / "run"
@@ -173,7 +221,9 @@ def test_pettingzoos_games_have_action_masks() -> None:
 
 @pytest.mark.parametrize("steps_api", [4, 5])
 def test_environments_of_the_older_gym_are_converted(steps_api: int) -> None:
-    old = EnvironmentConfig(id=f"{EXAMPLES}/old_gym.py:make", args={"id": f"{__name__}:OldGym", "values": steps_api}, num_envs=2, workers=0)
+    old = EnvironmentConfig(
+        id=f"{EXAMPLES}/old_gym.py:make", args={"id": f"{__name__}:OldGym", "values": steps_api}, num_envs=2, workers=0
+    )
     found = examine(old, steps=40, in_process=True)
     assert (found.errors, found.episodes, found.length_max) == ([], 4, 10)
 

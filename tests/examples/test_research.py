@@ -49,6 +49,8 @@ def test_a_sweep_ends_bad_trials_early_and_repeats_the_best(processes: Processes
     done = processes("sweep.py", "found", "best", command=ZPALA[:1])
     assert done.end(50.0) == 0, done.text
     assert (processes.folder / "found/best.png").read_bytes().startswith(b"\x89PNG")
-    trial, again = (load_config(processes.folder / run / "config.toml", {}, {}) for run in ("found/trial4", "runs/latest"))
+    trial, again = (
+        load_config(processes.folder / run / "config.toml", {}, {}) for run in ("found/trial4", "runs/latest")
+    )
     assert (trial.run.seed, again.run.seed) == (1, 2)
     assert again.algorithm == trial.algorithm

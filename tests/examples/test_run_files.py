@@ -24,7 +24,9 @@ ROOT = Path(__file__).resolve().parents[2]
 )
 def test_a_run_file_runs_and_is_evaluated(tmp_path: Path, name: str, nodes: int, options: list[str]) -> None:
     run = tmp_path / name
-    shown = stdout_of("launch", f"examples/{name}.toml", "-n", nodes, "--run-dir", run, "--device", "cpu", *options, cwd=ROOT)
+    shown = stdout_of(
+        "launch", f"examples/{name}.toml", "-n", nodes, "--run-dir", run, "--device", "cpu", *options, cwd=ROOT
+    )
     assert "finished: budget spent" in shown
     for index in range(nodes):
         rows = list(read_rows(run / f"nodes/n{index}/metrics.jsonl"))

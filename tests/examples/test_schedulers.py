@@ -64,16 +64,36 @@ class Pods:
         name, address, host = f"{self._switch.name}{number}", f"10.97.32.{number + 1}", f"zpala-{ordinal}"
         self._namespaces.append(name)
         run("ip", "netns", "add", name)
-        run("ip", "link", "add", "eth0", "netns", name, "type", "veth", "peer", "name", f"pod{number}", "netns", self._switch.name)
+        run(
+            "ip",
+            "link",
+            "add",
+            "eth0",
+            "netns",
+            name,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            f"pod{number}",
+            "netns",
+            self._switch.name,
+        )
         run("ip", "-n", self._switch.name, "link", "set", f"pod{number}", "master", "pods", "up")
         for words in (f"addr add {address}/24 dev eth0", "link set lo up", "link set eth0 up"):
             run("ip", "-n", name, *words.split())
         self._resolve(host, address)
         inside = 'hostname "$0"; mount --bind "$1" /etc/hosts; shift; exec "$@"'
         command = ("ip", "netns", "exec", name, "unshare", "--uts", "sh", "-ec", inside, host, str(self._names), *ZPALA)
-        variables: dict[str, str] = {entry["name"]: self._path(entry.get("value", "1"), host) for entry in self._container["env"]}
-        arguments = [self._path(argument, host).replace("$(CPUS)", variables["CPUS"]) for argument in self._container["args"]]
-        process = self._processes(*arguments, *SMALL, *SLOW, "--total-env-steps", 10**9, cwd=None, command=command, **variables)
+        variables: dict[str, str] = {
+            entry["name"]: self._path(entry.get("value", "1"), host) for entry in self._container["env"]
+        }
+        arguments = [
+            self._path(argument, host).replace("$(CPUS)", variables["CPUS"]) for argument in self._container["args"]
+        ]
+        process = self._processes(
+            *arguments, *SMALL, *SLOW, "--total-env-steps", 10**9, cwd=None, command=command, **variables
+        )
         self.running.insert(ordinal, process)
         self.started.append(process)
         return process
@@ -119,7 +139,9 @@ class Pods:
 
     def _path(self, text: str, host: str) -> str:
         """``text`` with the folders that the manifest mounts."""
-        return text.replace("/etc/zpala", str(self._folder / "keys")).replace("/runs", str(self._folder / "volumes" / host))
+        return text.replace("/etc/zpala", str(self._folder / "keys")).replace(
+            "/runs", str(self._folder / "volumes" / host)
+        )
 
 
 @pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE))
@@ -141,7 +163,11 @@ def test_a_kubernetes_set_grows_and_shrinks_while_it_trains(processes: Processes
         again.wait_for("joining run [0-9a-f]{16}", LIMIT_S)
         again.wait_for("averaged with 4/4 peers", LIMIT_S)
 
-        environments = [Path(f"/proc/{process.pid}/{file}").read_bytes() for process in pods.running for file in ("environ", "cmdline")]
+        environments = [
+            Path(f"/proc/{process.pid}/{file}").read_bytes()
+            for process in pods.running
+            for file in ("environ", "cmdline")
+        ]
         assert pods.scale(2) == [ExitCode.STOPPED] * 3
         pods.averaged()
 
@@ -156,7 +182,9 @@ def test_a_kubernetes_set_grows_and_shrinks_while_it_trains(processes: Processes
     written = [path.read_bytes() for path in (tmp_path / "volumes").rglob("*") if path.is_file()]
     said = [process.text.encode() for process in pods.started]
     for key in secret_keys(tmp_path / "keys"):
-        assert not any(key.secret in text or key.secret.hex().encode() in text for text in (*environments, *written, *said))
+        assert not any(
+            key.secret in text or key.secret.hex().encode() in text for text in (*environments, *written, *said)
+        )
 
 
 def tree(pid: int) -> list[int]:
@@ -164,20 +192,33 @@ def tree(pid: int) -> list[int]:
     return [pid, *(found for child in children(pid) for found in tree(child))]
 
 
-@pytest.mark.filterwarnings("ignore:Exception ignored:pytest.PytestUnraisableExceptionWarning")  # Ray leaves sockets open
-def test_ray_starts_a_node_elsewhere_when_its_machine_fails(processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.filterwarnings(
+    "ignore:Exception ignored:pytest.PytestUnraisableExceptionWarning"
+)  # Ray leaves sockets open
+def test_ray_starts_a_node_elsewhere_when_its_machine_fails(
+    processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in {"USAGE_STATS_ENABLED": "0", "DEDUP_LOGS": "0", "worker_niceness": "0"}.items():
         monkeypatch.setenv(f"RAY_{name}", value)
     cluster_utils = pytest.importorskip("ray.cluster_utils", reason="install the extra ray")
     memory = {"object_store_memory": 80 * 2**20}
-    head = {"num_cpus": 0, "include_dashboard": False, "node_ip_address": "127.0.0.5", **memory}  # by default, the machine's address
+    head = {
+        "num_cpus": 0,
+        "include_dashboard": False,
+        "node_ip_address": "127.0.0.5",
+        **memory,
+    }  # by default, the machine's address
     cluster = cluster_utils.Cluster(initialize_head=True, head_node_args=head)
     try:
         machines = [cluster.add_node(num_cpus=2, node_ip_address=f"127.0.0.{number}", **memory) for number in (2, 3, 4)]
         slow = ("--env", CARTPOLE, "--env-arg", "step_s=0.03")  # the run must outlast the move
         arguments = ("--nodes", 3, "--run-dir", tmp_path / "run", "--port", 21_000, "--target-return", 475, *slow)
         driver = processes(
-            EXAMPLES / "ray_cluster.py", EXAMPLES / "cartpole.toml", *arguments, command=ZPALA[:1], RAY_ADDRESS=cluster.address
+            EXAMPLES / "ray_cluster.py",
+            EXAMPLES / "cartpole.toml",
+            *arguments,
+            command=ZPALA[:1],
+            RAY_ADDRESS=cluster.address,
         )
         driver.wait_for("averaged with 2/2 peers", LIMIT_S)
 
@@ -202,6 +243,12 @@ def test_the_image_gets_all_files_that_the_package_needs(tmp_path: Path) -> None
         subprocess.run(["cp", "-r", *files.split(), tmp_path / "src" / target], cwd=ROOT, check=True)
     install = ("-m", "pip", "install", "--no-deps", "--target", "site", "./src")
     subprocess.run([ZPALA[0], *install], cwd=tmp_path, timeout=300, check=True)
-    command = ("-P", "-c", "from zpala.network.topology_files import load_topology; print(load_topology('ring', 4).name)")
-    done = subprocess.run([ZPALA[0], *command], cwd=tmp_path, env={**os.environ, "PYTHONPATH": "site"}, capture_output=True, text=True)
+    command = (
+        "-P",
+        "-c",
+        "from zpala.network.topology_files import load_topology; print(load_topology('ring', 4).name)",
+    )
+    done = subprocess.run(
+        [ZPALA[0], *command], cwd=tmp_path, env={**os.environ, "PYTHONPATH": "site"}, capture_output=True, text=True
+    )
     assert "ring" in done.stdout, done.stderr

@@ -33,8 +33,12 @@ def waiting_time(lights: Any, seed: int | None) -> float:
     return float(infos["0"]["waiting_time"])
 
 
-@pytest.mark.filterwarnings("ignore:The old environment creation API:DeprecationWarning")  # pettingzoo.test uses it itself
-def test_the_lights_follow_the_parallel_api_and_print_nothing(traffic_lights: Any, capfd: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.filterwarnings(
+    "ignore:The old environment creation API:DeprecationWarning"
+)  # pettingzoo.test uses it itself
+def test_the_lights_follow_the_parallel_api_and_print_nothing(
+    traffic_lights: Any, capfd: pytest.CaptureFixture[str]
+) -> None:
     from pettingzoo.test import parallel_api_test
 
     with closing(traffic_lights(seconds=20)) as lights:
@@ -48,7 +52,9 @@ def test_every_episode_has_new_traffic_that_the_seed_determines(traffic_lights: 
     assert first == repeated != second
 
 
-def test_the_waiting_time_is_that_of_sumos_trips_and_counts_blocked_vehicles(traffic_lights: Any, tmp_path: Path) -> None:
+def test_the_waiting_time_is_that_of_sumos_trips_and_counts_blocked_vehicles(
+    traffic_lights: Any, tmp_path: Path
+) -> None:
     file = tmp_path / "trips.xml"
     with closing(traffic_lights(seconds=200)) as lights:
         options = f" --tripinfo-output {file} --tripinfo-output.write-unfinished --tripinfo-output.write-undeparted"

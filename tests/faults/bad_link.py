@@ -70,13 +70,17 @@ class BadLink:
         except OSError:
             for writer in writers:
                 with suppress(OSError):  # The side that has failed may be closed already.
-                    writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                    writer.get_extra_info("socket").setsockopt(
+                        socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+                    )
                 writer.transport.abort()
         finally:
             for writer in writers:
                 writer.close()
 
-    async def _carry(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, *, from_target: bool = False) -> None:
+    async def _carry(
+        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, *, from_target: bool = False
+    ) -> None:
         due = 0.0
         while chunk := await source.read(CHUNK_BYTES):
             if from_target and self._fault is not None:

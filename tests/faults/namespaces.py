@@ -131,7 +131,20 @@ class Cable:
         """Drops all packets while both links stay up, like a failed switch. Neither host gets an error."""
         pairs = list(zip(self.hosts, reversed(self.hosts), strict=True))
         for host, other in pairs:
-            run("ip", "-n", host.name, "neigh", "replace", other.address, "lladdr", _NOBODY, "dev", "eth0", "nud", "permanent")
+            run(
+                "ip",
+                "-n",
+                host.name,
+                "neigh",
+                "replace",
+                other.address,
+                "lladdr",
+                _NOBODY,
+                "dev",
+                "eth0",
+                "nud",
+                "permanent",
+            )
         try:
             yield
         finally:
@@ -177,7 +190,9 @@ def _sweep() -> None:
     """Deletes the hosts of test runs whose process has ended."""
     folder = Path("/var/run/netns")
     names = [path.name for path in folder.iterdir()] if folder.exists() else []
-    _delete([name for name in names if (found := _NAME.fullmatch(name)) and not Path(f"/proc/{found.group(1)}").exists()])
+    _delete(
+        [name for name in names if (found := _NAME.fullmatch(name)) and not Path(f"/proc/{found.group(1)}").exists()]
+    )
 
 
 def _delete(names: list[str]) -> None:

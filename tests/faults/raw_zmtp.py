@@ -96,7 +96,9 @@ class RawConnection:
             body, flags = self.receive_frame()
             if flags & COMMAND:
                 if body.startswith(b"\x04PING"):
-                    self.send_raw(command(b"PONG", body[7:]))  # PONG echoes the bytes after the name and the time to live
+                    self.send_raw(
+                        command(b"PONG", body[7:])
+                    )  # PONG echoes the bytes after the name and the time to live
                 continue
             bodies.append(body)
             if not flags & MORE:

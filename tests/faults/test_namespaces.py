@@ -77,7 +77,9 @@ def test_an_unplugged_cable_carries_nothing(cable: Cable, ends: tuple[socket.soc
     assert arrives(one, other, LIMIT_S)
 
 
-def test_a_silent_cable_carries_nothing_and_says_nothing(cable: Cable, ends: tuple[socket.socket, socket.socket]) -> None:
+def test_a_silent_cable_carries_nothing_and_says_nothing(
+    cable: Cable, ends: tuple[socket.socket, socket.socket]
+) -> None:
     one, other = ends
     with cable.silent():
         one.sendto(b"no error", other.getsockname())
@@ -127,7 +129,9 @@ def test_a_connection_is_reset_on_both_sides(cable: Cable, connection: tuple[soc
 
 def test_programs_run_on_a_host(cable: Cable) -> None:
     for host in cable.hosts:
-        shown = subprocess.run([*host.command, "ip", "-o", "addr"], capture_output=True, text=True, timeout=LIMIT_S, check=True)
+        shown = subprocess.run(
+            [*host.command, "ip", "-o", "addr"], capture_output=True, text=True, timeout=LIMIT_S, check=True
+        )
         assert f"inet {host.address}/24" in shown.stdout
 
 

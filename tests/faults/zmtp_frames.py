@@ -16,7 +16,9 @@ COMMAND: Final = 4
 SHORT_MAX: Final = 255
 
 
-def greeting(*, signature: bytes = b"\xff" + bytes(8) + b"\x7f", version: tuple[int, int] = (3, 1), mechanism: bytes = b"NULL") -> bytes:
+def greeting(
+    *, signature: bytes = b"\xff" + bytes(8) + b"\x7f", version: tuple[int, int] = (3, 1), mechanism: bytes = b"NULL"
+) -> bytes:
     """Returns a greeting of 64 bytes. The defaults are valid for a client or server with the NULL mechanism."""
     return signature + bytes(version) + mechanism.ljust(20, b"\0") + bytes(1 + 31)
 
@@ -36,4 +38,6 @@ def command(name: bytes, data: bytes = b"") -> bytes:
 def ready(socket_type: bytes, **more: bytes) -> bytes:
     """Returns the READY command of a NULL handshake, with Socket-Type and the properties in ``more``."""
     properties = {b"Socket-Type": socket_type, **{name.encode(): value for name, value in more.items()}}
-    return command(b"READY", b"".join(struct.pack(">B", len(k)) + k + struct.pack(">I", len(v)) + v for k, v in properties.items()))
+    return command(
+        b"READY", b"".join(struct.pack(">B", len(k)) + k + struct.pack(">I", len(v)) + v for k, v in properties.items())
+    )

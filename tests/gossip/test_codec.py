@@ -17,11 +17,19 @@ from zpala.gossip import messages as m
 from zpala.gossip.codec import HEADER_BYTES, ProtocolError, clip, decode_down, decode_up, encode, shortened
 from zpala.gossip.messages import TEXT_MAX_BYTES
 
-FUZZ = settings(max_examples=300, deadline=None, derandomize=True, database=None, suppress_health_check=list(HealthCheck))
+FUZZ = settings(
+    max_examples=300, deadline=None, derandomize=True, database=None, suppress_health_check=list(HealthCheck)
+)
 U64_MAX = 2**64 - 1
 
 CONDITION = m.Condition(
-    phase="running", updates=12, version=4711, env_steps=23456, return_mean=-20.5, return_count=100, finish_reason="budget"
+    phase="running",
+    updates=12,
+    version=4711,
+    env_steps=23456,
+    return_mean=-20.5,
+    return_count=100,
+    finish_reason="budget",
 )
 XID = m.ExchangeId(rank=3, incarnation=1_700_000_000_000_000_000, number=77)
 DIGEST = (m.ProcessEntry(0, 1_700_000_000_000_000_000, 1000, 0, "running"), m.ProcessEntry(65535, U64_MAX, U64_MAX))
@@ -39,7 +47,16 @@ SAMPLES: list[m.Message] = [
     m.Data(session=SESSION, xid=XID, version=4711, checksum=0xFEDCBA9876543210),
     m.Done(session=SESSION, xid=XID, reason="busy"),
     m.Leave(session=SESSION, reason="budget"),
-    m.StateData(session=SESSION, state_id=5, part=1, checksum=2, run_id=RUN_ID, version=4711, optimizer_steps=12, processes=DIGEST),
+    m.StateData(
+        session=SESSION,
+        state_id=5,
+        part=1,
+        checksum=2,
+        run_id=RUN_ID,
+        version=4711,
+        optimizer_steps=12,
+        processes=DIGEST,
+    ),
     m.RoundNews(session=SESSION, run_id=RUN_ID, round=m.Round(7, 200, 4), newest=7, held=(b"\x05", b"\xff")),
     m.PartRequest(session=SESSION, part=m.PartId(7, 2)),
     m.PartData(session=SESSION, part=m.PartId(7, 2), columns=4, checksum=3),
@@ -96,7 +113,16 @@ def test_every_message_has_a_sample() -> None:
 
 
 def test_hand_worked_frame() -> None:
-    frame = b"ZPA1" + bytes([10, 4, 0x83, 0xA7]) + b"session" + bytes([5, 0xA8]) + b"state_id" + bytes([0, 0xA4]) + b"part" + bytes([1])
+    frame = (
+        b"ZPA1"
+        + bytes([10, 4, 0x83, 0xA7])
+        + b"session"
+        + bytes([5, 0xA8])
+        + b"state_id"
+        + bytes([0, 0xA4])
+        + b"part"
+        + bytes([1])
+    )
     assert encode(m.StateRequest(session=5, part=1)) == frame
     assert decode_up(frame) == m.StateRequest(session=5, part=1)
 
@@ -109,7 +135,13 @@ def test_numpy_numbers_become_plain_ones() -> None:
 
 @pytest.mark.parametrize(
     ("start", "code"),
-    [(b"ZPA2\x01\x07", "magic"), (b"GET / ", "magic"), (b"ZPA1\x01\x07", "version"), (b"ZPA1\x0a\x3f", "type"), (b"ZPA1\x0a", "limit")],
+    [
+        (b"ZPA2\x01\x07", "magic"),
+        (b"GET / ", "magic"),
+        (b"ZPA1\x01\x07", "version"),
+        (b"ZPA1\x0a\x3f", "type"),
+        (b"ZPA1\x0a", "limit"),
+    ],
 )
 def test_frames_of_others(start: bytes, code: str) -> None:
     assert refusal(start + b"\x80" * (code != "limit")) == code
@@ -120,19 +152,27 @@ def test_frame_length_limit(message: m.Message, limit: int) -> None:
     """Filled with a field that nobody knows, which is ignored."""
     room = limit - len(with_fields(message, fields_of(message) | {"x": bytes(1000)})) + 1000
     assert decode(message, with_fields(message, fields_of(message) | {"x": bytes(room)})) == message
-    assert refusal(with_fields(message, fields_of(message) | {"x": bytes(room + 1)}), down=not is_up(message)) == "limit"
+    assert (
+        refusal(with_fields(message, fields_of(message) | {"x": bytes(room + 1)}), down=not is_up(message)) == "limit"
+    )
 
 
 def test_the_longest_heartbeat_can_be_sent() -> None:
     condition = dataclasses.replace(CONDITION, metrics=m.METRICS_MAX * (m.MetricMean(0.1, 100),), crashes=100)
     entry = m.ProcessEntry(65535, U64_MAX, 2**40, m.AGE_UNKNOWN, "finished", 2**40, condition.episodes)
     decision = m.Decision(U64_MAX, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
-    assert encode(m.Heartbeat(session=U64_MAX, run_id=bytes(8), condition=condition, processes=64 * (entry,), decision=decision))
+    assert encode(
+        m.Heartbeat(session=U64_MAX, run_id=bytes(8), condition=condition, processes=64 * (entry,), decision=decision)
+    )
 
 
 def test_a_message_that_is_too_long_is_not_sent() -> None:
     with pytest.raises(ValueError, match=str(codec.UP_MAX)):
-        encode(m.Hello(node="x", rank=0, incarnation=1, agreement={str(i): "v" * 256 for i in range(64)}, condition=CONDITION))
+        encode(
+            m.Hello(
+                node="x", rank=0, incarnation=1, agreement={str(i): "v" * 256 for i in range(64)}, condition=CONDITION
+            )
+        )
 
 
 def changed(number: int, **changes: Any) -> m.Message:
@@ -154,7 +194,10 @@ EDGES: list[tuple[str, m.Message, m.Message]] = [
     ),
     (
         "Hello.condition.metrics",
-        changed(HELLO, condition=dataclasses.replace(CONDITION, metrics=m.METRICS_MAX * (m.MetricMean(0.1, 100),), crashes=100)),
+        changed(
+            HELLO,
+            condition=dataclasses.replace(CONDITION, metrics=m.METRICS_MAX * (m.MetricMean(0.1, 100),), crashes=100),
+        ),
         changed(HELLO, condition=dataclasses.replace(CONDITION, metrics=17 * (m.MetricMean(0.1, 100),))),
     ),
     (
@@ -204,7 +247,9 @@ scalars = (
     | st.builds(msgpack.Timestamp, st.integers(0, 2**34 - 1), st.integers(0, 999_999_999))
 )
 keys = st.sampled_from(sorted({key for sample in SAMPLES for key in fields_of(sample)})) | st.binary(max_size=2)
-values = st.recursive(scalars, lambda inner: st.lists(inner, max_size=5) | st.dictionaries(keys, inner, max_size=5), max_leaves=20)
+values = st.recursive(
+    scalars, lambda inner: st.lists(inner, max_size=5) | st.dictionaries(keys, inner, max_size=5), max_leaves=20
+)
 
 
 @FUZZ

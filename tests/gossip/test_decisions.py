@@ -40,7 +40,9 @@ def test_the_lowest_live_rank_decides_and_all_follow_over_several_hops_through_d
     assert last.args == '{"by": 1}'
     cluster.kill(3)
     cluster.restart(0)
-    assert cluster.run(30.0, lambda: len(cluster.learning()) == 6 and newest(cluster) == {last}), "those who join follow"
+    assert cluster.run(30.0, lambda: len(cluster.learning()) == 6 and newest(cluster) == {last}), (
+        "those who join follow"
+    )
     assert cluster.run(10.0, lambda: decide(cluster) == [0])
     assert cluster.run(10.0, lambda: newest(cluster) == {Decision(last.number + 1, '{"by": 0}')})
 
@@ -58,7 +60,13 @@ def test_of_two_decisions_at_the_same_time_one_wins_everywhere() -> None:
 def test_the_longest_decision_fits_beside_the_longest_table_of_processes() -> None:
     entries = (ProcessEntry(2**16 - 1, 2**62, 2**50, 1023, "finished", 2**40),) * m.ENTRIES_SENT_MAX
     condition = Condition(
-        phase="finished", updates=2**40, version=2**40, env_steps=2**50, return_mean=0.1, return_count=100, finish_reason="budget"
+        phase="finished",
+        updates=2**40,
+        version=2**40,
+        env_steps=2**50,
+        return_mean=0.1,
+        return_count=100,
+        finish_reason="budget",
     )
     decision = Decision(2**32, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
     heartbeat = Heartbeat(session=2**62, run_id=b"12345678", condition=condition, processes=entries, decision=decision)

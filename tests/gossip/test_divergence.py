@@ -35,7 +35,10 @@ def apart(seed: int, *, size: int = 4, **options: Any) -> VirtualCluster:
     for node in cluster.nodes:
         node.learner.drift = 0.003
     cluster.run(6.0)  # the halves are close in themselves again, and dead to each other
-    assert min(distance(a.learner.vector, b.learner.vector) for a in cluster.nodes[:half] for b in cluster.nodes[half:]) > MAX_DISTANCE
+    assert (
+        min(distance(a.learner.vector, b.learner.vector) for a in cluster.nodes[:half] for b in cluster.nodes[half:])
+        > MAX_DISTANCE
+    )
     assert distance(cluster.nodes[0].learner.vector, cluster.nodes[half - 1].learner.vector) < 0.1
     return cluster
 
@@ -68,7 +71,9 @@ def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_lear
     for node in cluster.nodes:
         assert distance(ahead, node.learner.vector) < 0.3
         assert node.learner.version >= min(versions[:2])
-        assert node.learner.updates >= steps[node.rank] + 3.0 / 0.06 * 0.9  # it has learned all along, and counts what it did
+        assert (
+            node.learner.updates >= steps[node.rank] + 3.0 / 0.06 * 0.9
+        )  # it has learned all along, and counts what it did
         assert node.protocol.phase == Phase.RUNNING
     assert cluster.distance() < 0.05
     cluster.run(2.0)
@@ -85,7 +90,8 @@ def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_lear
 
 
 @pytest.mark.parametrize(
-    ("size", "seed"), [(2, 0), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((2, 1), (2, 2), (4, 3), (4, 4), (6, 5)))]
+    ("size", "seed"),
+    [(2, 0), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((2, 1), (2, 2), (4, 3), (4, 4), (6, 5)))],
 )
 def test_it_ends_in_one_state_for_any_difference_in_updates(size: int, seed: int) -> None:
     """The versions of the halves lie between each other, so that either may give way, and the links break all the time."""
@@ -222,7 +228,10 @@ def test_the_run_may_end_while_a_state_is_adopted() -> None:
         other.do(other.protocol.on_finished("stop", cluster.now))
     assert node.protocol.phase == Phase.FINISHED
     cluster.run(DRAIN_S + 1.5)
-    assert {other.drained for other in cluster.nodes} <= {"drained", "timeout"}  # drained: nobody else was known to have finished
+    assert {other.drained for other in cluster.nodes} <= {
+        "drained",
+        "timeout",
+    }  # drained: nobody else was known to have finished
     assert [other.fatal for other in cluster.nodes] == [None, None]
 
 
@@ -238,7 +247,9 @@ def test_after_the_heal_the_run_ends_as_any_other() -> None:
 
 
 def test_a_running_node_that_adopts_again_is_not_ended_by_a_newcomer_that_disagrees() -> None:
-    cluster = VirtualCluster(3, 10, settings=GossipSettings(wait_for=2), periods=[0.04, 0.06, 0.06], start_times=[0.0, 0.0, 1e6])
+    cluster = VirtualCluster(
+        3, 10, settings=GossipSettings(wait_for=2), periods=[0.04, 0.06, 0.06], start_times=[0.0, 0.0, 1e6]
+    )
     assert cluster.run(20.0, lambda: all(node.learner.state == "learning" for node in cluster.nodes[:2]))
     cluster.run(3.0)
     node = cluster.nodes[1]

@@ -132,7 +132,9 @@ def lose(cluster: VirtualCluster, kind: str, nth: int) -> None:
 def test_on_a_connection_that_is_too_slow_neither_side_adds_and_the_log_names_the_setting() -> None:
     cluster = started(VirtualCluster(2, 8, periods=0.05))
     cluster.run(3.0)
-    cluster.network.bandwidth = cluster.numel * 4 / (0.7 * cluster.settings.exchange_timeout_s)  # once in time, twice too late
+    cluster.network.bandwidth = (
+        cluster.numel * 4 / (0.7 * cluster.settings.exchange_timeout_s)
+    )  # once in time, twice too late
     cluster.run(20.0)
     applied, timeouts = cluster.counter("applied"), cluster.counter("timeouts")
     cluster.run(60.0)
@@ -190,9 +192,12 @@ def test_a_short_pause_does_not_shorten_the_wait_for_the_confirmation() -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "reset", "latency_s"), [(2, 0.0, (0.0, 0.05)), (5, 0.0, (0.0, 0.3)), (5, 0.02, (0.0002, 0.03)), (6, 0.1, (0.0, 0.1))]
+    ("size", "reset", "latency_s"),
+    [(2, 0.0, (0.0, 0.05)), (5, 0.0, (0.0, 0.3)), (5, 0.02, (0.0002, 0.03)), (6, 0.1, (0.0, 0.1))],
 )
-def test_the_sum_is_conserved_but_for_halves_that_are_counted(size: int, reset: float, latency_s: tuple[float, float]) -> None:
+def test_the_sum_is_conserved_but_for_halves_that_are_counted(
+    size: int, reset: float, latency_s: tuple[float, float]
+) -> None:
     periods = [0.05 * (1 + i % 3) for i in range(size)]
     cluster = started(VirtualCluster(size, 1, periods=periods, reset=reset, latency_s=latency_s, send_s=(0.0, 0.01)))
     cluster.run(12.0)
@@ -258,8 +263,12 @@ def test_bad_parameters_are_rejected_change_no_node_and_are_logged(harm: Callabl
     cluster.run(20.0)
     assert sides == {True, False}
     assert cluster.counter(counter) > 2
-    assert all(np.isfinite(node.learner.vector).all() and np.abs(node.learner.vector).max() < 100 for node in cluster.nodes)
-    assert any("rejected parameters of n1" in log.text and "ignoring it for" in log.text for log in cluster.nodes[0].logs)
+    assert all(
+        np.isfinite(node.learner.vector).all() and np.abs(node.learner.vector).max() < 100 for node in cluster.nodes
+    )
+    assert any(
+        "rejected parameters of n1" in log.text and "ignoring it for" in log.text for log in cluster.nodes[0].logs
+    )
     cluster.network.corrupt = lambda source, target, message, content: content
     cluster.quiesce()
     assert cluster.ledger.half_applied() == []

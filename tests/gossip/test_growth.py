@@ -67,7 +67,10 @@ def averaged(cluster: GrowingCluster, seconds: float) -> set[frozenset[int]]:
     marks = {node.rank: len(node.endings) for node in cluster.nodes}
     cluster.run(seconds)
     return {
-        frozenset({node.rank, ending.peer.rank}) for node in cluster.nodes for ending in node.endings[marks[node.rank] :] if ending.added
+        frozenset({node.rank, ending.peer.rank})
+        for node in cluster.nodes
+        for ending in node.endings[marks[node.rank] :]
+        if ending.added
     }
 
 
@@ -105,14 +108,20 @@ def test_new_lines_come_in_while_the_copies_change_one_after_the_other(seed: int
         for rank in new:
             cluster.restart(rank)
     cluster.run(4.0)
-    assert all(cluster.nodes[rank].protocol.run_id == run_id for rank in new), "they join the run by those who know them"
+    assert all(cluster.nodes[rank].protocol.run_id == run_id for rank in new), (
+        "they join the run by those who know them"
+    )
     assert frozenset({2, 3}) not in averaged(cluster, 4.0)
     assert sum("has 5 nodes in its hosts.txt, this node 3" in text for text in texts(cluster, 2)) == 1
     cluster.read([2])
     cluster.run(1.0)
     assert averaged(cluster, 6.0) == everybody(5)
     for rank in new:
-        assert {text.split(" ")[0] for text in texts(cluster, rank) if "does not know this node yet" in text} <= {"n0", "n1", "n2"}
+        assert {text.split(" ")[0] for text in texts(cluster, rank) if "does not know this node yet" in text} <= {
+            "n0",
+            "n1",
+            "n2",
+        }
         assert sum("n2" in text and "does not know this node yet" in text for text in texts(cluster, rank)) == 1
         assert rank in {who for _, who in cluster.adoptions}
     assert cluster.counter("renewed") == cluster.counter("dead") == cluster.counter("unconfirmed") == 0
@@ -128,7 +137,9 @@ def test_totals_and_staleness_limits_continue() -> None:
     cluster.read([0, 1])
     before = [node.learner.updates for node in cluster.nodes[:2]]
     cluster.restart(rank)
-    assert cluster.run(60.0, lambda: all(node.drained == "drained" for node in cluster.nodes)), "the run ends for all three"
+    assert cluster.run(60.0, lambda: all(node.drained == "drained" for node in cluster.nodes)), (
+        "the run ends for all three"
+    )
     assert min(before) > 0
     assert cluster.nodes[rank].learner.updates > 100
     done = sum(node.learner.updates for node in cluster.nodes) * cluster.steps_per_update
@@ -187,7 +198,9 @@ def test_a_new_node_that_no_peer_knows_waits_beyond_all_timeouts_and_starts_no_r
     assert node.protocol.phase is Phase.WAITING
     assert node.fatal is None
     assert shown_unknown(node)
-    assert sum("does not know this node yet" in text and "waiting for that" in text for text in texts(cluster, rank)) == 2
+    assert (
+        sum("does not know this node yet" in text and "waiting for that" in text for text in texts(cluster, rank)) == 2
+    )
     cluster.read([0, 1])
     assert cluster.run(3.0, lambda: node.learner.state == "learning")
     cluster.run(10.0)

@@ -21,7 +21,14 @@ from zpala.gossip.settings import GossipSettings
 RUN = b"12345678"
 QUICK = settings(max_examples=100, deadline=None, derandomize=True, database=None)
 _entry = st.builds(
-    ProcessEntry, st.integers(1, 4), st.integers(1, 2), st.integers(0, 50), st.just(0), st.just("running"), st.just(0), st.just(NO_EPISODES)
+    ProcessEntry,
+    st.integers(1, 4),
+    st.integers(1, 2),
+    st.integers(0, 50),
+    st.just(0),
+    st.just("running"),
+    st.just(0),
+    st.just(NO_EPISODES),
 )
 RUNNING, LEAVING, WAITING = Phase.RUNNING, Phase.LEAVING, Phase.WAITING
 
@@ -30,7 +37,15 @@ def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> Node
     hosts = parse_hosts("\n".join(f"10.0.0.{i + 1}:5000" for i in range(5)), "memory")
     rules = GossipSettings()
     members = Membership([], rules, 0.0)
-    return NodeState(rank=rank, hosts=hosts, settings=rules, incarnation=incarnation, members=members, rng=random.Random(1), run_id=run_id)
+    return NodeState(
+        rank=rank,
+        hosts=hosts,
+        settings=rules,
+        incarnation=incarnation,
+        members=members,
+        rng=random.Random(1),
+        run_id=run_id,
+    )
 
 
 def made(rank: int = 0, budget: int = 1000, run_id: bytes = RUN) -> KnownProcesses:

@@ -74,7 +74,9 @@ def test_digest_is_blake2b_of_the_canonical_lines() -> None:
 
 
 def test_line_endings_comments_blanks_and_spelling_do_not_matter() -> None:
-    same = "\ufeff" + FILE.replace("# four nodes\n", "\n\n").replace("\n", "\r\n").replace(KEY, KEY.upper()).replace("Node", "NODE")
+    same = "\ufeff" + FILE.replace("# four nodes\n", "\n\n").replace("\n", "\r\n").replace(KEY, KEY.upper()).replace(
+        "Node", "NODE"
+    )
     assert agreed(same) == agreed(FILE)
 
 
@@ -107,7 +109,9 @@ def test_the_address_matters_only_without_name_and_key(rank: str, matters: bool)
 THREE = "a 10.0.0.1:1\nb 10.0.0.2:1\nc 10.0.0.3:1\n"
 
 
-@pytest.mark.parametrize("later", [THREE, THREE + "d 10.0.0.4:1\n10.0.0.5:1", "# x\n" + THREE.replace("0.2:1", "0.9:7")])
+@pytest.mark.parametrize(
+    "later", [THREE, THREE + "d 10.0.0.4:1\n10.0.0.5:1", "# x\n" + THREE.replace("0.2:1", "0.9:7")]
+)
 def test_a_list_that_begins_with_the_same_nodes_follows(later: str) -> None:
     assert parse_hosts(THREE, "x").discontinued(parse_hosts(later, "x"), "x") is None
 
@@ -118,7 +122,10 @@ def test_a_list_that_begins_with_the_same_nodes_follows(later: str) -> None:
         ("a 10.0.0.1:1\n\nx 10.0.0.2:1\nc 10.0.0.3:1", "h.txt:3: rank 1 was b and is now x; "),
         ("a 10.0.0.1:1\nc 10.0.0.3:1\nb 10.0.0.2:1", "h.txt:2: rank 1 was b and is now c; "),
         (f"a 10.0.0.1:1 {KEY}\n", "h.txt:1: rank 0 (a) has another key; "),
-        ("a 10.0.0.1:1\nb 10.0.0.2:1\n", "h.txt:2: the file has only 2 of 3 nodes: c, previously on line 3, is missing; "),
+        (
+            "a 10.0.0.1:1\nb 10.0.0.2:1\n",
+            "h.txt:2: the file has only 2 of 3 nodes: c, previously on line 3, is missing; ",
+        ),
     ],
     ids=["renamed", "swapped", "key", "shorter"],
 )
@@ -135,7 +142,13 @@ def test_what_is_agreed_on_tells_how_many_lines_it_is_about() -> None:
     assert agreed_node_count(four.agreed(3)) == 3
     assert [
         agreed_node_count(text)
-        for text in ("", "3 lines", three.agreed(3).removeprefix("3 lines "), "0 lines " + "a" * 32, "-1 lines " + "a" * 32)
+        for text in (
+            "",
+            "3 lines",
+            three.agreed(3).removeprefix("3 lines "),
+            "0 lines " + "a" * 32,
+            "-1 lines " + "a" * 32,
+        )
     ] == [0] * 5
 
 

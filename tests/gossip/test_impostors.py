@@ -72,11 +72,19 @@ def test_a_hello_for_another_nodes_line_is_rejected_and_changes_nothing(rank: in
 
 def test_an_impostor_is_logged_once_with_both_names() -> None:
     protocol = keyed()
-    said = [text for number in range(20) for text in warnings(protocol.on_up(b"%d" % number, hello(1 + number % 2), 0.1, KEYS[2]))]
+    said = [
+        text
+        for number in range(20)
+        for text in warnings(protocol.on_up(b"%d" % number, hello(1 + number % 2), 0.1, KEYS[2]))
+    ]
     assert len(said) == 1
-    assert said[0].startswith("the node with the key of n2 (10.0.0.3:5000) claims to be n1 (10.0.0.2:5000) and was rejected")
+    assert said[0].startswith(
+        "the node with the key of n2 (10.0.0.3:5000) claims to be n1 (10.0.0.2:5000) and was rejected"
+    )
     said = warnings(protocol.on_up(b"x", hello(200), 0.2, None))
-    assert said[0].startswith("a node without a key claims to be on a line that hosts.txt doesn't have and was rejected")
+    assert said[0].startswith(
+        "a node without a key claims to be on a line that hosts.txt doesn't have and was rejected"
+    )
     assert protocol.metrics()["forged"] == 11
 
 
@@ -126,7 +134,9 @@ def test_a_forged_maximal_incarnation_does_not_stop_the_real_node(known: int) ->
     """Somebody has said HELLO for this line with it before this node came; there is no higher one to answer with."""
     protocol = make()
     protocol.start(0.0)
-    reject = Reject(code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=known)
+    reject = Reject(
+        code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=known
+    )
     said = []
     for second in range(1, 6):
         actions = [*protocol.on_down(1, reject, None, float(second)), *protocol.on_timer(second + 0.5)]
@@ -147,7 +157,13 @@ def test_a_file_without_keys_asks_for_none() -> None:
 def test_a_node_rejected_for_its_key_before_the_start_stops_with_both_keys() -> None:
     (fatal,) = fatals(keyed().on_down(1, REJECT, None, 0.2))
     assert fatal.exit_code == 4
-    for part in ("n1 (10.0.0.2:5000) rejected this node", "the key of n0", KEYS[0], KEYS[1], "same hosts.txt on all machines"):
+    for part in (
+        "n1 (10.0.0.2:5000) rejected this node",
+        "the key of n0",
+        KEYS[0],
+        KEYS[1],
+        "same hosts.txt on all machines",
+    ):
         assert part in fatal.text
 
 

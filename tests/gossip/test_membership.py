@@ -76,7 +76,13 @@ def test_a_new_incarnation_forgets_the_old_one() -> None:
     membership.record_progress(member, running(50), b"n", 0.0)
     member.mixed_version, member.strikes, member.unanswered = 50, 2, 5
     membership.reset_process(member, 8, 1.0)
-    assert (member.condition.updates, member.run_id, member.mixed_version, member.strikes, member.unanswered) == (0, b"", -1, 0, 0)
+    assert (member.condition.updates, member.run_id, member.mixed_version, member.strikes, member.unanswered) == (
+        0,
+        b"",
+        -1,
+        0,
+        0,
+    )
     assert membership.by_link(b"link") is None
     assert not member.established
 

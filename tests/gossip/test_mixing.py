@@ -13,11 +13,30 @@ import xxhash
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zpala.gossip.snapshots import BLOCK_ELEMENTS, ROW_ELEMENTS, Vector, checksum, delta_into, refusal, relative_distance, square_norm
+from zpala.gossip.snapshots import (
+    BLOCK_ELEMENTS,
+    ROW_ELEMENTS,
+    Vector,
+    checksum,
+    delta_into,
+    refusal,
+    relative_distance,
+    square_norm,
+)
 
-SIZES = [1, 16, ROW_ELEMENTS - 1, ROW_ELEMENTS, ROW_ELEMENTS + 16, BLOCK_ELEMENTS, 2 * BLOCK_ELEMENTS + 3 * ROW_ELEMENTS + 16]
+SIZES = [
+    1,
+    16,
+    ROW_ELEMENTS - 1,
+    ROW_ELEMENTS,
+    ROW_ELEMENTS + 16,
+    BLOCK_ELEMENTS,
+    2 * BLOCK_ELEMENTS + 3 * ROW_ELEMENTS + 16,
+]
 QUICK = settings(max_examples=100, deadline=None, derandomize=True, database=None)
-floats = st.floats(width=32, allow_nan=False, allow_infinity=False, allow_subnormal=False)  # the tests run with denormals flushed
+floats = st.floats(
+    width=32, allow_nan=False, allow_infinity=False, allow_subnormal=False
+)  # the tests run with denormals flushed
 
 
 def vectors(size: int, seed: int = 0) -> tuple[Vector, Vector]:
@@ -35,7 +54,10 @@ def test_delta_and_norms_against_float64(size: int) -> None:
     np.testing.assert_allclose(out, 0.5 * difference, rtol=1e-6, atol=1e-7)
     assert squares.distance == pytest.approx(float(difference @ difference), rel=1e-5)
     assert squares.norm == pytest.approx(float(peer.astype(np.float64) @ peer.astype(np.float64)), rel=1e-5)
-    assert (square_norm(peer), delta_into(own, peer, out).distance) == squares  # to the last bit: both ends judge by equal numbers
+    assert (
+        square_norm(peer),
+        delta_into(own, peer, out).distance,
+    ) == squares  # to the last bit: both ends judge by equal numbers
     assert digest.intdigest() == checksum(peer)
     assert square_norm(own) == pytest.approx(float(own.astype(np.float64) @ own.astype(np.float64)), rel=1e-5)
     digest = xxhash.xxh3_64()
@@ -120,12 +142,14 @@ def test_an_empty_vector_has_no_length() -> None:
 def test_relative_distance(own: list[float], peer: list[float], distance: float) -> None:
     one, two = np.array(own, np.float32), np.array(peer, np.float32)
     for a, b in ((one, two), (two, one)):
-        assert relative_distance(square_norm(a), square_norm(b), delta_into(a, b, np.empty_like(a)).distance) == pytest.approx(
-            distance, abs=1e-9
-        )
+        assert relative_distance(
+            square_norm(a), square_norm(b), delta_into(a, b, np.empty_like(a)).distance
+        ) == pytest.approx(distance, abs=1e-9)
 
 
-@pytest.mark.parametrize("squares", [(math.nan, 1.0, 1.0), (1.0, math.inf, 1.0), (1.0, 1.0, math.nan), (math.inf, math.inf, math.inf)])
+@pytest.mark.parametrize(
+    "squares", [(math.nan, 1.0, 1.0), (1.0, math.inf, 1.0), (1.0, 1.0, math.nan), (math.inf, math.inf, math.inf)]
+)
 def test_nothing_finite_no_distance(squares: tuple[float, float, float]) -> None:
     assert relative_distance(*squares) == math.inf
     assert refusal(*squares[:2], math.inf) == "nonfinite"

@@ -13,7 +13,19 @@ import pytest
 from tests.sim.cluster import NUMEL, VirtualCluster, full, schema_of
 from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.codec import encode
-from zpala.gossip.events import Fatal, Log, Payload, Published, SendDown, SendUp, SnapshotLent, StateCaptured, Terminate, ToLearner, View
+from zpala.gossip.events import (
+    Fatal,
+    Log,
+    Payload,
+    Published,
+    SendDown,
+    SendUp,
+    SnapshotLent,
+    StateCaptured,
+    Terminate,
+    ToLearner,
+    View,
+)
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.membership import Member, Phase
 from zpala.gossip.messages import (
@@ -75,12 +87,22 @@ def make(
 
 
 def hello(rank: int = 1, incarnation: int = 7, **options: Any) -> Hello:
-    fields: dict[str, Any] = {"node": f"n{rank}", "rank": rank, "incarnation": incarnation, "agreement": AGREEMENT, "condition": ALONE}
+    fields: dict[str, Any] = {
+        "node": f"n{rank}",
+        "rank": rank,
+        "incarnation": incarnation,
+        "agreement": AGREEMENT,
+        "condition": ALONE,
+    }
     return Hello(**(fields | options))
 
 
 def of_type(actions: list[Any], kind: type) -> list[Any]:
-    return [action.message for action in actions if isinstance(action, SendDown | SendUp) and isinstance(action.message, kind)]
+    return [
+        action.message
+        for action in actions
+        if isinstance(action, SendDown | SendUp) and isinstance(action.message, kind)
+    ]
 
 
 def fatals(actions: list[Any]) -> list[Fatal]:
@@ -100,7 +122,9 @@ def test_hello_gives_a_session_and_is_answered_by_hello() -> None:
 
 def test_the_same_hello_on_the_same_link_keeps_the_session_and_on_another_replaces_it() -> None:
     protocol = make()
-    sessions = [of_type(protocol.on_up(link, hello(), 0.1 * i), Welcome)[0].session for i, link in enumerate([b"x", b"x", b"y"])]
+    sessions = [
+        of_type(protocol.on_up(link, hello(), 0.1 * i), Welcome)[0].session for i, link in enumerate([b"x", b"x", b"y"])
+    ]
     assert sessions[0] == sessions[1] != sessions[2]
     old = protocol.on_up(b"x", Heartbeat(session=sessions[0], run_id=b"", condition=ALONE), 0.5)
     assert of_type(old, Reject) == [Reject(code="no_session")]
@@ -112,7 +136,11 @@ def test_log_lines_about_unknown_fields_are_limited() -> None:
     protocol.on_up(b"x", hello(), 0.1)
     protocol._node.enter(Phase.RUNNING, 0.1)
     said = [
-        [action for action in protocol.on_up(b"y", hello(agreement={**AGREEMENT, f"field {number}": "1"}), 0.2) if isinstance(action, Log)]
+        [
+            action
+            for action in protocol.on_up(b"y", hello(agreement={**AGREEMENT, f"field {number}": "1"}), 0.2)
+            if isinstance(action, Log)
+        ]
         for number in range(WARNINGS_MAX + 1)
     ]
     assert [len(logs) for logs in said] == [1] * WARNINGS_MAX + [0]
@@ -150,7 +178,9 @@ def test_an_older_incarnation_is_rejected_and_a_newer_one_taken() -> None:
 
 def test_a_restart_with_a_clock_that_went_back_raises_its_incarnation_once() -> None:
     protocol = make()
-    reject = Reject(code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500)
+    reject = Reject(
+        code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500
+    )
     (again,) = of_type(protocol.on_down(1, reject, None, 0.2), Hello)
     assert again.incarnation == 501
     # Another peer, or this one, refuses the HELLO from before: no twin.
@@ -166,16 +196,22 @@ def test_a_restart_with_a_clock_that_went_back_is_no_twin_although_another_peer_
     """n1 is new and doesn't know the process before, n2 does."""
     protocol = make()
     protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=ALONE), None, 0.1)
-    reject = Reject(code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500)
+    reject = Reject(
+        code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500
+    )
     actions = protocol.on_down(2, reject, None, 0.2)
     assert not fatals(actions)
-    assert [message.incarnation for message in of_type(actions, Hello)] == [501, 501], "n1 must know the new number, too"
+    assert [message.incarnation for message in of_type(actions, Hello)] == [501, 501], (
+        "n1 must know the new number, too"
+    )
 
 
 def test_the_older_of_two_live_twins_stops() -> None:
     protocol = make()
     protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=ALONE), None, 0.1)
-    reject = Reject(code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500)
+    reject = Reject(
+        code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500
+    )
     (fatal,) = fatals(protocol.on_down(1, reject, None, 5.0))
     assert fatal.exit_code == 8
     assert protocol.deadline() == math.inf
@@ -269,7 +305,10 @@ def test_unrequested_payloads_are_ignored() -> None:
     before = protocol.metrics()
     assert [done.reason for done in of_type(protocol.on_down(1, data, payload, 0.7), Done)] == ["late"]
     protocol.on_down(
-        1, StateData(session=5, state_id=1, part=0, checksum=0, run_id=b"", version=1, optimizer_steps=0, processes=()), payload, 0.8
+        1,
+        StateData(session=5, state_id=1, part=0, checksum=0, run_id=b"", version=1, optimizer_steps=0, processes=()),
+        payload,
+        0.8,
     )
     changed = {name: value for name, value in protocol.metrics().items() if value != before[name]}
     assert changed == {"late": 1}
@@ -294,7 +333,11 @@ def test_a_peer_that_enters_another_run_loses_its_session() -> None:
 
 def test_a_bad_frame_is_counted_logged_sometimes_and_answered() -> None:
     protocol = make()
-    actions = [action for i in range(20) for action in protocol.on_bad_frame(None, b"x", ValueError("x" * 5000), 0.1 + 0.01 * i)]
+    actions = [
+        action
+        for i in range(20)
+        for action in protocol.on_bad_frame(None, b"x", ValueError("x" * 5000), 0.1 + 0.01 * i)
+    ]
     rejects = of_type(actions, Reject)
     assert len(rejects) == 20
     assert protocol.metrics()["bad_frames"] == 20
@@ -314,7 +357,12 @@ def test_leave_of_an_older_process_is_ignored() -> None:
 def warned_at(protocol: Protocol, start: float, seconds: int) -> list[float]:
     """When the node warns that it averages with nobody, in so many seconds from ``start`` on."""
     times = [start + 0.5 * half for half in range(1, 2 * seconds + 1)]
-    return [now for now in times for action in protocol.on_timer(now) if isinstance(action, Log) and "has not averaged" in action.text]
+    return [
+        now
+        for now in times
+        for action in protocol.on_timer(now)
+        if isinstance(action, Log) and "has not averaged" in action.text
+    ]
 
 
 def update(protocol: Protocol, updates: int, now: float) -> None:
@@ -363,7 +411,10 @@ def test_stop_ends_the_process_once_in_any_phase_before_the_end() -> None:
 
 
 def test_stop_is_rejected_for_another_node_and_by_other_programs() -> None:
-    for protocol, name, reason in ((make(stoppable=True), "n1", "this is n0, not n1"), (make(), "n0", "part of another program")):
+    for protocol, name, reason in (
+        (make(stoppable=True), "n1", "this is n0, not n1"),
+        (make(), "n0", "part of another program"),
+    ):
         actions = protocol.on_up(b"z", Stop(node=name), 0.1)
         assert reason in of_type(actions, Reject)[0].mine
         assert Terminate() not in actions
@@ -419,7 +470,11 @@ def test_counters_are_merged_by_maximum_and_end_the_run() -> None:
 
     beat(700_000, 0.6)
     beat(600_000, 0.7)
-    views = [action.event for action in beat(999_990, 0.8) if isinstance(action, ToLearner) and isinstance(action.event, View)]
+    views = [
+        action.event
+        for action in beat(999_990, 0.8)
+        if isinstance(action, ToLearner) and isinstance(action.event, View)
+    ]
     assert views[-1].finish_reason == "budget"
     assert views[-1].other_env_steps == 1_000_000
 
@@ -431,9 +486,15 @@ def test_steps_of_another_run_do_not_count(run_id: bytes, phase: str) -> None:
     digest = (ProcessEntry(5, 3, 10**9),)
     foreign = Heartbeat(session=session, run_id=run_id, condition=Condition(phase=phase), processes=digest)
     views = [
-        action.event for action in protocol.on_up(b"x", foreign, 0.6) if isinstance(action, ToLearner) and isinstance(action.event, View)
+        action.event
+        for action in protocol.on_up(b"x", foreign, 0.6)
+        if isinstance(action, ToLearner) and isinstance(action.event, View)
     ]
-    views += [action.event for action in protocol.on_timer(2.0) if isinstance(action, ToLearner) and isinstance(action.event, View)]
+    views += [
+        action.event
+        for action in protocol.on_timer(2.0)
+        if isinstance(action, ToLearner) and isinstance(action.event, View)
+    ]
     assert views
     assert not any(view.finish_reason or view.other_env_steps for view in views)
 
@@ -445,7 +506,9 @@ def test_what_was_heard_of_a_run_that_could_not_be_joined_is_forgotten() -> None
     (welcome,) = of_type(protocol.on_up(b"x", hello(**old, condition=running), 0.1), Welcome)
     protocol.on_down(0, Welcome(session=5, node="n0", condition=running, **old), None, 0.2)
     assert protocol.run_id == b"old run."
-    heartbeat = Heartbeat(session=welcome.session, run_id=b"old run.", condition=running, processes=(ProcessEntry(0, 7, 999),))
+    heartbeat = Heartbeat(
+        session=welcome.session, run_id=b"old run.", condition=running, processes=(ProcessEntry(0, 7, 999),)
+    )
     protocol.on_up(b"x", heartbeat, 0.4)
     assert protocol._known.total == 999
     protocol.on_down(0, Leave(session=5, reason="stop"), None, 0.5)
@@ -493,8 +556,14 @@ def test_the_learner_always_has_a_buffer_for_its_next_snapshot() -> None:
     assert len(protocol._lent) == 1
     for version in range(1, 20):
         lent = max(protocol._lent)
-        actions = protocol.on_published(Published(version=version, updates=version, applied_through=0), lent, 0.5 + version)
-        [again] = [action.event for action in actions if isinstance(action, ToLearner) and isinstance(action.event, SnapshotLent)]
+        actions = protocol.on_published(
+            Published(version=version, updates=version, applied_through=0), lent, 0.5 + version
+        )
+        [again] = [
+            action.event
+            for action in actions
+            if isinstance(action, ToLearner) and isinstance(action.event, SnapshotLent)
+        ]
         assert again.buffer in protocol._lent
         assert len(protocol._lent) == 1
         assert lent not in protocol._lent  # it is the shadow's
@@ -590,4 +659,6 @@ def test_a_peer_with_other_versions_is_welcome_with_one_warning() -> None:
     protocol = make()
     actions = [action for now in (0.1, 0.2) for action in protocol.on_up(b"x", hello(versions="gymnasium 0.1"), now)]
     assert len(of_type(actions, Welcome)) == 2
-    assert [action.level for action in actions if isinstance(action, Log) and "gymnasium 0.1" in action.text] == ["warning"]
+    assert [action.level for action in actions if isinstance(action, Log) and "gymnasium 0.1" in action.text] == [
+        "warning"
+    ]

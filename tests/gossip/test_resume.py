@@ -28,7 +28,9 @@ def resumed(versions: dict[int, int], run_id: bytes = RUN_ID, **options: Any) ->
         def __init__(self, identity: Identity, history: History, **arguments: Any) -> None:
             if identity.rank in versions:
                 counts = COUNTS[: identity.rank + 1]  # nobody knows all of them
-                history = History(versions[identity.rank], resumed=RunRecord(run_id=run_id, rank=0, incarnation=1, counts=counts))
+                history = History(
+                    versions[identity.rank], resumed=RunRecord(run_id=run_id, rank=0, incarnation=1, counts=counts)
+                )
                 identity = replace(identity, incarnation=identity.incarnation + 10)
             super().__init__(identity=identity, history=history, **arguments)
 
@@ -76,7 +78,9 @@ def test_a_node_does_not_join_a_run_that_it_has_finished() -> None:
                 history = History(version=500, resumed=RunRecord(run_id=RUN_ID, rank=2, incarnation=1, counts=COUNTS))
             else:
                 history = History(starts_anew=True)
-                identity = replace(identity, incarnation=identity.incarnation + 10)  # ``COUNTS`` has the processes before
+                identity = replace(
+                    identity, incarnation=identity.incarnation + 10
+                )  # ``COUNTS`` has the processes before
             super().__init__(identity=identity, history=history, **arguments)
 
     cluster = VirtualCluster(3, 1, protocol_class=Repeated, periods=0.05)
@@ -96,7 +100,9 @@ class Anew(Protocol):
 @pytest.mark.parametrize("topology", [full, ring])
 def test_a_node_that_starts_anew_joins_late_but_never_rejoins_its_old_run(topology: Callable[[int], Topology]) -> None:
     late = [0.0, 0.0, 0.0, 5.0]
-    cluster = VirtualCluster(4, 1, protocol_class=Anew, topology=topology(4), settings=GossipSettings(wait_for=3), start_times=late)
+    cluster = VirtualCluster(
+        4, 1, protocol_class=Anew, topology=topology(4), settings=GossipSettings(wait_for=3), start_times=late
+    )
     cluster.run(10.0)
     assert len(cluster.learning()) == 4
     cluster.kill(0)

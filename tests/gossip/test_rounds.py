@@ -21,7 +21,13 @@ def running(periods: list[float], topology: Topology | None = None) -> VirtualCl
     size = len(periods)
     start_times = [0.37 * rank for rank in range(size)]
     cluster = VirtualCluster(
-        size, 5, settings=GossipSettings(wait_for=1), topology=topology, periods=periods, start_times=start_times, rounds=True
+        size,
+        5,
+        settings=GossipSettings(wait_for=1),
+        topology=topology,
+        periods=periods,
+        start_times=start_times,
+        rounds=True,
     )
     cluster.run(8.0)
     assert cluster.all_started()

@@ -30,7 +30,9 @@ def test_far_until_an_exchange_was_close() -> None:
 
 def drained(cluster: VirtualCluster, within_s: float = 60.0) -> float:
     """Run to the end; returns the seconds between the first FINISHED and the last leaving."""
-    assert cluster.run(within_s, lambda: all(node.drained or node.fatal for node in cluster.nodes if node.alive or node.drained))
+    assert cluster.run(
+        within_s, lambda: all(node.drained or node.fatal for node in cluster.nodes if node.alive or node.drained)
+    )
     return cluster.now - min(node.phases.get("finished", cluster.now) for node in cluster.nodes)
 
 
@@ -38,7 +40,9 @@ def star(size: int) -> Topology:
     return Topology("star", "memory", size, (frozenset(range(1, size)), *(frozenset({0}) for _ in range(size - 1))))
 
 
-@pytest.mark.parametrize("topology", [full(2), full(5), ring(6), star(5)], ids=lambda topology: f"{topology.name}{topology.size}")
+@pytest.mark.parametrize(
+    "topology", [full(2), full(5), ring(6), star(5)], ids=lambda topology: f"{topology.name}{topology.size}"
+)
 @pytest.mark.parametrize("seed", [1])
 def test_all_end_close_together(topology: Topology, seed: int) -> None:
     size = topology.size
@@ -216,7 +220,9 @@ def test_a_peer_that_dies_during_the_drain_is_not_waited_for() -> None:
 
 def test_a_node_that_joins_in_the_last_seconds_ends_with_the_others() -> None:
     settings = GossipSettings(wait_for=2)
-    cluster = VirtualCluster(3, 8, periods=0.05, budget=2 * 60 * PER_UPDATE, settings=settings, start_times=[0.0, 0.0, 2.8])
+    cluster = VirtualCluster(
+        3, 8, periods=0.05, budget=2 * 60 * PER_UPDATE, settings=settings, start_times=[0.0, 0.0, 2.8]
+    )
     drained(cluster, 30.0)
     assert [node.drained for node in cluster.nodes] == ["drained"] * 3
 

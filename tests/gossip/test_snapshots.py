@@ -35,7 +35,9 @@ def vector(statistics: float, parameters: float) -> Vector:
 
 
 def test_statistics_of_any_size_are_averaged_and_judge_nothing() -> None:
-    refusal, distance, delta = compared(vector(0.0, 1.0), vector(1e25, 1.1), trainable_from=16)  # its square is infinite in float32
+    refusal, distance, delta = compared(
+        vector(0.0, 1.0), vector(1e25, 1.1), trainable_from=16
+    )  # its square is infinite in float32
     assert refusal is None
     assert delta == pytest.approx(np.repeat([0.5e25, 0.05], 16))
     assert compared(vector(1e25, 1.0), vector(0.0, 1.1), trainable_from=16)[0] is None

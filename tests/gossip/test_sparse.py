@@ -19,7 +19,9 @@ PERIOD_S = 0.4
 
 def test_all_start_at_once_know_the_totals_and_end_with_the_budget() -> None:
     budget = 80 * SIZE * 40
-    cluster = VirtualCluster(SIZE, 1, topology=ring(SIZE), periods=PERIOD_S, budget=budget, start_times=[0.2 * i for i in range(SIZE)])
+    cluster = VirtualCluster(
+        SIZE, 1, topology=ring(SIZE), periods=PERIOD_S, budget=budget, start_times=[0.2 * i for i in range(SIZE)]
+    )
     assert cluster.run(0.2 * SIZE + 3.0, cluster.all_started), "as soon as the last one is there"
     assert len({node.protocol.run_id for node in cluster.nodes}) == 1
     assert sum("starting run" in log.text for node in cluster.nodes for log in node.logs) == 1
@@ -76,7 +78,9 @@ def test_two_runs_that_form_at_the_same_time_become_one() -> None:
     size, rng = 24, random.Random(5)
     starts = [rng.uniform(0.0, 4.0) for _ in range(size)]
     topology = load_topology("full", size)
-    cluster = VirtualCluster(size, 5, topology=topology, settings=GossipSettings(wait_for=2), periods=3.0, start_times=starts)
+    cluster = VirtualCluster(
+        size, 5, topology=topology, settings=GossipSettings(wait_for=2), periods=3.0, start_times=starts
+    )
     assert cluster.run(15.0, cluster.all_started)
     assert sum(any("starting run" in log.text for log in node.logs) for node in cluster.nodes) > 1
     assert len({node.protocol.run_id for node in cluster.nodes}) == 1

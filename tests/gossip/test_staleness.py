@@ -67,7 +67,9 @@ def test_two_closed_nodes_always_have_news_for_each_other(staleness: int) -> Non
         limit.set_eligible([j for j in range(size) if j != i])
     updates = [0] * size
     seen: dict[tuple[int, int], int] = {}
-    open_exchange: dict[int, tuple[int, int, int, int]] = {}  # node -> (a, b, version of a, version of b): at most one per node
+    open_exchange: dict[
+        int, tuple[int, int, int, int]
+    ] = {}  # node -> (a, b, version of a, version of b): at most one per node
     pairs_closed = 0
     for _ in range(30_000):
         i = rng.randrange(size)
@@ -184,7 +186,9 @@ def test_a_hung_learner_releases_the_others() -> None:
     assert cluster.forced == []
 
 
-def test_a_peer_that_answers_busy_for_ever_is_waited_for_no_longer_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_that_answers_busy_for_ever_is_waited_for_no_longer_than_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster = run(VirtualCluster(2, 9, periods=0.05), 3.0)
     monkeypatch.setattr(cluster.nodes[0].protocol, "_refusal", lambda member, now: "busy")
     cluster.nodes[0].exchanges.__class__ = type("Silent", (type(cluster.nodes[0].exchanges),), {"can_start": False})
@@ -203,7 +207,9 @@ def test_alone_in_the_list_runs_free() -> None:
 def test_a_peer_whose_exchanges_never_end_in_time_is_not_waited_for() -> None:
     cluster = run(VirtualCluster(2, 8, periods=0.05), 3.0)
     exchanges = cluster.counter("applied")
-    cluster.network.bandwidth = cluster.numel * 4 / (2 * cluster.settings.exchange_timeout_s)  # every transfer takes twice the limit
+    cluster.network.bandwidth = (
+        cluster.numel * 4 / (2 * cluster.settings.exchange_timeout_s)
+    )  # every transfer takes twice the limit
     cluster.run(60.0)
     assert exchanges > 0
     before = [node.learner.updates for node in cluster.nodes]

@@ -39,7 +39,12 @@ def test_the_run_of_most_nodes_is_joined(seen: list[LiveNode], run_id: bytes) ->
 def test_one_node_starts_the_run() -> None:
     versions = [0, 5, 5, 3]
     nodes = [LiveNode(rank, WAITING, b"", version) for rank, version in enumerate(versions)]
-    assert [leads(node.rank, node.version, nodes[:i] + nodes[i + 1 :]) for i, node in enumerate(nodes)] == [False, True, False, False]
+    assert [leads(node.rank, node.version, nodes[:i] + nodes[i + 1 :]) for i, node in enumerate(nodes)] == [
+        False,
+        True,
+        False,
+        False,
+    ]
     assert leads(0, 0, [])
     assert not leads(0, 0, [LiveNode(1, JOINING, A)])  # a run has begun somewhere
 
@@ -80,7 +85,12 @@ def test_a_welcome_that_a_heartbeat_has_overtaken_does_not_take_a_peer_out_of_th
     peer = node.membership.get(0)
     before = peer.run_id, peer.condition
     late = Welcome(
-        session=peer.session_out, node="n0", rank=0, incarnation=peer.incarnation, run_id=b"", condition=Condition(phase=WAITING.value)
+        session=peer.session_out,
+        node="n0",
+        rank=0,
+        incarnation=peer.incarnation,
+        run_id=b"",
+        condition=Condition(phase=WAITING.value),
     )
     node.do(node.protocol.on_down(0, late, None, cluster.now))
     assert (peer.run_id, peer.condition) == before
@@ -123,7 +133,9 @@ def test_resets_only_delay_the_start(seed: int) -> None:
 
 @pytest.mark.parametrize("dies_at", [0.30, 0.31, 0.32, 0.33, 0.35])
 def test_a_leader_that_dies_during_the_start_is_replaced(dies_at: float) -> None:
-    cluster = VirtualCluster(3, 6, settings=GossipSettings(start_timeout_s=3.0), start_times=[0.3, 0.0, 0.0], latency_s=(0.005, 0.01))
+    cluster = VirtualCluster(
+        3, 6, settings=GossipSettings(start_timeout_s=3.0), start_times=[0.3, 0.0, 0.0], latency_s=(0.005, 0.01)
+    )
     cluster.run(dies_at)
     cluster.kill(0)
     assert cluster.run(20.0, lambda: all(node.learner.state == "learning" for node in cluster.nodes[1:]))
@@ -228,7 +240,9 @@ def test_of_two_lone_nodes_the_one_that_has_learned_less_stops(slower: int) -> N
 
 
 def test_without_gossip_nodes_form_the_run_and_never_average() -> None:
-    cluster = VirtualCluster(3, 11, settings=GossipSettings(enabled=False, max_staleness=1), periods=0.1, budget=3 * 80 * 30)
+    cluster = VirtualCluster(
+        3, 11, settings=GossipSettings(enabled=False, max_staleness=1), periods=0.1, budget=3 * 80 * 30
+    )
     first = cluster.nodes[0].learner.vector.copy()
     assert cluster.run(5.0, cluster.all_started)
     for node in cluster.nodes:

@@ -19,7 +19,9 @@ def running(size: int, late: int = 0, seed: int = 1, **options: Any) -> VirtualC
     """``size`` nodes run for five seconds; ``late`` more lines of the list have not started."""
     settings = options.pop("settings", GossipSettings(wait_for=size))
     times = [0.0] * size + [1e6] * late
-    cluster = VirtualCluster(size + late, seed, settings=settings, start_times=times, periods=options.pop("periods", 0.05), **options)
+    cluster = VirtualCluster(
+        size + late, seed, settings=settings, start_times=times, periods=options.pop("periods", 0.05), **options
+    )
     for node in cluster.nodes[:size]:
         node.learner.slot[:] = 10.0 + node.rank
     cluster.run(5.0)
@@ -52,7 +54,10 @@ def test_a_late_node_takes_parameters_optimizer_version_counters_and_run_id() ->
     assert late.protocol.run_id == donors[0].protocol.run_id
     cluster.run(1.0)
     assert late.learner.view is not None
-    assert abs(late.learner.view.other_env_steps - sum(node.learner.updates for node in donors) * 80) < 0.5 / 0.05 * 3 * 80 * 1.5
+    assert (
+        abs(late.learner.view.other_env_steps - sum(node.learner.updates for node in donors) * 80)
+        < 0.5 / 0.05 * 3 * 80 * 1.5
+    )
 
 
 def test_a_late_node_waits_for_the_end_of_a_long_update() -> None:
@@ -88,7 +93,9 @@ def test_a_restarted_node_is_taken_in_at_once_and_its_past_is_fenced() -> None:
     assert node.protocol.metrics()["applied"] > 5
     assert sum(other.protocol.metrics()["renewed"] for other in cluster.nodes if other is not node) == 3
     assert cluster.forced == []
-    steps = {n.learner.view.other_env_steps + n.learner.updates * 80 for n in cluster.nodes if n.learner.view is not None}
+    steps = {
+        n.learner.view.other_env_steps + n.learner.updates * 80 for n in cluster.nodes if n.learner.view is not None
+    }
     assert min(steps) > 4 * 80 * 60  # the dead process's steps stay counted
 
 
@@ -131,7 +138,9 @@ def test_a_node_that_starts_over_does_not_wait_for_its_own_transfer() -> None:
 def test_after_an_interrupted_transfer_a_node_gets_the_present_state() -> None:
     cluster = running(1, late=1, settings=GossipSettings(wait_for=1), drift=0.02)
     donor, late = cluster.nodes
-    cluster.network.drop = lambda source, target, message: type(message).__name__ == "StateRequest" and message.part == 1
+    cluster.network.drop = lambda source, target, message: (
+        type(message).__name__ == "StateRequest" and message.part == 1
+    )
     late.run()
     assert cluster.run(5.0, lambda: cluster.network.sent["StateData"] > 0 and cluster.network.resets > 0)
     cluster.kill(1)
@@ -150,7 +159,9 @@ def test_a_donor_that_dies_in_the_middle_is_replaced_by_the_next() -> None:
     cluster.network.bandwidth = 100.0  # a part of 64 bytes takes most of a second
     late = cluster.nodes[3]
     late.run()
-    assert cluster.run(5.0, lambda: cluster.network.sent["StateRequest"] > 0 and late.protocol._joiner._donor is not None)
+    assert cluster.run(
+        5.0, lambda: cluster.network.sent["StateRequest"] > 0 and late.protocol._joiner._donor is not None
+    )
     donor = late.protocol._joiner._donor
     assert donor is not None
     cluster.kill(donor.rank)

@@ -25,7 +25,9 @@ def test_a_worked_example() -> None:
     assert factor.nodes == 4.0
 
 
-@pytest.mark.parametrize(("nodes", "momentum", "share"), [(2, 0.0, 0.5), (8, 0.0, 1.0), (8, 0.0, 0.25), (8, 0.9, 1.0), (4, 0.9, 0.25)])
+@pytest.mark.parametrize(
+    ("nodes", "momentum", "share"), [(2, 0.0, 0.5), (8, 0.0, 1.0), (8, 0.0, 0.25), (8, 0.9, 1.0), (4, 0.9, 0.25)]
+)
 @pytest.mark.parametrize("common", [0.0, 0.3])
 def test_the_mean_of_many_steps_gets_as_long_as_one(nodes: int, momentum: float, share: float, common: float) -> None:
     """``common``: correlation of the nodes' steps. ``share``: of the updates after which a pair of nodes averages."""
@@ -37,7 +39,9 @@ def test_the_mean_of_many_steps_gets_as_long_as_one(nodes: int, momentum: float,
     for update in range(600):
         for factor in factors:
             factor.updated(nodes)
-        noise = math.sqrt(common) * draw.standard_normal(200) + math.sqrt(1 - common) * draw.standard_normal((nodes, 200))
+        noise = math.sqrt(common) * draw.standard_normal(200) + math.sqrt(1 - common) * draw.standard_normal(
+            (nodes, 200)
+        )
         step = momentum * step + (1 - momentum) * noise
         x += step
         moved += (step**2).sum(1)

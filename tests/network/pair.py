@@ -95,7 +95,9 @@ class PlayedLearner:
         buffer = self._lent.pop()
         self._buffers[buffer][:] = self.model
         self._published_through = self._version
-        published = events.Published(version=self._version, updates=self._version, applied_through=self._applied_through)
+        published = events.Published(
+            version=self._version, updates=self._version, applied_through=self._applied_through
+        )
         self.proxy.call(self.protocol.on_published, published, buffer)
 
 
@@ -147,7 +149,9 @@ class Pair:
             )
             self.protocols.append(protocol)
             claim = Claim(rank, listeners[rank], keys[rank] if keys else None)
-            proxy = Proxy(self.supervisor, protocol, HostList(tuple(seen(rank, host) for host in hosts)), claim, dead_link_s)
+            proxy = Proxy(
+                self.supervisor, protocol, HostList(tuple(seen(rank, host) for host in hosts)), claim, dead_link_s
+            )
             model = np.random.default_rng(0).standard_normal(numel, dtype=np.float32)
             self.learners.append(PlayedLearner(proxy, protocol, model, state, drift))
             proxy.start()
@@ -178,7 +182,9 @@ class Pair:
     def more(self, count: int, limit_s: float = 30.0) -> None:
         """Both add ``count`` deltas more."""
         goal = [learner.deltas + count for learner in self.learners]
-        self.run_until(lambda: all(learner.deltas >= least for learner, least in zip(self.learners, goal, strict=True)), limit_s)
+        self.run_until(
+            lambda: all(learner.deltas >= least for learner, least in zip(self.learners, goal, strict=True)), limit_s
+        )
 
     def stop(self) -> None:
         threads = [threading.Thread(target=learner.proxy.stop) for learner in self.learners]

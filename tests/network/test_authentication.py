@@ -68,7 +68,9 @@ class Siege:
     def exchange(self, count: int = 3) -> None:
         """The two go on: ``count`` more deltas each."""
         wanted = [learner.deltas + count for learner in self.pair.learners]
-        self.pair.run_until(lambda: all(learner.deltas >= one for learner, one in zip(self.pair.learners, wanted, strict=True)))
+        self.pair.run_until(
+            lambda: all(learner.deltas >= one for learner, one in zip(self.pair.learners, wanted, strict=True))
+        )
 
     def refused(self) -> int:
         rejections = self.pair.learners[0].proxy.rejections
@@ -90,7 +92,9 @@ def siege(make_key: Callable[[], SecretKey]) -> Iterator[Siege]:
 
 def hello(siege: Siege, rank: int, incarnation: int = LATER) -> bytes:
     """Equal to the honest ones' in everything but who says it."""
-    return codec.encode(m.Hello(node="x", rank=rank, incarnation=incarnation, agreement=siege.pair.agreement, condition=CONDITION))
+    return codec.encode(
+        m.Hello(node="x", rank=rank, incarnation=incarnation, agreement=siege.pair.agreement, condition=CONDITION)
+    )
 
 
 STRANGERS = {
@@ -126,7 +130,9 @@ def test_a_connection_with_a_wrong_key_is_rejected_and_logged_once(
     assert len([message for message in caplog.messages if text in message]) == 1
     assert not any(peer.poll(0) for peer in peers), "no answer of any sort"
     metrics = siege.pair.protocols[0].metrics()
-    assert (metrics["forged"], metrics["rejects_sent"], metrics["no_session"]) == (0, 0, 0), "the protocol never heard of them"
+    assert (metrics["forged"], metrics["rejects_sent"], metrics["no_session"]) == (0, 0, 0), (
+        "the protocol never heard of them"
+    )
 
 
 @pytest.mark.parametrize(
@@ -136,7 +142,9 @@ def test_a_connection_with_a_wrong_key_is_rejected_and_logged_once(
         pytest.param(b"\xff" + bytes(8) + b"\x7f\x01\x05\x00\x00", False, id="ZMTP 2.0"),
         pytest.param(GREETING + b"NULL".ljust(20, b"\0") + bytes(32), True, id="ZMTP 3.0 NULL"),
         pytest.param(GREETING + b"PLAIN".ljust(20, b"\0") + bytes(32), True, id="ZMTP 3.0 PLAIN"),
-        pytest.param(GREETING + b"CURVE".ljust(20, b"\0") + bytes(32) + b"\x04\xc8\x05HELLO" + bytes(194), True, id="CURVE"),
+        pytest.param(
+            GREETING + b"CURVE".ljust(20, b"\0") + bytes(32) + b"\x04\xc8\x05HELLO" + bytes(194), True, id="CURVE"
+        ),
         pytest.param(b"GET / HTTP/1.1\r\n\r\n", False, id="HTTP"),
     ],
 )
@@ -186,7 +194,9 @@ def test_twenty_impostors_do_not_disturb_the_real_ones(
     assert not any(stranger.poll(0) for stranger in strangers)
 
 
-def test_nothing_is_left_open_by_two_lives_with_keys(make_key: Callable[[], SecretKey], knock: Callable[..., Socket]) -> None:
+def test_nothing_is_left_open_by_two_lives_with_keys(
+    make_key: Callable[[], SecretKey], knock: Callable[..., Socket]
+) -> None:
     """Contexts end, within the limit of ``terminate``: no socket, no monitor is forgotten, even while strangers knock."""
     for _ in range(2):
         keys = [make_key(), make_key()]
@@ -198,18 +208,21 @@ def test_nothing_is_left_open_by_two_lives_with_keys(make_key: Callable[[], Secr
 
 
 def test_a_node_without_keys_logs_once_that_others_have_some(
-    make_key: Callable[[], SecretKey], make_pair: Callable[..., Pair], knock: Callable[..., Socket], caplog: pytest.LogCaptureFixture
+    make_key: Callable[[], SecretKey],
+    make_pair: Callable[..., Pair],
+    knock: Callable[..., Socket],
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Its hosts.txt is an old copy: the nodes with keys cannot tell it, so it has to see by itself."""
     pair = make_pair(1_008)
     pair.more(1)
     own, other = make_key(), make_key()
     address = sockets.endpoint("127.0.0.1", pair.ports[0])
-    text = (
-        "a connection to this node was rejected: the peer uses keys, but this node's hosts.txt has none. Give every node the same hosts.txt"
-    )
+    text = "a connection to this node was rejected: the peer uses keys, but this node's hosts.txt has none. Give every node the same hosts.txt"
     number = 0
-    while number < 3 or text not in caplog.messages:  # some are broken off by the dialling end before there is anything to say of them
+    while (
+        number < 3 or text not in caplog.messages
+    ):  # some are broken off by the dialling end before there is anything to say of them
         number += 1
         assert number < 30, "nothing is said"
         say(knock(address, own, other), b"hello")
@@ -225,7 +238,9 @@ def test_a_wrong_key_in_one_hosts_file_is_logged_on_both_nodes_and_can_be_correc
     """libzmq gives up for good when its key is rejected, so the connections are made anew."""
     keys, wrong = [make_key(), make_key()], make_key().public
     pair = make_pair(
-        1_008, keys=keys, seen=lambda rank, host: dataclasses.replace(host, key=wrong) if (rank, host.rank) == (0, 1) else host
+        1_008,
+        keys=keys,
+        seen=lambda rank, host: dataclasses.replace(host, key=wrong) if (rank, host.rank) == (0, 1) else host,
     )
     first, second = (f"127.0.0.1:{port}" for port in pair.ports)
     expected = {

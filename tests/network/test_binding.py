@@ -121,7 +121,10 @@ def test_processes_that_start_at_the_same_instant_take_different_lines(local: Ho
     )
     text = "\n".join(host.host_port for host in local)
     nodes = [
-        subprocess.Popen([sys.executable, "-c", program, text], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for _ in range(4)
+        subprocess.Popen(
+            [sys.executable, "-c", program, text], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
+        for _ in range(4)
     ]
 
     def ask() -> list[str]:
@@ -155,7 +158,9 @@ def test_a_process_that_is_killed_gives_its_line_back(claim: Claimer, local: Hos
         "sys.stdin.read()\n"
     )
     text = "\n".join(host.host_port for host in local)
-    with subprocess.Popen([sys.executable, "-c", program, text], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as node:
+    with subprocess.Popen(
+        [sys.executable, "-c", program, text], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as node:
         assert node.stdout is not None
         assert node.stdout.readline() == "0\n"
         assert claim(local).rank == 1
@@ -202,19 +207,32 @@ def test_with_keys_what_others_can_reach_may_be_served(claim: Claimer, ports: li
 
 
 def test_a_key_decides_which_line_is_taken(claim: Claimer, ports: list[int], keys: list[SecretKey]) -> None:
-    hosts = hosts_of(*(f"n{rank} 127.0.0.1:{port} {key.public}" for rank, (port, key) in enumerate(zip(ports, keys, strict=False))))
+    hosts = hosts_of(
+        *(f"n{rank} 127.0.0.1:{port} {key.public}" for rank, (port, key) in enumerate(zip(ports, keys, strict=False)))
+    )
     last = claim(hosts, keys=keys[2:])
     assert (last.rank, last.key) == (2, keys[2])
-    others = [claim(hosts, keys=keys) for _ in range(2)]  # a folder of keys: the same command takes one line after the other
+    others = [
+        claim(hosts, keys=keys) for _ in range(2)
+    ]  # a folder of keys: the same command takes one line after the other
     assert [(one.rank, one.key) for one in others] == [(0, keys[0]), (1, keys[1])]
 
 
-def test_a_key_that_is_not_that_of_the_line_is_rejected_and_both_are_named(claim: Claimer, ports: list[int], keys: list[SecretKey]) -> None:
+def test_a_key_that_is_not_that_of_the_line_is_rejected_and_both_are_named(
+    claim: Claimer, ports: list[int], keys: list[SecretKey]
+) -> None:
     hosts = hosts_of("# nodes", f"a 127.0.0.1:{ports[0]} {keys[0].public}", f"b 127.0.0.1:{ports[1]} {keys[1].public}")
     with pytest.raises(SecurityError) as caught:
         claim(hosts, name="a", keys=keys[1:2])
     assert caught.value.exit_code == 4
-    for part in ("line 2 of the hosts file (a)", keys[0].public, keys[1].public, str(keys[1].path), "every copy of the file", "--key"):
+    for part in (
+        "line 2 of the hosts file (a)",
+        keys[0].public,
+        keys[1].public,
+        str(keys[1].path),
+        "every copy of the file",
+        "--key",
+    ):
         assert part in str(caught.value)
     with pytest.raises(SecurityError, match=r"line 2 .*; line 3 .*, but the secret key in .*k2\.key belongs to"):
         claim(hosts, keys=keys[2:])
@@ -318,7 +336,9 @@ def test_a_listen_that_cannot_be(claim: Claimer, ports: list[int], listen: str) 
     assert listen.partition(":")[0] in str(caught.value)
 
 
-@pytest.mark.parametrize(("address", "own"), [("127.0.0.1", True), ("127.0.0.2", True), (OTHER, False), ("2001:db8::1", False)])
+@pytest.mark.parametrize(
+    ("address", "own"), [("127.0.0.1", True), ("127.0.0.2", True), (OTHER, False), ("2001:db8::1", False)]
+)
 def test_own_addresses(address: str, own: bool) -> None:
     assert is_own_address(address) is own
 

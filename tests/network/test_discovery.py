@@ -56,9 +56,17 @@ def test_what_is_no_name_of_nodes(peers: str, message: str) -> None:
     assert peers in str(raised.value)
 
 
-def test_a_node_waits_until_the_name_has_the_addresses_of_all(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_node_waits_until_the_name_has_the_addresses_of_all(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     """A name server publishes the nodes one after the other, and may know old ones at first."""
-    answers: list[tuple[str, ...]] = [(), ("10.0.0.2",), ("10.0.0.2",), ("10.0.0.2", "10.0.0.1", "10.0.0.9"), ("10.0.0.2", "10.0.0.1")]
+    answers: list[tuple[str, ...]] = [
+        (),
+        ("10.0.0.2",),
+        ("10.0.0.2",),
+        ("10.0.0.2", "10.0.0.1", "10.0.0.9"),
+        ("10.0.0.2", "10.0.0.1"),
+    ]
     monkeypatch.setattr(resolver, "look_up_all", lambda names: {names[0]: answers.pop(0)})
     monkeypatch.setattr(peers_module, "POLL_INTERVAL_S", 0.0)
     text, hosts = hosts_at_start(Path("dns:nodes:7"), 2, 60.0)

@@ -49,7 +49,10 @@ def test_localhost_is_ipv4_first() -> None:
 
 
 def test_many_names_at_once_with_a_timeout(silent: Callable[[], None], caplog: pytest.LogCaptureFixture) -> None:
-    assert look_up_all(["node1", "node1", "unknown", "node7"], limit_s=0.2) == {"node1": ("node1's address",), "unknown": ()}
+    assert look_up_all(["node1", "node1", "unknown", "node7"], limit_s=0.2) == {
+        "node1": ("node1's address",),
+        "unknown": (),
+    }
     hosts = parse_hosts("".join(f"n{rank}:5670\n" for rank in range(100)), "hosts.txt")
     machine = Machine("node7", look_up=cache(partial(look_up_all, limit_s=0.2)))
     for _ in range(3):  # names are looked up once

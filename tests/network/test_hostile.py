@@ -20,7 +20,18 @@ import pytest
 from tests.faults.raw_zmtp import RawClient, RawServer, mutation
 from tests.faults.zmtp_frames import MORE, frame, greeting, ready
 from tests.network.pair import Pair
-from tests.network.raw_peer import LIMIT_S, NUMEL, RAW, be_offered, hear_done, join, meanwhile, offer, raw_node, send_data
+from tests.network.raw_peer import (
+    LIMIT_S,
+    NUMEL,
+    RAW,
+    be_offered,
+    hear_done,
+    join,
+    meanwhile,
+    offer,
+    raw_node,
+    send_data,
+)
 from zpala.gossip import codec
 from zpala.gossip import messages as m
 from zpala.network.sockets import CURVE_OVERHEAD_BYTES
@@ -66,7 +77,9 @@ def wait_for_the_end(pair: Pair, xid: m.ExchangeId) -> None:
 
 
 @pytest.mark.parametrize("initiates", [True, False])
-def test_an_exchange_with_a_raw_peer_adds_half_of_the_difference(pair: Pair, server: RawServer, initiates: bool) -> None:
+def test_an_exchange_with_a_raw_peer_adds_half_of_the_difference(
+    pair: Pair, server: RawServer, initiates: bool
+) -> None:
     """The messages as examples/docs/concepts/exchange.md has them. The tests below end before the last one."""
     change = np.zeros(NUMEL)
 
@@ -202,7 +215,13 @@ def test_damaged_frames_are_rejected_and_counted(pair: Pair) -> None:
         nonlocal bad
         for batch in range(-(-FRAMES // BATCH)):
             with RawClient.dealer(pair.ports[0]) as client:
-                hello = m.Hello(node="raw", rank=RAW, incarnation=5, agreement=pair.agreement, condition=m.Condition(phase="waiting"))
+                hello = m.Hello(
+                    node="raw",
+                    rank=RAW,
+                    incarnation=5,
+                    agreement=pair.agreement,
+                    condition=m.Condition(phase="waiting"),
+                )
                 client.say(hello)
                 answer = client.hear(m.Welcome, m.Reject, down=True)  # chance may have made a HELLO of a later process
                 frames = honest_frames(pair, answer.session if isinstance(answer, m.Welcome) else 1)
@@ -274,7 +293,9 @@ def down_frames(session: int) -> list[bytes]:
         m.Reject(code="bad_message", mine="fuzz"),
         m.Data(session=session, xid=XID, version=1, checksum=7),
         m.Done(session=session, xid=XID, reason="busy"),
-        m.StateData(session=session, state_id=1, part=0, checksum=7, run_id=b"", version=1, optimizer_steps=0, processes=()),
+        m.StateData(
+            session=session, state_id=1, part=0, checksum=7, run_id=b"", version=1, optimizer_steps=0, processes=()
+        ),
         m.Leave(session=session, reason="end"),
     ]
     return [codec.encode(message) for message in said]
@@ -338,5 +359,7 @@ def test_a_connection_that_goes_within_a_flood_does_not_end_the_process() -> Non
 
     It learns so at the hundredth frame. After 32 messages the connection is closed, and made anew later.
     """
-    node = subprocess.run([sys.executable, "-c", FLOODS_THAT_END], capture_output=True, text=True, timeout=60.0, check=False)
+    node = subprocess.run(
+        [sys.executable, "-c", FLOODS_THAT_END], capture_output=True, text=True, timeout=60.0, check=False
+    )
     assert (node.stdout, node.returncode) == ("alive\n", 0), node.stderr

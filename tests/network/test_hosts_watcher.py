@@ -49,7 +49,9 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.parametrize("text", [THREE, THREE.replace("\n", "\r\n"), "# more\n\n" + THREE.rstrip() + "  # the new one"])
+@pytest.mark.parametrize(
+    "text", [THREE, THREE.replace("\n", "\r\n"), "# more\n\n" + THREE.rstrip() + "  # the new one"]
+)
 def test_a_longer_list_comes_with_its_topology_once(copy: Copy, text: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     copy.write(text)
@@ -103,7 +105,9 @@ def test_an_invalid_file_is_logged_once_and_ignored_until_it_is_corrected(
     assert len(warnings(caplog)) == 1
 
 
-def test_a_file_that_is_away_for_a_while(copy: Copy, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_that_is_away_for_a_while(
+    copy: Copy, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with monkeypatch.context() as stale:  # another machine has replaced it, on NFS
         stale.setattr(os, "fstat", Mock(side_effect=OSError(errno.ESTALE, "Stale file handle")))
         assert copy.file.poll() is None

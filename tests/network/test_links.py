@@ -77,9 +77,14 @@ def test_a_hello_waits_for_the_connection_and_only_the_last_one(
     router.close()
 
 
-@pytest.mark.parametrize("addresses", [("127.0.0.2", "127.0.0.1"), ("127.0.0.1", "127.0.0.2"), ("::ffff:127.0.0.1", "127.0.0.1")])
+@pytest.mark.parametrize(
+    "addresses", [("127.0.0.2", "127.0.0.1"), ("127.0.0.1", "127.0.0.2"), ("::ffff:127.0.0.1", "127.0.0.1")]
+)
 def test_one_connection_is_kept_to_an_address_that_answers(
-    addresses: tuple[str, ...], make_links: Callable[[HostList], Links], router: tuple[Socket, int], monkeypatch: pytest.MonkeyPatch
+    addresses: tuple[str, ...],
+    make_links: Callable[[HostList], Links],
+    router: tuple[Socket, int],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(dns, "addresses_of", lambda host: addresses)
     links = make_links(hosts_at(router[1], "gpu1"))
@@ -127,7 +132,9 @@ def test_a_failing_connection_is_replaced_with_back_off(
     assert (gaps[0], gaps[-1]) == (REDIAL_S, REDIAL_MAX_S)
 
 
-def test_a_peer_that_has_moved_is_found(make_links: Callable[[HostList], Links], router: tuple[Socket, int], mute: socket.socket) -> None:
+def test_a_peer_that_has_moved_is_found(
+    make_links: Callable[[HostList], Links], router: tuple[Socket, int], mute: socket.socket
+) -> None:
     """Its address is looked up again when the connection is made anew; so is that of a dropped one."""
     links = make_links(hosts_at(mute.getsockname()[1], "localhost"))
     links.dial(0)
@@ -170,6 +177,8 @@ def test_an_unknown_name_is_logged_once_and_looked_up_again(
     links.send(0, b"hello", 0.0, keep=True)
     maintain_until(links, lambda: caplog.messages)
     links.maintain({}, REDIAL_S)
-    assert len([text for text in caplog.messages if f"no-such-host.invalid:{router[1]}: unknown host name" in text]) == 1
+    assert (
+        len([text for text in caplog.messages if f"no-such-host.invalid:{router[1]}: unknown host name" in text]) == 1
+    )
     links.hosts = hosts_at(router[1], "localhost")
     maintain_until(links, lambda: router[0].poll(0), 4 * REDIAL_S)

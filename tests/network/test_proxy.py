@@ -223,7 +223,9 @@ def test_a_payload_to_a_peer_that_has_gone_comes_back_at_once(stage: Stage) -> N
 def test_a_peer_that_does_not_read_costs_messages_and_no_time(stage: Stage) -> None:
     """DATA to a peer that has stopped reading: sends fail in the end, others are served, every buffer is accounted for."""
     count = 60
-    stage.script.answers["up"] = lambda link, got: [SendDown(link, DATA, BUFFER)] if got == REQUEST else [SendDown(link, DONE)]
+    stage.script.answers["up"] = lambda link, got: (
+        [SendDown(link, DATA, BUFFER)] if got == REQUEST else [SendDown(link, DONE)]
+    )
     stage.start()
     deaf, good = stage.dealer(), stage.dealer()
     deaf.setsockopt(zmq.RCVHWM, 1)
@@ -298,7 +300,9 @@ def test_a_peer_that_vanishes_is_a_lost_link(stage: Stage) -> None:
     stage.peer.close()
     stage.script.answers["waiting"] = lambda waiting: [SendUp(1, REQUEST)]
     deadline = time.monotonic() + LIMIT_S
-    while time.monotonic() < deadline:  # the kernel tells libzmq, libzmq drops the pipe; sends until then vanish, as they may
+    while (
+        time.monotonic() < deadline
+    ):  # the kernel tells libzmq, libzmq drops the pipe; sends until then vanish, as they may
         stage.proxy.call(stage.script.on_waiting, True)
         stage.proxy.call(stage.script.on_finished, "probe")
         while (call := stage.script.calls.get(timeout=LIMIT_S))[0] not in ("link lost", "finished"):
@@ -334,7 +338,9 @@ def test_the_cost_of_gossip_is_printed(stage: Stage) -> None:
     assert 0.02 <= stage.script.cost_s < 1.0
 
 
-def test_stop_sends_leave_and_waits_until_it_is_sent(supervisor: Supervisor, open_socket: Callable[[int], Socket]) -> None:
+def test_stop_sends_leave_and_waits_until_it_is_sent(
+    supervisor: Supervisor, open_socket: Callable[[int], Socket]
+) -> None:
     """The protocol may need some time to end an exchange before it leaves; its last words still go out."""
     stage = Stage(supervisor, open_socket)
     stage.start()
@@ -352,7 +358,9 @@ def test_stop_sends_leave_and_waits_until_it_is_sent(supervisor: Supervisor, ope
     assert codec.decode_down(receive(peer)[0]) == LEAVE
 
 
-def test_stop_has_a_limit_whatever_the_protocol_does(supervisor: Supervisor, open_socket: Callable[[int], Socket]) -> None:
+def test_stop_has_a_limit_whatever_the_protocol_does(
+    supervisor: Supervisor, open_socket: Callable[[int], Socket]
+) -> None:
     stage = Stage(supervisor, open_socket)
     stage.script.answers["stop"] = lambda: [Log("info", "never done")]
     stage.start()
@@ -361,7 +369,9 @@ def test_stop_has_a_limit_whatever_the_protocol_does(supervisor: Supervisor, ope
     assert time.monotonic() - began < 5.0
 
 
-def test_nothing_is_left_open_by_a_life_of_a_proxy(supervisor: Supervisor, open_socket: Callable[[int], Socket]) -> None:
+def test_nothing_is_left_open_by_a_life_of_a_proxy(
+    supervisor: Supervisor, open_socket: Callable[[int], Socket]
+) -> None:
     counts = []
     for _ in range(4):
         stage = Stage(supervisor, open_socket)

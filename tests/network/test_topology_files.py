@@ -25,7 +25,9 @@ def test_shipped_topologies_are_found_in_a_checkout() -> None:
     assert set(shipped_topologies()) == SHIPPED
 
 
-def test_shipped_topologies_are_found_beside_the_installed_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shipped_topologies_are_found_beside_the_installed_package(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     installed = tmp_path / "site-packages" / "zpala" / "topologies"
     installed.mkdir(parents=True)
     for name in ("full.py", "_private.py"):
@@ -36,7 +38,9 @@ def test_shipped_topologies_are_found_beside_the_installed_package(tmp_path: Pat
 
 
 def test_a_python_file_plugs_in(tmp_path: Path) -> None:
-    path = write(tmp_path, "mine.py", "def neighbours(index, size):\n    return [(index + 1) % size, (index - 1) % size]\n")
+    path = write(
+        tmp_path, "mine.py", "def neighbours(index, size):\n    return [(index + 1) % size, (index - 1) % size]\n"
+    )
     loaded = load_topology(path, 5)
     assert [loaded.neighbours(index) for index in range(5)] == [{1, 4}, {0, 2}, {1, 3}, {2, 4}, {0, 3}]
     assert (loaded.name, loaded.source, loaded.size) == (path, path, 5)
@@ -64,7 +68,9 @@ def test_a_node_alone_has_no_neighbours(tmp_path: Path) -> None:
 # --- refusing -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("wrong", "meant"), [("rng", "ring"), ("fulll", "full"), ("smallworld", "small_world"), ("tours", "torus")])
+@pytest.mark.parametrize(
+    ("wrong", "meant"), [("rng", "ring"), ("fulll", "full"), ("smallworld", "small_world"), ("tours", "torus")]
+)
 def test_unknown_name_offers_the_closest(wrong: str, meant: str) -> None:
     with pytest.raises(ConfigError, match=f"'{wrong}'.*'{meant}'"):
         load_topology(wrong, 4)
@@ -104,7 +110,10 @@ def test_shipped_topology_says_which_sizes_work() -> None:
         ("def neighbours(index, size): return None", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
         ("def neighbours(index, size): return {'a'}", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
         ("def neighbours(index, size): return {0.5}", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
-        ("def neighbours(index, size): raise ValueError('odd sizes only')", r"mine\.py: neighbours\(0, 4\): odd sizes only"),
+        (
+            "def neighbours(index, size): raise ValueError('odd sizes only')",
+            r"mine\.py: neighbours\(0, 4\): odd sizes only",
+        ),
         ("def neighbours(index, size): return set(range(size))", r"neighbours\(0, 4\) contains 0 itself"),
         ("def neighbours(index, size): return {index + 1}", r"neighbours\(3, 4\) contains 4"),
         ("def neighbours(index, size): return {index - 1}", r"neighbours\(0, 4\) contains -1"),

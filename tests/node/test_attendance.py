@@ -18,7 +18,15 @@ PATIENCE_S = 100.0
 
 
 def entry(rank: int, **fields: object) -> Entry:
-    known = {"start": 1, "arrival": rank, "key": f"{rank:064x}", "addresses": ["10.0.0.1"], "port": 5000, "machine": "m", "answers": True}
+    known = {
+        "start": 1,
+        "arrival": rank,
+        "key": f"{rank:064x}",
+        "addresses": ["10.0.0.1"],
+        "port": 5000,
+        "machine": "m",
+        "answers": True,
+    }
     return Entry.model_validate({"rank": rank, **known, **fields})
 
 
@@ -27,7 +35,11 @@ def attend(tmp_path: Path) -> Iterator[Attend]:
     made: list[Attendance] = []
 
     def make(settings: dict[str, object] | None = None, **environ: str) -> Attendance:
-        made.append(Attendance(tmp_path / "run", load_config(None, {"node.listen": "127.0.0.1", **(settings or {})}, {}), environ))
+        made.append(
+            Attendance(
+                tmp_path / "run", load_config(None, {"node.listen": "127.0.0.1", **(settings or {})}, {}), environ
+            )
+        )
         return made[-1]
 
     yield make
@@ -40,7 +52,9 @@ def test_a_rank_is_free_once_its_process_has_ended_or_its_job_was_requeued(atten
     first, second = attend(SLURM_JOB_ID="7"), attend(SLURM_JOB_ID="8")
     assert (first.claim.rank, second.claim.rank) == (0, 1)
     assert first.run_id == second.run_id
-    assert [host.key for host in first.hosts()] == [node.claim.key and node.claim.key.public for node in (first, second)]
+    assert [host.key for host in first.hosts()] == [
+        node.claim.key and node.claim.key.public for node in (first, second)
+    ]
     assert attend(SLURM_JOB_ID="7", SLURM_PROCID="5").claim.rank == 5
     second.close(75)
     assert attend().claim.rank == 1
@@ -52,7 +66,9 @@ def test_a_rank_is_free_once_its_process_has_ended_or_its_job_was_requeued(atten
     assert not any(first.claim.key.secret.hex() in path.read_text() for path in tmp_path.rglob("*") if path.is_file())
 
 
-def test_processes_that_see_none_of_each_others_files_get_different_ranks(attend: Attend, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_processes_that_see_none_of_each_others_files_get_different_ranks(
+    attend: Attend, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Meeting, "listing", lambda self: Listing(frozenset(), {}))
     assert [attend().claim.rank for _ in range(3)] == [0, 1, 2]
 
@@ -64,7 +80,9 @@ def test_a_finished_run_takes_a_node_only_with_another_goal(attend: Attend) -> N
     assert attend({"run.total_env_steps": 2_000_000}).claim.rank == 1
 
 
-def test_a_folder_that_others_can_write_is_refused_and_so_are_other_runs_and_topologies(attend: Attend, tmp_path: Path) -> None:
+def test_a_folder_that_others_can_write_is_refused_and_so_are_other_runs_and_topologies(
+    attend: Attend, tmp_path: Path
+) -> None:
     umask = os.umask(0)
     try:
         attend().close(0)
@@ -109,9 +127,19 @@ def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
         (entry(1), entry(0, answers=False), True, False),
         (entry(1, answers=False), entry(0), True, False),
     ],
-    ids=["later", "earlier", "the other has a peer", "this one has a peer", "killed", "the other starts", "this one starts"],
+    ids=[
+        "later",
+        "earlier",
+        "the other has a peer",
+        "this one has a peer",
+        "killed",
+        "the other starts",
+        "this one starts",
+    ],
 )
-def test_of_two_live_nodes_that_never_connect_exactly_one_gives_up(own: Entry, other: Entry, lives: bool, gives_up: bool) -> None:
+def test_of_two_live_nodes_that_never_connect_exactly_one_gives_up(
+    own: Entry, other: Entry, lives: bool, gives_up: bool
+) -> None:
     roll = Roll(size=2, patience_s=PATIENCE_S)
     for beat, now in enumerate((0.0, PATIENCE_S - 1, PATIENCE_S + 1)):
         assert not roll.unreachable()

@@ -119,7 +119,9 @@ def test_settings_of_an_algorithm_of_ones_own_must_be_equal(tmp_path: Path) -> N
         "from zpala import A2C\n\nclass Mine(A2C):\n"
         "    class Settings(A2C.Settings):\n        gamma: float = 0.9\n        rate: float = 1.0\n        epochs: int = 2\n"
     )
-    assert agreed(f"{path}:Mine", algorithm={"rate": 0.5})["algorithm"] == "mine.py:Mine epochs=2 rate=0.5"  # PPO has epochs, too
+    assert (
+        agreed(f"{path}:Mine", algorithm={"rate": 0.5})["algorithm"] == "mine.py:Mine epochs=2 rate=0.5"
+    )  # PPO has epochs, too
 
 
 BROKEN = """from zpala import A2C
@@ -203,8 +205,14 @@ def test_a_frozen_layer_stays_when_its_optimiser_still_has_momentum() -> None:
 )
 def test_exactly_the_frozen_parameters_stay(name: str, settings: dict[str, object], freeze: list[str]) -> None:
     environment = "Pendulum-v1" if name == "sac" else "CartPole-v1"
-    small = {"algorithm.batch_size": 8, "algorithm.learning_starts": 0, "algorithm.capacity": 999} if name in ("dqn", "sac") else {}
-    config = load_config(None, {"algorithm.name": name, "environment.id": environment, "network.freeze": freeze, **small, **settings}, {})
+    small = (
+        {"algorithm.batch_size": 8, "algorithm.learning_starts": 0, "algorithm.capacity": 999}
+        if name in ("dqn", "sac")
+        else {}
+    )
+    config = load_config(
+        None, {"algorithm.name": name, "environment.id": environment, "network.freeze": freeze, **small, **settings}, {}
+    )
     spec = specification(config.environment)
     parts = build_parts(config, spec, 0, torch.device("cpu"))
     before = {name: tensor.clone() for name, tensor in parts.flat.named_parameters().items()}
@@ -244,7 +252,9 @@ def test_arguments_of_evaluations_keep_the_spaces(tmp_path: Path) -> None:
 
     def check(**args: object) -> None:
         run = {"run.eval_every": 1, "run.eval_args": args}
-        config = load_config(None, {"environment.id": f"{tmp_path}/line.py:make", "environment.args": {"size": 3}, **run}, {})
+        config = load_config(
+            None, {"environment.id": f"{tmp_path}/line.py:make", "environment.args": {"size": 3}, **run}, {}
+        )
         check_environment(config.with_workers(0), 0, Resume.NEVER)
 
     check(goal=2)
@@ -282,7 +292,10 @@ def test_the_agreement_on_many_files_fits_into_a_message_and_covers_the_last_one
 
 def test_nodes_agree_on_the_labels_of_stored_objects() -> None:
     def stored(note: str) -> dict[str, object]:
-        return {"id": name_of(lambda: note and gymnasium.make("CartPole-v1")), "wrappers": [name_of(lambda env: note and env)]}
+        return {
+            "id": name_of(lambda: note and gymnasium.make("CartPole-v1")),
+            "wrappers": [name_of(lambda env: note and env)],
+        }
 
     assert stored("here") != stored("there")
     assert agreed(environment=stored("here")) == agreed(environment=stored("there"))

@@ -83,7 +83,12 @@ def terminates(step: int) -> bool:
 
 
 def collector_for(algorithm: str, **settings: object) -> Collector:
-    given = {"algorithm.name": algorithm, "algorithm.num_steps": NUM_STEPS, "environment.num_envs": 4, "environment.workers": 4}
+    given = {
+        "algorithm.name": algorithm,
+        "algorithm.num_steps": NUM_STEPS,
+        "environment.num_envs": 4,
+        "environment.workers": 4,
+    }
     config = load_config(None, given | {name.replace("__", "."): value for name, value in settings.items()}, {})
     spec = environment_spec(f"{__name__}:Numbered")
     parts = build_parts(config, spec, 0, torch.device("cpu"))
@@ -130,7 +135,9 @@ def packed_parts(collector: FirstReady, count: int) -> Iterator[Rollout]:
         while collector.queue.ready_steps < wanted:
             collector.send_actions(0.0)
             collector.receive_steps()
-        steps = step_format.decode(step_format.encode(collector.queue.take_steps(step_format, oldest_version=number - 2)))
+        steps = step_format.decode(
+            step_format.encode(collector.queue.take_steps(step_format, oldest_version=number - 2))
+        )
         cut = rng.randint(0, len(steps))  # as at the end of a batch
         step_format.pack([steps[cut:], steps[:cut]], rollout)
         yield rollout
@@ -169,7 +176,9 @@ def test_the_parts_of_a_shared_batch_lose_no_step(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("segment_steps", [4, NUM_STEPS])
-def test_every_step_is_in_one_rollout_with_its_action_and_results(monkeypatch: pytest.MonkeyPatch, segment_steps: int) -> None:
+def test_every_step_is_in_one_rollout_with_its_action_and_results(
+    monkeypatch: pytest.MonkeyPatch, segment_steps: int
+) -> None:
     monkeypatch.setattr(step_queue, "SEGMENT_STEPS", segment_steps)
     collector = collector_for("ppo")
     seen: list[list[int]] = [[] for _ in STEP_S]
@@ -185,7 +194,9 @@ def test_every_step_is_in_one_rollout_with_its_action_and_results(monkeypatch: p
         assert sorted(steps) == list(range(len(steps)))
         assert len(env.actions) - len(steps) <= NUM_STEPS + 1, "the others wait for the next rollout"
     assert 0 < len(seen[3]) < len(seen[0]) / 2
-    assert (splits == 0) == (segment_steps == NUM_STEPS), "where returns are cut off doesn't depend on which steps were slow"
+    assert (splits == 0) == (segment_steps == NUM_STEPS), (
+        "where returns are cut off doesn't depend on which steps were slow"
+    )
 
 
 def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() -> None:
@@ -200,7 +211,9 @@ def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() ->
         envs[0].running.set()
         rollout = next(rollout for rollout in rollouts(collector, 50) if rollout.observations[0, 0, 0] == 0)
         assert rollout.observations[0, 0].tolist() == [0, 0, 0]
-        assert rollout.extra[LOG_PROBABILITIES][0, 0] == first_log_probability, "it is that of the policy that chose the action"
+        assert rollout.extra[LOG_PROBABILITIES][0, 0] == first_log_probability, (
+            "it is that of the policy that chose the action"
+        )
         assert any(all(env.level == 3 for env in envs) for _ in rollouts(collector, 500))
 
 
@@ -217,7 +230,9 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step(workers: int, is_sha
         state = torch.zeros(1, agent.network.state_size)
         value = torch.zeros(1)
         for observation in [*episode, *further]:
-            _, value, state = agent.network.step(torch.from_numpy(observation)[None], torch.zeros(1, dtype=torch.bool), state)
+            _, value, state = agent.network.step(
+                torch.from_numpy(observation)[None], torch.zeros(1, dtype=torch.bool), state
+            )
         return float(value)
 
     splits = 0
@@ -259,7 +274,9 @@ def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> 
         number, first, position = observation.int().tolist()
         count = round(float(-discount.log2()))
         assert reward == sum(0.5**k * (first + k) for k in range(count))
-        assert terminates(first + count - 1) or following.tolist() == observation_after(number, first + count - 1).tolist()
+        assert (
+            terminates(first + count - 1) or following.tolist() == observation_after(number, first + count - 1).tolist()
+        )
         sampled.add(rollout_of[number, first])
         if count != min(3, EPISODE_STEPS - position, stored[number] - first):
             shortened.add(rollout_of[number, first])

@@ -37,7 +37,13 @@ ALGORITHMS: dict[str, Case] = {
     "ppo": (*CASES["ppo"][:2], BOX, {}, set()),
     "nstep_q": CASES["nstep_q"],
     "dqn": CASES["dqn"],
-    "droq": (SAC, CASES["sac"][1].model_copy(update={"policy_delay": 2, "critic_dropout": 0.1}), BOX, {"critic_layer_norm": True}, set()),
+    "droq": (
+        SAC,
+        CASES["sac"][1].model_copy(update={"policy_delay": 2, "critic_dropout": 0.1}),
+        BOX,
+        {"critic_layer_norm": True},
+        set(),
+    ),
 }
 FURTHER: dict[str, Case] = {"sac": CASES["sac"], "ppo squashed": CASES["ppo squashed"], "ppo discrete": CASES["ppo"]}
 Call = tuple[Function, Arguments, Fixed]
@@ -91,7 +97,9 @@ class Collecting(Executor):
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(shutil.which("g++") is None, reason="needs g++")
-def test_compiled_and_plain_steps_of_every_algorithm_agree(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_compiled_and_plain_steps_of_every_algorithm_agree(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     """One library has all steps, because every library takes long. It stays in the user's cache, so only the first run compiles it."""
     monkeypatch.delenv("CXX")
     monkeypatch.setattr(tracing, "OPERATIONS_MAX", 5_000)
@@ -102,7 +110,9 @@ def test_compiled_and_plain_steps_of_every_algorithm_agree(monkeypatch: pytest.M
     rows = torch.zeros((2, *masked.observation_shape), dtype=torch.uint8)
     assert masked.masked is not None
     rows[:, :12], rows[:, masked.masked.mask.offset :][:, :3] = observations.view(torch.uint8), mask
-    calls: list[tuple[Algorithm, Call]] = [(masked_agent, (lambda inputs, _: masked_agent.network(*inputs), (rows,), {}))]
+    calls: list[tuple[Algorithm, Call]] = [
+        (masked_agent, (lambda inputs, _: masked_agent.network(*inputs), (rows,), {}))
+    ]
     for case in ALGORITHMS.values():
         agent = agent_of(case, CPU)
         agent.executor = executor = Collecting()
@@ -130,7 +140,9 @@ def test_compiled_and_plain_steps_of_every_algorithm_agree(monkeypatch: pytest.M
         for executor_of_step in (Executor(CPU), compiler):
             for agent, _ in calls:
                 agent.flat.gradients.fill_(7.0)
-            results.append([executor_of_step.learn(all_steps, (), {}), [agent.flat.gradients.clone() for agent, _ in calls]])
+            results.append(
+                [executor_of_step.learn(all_steps, (), {}), [agent.flat.gradients.clone() for agent, _ in calls]]
+            )
     torch.testing.assert_close(results[1], results[0], rtol=1e-4, atol=1e-6)
 
 
@@ -138,7 +150,10 @@ def test_compiled_and_plain_steps_of_every_algorithm_agree(monkeypatch: pytest.M
 
 
 def compiler_of(
-    compile: object = "auto", deterministic: bool = False, interrupted: Callable[[], bool] = lambda: False, **settings: object
+    compile: object = "auto",
+    deterministic: bool = False,
+    interrupted: Callable[[], bool] = lambda: False,
+    **settings: object,
 ) -> Compiler:
     config = load_config(None, {"node.compile": compile, "run.deterministic": deterministic, **settings}, {})
     compiler = build_compiler(config, spec(), FlatParameters(nn.Linear(1, 1)), interrupted)
@@ -182,7 +197,9 @@ def test_a_step_is_compiled_if_that_shortens_the_run(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(module, "time", SimpleNamespace(perf_counter=iter([0.0, step_s]).__next__, monotonic=time.monotonic))
+    monkeypatch.setattr(
+        module, "time", SimpleNamespace(perf_counter=iter([0.0, step_s]).__next__, monotonic=time.monotonic)
+    )
     with closing(compiler_of(**settings)) as compiler:
         compiler.updated(0.0, 100.0)
         compiler.learn(doubled, (torch.ones(2),), {})
@@ -247,7 +264,9 @@ def test_a_damaged_library_is_removed(cache: Path, caplog: pytest.LogCaptureFixt
     assert not library.exists()
 
 
-def test_a_deterministic_run_waits_for_a_node_that_compiles_and_then_fails(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_deterministic_run_waits_for_a_node_that_compiles_and_then_fails(
+    cache: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "COMPILE_LIMIT_S", 0.15)
     monkeypatch.setattr(module, "ChildProcess", None)
     cache.mkdir()
@@ -268,7 +287,9 @@ def hang_in_a_program(connection: Connection, program: object, library: Path) ->
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-def test_an_interruption_ends_the_wait_and_the_programs_of_the_compiler(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interruption_ends_the_wait_and_the_programs_of_the_compiler(
+    cache: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "_build", hang_in_a_program)
     compiler = compiler_of(compile=True, deterministic=True, interrupted=(cache / "started").exists)
     with closing(compiler), pytest.raises(Interrupted):

@@ -31,14 +31,18 @@ def test_text_for_people(capsys: pytest.CaptureFixture[str]) -> None:
     assert re.fullmatch(r"\d\d:\d\d:\d\d careful\n", output.err)
 
 
-def test_the_log_file_has_time_level_thread_and_the_traceback(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_log_file_has_time_level_thread_and_the_traceback(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     with Console() as console:
         LOG.info("before")
         console.log_to(tmp_path / "log.txt")
         LOG.error("it failed", exc_info=ValueError("broken"))
     LOG.warning("after")
     text = (tmp_path / "log.txt").read_text()
-    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z ERROR \[MainThread\] it failed\nValueError: broken\n", text)
+    assert re.fullmatch(
+        r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z ERROR \[MainThread\] it failed\nValueError: broken\n", text
+    )
     assert "ValueError: broken" in capsys.readouterr().err
 
 
@@ -55,7 +59,9 @@ def silence_logging(monkeypatch: pytest.MonkeyPatch) -> None:
             logger.removeHandler(handler)
 
 
-def test_a_constructor_that_silences_logging_does_not_silence_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_constructor_that_silences_logging_does_not_silence_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with Console() as console:
         console.log_to(tmp_path / "log.txt")
         LOG.info("before")
@@ -90,7 +96,9 @@ def test_as_a_library_zpala_obeys_the_settings_of_logging(monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("followed", [False, True])
 @pytest.mark.parametrize("path", ["/dev/full", "/no/such/folder/log.txt"])
-def test_a_log_file_that_cannot_be_written_loses_no_line(capsys: pytest.CaptureFixture[str], path: str, followed: bool) -> None:
+def test_a_log_file_that_cannot_be_written_loses_no_line(
+    capsys: pytest.CaptureFixture[str], path: str, followed: bool
+) -> None:
     with Console(followed=followed) as console:
         console.log_to(Path(path))
         LOG.error("first")

@@ -25,7 +25,9 @@ def test_short_successes_do_not_raise_the_success_rate() -> None:
             ends_at[index] = step + running[index].length
             begun.append(running[index])
         if last := released[-100:]:
-            assert abs(sum(episode.return_ for episode in last) / len(last) - 0.8) < 0.16, "four standard errors of 100 episodes"
+            assert abs(sum(episode.return_ for episode in last) / len(last) - 0.8) < 0.16, (
+                "four standard errors of 100 episodes"
+            )
     assert len(released) > 1000
     assert released == begun[: len(released)]
 

@@ -30,7 +30,9 @@ def play(node: Connection, path: Path, episodes: int, args: dict[str, Any], inst
     """Replaces the child's work. The model's only parameter is its return; -1 fails, -2 hangs, and -3 takes three seconds."""
     value = float(load_file(path / "model.safetensors")["w"][0])
     time.sleep(0.1)  # The node lowers the priority.
-    (path.parents[1] / "arguments").write_text(json.dumps([os.getpid(), os.getpriority(os.PRIO_PROCESS, 0), episodes, args]))
+    (path.parents[1] / "arguments").write_text(
+        json.dumps([os.getpid(), os.getpriority(os.PRIO_PROCESS, 0), episodes, args])
+    )
     node.send((0, 0))
     if value == -1:
         sys.exit(7)
@@ -40,7 +42,20 @@ def play(node: Connection, path: Path, episodes: int, args: dict[str, Any], inst
         time.sleep(0.1)
         node.send((1, 1234))
     metrics = {"env/cost": 2 * value}
-    score = Score("n0", 1, value, value, 0.0, value, value, 1.0, 0.0, metrics, 0.0, ({"return": value, "crashed": False, **metrics},))
+    score = Score(
+        "n0",
+        1,
+        value,
+        value,
+        0.0,
+        value,
+        value,
+        1.0,
+        0.0,
+        metrics,
+        0.0,
+        ({"return": value, "crashed": False, **metrics},),
+    )
     node.send(Evaluation("", True, (score,)))
 
 
@@ -170,7 +185,9 @@ def test_a_return_with_other_arguments_is_no_measure(make: Make, model: Model, t
 
 
 @pytest.mark.slow
-def test_one_that_fails_or_hangs_costs_a_warning(make: Make, model: Model, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_one_that_fails_or_hangs_costs_a_warning(
+    make: Make, model: Model, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     (tmp_path / "nodes/n0").mkdir(parents=True)
     model.value = -1.0
     assert evaluate(make(), 100) is None

@@ -19,7 +19,9 @@ IMAGES = spec((1, 8, 8), "uint8")
 VECTORS = spec()
 
 
-def warned_of(settings: dict[str, object], folder: Path, caplog: pytest.LogCaptureFixture, *, images: bool) -> list[str]:
+def warned_of(
+    settings: dict[str, object], folder: Path, caplog: pytest.LogCaptureFixture, *, images: bool
+) -> list[str]:
     """The settings of which a node warns that reads them from the resolved config.toml, as the nodes of launch do."""
     file = folder / "config.toml"
     file.write_text(load_config(None, settings, {}).to_toml())
@@ -35,8 +37,18 @@ def warned_of(settings: dict[str, object], folder: Path, caplog: pytest.LogCaptu
     ("name", "value", "ignored_with", "used_with"),
     [
         ("algorithm.initial_square_average", 0.5, {}, {"algorithm.optimizer": "rmsprop_tf"}),
-        ("algorithm.min_train_frequency", 2.0, {"algorithm.name": "dqn", "run.deterministic": True}, {"algorithm.name": "dqn"}),
-        ("algorithm.final_epsilons", [0.3], {"algorithm.name": "nstep_q", "algorithm.epsilon": 0.1}, {"algorithm.name": "nstep_q"}),
+        (
+            "algorithm.min_train_frequency",
+            2.0,
+            {"algorithm.name": "dqn", "run.deterministic": True},
+            {"algorithm.name": "dqn"},
+        ),
+        (
+            "algorithm.final_epsilons",
+            [0.3],
+            {"algorithm.name": "nstep_q", "algorithm.epsilon": 0.1},
+            {"algorithm.name": "nstep_q"},
+        ),
         ("algorithm.epsilon", [1.0, 0.2], {"preset": "nstep_q-atari"}, {"algorithm.name": "nstep_q"}),
         ("gossip.max_staleness", 3, {"gossip.enabled": False}, {}),
         ("run.checkpoint_updates", 3, {}, {"run.deterministic": True}),
@@ -66,7 +78,9 @@ def test_settings_that_depend_on_environment_and_network(tmp_path: Path, caplog:
 def test_presets_and_defaults_cause_no_warning(images: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     assert warned_of({"algorithm.name": "sac"}, tmp_path, caplog, images=images) == []
     for preset in preset_names():
-        assert warned_of({"preset": preset, "algorithm.optimizer": "adam"}, tmp_path, caplog, images=images) == [], preset
+        assert warned_of({"preset": preset, "algorithm.optimizer": "adam"}, tmp_path, caplog, images=images) == [], (
+            preset
+        )
 
 
 def test_with_images_the_critics_of_sac_use_the_hidden_sizes(caplog: pytest.LogCaptureFixture) -> None:

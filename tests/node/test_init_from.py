@@ -21,7 +21,9 @@ def network(inputs: int = 3, actions: int = 2, **options: object) -> Network:
 
 
 def weights(of: Network) -> Weights:
-    return Weights(Path("old"), of.describe(), {name: each.detach().numpy() for name, each in of.named_parameters()}, (), RECORD)
+    return Weights(
+        Path("old"), of.describe(), {name: each.detach().numpy() for name, each in of.named_parameters()}, (), RECORD
+    )
 
 
 def test_an_equal_network_takes_everything() -> None:

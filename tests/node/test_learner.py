@@ -45,7 +45,9 @@ SMALL: dict[str, object] = {
 class Node:
     """One node of a run, a thread: all that ``zpala node`` has but its files. It trains until all nodes have had ``enough``."""
 
-    def __init__(self, rank: int, hosts: HostList, folder: Path, over: Sequence[threading.Event], **settings: object) -> None:
+    def __init__(
+        self, rank: int, hosts: HostList, folder: Path, over: Sequence[threading.Event], **settings: object
+    ) -> None:
         given = {key.replace("__", "."): value for key, value in settings.items()}
         self.config: Config = load_config(None, {**SMALL, **given}, {})
         self.rank, self.hosts, self.folder, self.over = rank, hosts, folder, over
@@ -80,7 +82,9 @@ class Node:
 
         settings = self.config.environment
         seeds = environment_seeds(self.config.run.seed, self.rank, settings.num_envs, 0)
-        collector.attach(started(settings.id, settings.num_envs, seeds, options=Options(check=check), args=settings.args))
+        collector.attach(
+            started(settings.id, settings.num_envs, seeds, options=Options(check=check), args=settings.args)
+        )
         connection = Connection(
             claim,
             Cluster(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, agreement={}),
@@ -220,7 +224,9 @@ def test_a_diverged_node_adopts_another_state(
     assert all(far > 1.0 or far < 0.5 for far in turned), "an average of the two"
 
 
-def test_a_node_that_averages_makes_longer_steps_by_default(make: Callable[..., list[Node]], pool: ThreadPoolExecutor) -> None:
+def test_a_node_that_averages_makes_longer_steps_by_default(
+    make: Callable[..., list[Node]], pool: ThreadPoolExecutor
+) -> None:
     scaled, fixed = nodes = make()
     fixed.config = make(algorithm__scale_with_nodes=False)[1].config
     scaled.enough = lambda node: node.algorithm.learning_rates[-1] > 1.2e-3

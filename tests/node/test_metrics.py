@@ -58,11 +58,17 @@ def test_metrics_of_the_environment_are_means_of_the_episodes_that_have_them() -
     record(report, [Episode(0, 0.0, 1, {"env/old": 1.0})])
     record(
         report,
-        (Episode(0, 0.0, 1, {"env/is_success": float(number % 4 == 0)} if number % 2 else {"env/energy": 1e-7}) for number in range(99)),
+        (
+            Episode(0, 0.0, 1, {"env/is_success": float(number % 4 == 0)} if number % 2 else {"env/energy": 1e-7})
+            for number in range(99)
+        ),
     )
     record(report, [Episode(0, 0.0, 1, {"env/is_success": 1.0})])
     row = report.row(1.0, env_steps=1, updates=1)
-    assert {name: value for name, value in row.items() if name.startswith("env/")} == {"env/energy": 1e-7, "env/is_success": 0.02}
+    assert {name: value for name, value in row.items() if name.startswith("env/")} == {
+        "env/energy": 1e-7,
+        "env/is_success": 0.02,
+    }
     resumed = Report(1, 1.0, 0.0)
     resumed.load_state(json.loads(json.dumps(report.state(1.0))), 1, 1)
     assert resumed.row(2.0, env_steps=1, updates=1)["env/is_success"] == 0.02
@@ -70,7 +76,10 @@ def test_metrics_of_the_environment_are_means_of_the_episodes_that_have_them() -
 
 def test_metrics_of_targets_are_of_the_same_episodes_as_the_return() -> None:
     report = Report(1, 1.0, 0.0, targets=[Measure("env/is_success"), Measure("env/other")])
-    record(report, (Episode(0, 0.0, 1, {"env/is_success": float(number >= 90)} if number % 2 else {}) for number in range(100)))
+    record(
+        report,
+        (Episode(0, 0.0, 1, {"env/is_success": float(number >= 90)} if number % 2 else {}) for number in range(100)),
+    )
     assert report.newest_metrics(20) == ((0.5, 10), (0.0, 0))
     assert report.newest_metrics(100) == ((0.1, 50), (0.0, 0))
 
@@ -98,7 +107,9 @@ def test_a_target_that_no_episode_has_is_one_warning(caplog: pytest.LogCaptureFi
     report.row(2.0, env_steps=2, updates=2)
     report.check_targets()
     (warning,) = caplog.records
-    assert warning.getMessage().startswith("the target env/success can't be reached: none of the last 100 episodes had it")
+    assert warning.getMessage().startswith(
+        "the target env/success can't be reached: none of the last 100 episodes had it"
+    )
     assert warning.getMessage().endswith("env/is_success, env/energy")
 
 
@@ -108,7 +119,11 @@ def test_losses_and_staleness_of_the_interval() -> None:
         report.updated(STATISTICS, 1e-3, staleness)
     row = report.row(1.0, env_steps=1, updates=3)
     assert (row["losses/policy_loss"], row["losses/entropy"], row["charts/learning_rate"]) == (0.5, 1.5, 1e-3)
-    assert {name for name in row if name.startswith("losses/")} == {"losses/policy_loss", "losses/entropy", "losses/of_mine"}
+    assert {name for name in row if name.startswith("losses/")} == {
+        "losses/policy_loss",
+        "losses/entropy",
+        "losses/of_mine",
+    }
     assert (row["gossip/staleness_mean"], row["gossip/staleness_max"]) == (3.0, 6)
     assert "gossip/staleness_mean" not in report.row(2.0, env_steps=1, updates=3)
 

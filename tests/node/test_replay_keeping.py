@@ -32,7 +32,9 @@ def keeping(node: Path, keep_replay: object = "auto", *, deterministic: bool = F
 
 def write(node: Path, reward: float | None) -> Path:
     replay = {} if reward is None else {"rewards": np.full(3, reward)}
-    return CheckpointFolder(node / "checkpoints", "n0", 1e9).write(Content({"w": np.zeros(1)}, {}, {"task": "a"}, replay=replay))
+    return CheckpointFolder(node / "checkpoints", "n0", 1e9).write(
+        Content({"w": np.zeros(1)}, {}, {"task": "a"}, replay=replay)
+    )
 
 
 def test_a_large_buffer_is_written_only_after_long_collecting(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -47,7 +49,9 @@ def test_a_large_buffer_is_written_only_after_long_collecting(tmp_path: Path, ca
     assert keeping(tmp_path, deterministic=True).admit(GB, now=0.0)
 
 
-def test_one_buffer_stays_on_the_disk_until_there_is_a_newer_one(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_one_buffer_stays_on_the_disk_until_there_is_a_newer_one(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     *_, last = (write(tmp_path, reward) for reward in (1.0, 2.0, 3.0, None, None, None, None))
     assert len(list(tmp_path.rglob("replay.safetensors"))) == 1
     assert keeping(tmp_path).load(last, "a")["rewards"].tolist() == [3.0] * 3
@@ -62,5 +66,10 @@ def test_a_node_says_why_it_resumes_without_a_buffer(tmp_path: Path, caplog: pyt
     assert keeping(tmp_path, True).load(Path(os.path.relpath(last)), "another task"), "without a warning"
     (last / "replay.safetensors").write_bytes(b"damaged")
     assert not keeping(tmp_path).load(last, "a")
-    reasons = ("no checkpoint contains one", "keep_replay is false", "the environment has changed", "its checksum differs")
+    reasons = (
+        "no checkpoint contains one",
+        "keep_replay is false",
+        "the environment has changed",
+        "its checksum differs",
+    )
     assert all(reason in message for reason, message in zip(reasons, caplog.messages, strict=True))

@@ -31,7 +31,9 @@ def in_own_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 def command(node: str | None = "n0", hosts: str = HOSTS, code: str = "first", **settings: object) -> Command:
-    config = load_config(None, {"preset": "cartpole", **{name.replace("__", "."): value for name, value in settings.items()}}, {})
+    config = load_config(
+        None, {"preset": "cartpole", **{name.replace("__", "."): value for name, value in settings.items()}}, {}
+    )
     sources = {"mine.py": SourceFile(path="/mine.py", checksum=code, text="")}
     record = Record(task="", settings=config.values(), spaces={}, versions={}, sources=sources, objects={})
     return Command(config, record, hosts, node)
@@ -42,7 +44,9 @@ def launch_command(nodes: int = 2, **settings: object) -> Command:
     return replace(command(None, code="first", hosts=HOSTS, **settings), hosts_text=LAUNCH_HEADER + addresses)
 
 
-def start_run(started: Command, reason: str = "signal", resume: Resume = Resume.UNFINISHED, steps: int = 100, **process: object) -> Path:
+def start_run(
+    started: Command, reason: str = "signal", resume: Resume = Resume.UNFINISHED, steps: int = 100, **process: object
+) -> Path:
     """Leaves the files of a node that has trained until ``reason``. ``process`` replaces entries of its run.json."""
     run = choose_run(started, resume)
     write_run_files(run, config_toml=started.config.to_toml(), hosts_text=started.hosts_text, command=[])
@@ -135,7 +139,9 @@ def test_nodes_that_share_a_folder_and_start_one_after_the_other_get_one_directo
 
 def test_nodes_that_start_at_the_same_instant_get_one_directory_per_cluster() -> None:
     clusters = [HOSTS.replace("5670", str(port)) for port in range(5670, 5674)]
-    commands = [command(node, hosts) for hosts in clusters for node in ("n0", "n1")] + [launch_command() for _ in range(4)]
+    commands = [command(node, hosts) for hosts in clusters for node in ("n0", "n1")] + [
+        launch_command() for _ in range(4)
+    ]
     barrier = threading.Barrier(len(commands))
 
     def choose(started: Command) -> Path:
@@ -187,6 +193,8 @@ def test_a_launch_on_other_machines_returns_to_a_finished_run_until_it_has_all_f
     add_revision(run, remote.record)
     (run / UNFETCHED).touch()
     assert chosen(remote) == run
-    assert chosen(command(None, PEERS_HEADER + HOSTS.replace("10.0.0", "10.0.1"))) != run, "the old machines may still train"
+    assert chosen(command(None, PEERS_HEADER + HOSTS.replace("10.0.0", "10.0.1"))) != run, (
+        "the old machines may still train"
+    )
     (run / UNFETCHED).unlink()
     assert chosen(remote) != run

@@ -23,6 +23,8 @@ from zpala.node.scaling import own_environments
         ("CartPole-v1", {"environment.workers": 16}, 2, 16),
     ],
 )
-def test_four_nodes_divide_only_environments_that_take_turns(env: str, settings: dict[str, object], cores: int, expected: int) -> None:
+def test_four_nodes_divide_only_environments_that_take_turns(
+    env: str, settings: dict[str, object], cores: int, expected: int
+) -> None:
     config = load_config(None, {"environment.num_envs": 16, "environment.workers": 0, **settings}, {})
     assert own_environments(config, environment_spec(env), 4, cores) == expected

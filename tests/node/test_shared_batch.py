@@ -40,7 +40,9 @@ def test_a_piece_is_longer_than_its_advantages_and_its_memory_reach(settings: di
         ({"algorithm.name": "tests.node.test_collectors:OwnActing"}, "set SUPPORTS_UNEVEN_STEPS"),
     ],
 )
-def test_each_node_learns_from_its_own_steps(caplog: pytest.LogCaptureFixture, settings: dict[str, object], warning: str) -> None:
+def test_each_node_learns_from_its_own_steps(
+    caplog: pytest.LogCaptureFixture, settings: dict[str, object], warning: str
+) -> None:
     assert sharing_for(settings) is None
     assert (warning in caplog.text) if warning else not caplog.text
 

@@ -13,7 +13,9 @@ _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 
 # All pages by their path in the repository, and the manual's pages by their path in its folder.
 PAGES = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in _FILES}
-MANUAL = {name.removeprefix("examples/docs/"): text for name, text in PAGES.items() if name.startswith("examples/docs/")}
+MANUAL = {
+    name.removeprefix("examples/docs/"): text for name, text in PAGES.items() if name.startswith("examples/docs/")
+}
 
 
 def blocks(page: str, language: str = "") -> list[str]:

@@ -36,7 +36,10 @@ def settings() -> list[str]:
                 file = f"../../../zpala/rl/algorithms/{name}.py"
                 lines += _table(f'[algorithm] name = "{name}"', section, fields(algorithm.Settings))
                 others = ", ".join(f"`{key} = {json.dumps(value)}`" for key, value in algorithm.DEFAULTS.items())
-                lines += ["", f"Declared in [{name}.py]({file})." + (f" Other defaults with {name}: {others}." if others else "")]
+                lines += [
+                    "",
+                    f"Declared in [{name}.py]({file})." + (f" Other defaults with {name}: {others}." if others else ""),
+                ]
         else:
             lines += _table(f"[{section}]" if section else "Top of the file", section, common)
     return lines
@@ -45,7 +48,11 @@ def settings() -> list[str]:
 def commands() -> list[str]:
     """Returns a section for each command. The options of settings, which three commands share, have one table at the end."""
     by_name = dict(_leaves("zpala", get_command(app)))
-    shared = {parameter.name: parameter for parameter in by_name["zpala config show"].params if parameter.param_type_name == "option"}
+    shared = {
+        parameter.name: parameter
+        for parameter in by_name["zpala config show"].params
+        if parameter.param_type_name == "option"
+    }
     header = ["", "| argument or option | meaning |", "|---|---|"]
     lines = []
     for name, command in by_name.items():
@@ -70,8 +77,18 @@ def foreign_names() -> list[str]:
     for name, counterpart in COUNTERPARTS.items():
         names_by_counterpart.setdefault((counterpart.setting, counterpart.difference), []).append(f"`{name}`")
     missing = names_by_counterpart.pop(("", ""))
-    rows = [f"| {', '.join(names)} | `{setting}` | {difference} |" for (setting, difference), names in names_by_counterpart.items()]
-    return ["", "| their name | zpala's setting | difference |", "|---|---|---|", *rows, "", f"No counterpart: {', '.join(missing)}."]
+    rows = [
+        f"| {', '.join(names)} | `{setting}` | {difference} |"
+        for (setting, difference), names in names_by_counterpart.items()
+    ]
+    return [
+        "",
+        "| their name | zpala's setting | difference |",
+        "|---|---|---|",
+        *rows,
+        "",
+        f"No counterpart: {', '.join(missing)}.",
+    ]
 
 
 GENERATORS: dict[str, Callable[[], list[str]]] = {
@@ -135,7 +152,12 @@ def _default(field: Any) -> str:
 
 def _meaning(field: Any) -> str:
     """The description, and the allowed words where there are some."""
-    words = [word for part in (field.annotation, *get_args(field.annotation)) if get_origin(part) is Literal for word in get_args(part)]
+    words = [
+        word
+        for part in (field.annotation, *get_args(field.annotation))
+        if get_origin(part) is Literal
+        for word in get_args(part)
+    ]
     choices = f" One of {', '.join(f'`{word}`' for word in words)}." if len(words) > 1 else ""
     return _text(f"{field.description}{choices}")
 

@@ -64,7 +64,16 @@ def _files(tmp_path: Path) -> None:
 def test_no_code_is_left_out() -> None:
     pages = [name for name, page in MANUAL.items() if not all(map(FILE_NAME.match, blocks(page, "python")))]
     assert sorted(pages) == sorted(SCRIPT_PAGES)
-    guides = {"simulator.py", "network.py", "mine.py", "plateau.py", "curriculum.py", "my_ring.py", "walkers.py", "solver.py"}
+    guides = {
+        "simulator.py",
+        "network.py",
+        "mine.py",
+        "plateau.py",
+        "curriculum.py",
+        "my_ring.py",
+        "walkers.py",
+        "solver.py",
+    }
     assert FILES.keys() == {"corridor.py", "zoo.toml", *guides}
 
 

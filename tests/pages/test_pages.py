@@ -143,7 +143,9 @@ def test_the_hosts_files_parse() -> None:
 
 
 def test_the_networks_have_the_sizes_that_are_given() -> None:
-    rows = dict(re.findall(r"^\| `(\w+_\w+)` \| .* \| (\d[\d,]{4,}) \|$", MANUAL["reference/networks.md"], re.MULTILINE))
+    rows = dict(
+        re.findall(r"^\| `(\w+_\w+)` \| .* \| (\d[\d,]{4,}) \|$", MANUAL["reference/networks.md"], re.MULTILINE)
+    )
     spec = environment_spec("pong")
     assert set(rows) == set(NETWORK_NAMES) - {"auto", "mlp"}
     for name, parameters in rows.items():
@@ -159,8 +161,13 @@ def test_the_examples_are_valid_run_files(name: str) -> None:
 
 def test_constraints_cover_the_direct_dependencies() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    requirements = [*project["dependencies"], *(entry for extra in project["optional-dependencies"].values() for entry in extra)]
-    pinned = {line.partition("==")[0].lower() for line in (ROOT / "constraints.txt").read_text().splitlines() if "==" in line}
+    requirements = [
+        *project["dependencies"],
+        *(entry for extra in project["optional-dependencies"].values() for entry in extra),
+    ]
+    pinned = {
+        line.partition("==")[0].lower() for line in (ROOT / "constraints.txt").read_text().splitlines() if "==" in line
+    }
     for requirement in requirements:
         name, bound = re.fullmatch(r"([A-Za-z0-9-]+)(?:\[\w+\])?(.*)", requirement).groups()  # type: ignore[union-attr]
         assert name.lower() in pinned

@@ -51,7 +51,9 @@ class Lengths(gymnasium.Env[NDArray[np.float32], np.int64]):
         self._game = 0
         self._step = 0
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[NDArray[np.float32], dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[NDArray[np.float32], dict[str, Any]]:
         self._game = self._game + 1 if seed is None else seed % 2
         self._step = 0
         return np.zeros(2, np.float32), {}
@@ -67,7 +69,11 @@ def scaled(env: type = Lengths) -> gymnasium.Env[Any, Any]:
 
 
 def configure(environment: str = "CartPole-v1", **args: object) -> Config:
-    overrides: dict[str, object] = {"environment.id": environment, "network.hidden_sizes": [8], "environment.args": args}
+    overrides: dict[str, object] = {
+        "environment.id": environment,
+        "network.hidden_sizes": [8],
+        "environment.args": args,
+    }
     return load_config(None, overrides, {})
 
 
@@ -86,13 +92,23 @@ def parameters_of(config: Config, seed: int) -> dict[str, NDArray[np.float32]]:
 
 
 def save(
-    run: Path, /, node: str, config: Config, parameters: Mapping[str, NDArray[np.float32]], *wrapper_states: object, **state: object
+    run: Path,
+    /,
+    node: str,
+    config: Config,
+    parameters: Mapping[str, NDArray[np.float32]],
+    *wrapper_states: object,
+    **state: object,
 ) -> None:
     directory = create_node_directory(run, node, config_toml=config.to_toml(), hosts_text="", command=[])
     record = add_revision(directory.path, make_record(config, spec_of(config)))
     note_as_trusted(record)
     content = Content(
-        parameters, {}, {"env_steps": 1, "task": record.task, **state}, wrapper_states=wrapper_states, record=record.to_toml()
+        parameters,
+        {},
+        {"env_steps": 1, "task": record.task, **state},
+        wrapper_states=wrapper_states,
+        record=record.to_toml(),
     )
     CheckpointFolder(directory.checkpoints_path, node, 1.0).write(content, final=True)
 
@@ -102,7 +118,9 @@ def change_record(run: Path, **fields: object) -> None:
     for node in node_directories(run):
         checkpoint = load_checkpoint(node)
         record = record_of(checkpoint).model_copy(update=fields)
-        CheckpointFolder(node / "checkpoints", node.name, 1.0).write(replace(checkpoint, record=record.to_toml()), final=True)
+        CheckpointFolder(node / "checkpoints", node.name, 1.0).write(
+            replace(checkpoint, record=record.to_toml()), final=True
+        )
 
 
 @pytest.fixture
@@ -123,8 +141,12 @@ def test_every_node_and_the_mean_play(run: Path) -> None:
     models = [parameters_of(configure(), seed) for seed in (0, 1)]
     flat = [np.concatenate([array.ravel() for array in model.values()]).astype(np.float64) for model in models]
     middle = (flat[0] + flat[1]) / 2
-    assert evaluation.scores[0].distance == pytest.approx(np.linalg.norm(flat[0] - middle) / np.linalg.norm(middle), rel=1e-4)
-    assert evaluation.max_distance == pytest.approx(max(np.linalg.norm(f - middle) for f in flat) / np.linalg.norm(middle), rel=1e-4)
+    assert evaluation.scores[0].distance == pytest.approx(
+        np.linalg.norm(flat[0] - middle) / np.linalg.norm(middle), rel=1e-4
+    )
+    assert evaluation.max_distance == pytest.approx(
+        max(np.linalg.norm(f - middle) for f in flat) / np.linalg.norm(middle), rel=1e-4
+    )
     assert evaluation.scores[2].distance == 0
 
 
@@ -137,7 +159,9 @@ def test_a_node_that_was_killed_costs_only_its_own_games(run: Path) -> None:
     assert str(killed.path) in reason
     assert f"missing: {reason}" in evaluation.table()
     assert [score.node for score in evaluate_runs([run], episodes=1, node="n1").scores] == ["n1"]
-    assert load_trained(run)[1].keys() == parameters_of(config, 0).keys(), "load_policy, video and export use the others, too"
+    assert load_trained(run)[1].keys() == parameters_of(config, 0).keys(), (
+        "load_policy, video and export use the others, too"
+    )
     with pytest.raises(RunDirectoryError, match="no such checkpoint"):
         load_trained(run / "nodes/n0/checkpoints/000001")
     with pytest.raises(RunDirectoryError, match=r"gpu1_5670.*no checkpoint yet"):
@@ -148,7 +172,13 @@ def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_
     moved = shutil.copytree(run / "nodes/n1/checkpoints/final", tmp_path / "best")
     ways: dict[tuple[str, ...], list[str | Path]] = {
         ("n0", "n1", MEAN): ["", "nodes", "config.toml"],
-        ("n1",): ["nodes/n1", "nodes/n1/checkpoints", "nodes/n1/checkpoints/final", "nodes/n1/checkpoints/final/model.safetensors", moved],
+        ("n1",): [
+            "nodes/n1",
+            "nodes/n1/checkpoints",
+            "nodes/n1/checkpoints/final",
+            "nodes/n1/checkpoints/final/model.safetensors",
+            moved,
+        ],
     }
     for nodes, names in ways.items():
         for name in names:
@@ -156,7 +186,10 @@ def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_
             model = load_trained(run / name)[1]
             expected = parameters_of(configure(), 1)["policy.weight"]
             assert np.array_equal(model["policy.weight"], expected) == (nodes == ("n1",))
-    for name, words in (("nodes/n7", "there is no such node. The run has n0, n1"), ("nodes/n1", "there is no node 'n0'. Its nodes are n1")):
+    for name, words in (
+        ("nodes/n7", "there is no such node. The run has n0, n1"),
+        ("nodes/n1", "there is no node 'n0'. Its nodes are n1"),
+    ):
         with pytest.raises(ConfigError, match=words):
             evaluate_runs([run / name], episodes=1, node="n0")
 
@@ -191,7 +224,9 @@ def test_a_node_that_was_killed_before_the_others_finished_is_not_in_the_average
     assert [score.node for score in evaluation.scores] == ["n2"]
     assert "saved before the run was finished" in evaluation.missing[0]
     save(run, "n3", config, parameters_of(config, 2), finish_reason="running", cluster_env_steps=101)
-    assert [score.node for score in evaluate_runs([run], episodes=1).scores] == ["n2", "n3", MEAN], "n3 trains the finished run further"
+    assert [score.node for score in evaluate_runs([run], episodes=1).scores] == ["n2", "n3", MEAN], (
+        "n3 trains the finished run further"
+    )
 
 
 def test_a_node_without_which_the_run_was_resumed_is_not_in_the_average(run: Path) -> None:
@@ -340,7 +375,9 @@ def with_time_limit() -> gymnasium.Env[Any, Any]:
 def test_an_episode_with_a_time_limit_in_a_wrapper_is_not_cut_off_and_shows_progress() -> None:
     config = configure(f"{__name__}:with_time_limit")
     seen: set[int] = set()
-    played = evaluate.play(config, parameters_of(config, 0), episodes=1, limit=10, watch=lambda played: seen.add(played.env_steps))
+    played = evaluate.play(
+        config, parameters_of(config, 0), episodes=1, limit=10, watch=lambda played: seen.add(played.env_steps)
+    )
     assert (played.episodes[0].length, played.cut_off) == (30, 0)
     assert seen == set(range(30))
 
@@ -361,7 +398,12 @@ def test_an_environment_that_this_machine_lacks_is_named() -> None:
     ],
 )
 def test_endless_episodes_are_cut_off(
-    settings: dict[str, int], trained_length: int, length: int, warns: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    settings: dict[str, int],
+    trained_length: int,
+    length: int,
+    warns: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(evaluate, "CUT_OFF_STEPS", 50)
     monkeypatch.setattr(evaluate, "EVALUATION_MAX", 2)
@@ -445,7 +487,9 @@ def test_a_missing_algorithm_file_is_taken_from_the_record_or_named(tmp_path: Pa
 
 def test_the_mean_and_the_distance_by_hand(tmp_path: Path) -> None:
     arrays = [np.array([1.0, 2.0], np.float32), np.array([3.0, 6.0], np.float32)]
-    checkpoints = [Checkpoint({"w": array}, {}, {}, node=f"n{index}", path=tmp_path) for index, array in enumerate(arrays)]
+    checkpoints = [
+        Checkpoint({"w": array}, {}, {}, node=f"n{index}", path=tmp_path) for index, array in enumerate(arrays)
+    ]
     mean = mean_parameters(checkpoints)
     np.testing.assert_array_equal(mean["w"], [2.0, 4.0])
     assert relative_distance({"w": arrays[0]}, mean) == pytest.approx(np.sqrt(5) / np.sqrt(20))
@@ -460,7 +504,9 @@ def test_no_other_checkpoint_stands_in_for_the_best_model(run: Path) -> None:
         load_trained(run / "best")
 
 
-def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """Its environment has other arguments than in training: CartPole's reward is -1 at the end of an episode."""
     config, run = configure(), tmp_path / "run"
     for index in range(3):
@@ -469,7 +515,9 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(tmp_path: Path,
     model = folder.write_model(replace(load_checkpoint(run / "nodes/n1"), model=parameters_of(config, 7)))
     (model / "evaluation.json").write_text(evaluation_json(3.0))
     folder.keep_as_best(model)
-    evaluation = evaluate_runs([run], episodes=2, checkpoint="best", overrides={"environment.args.sutton_barto_reward": True})
+    evaluation = evaluate_runs(
+        [run], episodes=2, checkpoint="best", overrides={"environment.args.sutton_barto_reward": True}
+    )
     assert [(score.node, score.mean) for score in evaluation.scores] == [("n1", -1.0)]
     np.testing.assert_equal(load_trained(run, checkpoint="best")[1], parameters_of(config, 7))
     np.testing.assert_equal(load_trained(run / "best")[1], parameters_of(config, 7))
@@ -503,7 +551,9 @@ class Stuck(Lengths):
 
 
 def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
-    config = load_config(None, {"environment.id": f"{__name__}:Stuck", "environment.timeout_s": 0.3, "environment.workers": 0}, {})
+    config = load_config(
+        None, {"environment.id": f"{__name__}:Stuck", "environment.timeout_s": 0.3, "environment.workers": 0}, {}
+    )
     try:
         with pytest.raises(EnvironmentFailed, match=r"has not returned.*--workers"):
             play(config, parameters_of(config, 0), episodes=1)
@@ -511,7 +561,9 @@ def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
         Stuck.released.set()
 
 
-@pytest.mark.parametrize(("space", "action", "expected"), [("box", 0.5, 1.0), ("box", [2, -0.5], 1.5), ("discrete", 4, 4.0)])
+@pytest.mark.parametrize(
+    ("space", "action", "expected"), [("box", 0.5, 1.0), ("box", [2, -0.5], 1.5), ("discrete", 4, 4.0)]
+)
 def test_a_constant_action_is_the_first_score(tmp_path: Path, space: str, action: Any, expected: float) -> None:
     config = configure(f"{__name__}:PaysTheAction", space=space)
     save(tmp_path, "n0", config, parameters_of(config, 0))
@@ -525,7 +577,10 @@ def test_a_constant_action_is_the_first_score(tmp_path: Path, space: str, action
 class PaysTheAction(Lengths):
     def __init__(self, space: str) -> None:
         super().__init__()
-        spaces: dict[str, Any] = {"box": gymnasium.spaces.Box(-1.0, 2.0, (2,)), "discrete": gymnasium.spaces.Discrete(3, start=2)}
+        spaces: dict[str, Any] = {
+            "box": gymnasium.spaces.Box(-1.0, 2.0, (2,)),
+            "discrete": gymnasium.spaces.Discrete(3, start=2),
+        }
         self.action_space = spaces[space]
 
     def step(self, action: Any) -> Any:

@@ -35,7 +35,9 @@ OBSERVATIONS: dict[str, spaces.Space[Any]] = {
     "vector": spaces.Box(-np.inf, np.inf, (3,), np.float64),
     "image": spaces.Box(0, 9, (12, 10, 3), np.int32),
     "multi_discrete": spaces.MultiDiscrete([3, 2], start=[1, 0]),
-    "dict": spaces.Dict({"camera": spaces.Box(0, 255, (12, 12, 1), np.uint8), "speed": spaces.Box(-3e38, 3e38, (2,), np.float32)}),
+    "dict": spaces.Dict(
+        {"camera": spaces.Box(0, 255, (12, 12, 1), np.uint8), "speed": spaces.Box(-3e38, 3e38, (2,), np.float32)}
+    ),
 }
 ACTIONS: dict[str, spaces.Space[Any]] = {
     "discrete": spaces.Discrete(4, start=3),
@@ -74,11 +76,15 @@ class Random(gymnasium.Env[Any, Any]):
         return {"action_mask": masks} if masks else {}
 
 
-def untrained(folder: Path, observation: str = "vector", action: str = "discrete", masked: bool = False, **settings: object) -> Path:
+def untrained(
+    folder: Path, observation: str = "vector", action: str = "discrete", masked: bool = False, **settings: object
+) -> Path:
     """A run directory with the first weights of a network, which vary with the observation."""
     overrides: dict[str, object] = {"environment.id": "tests.results.test_export:Random"}
     overrides["environment.args"] = {"observation": observation, "action": action, "masked": masked}
-    config = load_config(None, {**overrides, **{name.replace("__", "."): value for name, value in settings.items()}}, {})
+    config = load_config(
+        None, {**overrides, **{name.replace("__", "."): value for name, value in settings.items()}}, {}
+    )
     save(folder / "run", "n0", config, parameters_of(config))
     return folder / "run"
 
@@ -113,14 +119,20 @@ def test_the_file_gives_the_results_of_pytorch(settings: dict[str, Any], tmp_pat
 
 
 def test_a_script_uses_the_file_and_a_wrong_one_is_not_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    settings: dict[str, Any] = {"algorithm__name": "dqn", "network__dueling": True, "network__normalize_observations": True}
+    settings: dict[str, Any] = {
+        "algorithm__name": "dqn",
+        "network__dueling": True,
+        "network__normalize_observations": True,
+    }
     run = untrained(tmp_path, environment__wrappers=["NormalizeReward"], **settings)
     file = tmp_path / "new" / "policy.onnx"
 
     newer = {name: -values for name, values in load_checkpoint(run / "nodes/n0").model.items()}
 
     def load_while_training(config: Config, *others: Any) -> Algorithm:
-        CheckpointFolder(run / "nodes/n0/checkpoints", "n0", 1.0).write(replace(load_checkpoint(run / "nodes/n0"), model=newer), final=True)
+        CheckpointFolder(run / "nodes/n0/checkpoints", "n0", 1.0).write(
+            replace(load_checkpoint(run / "nodes/n0"), model=newer), final=True
+        )
         return load_agent(config, *others)
 
     monkeypatch.setattr("zpala.results.export.load_agent", load_while_training)

@@ -54,4 +54,6 @@ def test_a_video_shows_one_environment(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_exported_file_takes_one_agent_in_each_row(tmp_path: Path) -> None:
     run = untrained(tmp_path, SCRIPTED, {"environment.args": {"masks": "info"}})
-    assert "observation float32[batch, 2], action_mask int8[batch, 3]" in export(run, tmp_path / "policy.onnx")  # it compares the results
+    assert "observation float32[batch, 2], action_mask int8[batch, 3]" in export(
+        run, tmp_path / "policy.onnx"
+    )  # it compares the results

@@ -33,7 +33,12 @@ def rows_of(speeds: Sequence[float], interval_s: float = 10.0) -> list[dict[str,
     env_steps = 0.0
     for index, sps in enumerate(speeds, start=1):
         env_steps += sps * interval_s
-        row = {"time_s": index * interval_s, "env_steps": int(env_steps), "cluster_env_steps": 2 * int(env_steps), "phase": "running"}
+        row = {
+            "time_s": index * interval_s,
+            "env_steps": int(env_steps),
+            "cluster_env_steps": 2 * int(env_steps),
+            "phase": "running",
+        }
         if index > 1:
             row |= {
                 "charts/episodic_return": -20.0 + index,
@@ -55,7 +60,9 @@ def make_run(run: Path, nodes: Mapping[str, Sequence[Mapping[str, Any]]], **over
 
 @pytest.fixture
 def run(tmp_path: Path) -> Path:
-    return make_run(tmp_path / "pair", {"n0": rows_of([100] * 6), "n1": rows_of([200] * 5)}, run__seed=3, environment__num_envs=8)
+    return make_run(
+        tmp_path / "pair", {"n0": rows_of([100] * 6), "n1": rows_of([200] * 5)}, run__seed=3, environment__num_envs=8
+    )
 
 
 def test_nodes_whose_metrics_are_elsewhere_are_named(run: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -106,13 +113,17 @@ def test_points_are_thinned_and_keep_both_ends() -> None:
     assert (thinned.time_s[0], thinned.time_s[-1]) == (10, 30_000)
     assert thinned.env_steps[-1] == rows[-1]["env_steps"]
     elapsed_s = np.diff(thinned.time_s, prepend=0.0)
-    assert (thinned.sps * elapsed_s).sum() == pytest.approx(rows[-1]["env_steps"])  # no env_step is lost between the kept points
+    assert (thinned.sps * elapsed_s).sum() == pytest.approx(
+        rows[-1]["env_steps"]
+    )  # no env_step is lost between the kept points
     assert len(curve("n0", rows[:10]).time_s) == 10
 
 
 def test_the_mean_is_of_the_nodes_that_have_a_value() -> None:
     x = np.array([0.0, 10.0])
-    grid, mean = mean_curve([(x, np.array([0.0, 10.0])), (x + 5, np.array([20.0, 20.0])), (x, np.array([np.nan, np.nan]))])
+    grid, mean = mean_curve(
+        [(x, np.array([0.0, 10.0])), (x + 5, np.array([20.0, 20.0])), (x, np.array([np.nan, np.nan]))]
+    )
     expected = [grid_x if grid_x < 5 else (grid_x + 20) / 2 if grid_x <= 10 else 20 for grid_x in grid]
     np.testing.assert_allclose(mean, expected)
     assert (grid[0], grid[-1]) == (0, 15)
@@ -133,7 +144,9 @@ def test_the_interquartile_mean_and_its_interval() -> None:
 
 def test_seeds_are_one_line(tmp_path: Path) -> None:
     runs = [
-        make_run(tmp_path / f"{gamma}-{seed}", {"n0": rows_of([100] * (6 + seed))}, run__seed=seed, algorithm__gamma=gamma)
+        make_run(
+            tmp_path / f"{gamma}-{seed}", {"n0": rows_of([100] * (6 + seed))}, run__seed=seed, algorithm__gamma=gamma
+        )
         for gamma in (0.1, 0.2)
         for seed in (1, 2, 3)
     ]
@@ -142,19 +155,27 @@ def test_seeds_are_one_line(tmp_path: Path) -> None:
     line = "gamma 0.1: return of 3 runs after 7,000 env_steps per node: interquartile mean -19.5, 95 % interval -19.5 to -19.5"
     assert text.splitlines()[-4:-2] == [line, line.replace("0.1", "0.2")]
     assert [run.label for run in read_runs([tmp_path / "curves.csv"])] == ["gamma 0.1"] * 3 + ["gamma 0.2"] * 3
-    assert "after 1.2 minutes of training" in plot_runs(runs, out=tmp_path / "minutes.svg", over="minutes", baseline=-21)
+    assert "after 1.2 minutes of training" in plot_runs(
+        runs, out=tmp_path / "minutes.svg", over="minutes", baseline=-21
+    )
     assert "<!-- 0.2 -->" in (tmp_path / "minutes.svg").read_text()
     assert "<!-- baseline (-21) -->" in (tmp_path / "minutes.svg").read_text()
 
 
 def test_a_repeated_seed_is_not_taken_for_another_seed(tmp_path: Path) -> None:
-    runs = [make_run(tmp_path / name, {"n0": rows_of([100] * 6)}, run__seed=seed) for name, seed in (("a", 1), ("b", 1), ("c", 2))]
+    runs = [
+        make_run(tmp_path / name, {"n0": rows_of([100] * 6)}, run__seed=seed)
+        for name, seed in (("a", 1), ("b", 1), ("c", 2))
+    ]
     assert "interval" not in plot_runs(runs[:2], out=None)
     assert "return of 2 runs" in plot_runs(runs, out=None)
 
 
 def test_directories_of_several_machines_are_one_run(tmp_path: Path) -> None:
-    runs = [make_run(tmp_path / name, {name: rows_of([1] * 3)}, environment__id=f"/home/{name}/mine.py:make") for name in ("a", "b")]
+    runs = [
+        make_run(tmp_path / name, {name: rows_of([1] * 3)}, environment__id=f"/home/{name}/mine.py:make")
+        for name in ("a", "b")
+    ]
     for run, late in zip(runs, ("", "b 10.0.0.12:5670  # new\n"), strict=True):
         (run / "hosts.txt").write_text("a 10.0.0.11:5670\n" + late)
     (found,) = read_runs(runs)
@@ -178,7 +199,10 @@ def test_the_picture_and_its_points(run: Path, tmp_path: Path) -> None:
 
 
 def test_a_metric_instead_of_the_return(tmp_path: Path) -> None:
-    rows = [{**row, "env/is_success": index / 10, "env/energy": 2.0, "phase_/": "text"} for index, row in enumerate(rows_of([100] * 6))]
+    rows = [
+        {**row, "env/is_success": index / 10, "env/energy": 2.0, "phase_/": "text"}
+        for index, row in enumerate(rows_of([100] * 6))
+    ]
     run = make_run(tmp_path / "run", {"n0": rows, "n1": rows_of([100] * 6)})
     text = plot_runs([run], out=tmp_path / "success.svg", metric="env/is_success")
     assert "env/is_success" in text
@@ -186,9 +210,15 @@ def test_a_metric_instead_of_the_return(tmp_path: Path) -> None:
     assert (tmp_path / "success.svg").read_bytes() != draw(read_runs([run]), ".svg")
     with (tmp_path / "success.csv").open(newline="") as file:
         points = list(csv.DictReader(file))
-    assert [(point["env/is_success"], point["env/energy"]) for point in (points[5], points[6])] == [("0.5", "2"), ("", "")]
+    assert [(point["env/is_success"], point["env/energy"]) for point in (points[5], points[6])] == [
+        ("0.5", "2"),
+        ("", ""),
+    ]
     assert plot_runs([tmp_path / "success.csv"], out=None, metric="env/energy").splitlines()[2].split()[-5] == "2"
-    for metric, advice in (("is_success", "mean env/is_success?"), ("speed", "have env/is_success, env/energy, charts/episodic_return")):
+    for metric, advice in (
+        ("is_success", "mean env/is_success?"),
+        ("speed", "have env/is_success, env/energy, charts/episodic_return"),
+    ):
         with pytest.raises(ConfigError, match=rf"--metric {metric}: .*{re.escape(advice)}"):
             plot_runs([run], out=None, metric=metric)
 
@@ -265,7 +295,9 @@ def test_the_table_says_whether_speed_lasted(tmp_path: Path) -> None:
     assert "first and the last 100,000 env_steps" in text
 
 
-@pytest.mark.parametrize("label", ["_baseline", "cost $5 to $6", r"$\frac{a$", "[/b] {lr} [red] :smile:", "größer \u1d81"])
+@pytest.mark.parametrize(
+    "label", ["_baseline", "cost $5 to $6", r"$\frac{a$", "[/b] {lr} [red] :smile:", "größer \u1d81"]
+)
 def test_names_are_shown_as_they_were_written(label: str, tmp_path: Path) -> None:
     """The last letter is missing in matplotlib's default font, which would be a warning."""
     metric = "env/$a_b^$"
@@ -278,7 +310,10 @@ def test_names_are_shown_as_they_were_written(label: str, tmp_path: Path) -> Non
 
 
 def test_a_title_says_what_the_runs_share(tmp_path: Path) -> None:
-    runs = [make_run(tmp_path / str(seed), {"n0": rows_of([1] * 3)}, run__seed=seed, algorithm__num_steps=5) for seed in (1, 2)]
+    runs = [
+        make_run(tmp_path / str(seed), {"n0": rows_of([1] * 3)}, run__seed=seed, algorithm__num_steps=5)
+        for seed in (1, 2)
+    ]
     assert title(read_runs(runs[:1])) == "CartPole-v1, A2C, 5 steps per update, seed 1"
     assert title(read_runs(runs)) == "CartPole-v1, A2C, 5 steps per update"
 
@@ -322,7 +357,9 @@ def test_without_matplotlib_the_table_still_comes(run: Path, tmp_path: Path, mon
     assert not list(tmp_path.glob("curves.*"))
 
 
-def test_the_command(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command(
+    run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     other = make_run(tmp_path / "ppo", {"n0": rows_of([100] * 6)}, algorithm__name="ppo")
     options = ["--label", "first", "--label", "second", "--over", "minutes", "--sps"]
     arguments = ["plot", str(run), str(other), "--out", str(tmp_path / "c.svg"), *options]

@@ -53,7 +53,9 @@ def test_a_video_has_a_frame_for_every_step_of_its_episodes(tmp_path: Path) -> N
 def test_a_video_can_have_other_arguments_than_training(tmp_path: Path) -> None:
     run = untrained(tmp_path, f"{__name__}:with_any_arguments")
     assert (
-        CliRunner().invoke(app, ["video", str(run), "--out", str(tmp_path / "video.gif"), "--env-arg", "max_episode_steps=5"]).exit_code
+        CliRunner()
+        .invoke(app, ["video", str(run), "--out", str(tmp_path / "video.gif"), "--env-arg", "max_episode_steps=5"])
+        .exit_code
         == 0
     )
     assert len(imageio.imread(tmp_path / "video.gif")) == 5
@@ -66,7 +68,10 @@ def test_an_atari_video_is_in_colour(tmp_path: Path) -> None:
     field = imageio.imread(tmp_path / "video.gif")[-1][100:300, 20:300].astype(int)
     assert (field[..., 0] - field[..., 2]).mean() > 50, "Pong's field is brown"
     record_video(run, tmp_path / "video.mp4", seconds=2.0)
-    assert count_frames_and_secs(tmp_path / "video.mp4") == (30, 2.0)  # 60 frames per second, of which the agent sees every fourth
+    assert count_frames_and_secs(tmp_path / "video.mp4") == (
+        30,
+        2.0,
+    )  # 60 frames per second, of which the agent sees every fourth
 
 
 def test_an_atari_video_shows_a_new_game_after_a_time_limit() -> None:
@@ -95,14 +100,18 @@ class Draws(CartPoleEnv):
 
 
 @pytest.mark.parametrize("shape", [(6, 8), (6, 8, 1), (6, 8, 3), (6, 8, 4)])
-def test_grey_and_transparent_frames_are_recorded(shape: tuple[int, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_grey_and_transparent_frames_are_recorded(
+    shape: tuple[int, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Draws, "frame", np.full(shape, 200, np.uint8))
     record_video(untrained(tmp_path, f"{__name__}:Draws"), tmp_path / "video.gif")
     assert (imageio.imread(tmp_path / "video.gif")[0, 0, 0] == 200).all()
 
 
 @pytest.mark.parametrize("frame", [None, "text", np.zeros((6, 8, 3)), np.zeros((3, 6, 8), np.uint8)])
-def test_other_frames_get_an_error_that_names_the_format(frame: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_frames_get_an_error_that_names_the_format(
+    frame: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Draws, "frame", frame)
     with pytest.raises(ConfigError, match=r"render\(\) returned .*uint8 array of height x width x 3"):
         record_video(untrained(tmp_path, f"{__name__}:Draws"), tmp_path / "video.gif")
@@ -118,7 +127,9 @@ def test_a_vector_environment_is_recorded(env_id: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("first", [(75, 101), (1, 1), (3, 2001), (2001, 3), (3000, 5000)])
 @pytest.mark.parametrize("then", [(80, 101), (1, 1), (400, 3)])
-def test_all_frames_of_a_video_have_one_even_size_that_players_show(first: tuple[int, int], then: tuple[int, int]) -> None:
+def test_all_frames_of_a_video_have_one_even_size_that_players_show(
+    first: tuple[int, int], then: tuple[int, int]
+) -> None:
     add_score = ScoreOverlay()
     frames = [add_score(np.full((*size, 3), 200, np.uint8), 1.0) for size in (first, then)]
     assert frames[0].shape == frames[1].shape

@@ -37,7 +37,10 @@ class ConnectFour(gymnasium.Env[Any, np.int64]):
         super().reset(seed=seed)
         self._board = np.zeros((COLUMNS, ROWS), np.float32)
         self._heights = [0] * COLUMNS
-        self._discs = {1: 0, -1: 0}  # of each player, a bit for every place; 7 bits are a column, the highest of them stays 0
+        self._discs = {
+            1: 0,
+            -1: 0,
+        }  # of each player, a bit for every place; 7 bits are a column, the highest of them stays 0
         if self.np_random.random() < 0.5:
             self._drop(int(self.np_random.integers(COLUMNS)), -1)
         return self._returned()

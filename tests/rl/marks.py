@@ -73,9 +73,13 @@ class Parts(Two):
         return {"eye": eye, "ear": {"tone": tone, "noise": self.np_random.uniform(-1, 1, 2).astype(np.float32)}}
 
 
-def agent_for(kind: type[PolicyGradient], settings: Any, name: str, **network_options: Any) -> tuple[PolicyGradient, Any]:
+def agent_for(
+    kind: type[PolicyGradient], settings: Any, name: str, **network_options: Any
+) -> tuple[PolicyGradient, Any]:
     environments = started(f"tests.rl.marks:{name}", 16, seeds=list(range(16)))
-    network = build_network(environments.format.spec, "nips_cnn" if name == "Parts" else "mlp", (32,), "tanh", False, 1, **network_options)
+    network = build_network(
+        environments.format.spec, "nips_cnn" if name == "Parts" else "mlp", (32,), "tanh", False, 1, **network_options
+    )
     flat = FlatParameters(network)
     optimizer = build_optimizer(OptimizerSettings(name="adam"), flat.numel)
     return kind(network, flat, optimizer, settings, seed=3), environments

@@ -32,7 +32,9 @@ class Scripted(ParallelEnv):  # type: ignore[misc]
 
     def observation_space(self, agent: Any) -> spaces.Space[Any]:
         space = spaces.Box(0, 9, (2,), np.float32)
-        return spaces.Dict(observation=space, action_mask=spaces.MultiBinary(3)) if self._masks == "observation" else space
+        return (
+            spaces.Dict(observation=space, action_mask=spaces.MultiBinary(3)) if self._masks == "observation" else space
+        )
 
     def action_space(self, agent: Any) -> spaces.Space[Any]:
         return spaces.Discrete(3)
@@ -79,10 +81,14 @@ class Scripted(ParallelEnv):  # type: ignore[misc]
 
     def _infos(self) -> dict[Any, Any]:
         if self._masks == "info":
-            return {agent: {} for agent in self._with("TC")} | {agent: {"action_mask": self._mask(agent)} for agent in self._with("+")}
+            return {agent: {} for agent in self._with("TC")} | {
+                agent: {"action_mask": self._mask(agent)} for agent in self._with("+")
+            }
         if self._masks:
             return {}
-        return {agent: {} for agent in self._with("+")} | {agent: {"left_at": self._step} for agent in self._with("TtCc")}
+        return {agent: {} for agent in self._with("+")} | {
+            agent: {"left_at": self._step} for agent in self._with("TtCc")
+        }
 
 
 class Negated(BaseParallelWrapper):  # type: ignore[misc]

@@ -35,7 +35,9 @@ class OnDevice(Tensor):
     @staticmethod
     def __new__(cls, numbers: Tensor, requires_grad: bool = False) -> OnDevice:
         place: Any = {"strides": numbers.stride(), "storage_offset": numbers.storage_offset(), "device": "meta"}
-        made: OnDevice = Tensor._make_wrapper_subclass(cls, numbers.shape, dtype=numbers.dtype, requires_grad=requires_grad, **place)
+        made: OnDevice = Tensor._make_wrapper_subclass(
+            cls, numbers.shape, dtype=numbers.dtype, requires_grad=requires_grad, **place
+        )
         made.numbers = numbers
         return made
 
@@ -74,7 +76,9 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
         plain, plain_options = _changed(arguments, numbers_of), _changed(options or {}, numbers_of)
         on_device = {id(each.numbers): each for each in given if isinstance(each, OnDevice)}
         if on_device and not all(isinstance(each, OnDevice) for each in given) and operation not in _COPIES:
-            raise RuntimeError(f"{operation} mixes devices in {_caller()}: {[(each.device.type, tuple(each.shape)) for each in given]}")
+            raise RuntimeError(
+                f"{operation} mixes devices in {_caller()}: {[(each.device.type, tuple(each.shape)) for each in given]}"
+            )
         there = isinstance(given[0], OnDevice) if operation is _aten.copy_.default else bool(on_device)
         if plain_options.get("device") is not None:
             there = torch.device(plain_options["device"]).type != "cpu"
@@ -84,7 +88,11 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
         plain_options.pop("pin_memory", None)
         with torch.no_grad():
             result = operation(*plain, **plain_options)
-        return _changed(result, lambda each: on_device[id(each)] if id(each) in on_device else OnDevice(each)) if there else result
+        return (
+            _changed(result, lambda each: on_device[id(each)] if id(each) in on_device else OnDevice(each))
+            if there
+            else result
+        )
 
 
 def _changed(tree: Any, change: Callable[[Tensor], Tensor]) -> Any:
@@ -96,7 +104,9 @@ def _changed(tree: Any, change: Callable[[Tensor], Tensor]) -> Any:
     return type(tree)(_changed(each, change) for each in tree) if isinstance(tree, tuple | list) else tree
 
 
-def _waits(operation: Any, arguments: Sequence[Any], options: Mapping[str, Any], given: Sequence[Tensor], there: bool) -> bool:
+def _waits(
+    operation: Any, arguments: Sequence[Any], options: Mapping[str, Any], given: Sequence[Tensor], there: bool
+) -> bool:
     """Whether the host waits for the device. ``given``: tensors among the arguments. ``there``: the result is on the device."""
     if operation in _COPIES:
         asynchronous = options.get("non_blocking") or (operation is _aten.copy_.default and True in arguments[2:])
@@ -119,7 +129,11 @@ def install(monkeypatch: pytest.MonkeyPatch) -> PretendedCuda:
     real = torch.Generator
     monkeypatch.setattr(torch.cuda, "_lazy_init", lambda: None)
     monkeypatch.setattr(torch, "Generator", type("Generator", (), {"__new__": lambda cls, device="cpu": real()}))
-    monkeypatch.setattr(torch, "inference_mode", lambda mode=True: torch.set_grad_enabled(not mode and torch.is_grad_enabled()))
+    monkeypatch.setattr(
+        torch, "inference_mode", lambda mode=True: torch.set_grad_enabled(not mode and torch.is_grad_enabled())
+    )
     monkeypatch.setattr(Tensor, "pin_memory", lambda self: self)
-    monkeypatch.setattr(torch.__future__, "get_overwrite_module_params_on_conversion", lambda: True)  # ``Module.to`` can't change them
+    monkeypatch.setattr(
+        torch.__future__, "get_overwrite_module_params_on_conversion", lambda: True
+    )  # ``Module.to`` can't change them
     return PretendedCuda()

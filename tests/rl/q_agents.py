@@ -18,13 +18,20 @@ Agent = TypeVar("Agent", bound=Algorithm)
 
 def small_network(given: EnvironmentSpec = FOUR, *, normalize: bool = False) -> ActionValues:
     """The same parameters every time."""
-    network = build_network(given, "mlp", (16,), "tanh", False, 3, heads="action_values", normalize_observations=normalize)
+    network = build_network(
+        given, "mlp", (16,), "tanh", False, 3, heads="action_values", normalize_observations=normalize
+    )
     assert isinstance(network, ActionValues)
     return network
 
 
 def q_agent(
-    kind: type[Agent], settings: object, network: ActionValues | None = None, *, seed: int = 5, optimizer: str = "rmsprop"
+    kind: type[Agent],
+    settings: object,
+    network: ActionValues | None = None,
+    *,
+    seed: int = 5,
+    optimizer: str = "rmsprop",
 ) -> Agent:
     """An agent with the same parameters every time."""
     network = small_network() if network is None else network

@@ -53,7 +53,9 @@ class RecordedEnv(gymnasium.Env[NDArray[Any], np.int64]):
         self.observation_space = box
         self._observation: NDArray[Any] = np.zeros(box.shape, box.dtype)
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[NDArray[Any], dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[NDArray[Any], dict[str, Any]]:
         self._game, self._step = self._game + 1, 0
         self._show(2 if self._noise_only else self._game % 5)
         return self._observation.copy(), {}

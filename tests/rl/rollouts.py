@@ -25,7 +25,9 @@ def spec(shape: tuple[int, ...] = (3,), dtype: str = "float32", num_actions: int
 Agent = TypeVar("Agent", bound=Algorithm)
 
 
-def agent_of(kind: type[Agent], settings: object, given: EnvironmentSpec | None = None, optimizer: str = "rmsprop") -> Agent:
+def agent_of(
+    kind: type[Agent], settings: object, given: EnvironmentSpec | None = None, optimizer: str = "rmsprop"
+) -> Agent:
     """An agent with a small network, the same parameters every time."""
     network = build_network(given or spec(), "auto", (16,), "tanh", False, 1)
     flat = FlatParameters(network)
@@ -33,7 +35,9 @@ def agent_of(kind: type[Agent], settings: object, given: EnvironmentSpec | None 
     return kind(network, flat, build_optimizer(adam, flat.numel), settings, seed=5)
 
 
-def noisy_rollout(agent: Algorithm, steps: int, envs: int, given: EnvironmentSpec | None = None, seed: int = 0) -> Rollout:
+def noisy_rollout(
+    agent: Algorithm, steps: int, envs: int, given: EnvironmentSpec | None = None, seed: int = 0
+) -> Rollout:
     """A rollout of noise in which ``agent`` has acted: some games terminate, some are truncated, some rows are reset steps."""
     rollout = Rollout(given or spec(), steps, envs, extra=agent.per_step())
     fill_with_noise(rollout, seed)

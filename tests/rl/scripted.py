@@ -32,7 +32,9 @@ class ScriptedEnv(gymnasium.Env[Observation, np.int64]):
         self._number, self._games = number, games
         self._game, self._step = -1, 0
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Observation, dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[Observation, dict[str, Any]]:
         self._game, self._step = self._game + 1, 0
         return self._observe(), {}
 
@@ -53,7 +55,9 @@ class GuessEnv(gymnasium.Env[Observation, np.int64]):
     observation_space = spaces.Box(0.0, 1.0, (3,), np.float32)
     action_space = spaces.Discrete(3)
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Observation, dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[Observation, dict[str, Any]]:
         super().reset(seed=seed)
         self._left = 8
         return self._show(), {}
@@ -74,7 +78,9 @@ def continuous(env: gymnasium.Env[Observation, np.int64]) -> gymnasium.Env[Obser
     """``env`` with a number between 0 and n in place of n choices."""
     assert isinstance(env.action_space, spaces.Discrete)
     n = int(env.action_space.n)
-    return gymnasium.wrappers.TransformAction(env, lambda action: np.int64(min(action[0], n - 1)), spaces.Box(0.0, n, (1,), np.float32))
+    return gymnasium.wrappers.TransformAction(
+        env, lambda action: np.int64(min(action[0], n - 1)), spaces.Box(0.0, n, (1,), np.float32)
+    )
 
 
 def make_continuous_guess() -> gymnasium.Env[Observation, Any]:
@@ -87,7 +93,9 @@ class RecallEnv(gymnasium.Env[Observation, np.int64]):
     observation_space = spaces.Box(0.0, 1.0, (2,), np.float32)
     action_space = spaces.Discrete(2)
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Observation, dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[Observation, dict[str, Any]]:
         super().reset(seed=seed)
         self._mark, self._left = int(self.np_random.integers(2)), 3
         return np.eye(2, dtype=np.float32)[self._mark], {}
@@ -125,7 +133,9 @@ class LeversEnv(ScriptedEnv):
 class MixedEnv(ScriptedEnv):
     """Sees a text beside its numbers."""
 
-    observation_space = spaces.Dict({"place": spaces.Box(0.0, 1.0, (2,)), "inner": spaces.Dict({"word": spaces.Text(5)})})  # type: ignore[assignment]
+    observation_space = spaces.Dict(
+        {"place": spaces.Box(0.0, 1.0, (2,)), "inner": spaces.Dict({"word": spaces.Text(5)})}
+    )  # type: ignore[assignment]
 
 
 class NumberEnv(ScriptedEnv):
@@ -169,4 +179,6 @@ def make_vector(num_envs: int, mode: str = "NextStep") -> SyncVectorEnv:
 
 
 def make_continuous_vector(num_envs: int) -> SyncVectorEnv:
-    return SyncVectorEnv([lambda: continuous(ScriptedEnv()) for _ in range(num_envs)], autoreset_mode=AutoresetMode.NEXT_STEP)
+    return SyncVectorEnv(
+        [lambda: continuous(ScriptedEnv()) for _ in range(num_envs)], autoreset_mode=AutoresetMode.NEXT_STEP
+    )

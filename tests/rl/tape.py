@@ -61,7 +61,11 @@ class Tape(TorchDispatchMode):  # type: ignore[no-untyped-call]
         names = [argument.name for argument in operation._schema.arguments]
         values = {**dict(zip(names, arguments, strict=False)), **options}
         for argument in operation._schema.arguments:
-            if argument.alias_info is not None and argument.alias_info.is_write and isinstance(values.get(argument.name), Tensor):
+            if (
+                argument.alias_info is not None
+                and argument.alias_info.is_write
+                and isinstance(values.get(argument.name), Tensor)
+            ):
                 self._before.append((values[argument.name], values[argument.name].clone()))
 
 

@@ -21,10 +21,14 @@ GRAPHS = ["a2c images", "a2c squashed", "a2c lstm", "ppo", "ppo lstm", "nstep_q"
         *(("graphs", case) for case in GRAPHS),
     ],
 )
-def test_an_acceleration_changes_nothing_but_the_rounding(acceleration: str, case: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_acceleration_changes_nothing_but_the_rounding(
+    acceleration: str, case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Actions, gradients, parameters, statistics and targets of some updates. Recorded graphs give the same bits."""
     given, functions = CASES[case][2], CASES[case][4]
-    monkeypatch.setattr(LSTM, "forward", LSTM._step_by_step)  # as on CUDA, where the layout of sequences would depend on values
+    monkeypatch.setattr(
+        LSTM, "forward", LSTM._step_by_step
+    )  # as on CUDA, where the layout of sequences would depend on values
     updates = UPDATES if acceleration == "graphs" else 2
     expected = list(learn(agent_of(case, CPU), given, CPU, updates))
 

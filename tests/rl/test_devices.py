@@ -24,10 +24,18 @@ from zpala.simulators.trial import find_format
 UPDATES = 3  # without an end of an episode in time, with some, and with reset steps
 
 
-def variant(name: str, given: EnvironmentSpec | None = None, network: dict[str, Any] | None = None, **settings: object) -> Case:
+def variant(
+    name: str, given: EnvironmentSpec | None = None, network: dict[str, Any] | None = None, **settings: object
+) -> Case:
     """A case of ``CASES`` with another environment, other options of the network or other settings."""
     kind, before, environment, options, functions = CASES[name]
-    return kind, before.model_copy(update=settings), given or environment, options if network is None else network, functions
+    return (
+        kind,
+        before.model_copy(update=settings),
+        given or environment,
+        options if network is None else network,
+        functions,
+    )
 
 
 BYTES = spec((3,), "uint8")  # noise is a mask, too
@@ -81,15 +89,24 @@ def test_learning_on_a_gpu_equals_learning_on_the_cpu(name: str, cuda: Pretended
 
 
 @pytest.mark.parametrize("name", ["a2c", "ppo", "dqn"])
-def test_evaluation_on_a_gpu_equals_that_on_the_cpu(name: str, cuda: PretendedCuda, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evaluation_on_a_gpu_equals_that_on_the_cpu(
+    name: str, cuda: PretendedCuda, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)
     config = load_config(None, {"algorithm.name": name, "network.lstm_size": 128 if name == "ppo" else 0}, {})
     given = find_format(config.environment).spec
-    observations, begins = torch.randn(5, 4, generator=torch.Generator().manual_seed(1)), torch.ones(5, dtype=torch.bool)
-    parameters = {name: tensor.numpy() for name, tensor in build_parts(config, given, 0, CPU).flat.named_parameters().items()}
+    observations, begins = (
+        torch.randn(5, 4, generator=torch.Generator().manual_seed(1)),
+        torch.ones(5, dtype=torch.bool),
+    )
+    parameters = {
+        name: tensor.numpy() for name, tensor in build_parts(config, given, 0, CPU).flat.named_parameters().items()
+    }
     with cuda:
         agents = [load_agent(config, given, parameters, device) for device in (CPU, CUDA)]
-        one, other = ([agent.choose(observations, begins, torch.Generator().manual_seed(2)) for _ in range(3)] for agent in agents)
+        one, other = (
+            [agent.choose(observations, begins, torch.Generator().manual_seed(2)) for _ in range(3)] for agent in agents
+        )
     assert [actions.tolist() for actions in one] == [actions.tolist() for actions in other]
     assert not torch.backends.cudnn.allow_tf32, "as in training"
 

@@ -33,7 +33,9 @@ class Agent:
         config = load_config(None, {"algorithm.name": name, "network.hidden_sizes": [16], **overrides}, {})
         self.environments = started("tests.rl.scripted:GuessEnv", ENVS, seeds=[100 * rank + i for i in range(ENVS)])
         spec = self.environments.format.spec
-        network = build_network(spec, channels_last=False, seed=1, heads=ALGORITHMS[name].HEADS, **config.network.values())
+        network = build_network(
+            spec, channels_last=False, seed=1, heads=ALGORITHMS[name].HEADS, **config.network.values()
+        )
         self.flat = FlatParameters(network)
         optimizer = build_optimizer(OptimizerSettings(name="adam"), self.flat.numel)
         self.algorithm: Algorithm = build_algorithm(config.algorithm, network, self.flat, optimizer, seed=rank)
@@ -54,7 +56,9 @@ class Agent:
         """A digest of everything that the algorithm keeps, but for the averaged vector and what is a view of it."""
         found: dict[str, int] = {"optimizer.steps": self.algorithm.optimizer.steps}
         averaged = self.flat.parameters.untyped_storage().data_ptr()
-        seen: dict[int, Any] = {}  # the objects too: what is made on the way must not leave its number to something else
+        seen: dict[
+            int, Any
+        ] = {}  # the objects too: what is made on the way must not leave its number to something else
 
         def look(value: Any, path: str) -> None:
             if isinstance(value, int | float | bool):  # small ones are one object wherever they stand
@@ -153,4 +157,6 @@ def test_the_mean_moves_by_what_the_learners_did_and_nothing_local_moves(case: s
     for end, own in zip(ends, moved, strict=True):
         assert np.abs(own).max() > 0.01, "each of them learned"
         assert np.abs(end - (start + own)).max() > 100 * ROUNDING, "and moved by what the others learned"
-    assert all(agent.digest() != before for agent, before in zip(agents, local, strict=True)), "what is local is seen to change"
+    assert all(agent.digest() != before for agent, before in zip(agents, local, strict=True)), (
+        "what is local is seen to change"
+    )

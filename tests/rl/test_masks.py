@@ -197,7 +197,10 @@ def test_targets_take_the_best_legal_value() -> None:
     plain = build_network(given.without_masks(), "auto", (16,), "tanh", False, 1, heads="action_values")
     assert isinstance(plain, ActionValues)
     values = plain(rows[:, :12].view(torch.float32)).tolist()
-    expected = [max(value for value, legal in zip(row, mask, strict=True) if legal) for row, mask in zip(values, masks, strict=True)]
+    expected = [
+        max(value for value, legal in zip(row, mask, strict=True) if legal)
+        for row, mask in zip(values, masks, strict=True)
+    ]
     assert agent._best_values(rows).tolist() == pytest.approx(expected)
 
 
@@ -205,7 +208,9 @@ def test_exploration_takes_all_legal_actions_alike() -> None:
     given = spec(num_actions=5).with_masks()
     network = build_network(given, "mlp", (16,), "tanh", False, 1, heads="action_values")
     values = network(masked_rows(given, torch.tensor([[0, 1, 1, 0, 1]]))).expand(3000, 5)
-    chosen = epsilon_greedy_actions(values, (torch.ones(3000, dtype=torch.bool), torch.arange(3000) / 3000), masked=True)
+    chosen = epsilon_greedy_actions(
+        values, (torch.ones(3000, dtype=torch.bool), torch.arange(3000) / 3000), masked=True
+    )
     assert chosen.bincount(minlength=5).tolist() == pytest.approx([0, 1000, 1000, 0, 1000], abs=1)
 
 
@@ -216,7 +221,9 @@ def test_a_choice_without_a_legal_action_may_take_any() -> None:
     for t in range(2):
         environments.step(np.zeros((1, 2), np.int64), rollout.row(t, 0, 1))
     assert environments.format.spec.masked is not None
-    assert unpack(environments.format.spec.masked, rollout.observation(2, 0, 1))["action_mask"].tolist() == [[1, 0, 1, 1, 1]]
+    assert unpack(environments.format.spec.masked, rollout.observation(2, 0, 1))["action_mask"].tolist() == [
+        [1, 0, 1, 1, 1]
+    ]
 
 
 @pytest.mark.parametrize(
@@ -232,5 +239,7 @@ def test_a_wrong_mask_is_rejected_with_its_place(mask: Any, text: str) -> None:
     rollout = Rollout(environments.format.spec, 1, 1)
     rollout.observation(0, 0, 1)[...] = environments.row.next_observation
     environments.step(np.zeros((1, 2), np.int64), rollout.row(0, 0, 1))
-    with pytest.raises((UnsupportedEnvironment, EnvironmentFailed), match=rf"environment 0 \({name}\), env_step 2: .*{re.escape(text)}"):
+    with pytest.raises(
+        (UnsupportedEnvironment, EnvironmentFailed), match=rf"environment 0 \({name}\), env_step 2: .*{re.escape(text)}"
+    ):
         environments.step(np.zeros((1, 2), np.int64), rollout.row(0, 0, 1))

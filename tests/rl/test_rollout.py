@@ -11,7 +11,9 @@ from zpala.rl.spec import EnvironmentSpec
 
 
 def rollout(dtype: str = "float32") -> Rollout:
-    return Rollout(EnvironmentSpec("test", (2,), np.dtype(dtype), Discrete(3), 1, False, "test"), num_steps=4, num_envs=5)
+    return Rollout(
+        EnvironmentSpec("test", (2,), np.dtype(dtype), Discrete(3), 1, False, "test"), num_steps=4, num_envs=5
+    )
 
 
 def test_shapes_and_types() -> None:
@@ -71,7 +73,9 @@ def test_carry_moves_the_last_observation_to_the_front() -> None:
 
 def test_the_algorithms_own_tensors_are_there() -> None:
     spec = EnvironmentSpec("test", (2,), np.dtype("float32"), Discrete(3), 1, False, "test")
-    columns = Rollout(spec, 4, 5, extra={"values": PerStep(), "state": PerStep(torch.float32, (7,)), "count": PerStep(torch.int64)})
+    columns = Rollout(
+        spec, 4, 5, extra={"values": PerStep(), "state": PerStep(torch.float32, (7,)), "count": PerStep(torch.int64)}
+    )
     assert {name: (tuple(t.shape), t.dtype) for name, t in columns.extra.items()} == {
         "values": ((4, 5), torch.float32),
         "state": ((4, 5, 7), torch.float32),

@@ -51,7 +51,14 @@ def updates(node: Path) -> list[int]:
 
 def test_a_checkpoint_is_read_back_bit_for_bit(tmp_path: Path) -> None:
     whole = np.arange(12, dtype=np.float32).reshape(3, 4)
-    saved = Content({**MODEL, "slice": whole.T}, OPTIMIZER, {"saved_at": 1.0}, {"steps": np.array(7)}, {"rewards": whole}, [{"a": [1]}, {}])
+    saved = Content(
+        {**MODEL, "slice": whole.T},
+        OPTIMIZER,
+        {"saved_at": 1.0},
+        {"steps": np.array(7)},
+        {"rewards": whole},
+        [{"a": [1]}, {}],
+    )
     folder(tmp_path).write(saved)
     found = load_checkpoint(tmp_path, complete=True)
     assert (found.node, found.state["saved_at"]) == ("n0", 1.0)
@@ -70,15 +77,23 @@ def test_the_newest_and_one_every_few_hours_are_kept(tmp_path: Path) -> None:
     for number in range(1, 31):  # one an hour
         checkpoints.write(content(number, report={"time_s": number * HOUR}))
     assert updates(tmp_path) == [1, 6, 12, 18, 24, 28, 29, 30]
-    assert result_path(tmp_path / "best", "video.mp4") == tmp_path / "best-video.mp4", "a folder RUN/best would hide the model"
+    assert result_path(tmp_path / "best", "video.mp4") == tmp_path / "best-video.mp4", (
+        "a folder RUN/best would hide the model"
+    )
     assert result_path(tmp_path, "video.mp4") == tmp_path / "video.mp4"
-    assert result_path(tmp_path / "checkpoints/000030", "video.mp4") == tmp_path / "000030-video.mp4", "the checkpoint will be removed"
+    assert result_path(tmp_path / "checkpoints/000030", "video.mp4") == tmp_path / "000030-video.mp4", (
+        "the checkpoint will be removed"
+    )
     assert result_path(tmp_path / "checkpoints", "video.mp4") == tmp_path / "video.mp4"
 
 
-@pytest.mark.parametrize("name", ["manifest.json", "state.json", "model.safetensors", "optimizer.safetensors", "local.safetensors"])
+@pytest.mark.parametrize(
+    "name", ["manifest.json", "state.json", "model.safetensors", "optimizer.safetensors", "local.safetensors"]
+)
 @pytest.mark.parametrize("damage", ["empty", "missing", "one bit"])
-def test_a_damaged_checkpoint_is_skipped_with_its_reason(tmp_path: Path, name: str, damage: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_damaged_checkpoint_is_skipped_with_its_reason(
+    tmp_path: Path, name: str, damage: str, caplog: pytest.LogCaptureFixture
+) -> None:
     checkpoints = folder(tmp_path)
     checkpoints.write(content(1))
     file = checkpoints.write(content(2), final=True) / name
@@ -92,7 +107,9 @@ def test_a_damaged_checkpoint_is_skipped_with_its_reason(tmp_path: Path, name: s
     assert name in caplog.text
     with pytest.raises(RunDirectoryError, match="final"):
         load_checkpoint(file.parent, complete=True)
-    assert load_checkpoint(tmp_path).state["updates"] == (2 if name in ("optimizer.safetensors", "local.safetensors") else 1)
+    assert load_checkpoint(tmp_path).state["updates"] == (
+        2 if name in ("optimizer.safetensors", "local.safetensors") else 1
+    )
 
 
 def test_no_checkpoint_and_one_of_the_future(tmp_path: Path) -> None:
@@ -135,7 +152,9 @@ def test_in_a_bucket_a_kill_at_any_moment_leaves_the_newest_and_the_best(
     checkpoints = folder(node)
     checkpoints.write(content(1), final=True)
     keep_evaluated(checkpoints, 1)
-    moments: list[tuple[Path, int]] = []  # what a kill would have left, and the number of the checkpoint that was being written
+    moments: list[
+        tuple[Path, int]
+    ] = []  # what a kill would have left, and the number of the checkpoint that was being written
 
     def after_a_copy(change: Callable[..., None]) -> Callable[..., None]:
         def changed(*arguments: Any, **options: Any) -> None:
@@ -152,7 +171,13 @@ def test_in_a_bucket_a_kill_at_any_moment_leaves_the_newest_and_the_best(
             if number == 2:
                 keep_evaluated(checkpoints, number)
     assert updates(node) == [1, 3, 4, 5]
-    assert sorted(path.name for path in (node / "checkpoints").iterdir()) == ["000001", "000003", "000004", "000005", "best"]
+    assert sorted(path.name for path in (node / "checkpoints").iterdir()) == [
+        "000001",
+        "000003",
+        "000004",
+        "000005",
+        "best",
+    ]
     for left, number in moments:
         assert load_checkpoint(left, complete=True).state["updates"] in (number - 1, number)
         best = best_checkpoint([left])
@@ -202,7 +227,11 @@ def test_a_full_disk_costs_no_complete_checkpoint_and_the_last_one_keeps_its_mod
     """
     variables = {"PROGRAM": FULL, "PYTHONPATH": str(Path(__file__).parents[2]), "PATH": "/usr/bin:/bin:/usr/sbin:/sbin"}
     done = subprocess.run(
-        ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", script], cwd=tmp_path, env=variables, capture_output=True, text=True
+        ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", script],
+        cwd=tmp_path,
+        env=variables,
+        capture_output=True,
+        text=True,
     )
     if done.returncode == 99 or "unshare" in done.stderr:
         pytest.skip("this machine lets nobody mount a file system")

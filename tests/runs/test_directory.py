@@ -83,7 +83,9 @@ def test_a_place_that_cannot_be_written_is_named(tmp_path: Path) -> None:
         create(tmp_path / "file")
 
 
-def test_temporary_files_lie_beside_the_result_where_the_system_has_no_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_temporary_files_lie_beside_the_result_where_the_system_has_no_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tempfile, "tempdir", None)
     monkeypatch.setattr(tempfile, "_candidate_tempdir_list", lambda: ["/nowhere"])
     create_folder_of(tmp_path / "new" / "curves.png")
@@ -91,7 +93,9 @@ def test_temporary_files_lie_beside_the_result_where_the_system_has_no_folder(tm
         assert Path(folder).parent == tmp_path / "new"
 
 
-def test_a_node_whose_name_has_changed_is_told_why_it_does_not_resume(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_node_whose_name_has_changed_is_told_why_it_does_not_resume(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO)
     for number in (1, 2):
         create_node_directory(tmp_path, f"10.0.0.{number}:5670", config_toml="", hosts_text="a:1\n", resume=True)
@@ -161,7 +165,14 @@ def test_the_newest_run_is_latest(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("name", "component"),
-    [("n0", "n0"), ("10.0.0.1:5670", "10.0.0.1_5670"), ("[::1]:5670", "1_5670"), ("../x", "x"), ("..", "_"), ("a/b", "a_b")],
+    [
+        ("n0", "n0"),
+        ("10.0.0.1:5670", "10.0.0.1_5670"),
+        ("[::1]:5670", "1_5670"),
+        ("../x", "x"),
+        ("..", "_"),
+        ("a/b", "a_b"),
+    ],
 )
 def test_names_become_one_path_component(name: str, component: str) -> None:
     assert directory_name(name) == component
@@ -184,6 +195,28 @@ def test_a_node_does_not_resume_through_a_link(tmp_path: Path, name: str) -> Non
 
 
 def test_the_recorded_command_has_no_exported_values() -> None:
-    command = ["zpala", "launch", "--export", "TOKEN=a b", "--export=KEY=c", "--export", "NAME", "--setup", "login d", "-v"]
-    hidden = ["zpala", "launch", "--export", "TOKEN=...", "--export=KEY=...", "--export", "NAME", "--setup", "...", "-v"]
+    command = [
+        "zpala",
+        "launch",
+        "--export",
+        "TOKEN=a b",
+        "--export=KEY=c",
+        "--export",
+        "NAME",
+        "--setup",
+        "login d",
+        "-v",
+    ]
+    hidden = [
+        "zpala",
+        "launch",
+        "--export",
+        "TOKEN=...",
+        "--export=KEY=...",
+        "--export",
+        "NAME",
+        "--setup",
+        "...",
+        "-v",
+    ]
     assert process_facts(command)["command"] == hidden

@@ -51,7 +51,9 @@ def test_what_is_not_finite_becomes_null(tmp_path: Path) -> None:
     assert jsonable({"a": float("-inf")}) == {"a": None}
 
 
-def test_a_missing_directory_is_logged_once_and_training_continues(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_missing_directory_is_logged_once_and_training_continues(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     log = MetricsLog(tmp_path / "absent", tensorboard=False)
     with caplog.at_level(logging.WARNING, logger="zpala"):
         for _ in range(3):
@@ -61,7 +63,9 @@ def test_a_missing_directory_is_logged_once_and_training_continues(tmp_path: Pat
     assert "training continues" in caplog.text
 
 
-def test_a_full_disk_costs_rows_but_not_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_full_disk_costs_rows_but_not_the_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     write = os.write
     room = [1000]
 
@@ -97,7 +101,10 @@ def test_tensorboard_gets_the_tags_and_the_step(tmp_path: Path) -> None:
         log.log(ROW)
     events = accumulator.EventAccumulator(str(tmp_path / "tb"))
     events.Reload()
-    assert set(events.Tags()["scalars"]) == {key for key in ROW if "/" in key} | {"charts/env_steps", "charts/cluster_env_steps"}
+    assert set(events.Tags()["scalars"]) == {key for key in ROW if "/" in key} | {
+        "charts/env_steps",
+        "charts/cluster_env_steps",
+    }
     (event,) = events.Scalars("charts/episodic_return")
     assert (event.step, event.value) == (120_000, 431.25)
     assert events.Tags()["tensors"] == ["hyperparameters/text_summary"]
@@ -137,7 +144,9 @@ def test_the_line_for_people() -> None:
 
 
 def test_a_line_says_what_it_does_not_know() -> None:
-    line = format_line({"env_steps": 5, "charts/episodic_return": 20.0, "charts/episodic_return_count": 7, "phase": "waiting"})
+    line = format_line(
+        {"env_steps": 5, "charts/episodic_return": 20.0, "charts/episodic_return_count": 7, "phase": "waiting"}
+    )
     assert "return 20.0" in line
     assert line.endswith("waiting")
     assert averaged_with({}) == "averaged with -/- peers"

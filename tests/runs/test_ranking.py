@@ -25,13 +25,17 @@ def crashed(*returns: float) -> list[Outcome]:
     ("better", "worse"),
     [
         pytest.param(played(-1, -5), played(-4, -4), id="the mean decides"),
-        pytest.param(played(*[-10] * 9, -100), played(*[-11] * 9) + crashed(-1), id="a crash doesn't avoid the hard episode"),
+        pytest.param(
+            played(*[-10] * 9, -100), played(*[-11] * 9) + crashed(-1), id="a crash doesn't avoid the hard episode"
+        ),
         pytest.param(played(*[-10] * 10), played(*[-10] * 9) + crashed(-1), id="of equal ones, that without a crash"),
         pytest.param(played(*[-10] * 9) + crashed(-1), played(*[-50] * 10), id="a rare crash doesn't disqualify"),
         pytest.param(played(*[-50] * 10), played(*[-10] * 8) + crashed(-1, -1), id="frequent crashes do"),
     ],
 )
-def test_the_better_evaluation_wins_in_either_order(better: list[Outcome], worse: list[Outcome], measure: Measure) -> None:
+def test_the_better_evaluation_wins_in_either_order(
+    better: list[Outcome], worse: list[Outcome], measure: Measure
+) -> None:
     assert best_of({FIRST: better, SECOND: worse}, measure) == FIRST
     assert best_of({FIRST: worse, SECOND: better}, measure) == SECOND
 

@@ -71,7 +71,10 @@ def test_a_record_keeps_every_kind_of_value() -> None:
 
 def test_a_stored_object_changes_with_its_values_and_not_with_its_pickle() -> None:
     def trained(limit: int, rate: float) -> Record:
-        code = {"environment.id": lambda: gymnasium.make("CartPole-v1", max_episode_steps=limit), "algorithm.lr": lambda progress: rate}
+        code = {
+            "environment.id": lambda: gymnasium.make("CartPole-v1", max_episode_steps=limit),
+            "algorithm.lr": lambda progress: rate,
+        }
         return record_with(**names_of(code))
 
     first, slower, longer = trained(5, 0.1), trained(5, 0.01), trained(9, 0.1)
@@ -118,7 +121,9 @@ def test_the_task_changes_with_everything_that_changes_returns(settings: dict[st
 def test_the_best_model_is_one_of_the_newest_task_on_any_node(tmp_path: Path) -> None:
     for node, task, env_steps, mean in (("n0", "old", 100, 9.0), ("n1", "new", 200, 2.0), ("n2", "new", 300, 1.0)):
         folder = CheckpointFolder(tmp_path / node / "checkpoints", node, 1.0)
-        model = folder.write_model(Content({"w": np.zeros(1, np.float32)}, {}, {"task": task, "cluster_env_steps": env_steps}))
+        model = folder.write_model(
+            Content({"w": np.zeros(1, np.float32)}, {}, {"task": task, "cluster_env_steps": env_steps})
+        )
         (model / EVALUATION).write_text(evaluation_json(mean))
         folder.keep_as_best(model)
     assert best_checkpoint(sorted(tmp_path.iterdir())) == tmp_path / "n1/checkpoints/best"
@@ -159,7 +164,12 @@ def test_renamed_keys_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     ],
 )
 def test_other_spaces_are_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, parts: Any, wrappers: list[str], named: str
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    parts: Any,
+    wrappers: list[str],
+    named: str,
 ) -> None:
     run = untrained(tmp_path, environment__id=f"{__name__}:Spaces", environment__wrappers=wrappers)
     load_policy(run)
@@ -196,7 +206,12 @@ def test_runs_are_pooled_only_if_everything_that_affects_learning_is_equal(tmp_p
 def test_a_record_without_a_later_setting_equals_one_with_its_default() -> None:
     now = record_with()
     later = ("log_std_init", "state_dependent_std", "critic_lr_factor", "cores")
-    older = now.model_copy(update={"settings": {name: value for name, value in now.settings.items() if not name.endswith(later)}})
+    older = now.model_copy(
+        update={"settings": {name: value for name, value in now.settings.items() if not name.endswith(later)}}
+    )
     assert older.differences(now) == {}
     changed = record_with(algorithm__critic_lr_factor=10, environment__cores=2)
-    assert (list(older.differences(changed)), changed.task) == (["algorithm.critic_lr_factor", "environment.cores"], now.task)
+    assert (list(older.differences(changed)), changed.task) == (
+        ["algorithm.critic_lr_factor", "environment.cores"],
+        now.task,
+    )

@@ -105,7 +105,9 @@ def test_a_command_trusts_exactly_the_settings_that_it_gives() -> None:
     run = sent({"environment.id": "sent.py:make", "environment.args": {"sutton_barto_reward": True}})
     with pytest.raises(RunDirectoryError, match="sutton_barto_reward"):
         zpala.evaluate(run, env="CartPole-v1")
-    assert zpala.evaluate(run, episodes=1, env="CartPole-v1", env_args={"sutton_barto_reward": True}).scores[0].mean == -1
+    assert (
+        zpala.evaluate(run, episodes=1, env="CartPole-v1", env_args={"sutton_barto_reward": True}).scores[0].mean == -1
+    )
     assert not Path("marker").exists()
 
 
@@ -134,7 +136,9 @@ def test_a_replaced_pickle_needs_trust() -> None:
         zpala.load_policy(run)
 
 
-def test_the_recorded_copy_of_a_missing_file_runs_unless_it_was_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_recorded_copy_of_a_missing_file_runs_unless_it_was_replaced(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     file = tmp_path / "project" / "moved_away.py"
     file.parent.mkdir()
     file.write_text(SOURCE)
@@ -163,7 +167,9 @@ def test_a_changed_file_runs_and_is_named(tmp_path: Path, caplog: pytest.LogCapt
 
 
 @pytest.mark.parametrize(("callbacks", "args"), [([], "{}"), (["zpala:Callback"], '{"xml_file": ["/etc/passwd", 0]}')])
-def test_a_checkpoint_sets_arguments_of_environments_only_in_a_run_with_callbacks(callbacks: list[str], args: str) -> None:
+def test_a_checkpoint_sets_arguments_of_environments_only_in_a_run_with_callbacks(
+    callbacks: list[str], args: str
+) -> None:
     config = configure(run__callbacks=callbacks)
     spec = find_format(config.environment).spec
     record, parts = make_record(config, spec), build_parts(config, spec, 0, torch.device("cpu"))
@@ -201,7 +207,9 @@ def test_a_trusted_name_imports_no_other_file(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("planted", ["calendar.py", "gymnasium.pyc", "google/protobuf/__init__.py"])
-def test_a_trusted_name_imports_nothing_from_the_senders_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, planted: str) -> None:
+def test_a_trusted_name_imports_nothing_from_the_senders_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, planted: str
+) -> None:
     run = untrained(tmp_path / "run", environment__id="gymnasium.envs.classic_control:CartPoleEnv")
     monkeypatch.chdir(run)
     zpala.load_policy(".")

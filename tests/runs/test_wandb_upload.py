@@ -59,11 +59,15 @@ def history(file: Path) -> list[dict[str, float]]:
             record = Record.FromString(content)
             content = b""
             if record.HasField("history"):
-                rows.append({item.key or ".".join(item.nested_key): json.loads(item.value_json) for item in record.history.item})
+                rows.append(
+                    {item.key or ".".join(item.nested_key): json.loads(item.value_json) for item in record.history.item}
+                )
     return rows
 
 
-def run_node(node: Path, steps: list[int], timeout_s: float, evaluations: Sequence[float] = (), **variables: str) -> list[str]:
+def run_node(
+    node: Path, steps: list[int], timeout_s: float, evaluations: Sequence[float] = (), **variables: str
+) -> list[str]:
     """Logs a row for each of ``steps`` and of the last ``evaluations``, in a process that ends as a node does. Returns its stderr lines."""
     node.mkdir(parents=True, exist_ok=True)
     (node / "config.toml").write_text("[run]\nseed = 1\n")

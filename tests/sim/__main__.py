@@ -33,21 +33,29 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=24, help="number of seeds")
     parser.add_argument("--nodes", default="12", help="number of nodes, or a range to draw from: 6-12")
     parser.add_argument("--seconds", type=float, default=120.0, help="simulated seconds per seed")
-    parser.add_argument("--fault", choices=(*NAMES, "none"), action="append", help="simulate only this kind of fault; repeatable")
+    parser.add_argument(
+        "--fault", choices=(*NAMES, "none"), action="append", help="simulate only this kind of fault; repeatable"
+    )
     parser.add_argument("--topology", help="by default full, ring or exponential at random")
     parser.add_argument("--limit", type=float, default=30.0, help="start no further seed after this many real seconds")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="number of processes")
     options = parser.parse_args()
     low, _, high = options.nodes.partition("-")
     faults = tuple(name for name in NAMES if name in (options.fault or NAMES))
-    scenario = Scenario(seed=0, seconds=options.seconds, sizes=(int(low), int(high or low)), topology=options.topology, faults=faults)
+    scenario = Scenario(
+        seed=0, seconds=options.seconds, sizes=(int(low), int(high or low)), topology=options.topology, faults=faults
+    )
     seeds = range(options.seed, options.seed + options.seeds)
     began = time.monotonic()
     outcomes = []
     for outcome in play([replace(scenario, seed=seed) for seed in seeds], options.jobs, began + options.limit):
         outcomes.append(outcome)
         if outcome.violations:
-            print(f"seed {outcome.seed} ({outcome.nodes} nodes, {outcome.topology}):", *outcome.violations[:SHOWN], sep="\n  ")
+            print(
+                f"seed {outcome.seed} ({outcome.nodes} nodes, {outcome.topology}):",
+                *outcome.violations[:SHOWN],
+                sep="\n  ",
+            )
             print(*outcome.trace[-TRACE_SHOWN:], sep="\n    ", flush=True)
     print(summary(outcomes, time.monotonic() - began))
     return any(outcome.violations for outcome in outcomes)

@@ -32,7 +32,9 @@ def full(size: int) -> Topology:
 
 
 def ring(size: int) -> Topology:
-    return Topology("ring", "memory", size, tuple(frozenset({(i - 1) % size, (i + 1) % size}) - {i} for i in range(size)))
+    return Topology(
+        "ring", "memory", size, tuple(frozenset({(i - 1) % size, (i + 1) % size}) - {i} for i in range(size))
+    )
 
 
 def schema_of(numel: int) -> Schema:
@@ -105,7 +107,9 @@ class VirtualCluster:
         agreement = {"seed": "1", "hosts": self.hosts.agreed(size), "topology graph": self.topology.digest()}
         self.agreements = [agreement] * size
         self.violations: list[str] = []
-        self.forced: list[tuple[float, int, tuple[int, ...]]] = []  # waits that timed out: (time, waiting rank, awaited ranks)
+        self.forced: list[
+            tuple[float, int, tuple[int, ...]]
+        ] = []  # waits that timed out: (time, waiting rank, awaited ranks)
         self.adoptions: list[tuple[float, int]] = []
         self._exchanged = 0  # deltas applied since the sums were last checked
         self.nodes: list[SimulatedNode] = []
@@ -208,7 +212,9 @@ class VirtualCluster:
         vectors = [vector for node in self.learning() for vector in node.parameters()]
         if not vectors:
             return np.zeros(self.numel)
-        return np.add.reduce(np.concatenate(vectors).reshape(-1, self.numel), axis=0, dtype=np.float64)  # np.sum takes twice as long
+        return np.add.reduce(
+            np.concatenate(vectors).reshape(-1, self.numel), axis=0, dtype=np.float64
+        )  # np.sum takes twice as long
 
     def drift_error(self) -> float:
         """Largest difference of a coordinate's sum from the ledger."""
@@ -229,13 +235,17 @@ class VirtualCluster:
         for node in self.learning():
             learner = node.learner
             if learner.state in ("learning", "stale") and not node.paused and self.now > learner.due_at + SLACK_S:
-                self.violations.append(f"{self.now:.3f}: node {node.rank} ({learner.state}) should have gone on at {learner.due_at:.3f}")
+                self.violations.append(
+                    f"{self.now:.3f}: node {node.rank} ({learner.state}) should have gone on at {learner.due_at:.3f}"
+                )
                 learner.due_at = math.inf
 
     def check_constant(self) -> None:
         for node in self.learning():
             if node.learner.vector[-1] != 1.0 or not np.isfinite(node.learner.vector).all():
-                self.violations.append(f"{self.now:.3f}: node {node.rank} holds {node.learner.vector}, and its last element must be 1")
+                self.violations.append(
+                    f"{self.now:.3f}: node {node.rank} holds {node.learner.vector}, and its last element must be 1"
+                )
 
     def problems(self) -> list[str]:
         """All violations so far."""

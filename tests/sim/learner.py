@@ -12,7 +12,18 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from zpala.gossip.events import AdoptState, CaptureState, DeltaQueued, Drained, Fatal, Published, SnapshotLent, Start, StateCaptured, View
+from zpala.gossip.events import (
+    AdoptState,
+    CaptureState,
+    DeltaQueued,
+    Drained,
+    Fatal,
+    Published,
+    SnapshotLent,
+    Start,
+    StateCaptured,
+    View,
+)
 from zpala.gossip.messages import RETURNS, MetricMean
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.staleness import StalenessLimit

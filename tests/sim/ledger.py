@@ -38,7 +38,9 @@ class Ledger:
         self.worst_error = 0.0
         self._half_s = half_s
         self._violations = violations
-        self._half: dict[ExchangeId, tuple[Process, Process, Vector, float]] = {}  # (applying process, its peer, delta, time)
+        self._half: dict[
+            ExchangeId, tuple[Process, Process, Vector, float]
+        ] = {}  # (applying process, its peer, delta, time)
         self._given_up: dict[ExchangeId, Process] = {}
         self._gone: set[Process] = set()
         self._in_slot: dict[Process, float] = {}
@@ -114,7 +116,9 @@ class Ledger:
         """Checks that no exchange has been one-sided for longer than ``half_s`` while both processes live."""
         for xid, (me, peer, _, since) in list(self._half.items()):
             if now - since > self._half_s:
-                self._violations.append(f"{now:.3f}: {xid} was applied by node {me[0]} at {since:.3f} and never by node {peer[0]}")
+                self._violations.append(
+                    f"{now:.3f}: {xid} was applied by node {me[0]} at {since:.3f} and never by node {peer[0]}"
+                )
                 del self._half[xid]
 
     def half_applied(self) -> list[Any]:

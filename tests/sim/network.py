@@ -80,7 +80,9 @@ class Network:
         self.blocked: dict[tuple[int, int], float] = {}  # (from, to) -> since when
         self.drop: Callable[[int, int, Any], bool] = lambda source, target, message: False  # lost with a reset
         self.corrupt: Callable[[int, int, Any, Vector], Vector] = lambda source, target, message, content: content
-        self.further_s: Callable[[int, int], float] = lambda source, target: 0.0  # delay between two ranks in addition to latency_s
+        self.further_s: Callable[[int, int], float] = lambda source, target: (
+            0.0
+        )  # delay between two ranks in addition to latency_s
         self.trace: Callable[[str], None] | None = None
         self._clock = clock
         self._rng = rng
@@ -91,7 +93,9 @@ class Network:
         self._encoded = 0
         self._identities = itertools.count(1)
         self._routes: dict[bytes, Connection] = {}
-        self._waiting: dict[tuple[int, int], list[tuple[Connection, str, int, Callable[..., None], tuple[Any, ...]]]] = {}
+        self._waiting: dict[
+            tuple[int, int], list[tuple[Connection, str, int, Callable[..., None], tuple[Any, ...]]]
+        ] = {}
         self._heard: deque[tuple[bytes, int, UpMessage]] = deque(maxlen=REMEMBERED)
 
     # ---- connections ------------------------------------------------------------------------------------------------------------------
@@ -220,11 +224,22 @@ class Network:
                 self._travel(connection, "down", 0, self._deliver_down, connection, message, None)
             return
         array = np.frombuffer(node.protocol.payload_bytes(payload), np.float32)
-        connection.last["down"] = max(connection.last.get("down", 0.0), self._clock.now + self._rng.uniform(*self._send_s))
-        self._clock.at(connection.last["down"], self._transmit, None, node, connection, message, payload, array, array.copy(), lost)
+        connection.last["down"] = max(
+            connection.last.get("down", 0.0), self._clock.now + self._rng.uniform(*self._send_s)
+        )
+        self._clock.at(
+            connection.last["down"], self._transmit, None, node, connection, message, payload, array, array.copy(), lost
+        )
 
     def _transmit(
-        self, node: SimulatedNode, connection: Connection, message: DownMessage, payload: Payload, array: Vector, before: Vector, lost: bool
+        self,
+        node: SimulatedNode,
+        connection: Connection,
+        message: DownMessage,
+        payload: Payload,
+        array: Vector,
+        before: Vector,
+        lost: bool,
     ) -> None:
         if payload.source == "buffer" and node.alive and array.tobytes() != before.tobytes():
             self._violations.append(f"{payload} of node {node.rank} was overwritten while it was being sent")
@@ -237,7 +252,9 @@ class Network:
         if node.alive:
             self._clock.give(node, node.sent, payload)
 
-    def _travel(self, connection: Connection, direction: str, nbytes: int, deliver: Callable[..., None], *arguments: Any) -> None:
+    def _travel(
+        self, connection: Connection, direction: str, nbytes: int, deliver: Callable[..., None], *arguments: Any
+    ) -> None:
         if self.blocked:
             ends = connection.source.rank, connection.target.rank
             way = ends if direction == "up" else ends[::-1]
@@ -249,7 +266,11 @@ class Network:
 
     def _arrival(self, connection: Connection, direction: str, nbytes: int) -> float:
         now, (least_s, most_s) = self._clock.now, self.latency_s
-        way_s = least_s + (most_s - least_s) * self._rng.random() + self.further_s(connection.source.rank, connection.target.rank)
+        way_s = (
+            least_s
+            + (most_s - least_s) * self._rng.random()
+            + self.further_s(connection.source.rank, connection.target.rank)
+        )
         arrival = max(now + way_s + nbytes / self.bandwidth, connection.last.get(direction, -math.inf))
         connection.last[direction] = arrival
         return arrival

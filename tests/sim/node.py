@@ -12,7 +12,19 @@ import numpy as np
 from tests.sim.learner import Learner
 from tests.sim.round_learner import STEP_BYTES, STEPS_PER_NODE, RoundLearner
 from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
-from zpala.gossip.events import Action, Dial, Drained, Fatal, Hangup, Log, Payload, Published, SendDown, SendUp, ToLearner
+from zpala.gossip.events import (
+    Action,
+    Dial,
+    Drained,
+    Fatal,
+    Hangup,
+    Log,
+    Payload,
+    Published,
+    SendDown,
+    SendUp,
+    ToLearner,
+)
 from zpala.gossip.exchange import Exchange
 from zpala.gossip.membership import Member
 from zpala.gossip.messages import RETURNS, Condition, Data, ExchangeId, MetricMean, UpMessage
@@ -56,8 +68,17 @@ class SimulatedNode:
         run_id = bytes([0, 0, 0, 0, rank % 256, incarnation % 256]) + cluster.rng.randbytes(6)[:2]
         self.protocol = cluster.protocol_class(
             identity=Identity(rank, incarnation, run_id),
-            cluster=Cluster(cluster.hosts, cluster.topology, cluster.settings, cluster.agreements[rank], part_bytes_max=part_bytes_max),
-            goal=Goal(cluster.budget, cluster.targets if cluster.target_return is None else [cluster.target_return, *cluster.targets]),
+            cluster=Cluster(
+                cluster.hosts,
+                cluster.topology,
+                cluster.settings,
+                cluster.agreements[rank],
+                part_bytes_max=part_bytes_max,
+            ),
+            goal=Goal(
+                cluster.budget,
+                cluster.targets if cluster.target_return is None else [cluster.target_return, *cluster.targets],
+            ),
             history=History(),
             memory=ModelMemory(cluster.schema, self.buffers, self.parts),
             rng=random.Random(f"{cluster.seed} {rank} {incarnation}"),
@@ -161,12 +182,21 @@ class SimulatedNode:
     def _check_frozen(self, xid: ExchangeId) -> None:
         """Checks that a frozen snapshot is the last published one plus all deltas queued since."""
         exchange = self.exchanges.current
-        if xid in self._frozen or self._snapshot is None or exchange is None or exchange.xid != xid or exchange.snapshot is None:
+        if (
+            xid in self._frozen
+            or self._snapshot is None
+            or exchange is None
+            or exchange.xid != xid
+            or exchange.snapshot is None
+        ):
             return
         self._frozen.add(xid)
         shadow = self._snapshot.astype(np.float64) + sum(self._deltas.values())
         expected = float(shadow @ shadow)
-        if abs(exchange.snapshot.square_norm - expected) > NORM_TOLERANCE * expected or exchange.snapshot.version != self._snapshot_version:
+        if (
+            abs(exchange.snapshot.square_norm - expected) > NORM_TOLERANCE * expected
+            or exchange.snapshot.version != self._snapshot_version
+        ):
             self.cluster.violations.append(
                 f"{self.cluster.now:.3f}: for {xid} node {self.rank} froze version {exchange.snapshot.version} of norm^2 "
                 f"{exchange.snapshot.square_norm:.6g}, its shadow is version {self._snapshot_version} of norm^2 {expected:.6g}"

@@ -24,7 +24,9 @@ class Patience:
     def __init__(self, settings: GossipSettings, violations: list[str]) -> None:
         self._settings = settings
         self._violations = violations
-        self._heard: dict[tuple[Process, int], tuple[tuple[int, int], float]] = {}  # (node, peer) -> (peer's incarnation, updates), when
+        self._heard: dict[
+            tuple[Process, int], tuple[tuple[int, int], float]
+        ] = {}  # (node, peer) -> (peer's incarnation, updates), when
         self._woke: dict[Process, float] = {}
         self._reported: set[tuple[Process, int, tuple[int, int], bool]] = set()
 

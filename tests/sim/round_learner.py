@@ -124,7 +124,9 @@ class RoundLearner(Learner):
         if len(steps) > len(set(steps) - self.learned):
             cluster.violations.append(f"{cluster.now:.3f}: node {self.node.rank} learns from a step twice")
         if any(not 0 <= self.version - part.number <= PART_AGE_MAX for part, _ in batch):
-            cluster.violations.append(f"{cluster.now:.3f}: node {self.node.rank} at version {self.version} learns from {batch}")
+            cluster.violations.append(
+                f"{cluster.now:.3f}: node {self.node.rank} at version {self.version} learns from {batch}"
+            )
         self.learned.update(steps)
         self.batch_sizes.append(len(steps))
         self._learning_left = LEARNING_STEPS

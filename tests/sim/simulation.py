@@ -201,7 +201,9 @@ class Simulation:
         for node in self.cluster.nodes:
             metrics = node.protocol.metrics()
             if node.alive:
-                self._violation(f"node {node.rank} ({node.protocol.phase}, {node.learner.state}) has not come to its end")
+                self._violation(
+                    f"node {node.rank} ({node.protocol.phase}, {node.learner.state}) has not come to its end"
+                )
             elif node.drained is not None:
                 self._check_leaver(node, metrics)
         left = [node for node in self.cluster.nodes if node.drained is not None]

@@ -77,7 +77,9 @@ def test_a_missing_half_is_accounted_for(ledger: Ledger, violations: list[str], 
 
 
 @pytest.mark.parametrize("gone", [A, B])
-def test_a_death_during_an_exchange_is_accounted_for(ledger: Ledger, violations: list[str], gone: tuple[int, int]) -> None:
+def test_a_death_during_an_exchange_is_accounted_for(
+    ledger: Ledger, violations: list[str], gone: tuple[int, int]
+) -> None:
     """A has applied, B not yet. Of two nodes at 1 the survivor is at 1 + delta (A) or at 1 (B)."""
     ledger.moved(np.full(2, 2.0))
     ledger.completed(A, exchange(B), DELTA, 6.0)

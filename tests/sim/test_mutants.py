@@ -64,7 +64,9 @@ def test_freezing_the_snapshot_instead_of_the_shadow(monkeypatch: pytest.MonkeyP
 
 def violations_with_slow_sending() -> list[str]:
     """Resets end exchanges while their payloads are still being sent. In ``simulate``, sending is too fast for that."""
-    cluster = VirtualCluster(4, settings=GossipSettings(dead_s=1.0, exchange_timeout_s=0.2), send_s=(0.0, 0.4), reset=0.02)
+    cluster = VirtualCluster(
+        4, settings=GossipSettings(dead_s=1.0, exchange_timeout_s=0.2), send_s=(0.0, 0.4), reset=0.02
+    )
     cluster.run(20.0)
     return cluster.violations
 

@@ -73,7 +73,9 @@ def test_a_blocked_direction_holds_its_messages_and_the_other_one_does_not() -> 
     assert cluster.network.held > 2
     cluster.network.unblock(0, 1)
     cluster.run(0.1)
-    assert [kind for when, _, kind in heard if when >= began + 1.8].count("Heartbeat") >= 3  # all of them, late and in order
+    assert [kind for when, _, kind in heard if when >= began + 1.8].count(
+        "Heartbeat"
+    ) >= 3  # all of them, late and in order
     assert [when for when, _, _ in heard] == sorted(when for when, _, _ in heard)
     cluster.run(2.0)
     assert cluster.nodes[0].protocol.metrics()["applied"] > got

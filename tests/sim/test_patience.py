@@ -30,7 +30,9 @@ def patience(violations: list[str]) -> Patience:
     return patience
 
 
-def test_a_learner_that_stands_still_is_waited_for_until_its_time_is_over(patience: Patience, violations: list[str]) -> None:
+def test_a_learner_that_stands_still_is_waited_for_until_its_time_is_over(
+    patience: Patience, violations: list[str]
+) -> None:
     patience.waits(ME, {1: 0.1}, 99.9 + ALLOWED_S, forced=False)
     assert violations == []
     for _ in range(2):  # told once
@@ -46,7 +48,9 @@ def test_a_learner_that_stands_still_is_waited_for_until_its_time_is_over(patien
     ("updates", "incarnation", "progress"),
     [(30, 20, False), (29, 20, False), (40, 19, False), (31, 20, True), (0, 21, True)],  # another process is progress
 )
-def test_only_news_are_progress(patience: Patience, violations: list[str], updates: int, incarnation: int, progress: bool) -> None:
+def test_only_news_are_progress(
+    patience: Patience, violations: list[str], updates: int, incarnation: int, progress: bool
+) -> None:
     patience.heard(ME, peer(updates, incarnation), 105.0)
     patience.waits(ME, {1: 0.1}, 101.0 + ALLOWED_S, forced=False)
     assert (violations == []) is progress

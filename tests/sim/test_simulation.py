@@ -16,7 +16,8 @@ from zpala.gossip.protocol import Protocol
 @pytest.mark.slow
 def test_a_seed_is_played_in_the_same_way_twice_and_another_is_not() -> None:
     first, again, traced, other = (
-        simulate(Scenario(seed=seed, seconds=60.0, sizes=(6, 6)), traced=bool(traced)) for seed, traced in ((1, 0), (1, 0), (1, 1), (2, 0))
+        simulate(Scenario(seed=seed, seconds=60.0, sizes=(6, 6)), traced=bool(traced))
+        for seed, traced in ((1, 0), (1, 0), (1, 1), (2, 0))
     )
     assert first == again
     assert first.counts["applied"] > 100
@@ -27,7 +28,14 @@ def test_a_seed_is_played_in_the_same_way_twice_and_another_is_not() -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_class_of_faults_alone(name: str) -> None:
-    effect = {"reset": "resets", "lost_message": "resets", "partition": "dead", "one_way": "held", "crash": "renewed", "pause": "pauses"}
+    effect = {
+        "reset": "resets",
+        "lost_message": "resets",
+        "partition": "dead",
+        "one_way": "held",
+        "crash": "renewed",
+        "pause": "pauses",
+    }
     happened = Counter[str]()
     for seed in range(100, 108):
         outcome = simulate(Scenario(seed=seed, seconds=60.0, faults=(name,)))
@@ -54,7 +62,12 @@ def test_without_faults_no_node_is_suspected() -> None:
     outcome = simulate(Scenario(seed=7, seconds=60.0, faults=(), topology="full"))
     assert outcome.violations == []
     assert outcome.faults == {"boot": 0}
-    assert (outcome.counts["suspects"], outcome.counts["dead"], outcome.counts["unconfirmed"], outcome.counts["staleness_timeouts"]) == (
+    assert (
+        outcome.counts["suspects"],
+        outcome.counts["dead"],
+        outcome.counts["unconfirmed"],
+        outcome.counts["staleness_timeouts"],
+    ) == (
         0,
         0,
         0,

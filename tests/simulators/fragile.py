@@ -32,7 +32,12 @@ class Fragile(gymnasium.Env[np.ndarray, np.int64]):
     action_space = gymnasium.spaces.Discrete(2)
 
     def __init__(
-        self, folder: str, faults: list[tuple[str, str]], zpala_instance: Instance, victim: int = 1, program: bool = False
+        self,
+        folder: str,
+        faults: list[tuple[str, str]],
+        zpala_instance: Instance,
+        victim: int = 1,
+        program: bool = False,
     ) -> None:
         self.level = 0
         self._prefix = Path(folder, str(zpala_instance.index))
@@ -44,7 +49,9 @@ class Fragile(gymnasium.Env[np.ndarray, np.int64]):
             self._note("programs", os.posix_spawnp("sleep", ["sleep", "100"], os.environ, setsid=True))
         self._fail_at("create")
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[np.ndarray, dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[np.ndarray, dict[str, Any]]:
         if seed is not None:
             self._note("seeds", seed)
         self._resets += 1
@@ -119,7 +126,9 @@ class Buggy(gymnasium.Env[np.ndarray, np.int64]):
         self._bad_step, self._second_reset, self._chance, self._length = step, second_reset, chance, length
         self._steps = 0
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[np.ndarray, dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[np.ndarray, dict[str, Any]]:
         super().reset(seed=seed)
         if self._second_reset and self._steps:
             raise KeyError("a bug")

@@ -226,7 +226,9 @@ class SimulatedActor:
             yield from self._lose(stopped.fault)
             self._reply.crashes.append(Crash(self.latest.simulator, self.latest.call, self._problem, ended_worker=True))
         self._send_progress = lambda: None
-        self._is_spoilt = self._in_worker and any(crash.ended_worker or self.job.simulators == 1 for crash in self._reply.crashes)
+        self._is_spoilt = self._in_worker and any(
+            crash.ended_worker or self.job.simulators == 1 for crash in self._reply.crashes
+        )
 
     def _copy_results(self, reply: Reply, row: StepRow | None) -> None:
         """Passes on the content of a worker's ``Progress``."""
@@ -282,7 +284,9 @@ class Game:
     once, and leaves in step 3. The agent "appears" comes in step 1, leaves in 2, and comes back in 3.
     """
 
-    def __init__(self, environment: int, agents: Sequence[str] = AGENTS[:1], siblings: list[Game] | None = None) -> None:
+    def __init__(
+        self, environment: int, agents: Sequence[str] = AGENTS[:1], siblings: list[Game] | None = None
+    ) -> None:
         self.actor = SimulatedActor.working
         self.world = self.actor.world
         self.environment = environment
@@ -361,7 +365,12 @@ class Game:
         if "appears" in self.agents and number in (1, 3):
             successors["appears"] = next(self.world.observations)
         returned_rewards = rewards | {AGENTS[0]: math.nan} if fault is Fault.NAN_REWARD else rewards
-        returned = (_arrays(successors, has_nan=fault is Fault.NAN_OBSERVATION), returned_rewards, terminated, truncated)
+        returned = (
+            _arrays(successors, has_nan=fault is Fault.NAN_OBSERVATION),
+            returned_rewards,
+            terminated,
+            truncated,
+        )
         # A terminal observation may be NaN.
         if fault is Fault.NAN_REWARD or (fault is not None and not terminated[AGENTS[0]]):
             self._penalise()
@@ -372,7 +381,9 @@ class Game:
         self._unfinished = {}
         for agent, observation in self.observations.items():
             successor = None if terminated[agent] else successors[agent]
-            step = Step(observation, int(actions[agent]), rewards[agent], successor, terminated[agent], truncated[agent])
+            step = Step(
+                observation, int(actions[agent]), rewards[agent], successor, terminated[agent], truncated[agent]
+            )
             self._steps_of(agent).append(step)
             if not (step.terminated or step.truncated):
                 self._unfinished[agent] = step
@@ -498,7 +509,11 @@ class Vector(VectorEnv[Any, Any, Any]):
     def step(self, actions: Any) -> Any:
         games = self._games
         stepping = {game: game.enter(Call.STEP) for game in games if game.observations}
-        resetting = {game: game.enter(Call.RESET) for game in games if game not in stepping or (self._is_same_step and game.is_last_step)}
+        resetting = {
+            game: game.enter(Call.RESET)
+            for game in games
+            if game not in stepping or (self._is_same_step and game.is_last_step)
+        }
         rows = []
         final_observations = []
         for game, action in zip(games, actions, strict=True):

@@ -46,7 +46,12 @@ CASES: list[tuple[spaces.Space[Any], Discrete | MultiDiscrete | Box, list[Any], 
         [[0, 2, 3, 4], [1, 0, 0, 0]],
         [[[1, 2], [3, 2]], [[2, 0], [0, -2]]],
     ),
-    (spaces.MultiBinary((2, 2)), MultiDiscrete((2, 2, 2, 2)), [[1, 0, 0, 1], [0, 1, 1, 1]], [[[1, 0], [0, 1]], [[0, 1], [1, 1]]]),
+    (
+        spaces.MultiBinary((2, 2)),
+        MultiDiscrete((2, 2, 2, 2)),
+        [[1, 0, 0, 1], [0, 1, 1, 1]],
+        [[[1, 0], [0, 1]], [[0, 1], [1, 1]]],
+    ),
     (
         spaces.Box(-1.0, 1.0, (2, 2), np.float32),
         Box((-1.0,) * 4, (1.0,) * 4),
@@ -59,18 +64,34 @@ CASES: list[tuple[spaces.Space[Any], Discrete | MultiDiscrete | Box, list[Any], 
         [[-3.0, -3.0, -3.0], [3.0, 3.0, 3.0]],
         [[-2.0, 0.0, -3.0], [2.0, 3.0, 3.0]],
     ),
-    (spaces.Box(-INF, INF, (1,), np.float32), Box((-INF,), (INF,)), [[-1e9], [1e9]], [[np.float32(-1e9)], [np.float32(1e9)]]),
+    (
+        spaces.Box(-INF, INF, (1,), np.float32),
+        Box((-INF,), (INF,)),
+        [[-1e9], [1e9]],
+        [[np.float32(-1e9)], [np.float32(1e9)]],
+    ),
     # 0.1 and 0.7 are no float32: rounded to one, the bounds would lie outside.
     (spaces.Box(0.1, 0.7, (1,), np.float64), Box((0.1,), (0.7,)), [[0.0], [0.75]], [[0.1], [0.7]]),
-    (spaces.Box(0, 255, (2,), np.uint8), Box((0.0, 0.0), (255.0, 255.0)), [[1.6, -3.0], [999.0, 2.4]], [[2, 0], [255, 2]]),
+    (
+        spaces.Box(0, 255, (2,), np.uint8),
+        Box((0.0, 0.0), (255.0, 255.0)),
+        [[1.6, -3.0], [999.0, 2.4]],
+        [[2, 0], [255, 2]],
+    ),
     (spaces.Box(-1.0, 1.0, (), np.float32), Box((-1.0,), (1.0,)), [[0.5], [2.0]], [0.5, 1.0]),
 ]
 
 
 @pytest.mark.parametrize("mode", [AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP])
-@pytest.mark.parametrize(("space", "expected", "stored", "received"), CASES, ids=[str(case[0]).replace("\n", "") for case in CASES])
+@pytest.mark.parametrize(
+    ("space", "expected", "stored", "received"), CASES, ids=[str(case[0]).replace("\n", "") for case in CASES]
+)
 def test_the_simulator_gets_what_its_space_says(
-    space: spaces.Space[Any], expected: Discrete | MultiDiscrete | Box, stored: list[Any], received: list[Any], mode: AutoresetMode
+    space: spaces.Space[Any],
+    expected: Discrete | MultiDiscrete | Box,
+    stored: list[Any],
+    received: list[Any],
+    mode: AutoresetMode,
 ) -> None:
     assert action_space(space) == expected
     envs = [Notes(space, number) for number in range(2)]
@@ -117,7 +138,11 @@ def test_random_actions_are_of_the_space_and_reach_its_ends() -> None:
         assert all(space.contains(action) for action in given if isinstance(action, np.ndarray))
         if isinstance(ours, Box):
             for low, high, column in zip(ours.low, ours.high, actions.reshape(2000, -1).T, strict=True):
-                assert np.float32(low) <= column.min() < (low + 0.02 * (high - low) if np.isfinite(high - low) else max(low, -1.5) + 0.1)
+                assert (
+                    np.float32(low)
+                    <= column.min()
+                    < (low + 0.02 * (high - low) if np.isfinite(high - low) else max(low, -1.5) + 0.1)
+                )
                 assert column.max() <= np.float32(high)
         else:
             counts = np.array([ours.n]) if isinstance(ours, Discrete) else np.array(ours.sizes)

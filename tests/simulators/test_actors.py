@@ -34,7 +34,13 @@ class Piloted(Cockpit):
 
     def step(self, action: Any) -> Any:
         observation, _, terminated, truncated, info = super().step(np.int64(0))
-        return observation, action[0] + action[1] / 8, terminated, truncated, info | {"thread": threading.get_native_id()}
+        return (
+            observation,
+            action[0] + action[1] / 8,
+            terminated,
+            truncated,
+            info | {"thread": threading.get_native_id()},
+        )
 
 
 def test_two_actors_fill_their_own_columns_of_one_rollout() -> None:
@@ -81,7 +87,13 @@ def test_the_time_until_the_environments_have_stepped() -> None:
 
 def test_the_state_of_the_wrappers_outlasts_an_error() -> None:
     options = Options(strict=True, states=[{"Counter": [5]}])
-    pool = started("tests.simulators.fragile:Buggy", 1, options=options, args={"step": 3}, wrappers=["tests.simulators.fragile:Counter"])
+    pool = started(
+        "tests.simulators.fragile:Buggy",
+        1,
+        options=options,
+        args={"step": 3},
+        wrappers=["tests.simulators.fragile:Counter"],
+    )
     for _ in range(2):
         pool.step(np.zeros(1, np.int64))
     with pytest.raises(EnvironmentFailed, match="env_step 3: KeyError: 'a bug'"):

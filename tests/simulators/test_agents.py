@@ -22,7 +22,9 @@ SCRIPTED = f"{MODULE}:Scripted"
 RETURN = ((1 + 2 + 4 + 5) + (11 + 12 + 13) + (23 + 24)) / 3
 
 
-def play(steps: int = 5, num_envs: int = 1, env_id: str = SCRIPTED, **settings: Any) -> tuple[dict[str, Any], list[Episode]]:
+def play(
+    steps: int = 5, num_envs: int = 1, env_id: str = SCRIPTED, **settings: Any
+) -> tuple[dict[str, Any], list[Episode]]:
     rollout, ended = test_make.play(started(env_id, num_envs, options=Options(strict=True), **settings), steps)
     return rollout.arrays(), [episode for episodes in ended for episode in episodes]
 

@@ -42,7 +42,9 @@ def make_limited(num_envs: int, max_episode_steps: int = 9) -> SyncVectorEnv:
     return SyncVectorEnv([make for _ in range(num_envs)], autoreset_mode=AutoresetMode.NEXT_STEP)
 
 
-def atari(game: str, steps: int, num_envs: int = 1, limit: int | None = None, **settings: Any) -> tuple[Rollout, list[list[Episode]]]:
+def atari(
+    game: str, steps: int, num_envs: int = 1, limit: int | None = None, **settings: Any
+) -> tuple[Rollout, list[list[Episode]]]:
     pool = started_atari(game, num_envs, limit, **settings)
     return play(pool, steps, random_policy(pool.format.spec.actions, seed=3))
 
@@ -93,7 +95,9 @@ def test_lost_lives_are_those_of_a_plain_emulator_and_games_stay_whole(game: str
     ends = [t for t, is_over in enumerate(over) if is_over]
     starts = [0, *(t + 1 for t in ends)]
     assert [t for t, games in enumerate(ended) for _ in games] == ends
-    expected = [Episode(0, sum(rewards[start : end + 1]), end + 1 - start) for start, end in zip(starts, ends, strict=False)]
+    expected = [
+        Episode(0, sum(rewards[start : end + 1]), end + 1 - start) for start, end in zip(starts, ends, strict=False)
+    ]
     assert [episode for games in ended for episode in games] == expected
 
 
@@ -138,8 +142,12 @@ def test_atari_games_are_cut_off_after_exactly_so_many_env_steps(life_loss: bool
     expected = torch.zeros_like(rollout.truncated)
     expected[[39, 79, 119]] = True
     assert torch.equal(rollout.truncated, expected)
-    assert [[(e.environment, e.length) for e in games] for games in ended if games] == [[(n, limit) for n in range(2)]] * 3
-    assert [games[0].return_ for games in ended if games] == [rollout.rewards[t : t + limit, 0].sum().item() for t in (0, 40, 80)]
+    assert [[(e.environment, e.length) for e in games] for games in ended if games] == [
+        [(n, limit) for n in range(2)]
+    ] * 3
+    assert [games[0].return_ for games in ended if games] == [
+        rollout.rewards[t : t + limit, 0].sum().item() for t in (0, 40, 80)
+    ]
     # The first game is that without a limit, its last observation included; then a new one begins.
     assert torch.equal(rollout.observations[:limit], free.observations[:limit])
     assert torch.equal(rollout.final_observations[limit - 1], free.observations[limit])

@@ -63,14 +63,22 @@ def episodes(pool: Pool) -> list[Episode]:
 def test_every_kind_of_environment_reports_the_last_info_of_an_episode(factory: str, options: Any) -> None:
     found = episodes(started(f"{HERE}:{factory}", 2, seeds=[1, 2], **options))
     assert len(found) >= 4
-    assert [episode.metrics for episode in found[:4]] == [{"env/at": 3.0}] * 2 + [{"env/at": 2.0, "env/is_success": 1.0}] * 2
+    assert [episode.metrics for episode in found[:4]] == [{"env/at": 3.0}] * 2 + [
+        {"env/at": 2.0, "env/is_success": 1.0}
+    ] * 2
 
 
 def test_only_single_numbers_of_the_environment_itself_count() -> None:
     numbers = {"a": True, "b": np.float32(0.5), "c": np.array(3), "d": torch.tensor(2.0), "e": 10**400}
     others = {"text": "1", "array": np.ones(1), "list": [1], "none": None, "terms": {"x": 1.0}}
     of_wrappers = {"episode": {"r": 1.0}, "TimeLimit.truncated": True, "lives": 3, "final_observation": 1.0}
-    assert metrics_of({**numbers, **others, **of_wrappers}) == {"env/a": 1.0, "env/b": 0.5, "env/c": 3.0, "env/d": 2.0, "env/e": math.inf}
+    assert metrics_of({**numbers, **others, **of_wrappers}) == {
+        "env/a": 1.0,
+        "env/b": 0.5,
+        "env/c": 3.0,
+        "env/d": 2.0,
+        "env/e": math.inf,
+    }
     assert metrics_of(None) == {}
 
 

@@ -162,7 +162,9 @@ def check_episodes(pool: Pool, episodes: list[Episode], world: World) -> None:
     for environment in range(pool.num_envs):
         reported = [episode for episode in episodes if episode.environment == environment]
         results = world.results[environment]
-        assert [(episode.length, episode.crashed) for episode in reported] == [(result.length, result.crashed) for result in results]
+        assert [(episode.length, episode.crashed) for episode in reported] == [
+            (result.length, result.crashed) for result in results
+        ]
         assert [episode.return_ for episode in reported] == pytest.approx([result.return_ for result in results])
         running = pool.running(environment)
         game = world.games.get(environment)
@@ -204,7 +206,11 @@ def enumerated_cases() -> Iterator[Any]:
 @pytest.mark.usefixtures("_quiet")
 @pytest.mark.parametrize(("layout", "penalty", "pace"), list(enumerated_cases()))
 def test_a_fault_at_every_point(
-    make_pool: MakePool, record_property: Callable[[str, object], None], layout: Layout, penalty: float | None, pace: Pace
+    make_pool: MakePool,
+    record_property: Callable[[str, object], None],
+    layout: Layout,
+    penalty: float | None,
+    pace: Pace,
 ) -> None:
     def run(faults: Mapping[Point, Fault]) -> World:
         # Every run has this crash, too, so that the calls of a replacement are among the points.
@@ -241,7 +247,9 @@ def test_many_random_faults_and_slow_calls(make_pool: MakePool, layout: Layout, 
         generator = random.Random(seed)
 
         def fault_at(point: Point, now: float) -> Fault | None:
-            faults = [fault for fault in possible_faults(point.call, layout) if layout.workers or fault is not Fault.HANG]
+            faults = [
+                fault for fault in possible_faults(point.call, layout) if layout.workers or fault is not Fault.HANG
+            ]
             return generator.choice(faults) if generator.random() < 0.08 else None
 
         def duration_s(call: Call, environment: int) -> float:
@@ -279,7 +287,9 @@ def times_of(world: World, call: Call, environment: int = 0) -> list[float]:
     return [time for point, time in world.calls.items() if point[:2] == (environment, call)]
 
 
-@pytest.mark.parametrize(("workers", "expected_s"), [(0, 2 * (300 + 5 * 60)), (1, 2 * (300 + 5 * 60)), (2, 300 + 5 * 60)])
+@pytest.mark.parametrize(
+    ("workers", "expected_s"), [(0, 2 * (300 + 5 * 60)), (1, 2 * (300 + 5 * 60)), (2, 300 + 5 * 60)]
+)
 def test_a_slow_simulator_is_never_given_up(make_pool: MakePool, workers: int, expected_s: float) -> None:
     world = World(duration_s=lambda call, environment: {Call.CREATE: 300.0, Call.STEP: 60.0}.get(call, 0.0))
     episodes = play(make_pool(world, Layout("Single", 2, workers)), world, 5)
@@ -298,9 +308,14 @@ def test_pauses_grow_up_to_a_limit(make_pool: MakePool) -> None:
     assert pauses == pytest.approx(expected, abs=1.01 * POLL_INTERVAL_S)
 
 
-@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "workers", [0, pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow)]
+)
 def test_the_others_go_on_while_one_is_down(make_pool: MakePool, workers: int) -> None:
-    world = World(lambda point, now: Fault.EXCEPTION if point.environment == 1 else None, lambda call, _: 200 * instant_but_steps(call, 0))
+    world = World(
+        lambda point, now: Fault.EXCEPTION if point.environment == 1 else None,
+        lambda call, _: 200 * instant_but_steps(call, 0),
+    )
     pool = make_pool(world, Layout("Single", 2, workers))
     play(pool, world, 32)
     assert world.time == 32 * 200 > DEFAULTS.outage_limit_s
@@ -376,7 +391,10 @@ def test_a_hanging_call_is_abandoned_at_its_limit(make_pool: MakePool, point: Po
 
 def test_the_limit_grows_with_the_longest_step(make_pool: MakePool) -> None:
     step_durations = iter([200.0, 700.0, 1.0])
-    world = World(planned({Point(0, Call.STEP, 2): Fault.HANG}), lambda call, _: next(step_durations) if call is Call.STEP else 0.0)
+    world = World(
+        planned({Point(0, Call.STEP, 2): Fault.HANG}),
+        lambda call, _: next(step_durations) if call is Call.STEP else 0.0,
+    )
     play(make_pool(world, ALONE), world, 3)
     ((call, waited_s),) = world.abandoned
     assert call is Call.STEP
@@ -393,4 +411,6 @@ def test_a_long_wait_is_logged(
     with caplog.at_level(logging.INFO, "zpala"), make_pool(world, ALONE) as pool:
         play(pool, world, 3)
     assert len(caplog.messages) == notices
-    assert all(message.startswith("waiting for environment 0 ") and slow_call.value in message for message in caplog.messages)
+    assert all(
+        message.startswith("waiting for environment 0 ") and slow_call.value in message for message in caplog.messages
+    )

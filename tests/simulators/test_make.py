@@ -108,7 +108,9 @@ def transitions(rollout: Rollout, environment: int) -> list[Transition]:
 
 
 ENDINGS = st.sampled_from([(True, False), (False, True), (True, True)])
-GAMES = st.lists(st.builds(lambda length, ending: Game(length, *ending), st.integers(1, 4), ENDINGS), min_size=1, max_size=4)
+GAMES = st.lists(
+    st.builds(lambda length, ending: Game(length, *ending), st.integers(1, 4), ENDINGS), min_size=1, max_size=4
+)
 
 
 @settings(deadline=None, max_examples=25)
@@ -121,7 +123,9 @@ def test_both_autoreset_modes_give_the_same_masked_transitions(scripts: list[lis
         expected, found = transitions(same, environment), transitions(following, environment)
         assert found
         assert found == expected[: len(found)]
-        games = [[e for step in steps for e in step if e.environment == environment] for steps in (same_games, next_games)]
+        games = [
+            [e for step in steps for e in step if e.environment == environment] for steps in (same_games, next_games)
+        ]
         assert games[1] == games[0][: len(games[1])]
 
 

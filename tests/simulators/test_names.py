@@ -43,7 +43,9 @@ def test_a_package_that_gymnasium_would_have_to_import_first(tmp_path: Path, mon
 
 
 @pytest.mark.parametrize("function", ["register_envs", "register"])
-def test_a_package_that_has_to_be_told_to_register_its_environments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str) -> None:
+def test_a_package_that_has_to_be_told_to_register_its_environments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str
+) -> None:
     (tmp_path / f"with_{function}.py").write_text(
         f"import gymnasium\n\n\ndef {function}():\n    gymnasium.register('{function}-v0', entry_point='tests.rl.scripted:make')\n"
     )

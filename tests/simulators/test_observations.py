@@ -83,14 +83,22 @@ class Cockpit(gymnasium.Env[dict[str, Any], np.int64]):
     def __init__(self, number: int = 0) -> None:
         self.number, self.game, self.at = number, -1, 0
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[dict[str, Any], dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
         self.game, self.at = self.game + 1, 0
         return look(self.number, self.game, self.at), {}
 
     def step(self, action: np.int64) -> tuple[dict[str, Any], float, bool, bool, dict[str, Any]]:
         self.at += 1
         ended = self.at == LENGTHS[self.game % 3]
-        return look(self.number, self.game, self.at), 1.0, ended and self.game % 2 == 0, ended and self.game % 2 == 1, {}
+        return (
+            look(self.number, self.game, self.at),
+            1.0,
+            ended and self.game % 2 == 0,
+            ended and self.game % 2 == 1,
+            {},
+        )
 
 
 def make_cockpits(num_envs: int, mode: str) -> SyncVectorEnv:
@@ -102,7 +110,9 @@ def test_every_part_has_its_place() -> None:
     packing = Packing(SPACE)
     assert (packing.shape, packing.dtype) == ((ROW_BYTES,), np.dtype(np.uint8))
     found = {part.name: (part.offset, part.nbytes, part.dtype, part.shape) for part in packing.parts}
-    assert found == {name: (offset, size, np.dtype(dtype), shape) for name, (offset, size, dtype, shape) in LAYOUT.items()}
+    assert found == {
+        name: (offset, size, np.dtype(dtype), shape) for name, (offset, size, dtype, shape) in LAYOUT.items()
+    }
 
 
 @pytest.mark.parametrize("mode", ["SameStep", "NextStep"])
@@ -247,13 +257,17 @@ def test_stacked_readings_of_different_sensors_are_no_image() -> None:
     [
         spaces.Discrete(5, start=-2),
         spaces.MultiDiscrete([3, 4], dtype=np.int8),
-        spaces.Tuple((spaces.Discrete(3), spaces.Dict(a=spaces.Box(-1, 1, (2,)), b=spaces.Tuple((spaces.MultiBinary(3),))))),
+        spaces.Tuple(
+            (spaces.Discrete(3), spaces.Dict(a=spaces.Box(-1, 1, (2,)), b=spaces.Tuple((spaces.MultiBinary(3),))))
+        ),
     ],
     ids=str,
 )
 def test_choices_and_tuples_are_stored_as_gymnasium_flattens_them(space: spaces.Space[Any]) -> None:
     packing = Packing(space)
-    assert [leaf.space_dtype for leaf in packing.leaves] == [inner.dtype for _, inner in leaves(space)]  # also in exported files
+    assert [leaf.space_dtype for leaf in packing.leaves] == [
+        inner.dtype for _, inner in leaves(space)
+    ]  # also in exported files
     space.seed(3)
     for _ in range(10):
         observation = space.sample()

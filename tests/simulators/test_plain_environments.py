@@ -121,7 +121,19 @@ def test_one_object_may_serve_one_pool_after_the_other() -> None:
 
 
 @pytest.mark.parametrize(
-    "reward", [1, True, np.float16(1), np.int64(1), np.array(1.0), np.array([1.0]), torch.tensor(1.0), torch.tensor([[1]]), [1.0]], ids=repr
+    "reward",
+    [
+        1,
+        True,
+        np.float16(1),
+        np.int64(1),
+        np.array(1.0),
+        np.array([1.0]),
+        torch.tensor(1.0),
+        torch.tensor([[1]]),
+        [1.0],
+    ],
+    ids=repr,
 )
 def test_a_reward_is_one_number_of_any_type(reward: Any) -> None:
     assert stepped("Clock", 2, answers={"reward": reward}).rewards.tolist() == [[1.0, 1.0]] * 2
@@ -133,7 +145,11 @@ def test_a_reward_is_one_number_of_any_type(reward: Any) -> None:
         ({"reward": math.nan}, EnvironmentFailed, "env_step 1: the reward is nan, which is not a finite number"),
         ({"reward": np.float64(-np.inf)}, EnvironmentFailed, "the reward is -inf, which is not a finite number"),
         ({"reward": 1e300}, EnvironmentFailed, "the reward is 1e\\+300, which is not a finite number"),
-        ({"reward": None}, UnsupportedEnvironment, "env_step 1: the step returned the reward None, which is not a single number"),
+        (
+            {"reward": None},
+            UnsupportedEnvironment,
+            "env_step 1: the step returned the reward None, which is not a single number",
+        ),
         ({"reward": np.ones(2)}, UnsupportedEnvironment, "not a single number"),
         (
             {"more": 1},
@@ -142,7 +158,9 @@ def test_a_reward_is_one_number_of_any_type(reward: Any) -> None:
         ),
     ],
 )
-def test_the_error_for_unusable_numbers_names_environment_step_and_value(answers: Any, error: type[Exception], words: str) -> None:
+def test_the_error_for_unusable_numbers_names_environment_step_and_value(
+    answers: Any, error: type[Exception], words: str
+) -> None:
     with pytest.raises(error, match=rf"environment 0 \({__name__}:Clock\), .*{words}"):
         stepped("Clock", 1, answers=answers)
 
@@ -154,7 +172,9 @@ def test_one_object_inside_a_vector_environment_is_rejected(mode: str) -> None:
 
 
 def test_an_older_reset_is_named() -> None:
-    with pytest.raises(UnsupportedEnvironment, match=r"the first reset: Old\.reset\(\) got an unexpected keyword argument 'seed'"):
+    with pytest.raises(
+        UnsupportedEnvironment, match=r"the first reset: Old\.reset\(\) got an unexpected keyword argument 'seed'"
+    ):
         stepped("Old", 1)
 
 
@@ -178,7 +198,9 @@ def diverging(num_envs: int, ends: bool) -> AsyncVectorEnv:
 @pytest.mark.parametrize("name", ["Diverging", "diverging"])
 def test_an_observation_may_be_nan_only_where_the_game_terminates(name: str) -> None:
     assert stepped(name, 3, ends=True).final_observations[1].tolist() == [[0.0], [0.0]]
-    with pytest.raises(EnvironmentFailed, match="env_step 2: the observation has the value nan, which is not a finite number"):
+    with pytest.raises(
+        EnvironmentFailed, match="env_step 2: the observation has the value nan, which is not a finite number"
+    ):
         stepped(name, 3, ends=False)
 
 
@@ -191,13 +213,23 @@ class Sloppy(Clock):
 @pytest.mark.parametrize(
     ("space", "observation", "words"),
     [
-        (spaces.Box(0, 255, (8, 8, 3), np.uint8), np.full((8, 8, 3), 0.5), "has the value 0.5 .float64., its space says uint8"),
-        (spaces.Box(0, 255, (8, 8, 3), np.uint8), np.zeros((3, 8, 8), np.uint8), r"has the shape \(3, 8, 8\), its space says \(8, 8, 3\)"),
+        (
+            spaces.Box(0, 255, (8, 8, 3), np.uint8),
+            np.full((8, 8, 3), 0.5),
+            "has the value 0.5 .float64., its space says uint8",
+        ),
+        (
+            spaces.Box(0, 255, (8, 8, 3), np.uint8),
+            np.zeros((3, 8, 8), np.uint8),
+            r"has the shape \(3, 8, 8\), its space says \(8, 8, 3\)",
+        ),
         (spaces.Box(-1.0, 1.0, (3,)), np.zeros(1), r"has the shape \(1,\), its space says \(3,\)"),
         (spaces.Dict(a=spaces.Discrete(2)), {"b": 1}, "it has the part 'a'"),
     ],
 )
-def test_an_observation_that_is_not_of_its_space_is_rejected(space: spaces.Space[Any], observation: Any, words: str) -> None:
+def test_an_observation_that_is_not_of_its_space_is_rejected(
+    space: spaces.Space[Any], observation: Any, words: str
+) -> None:
     with pytest.raises(UnsupportedEnvironment, match=f"the first reset: the observation .*{words}"):
         stepped("Sloppy", 1, space=space, observation=observation)
 

@@ -37,10 +37,14 @@ def steps(pool: Pool, count: int) -> list[Episode]:
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    def start(*faults: tuple[str, str], name: str = "Fragile", check: Callable[[], None] = lambda: None, **settings: Any) -> Pool:
+    def start(
+        *faults: tuple[str, str], name: str = "Fragile", check: Callable[[], None] = lambda: None, **settings: Any
+    ) -> Pool:
         args = settings.pop("args", {}) | ({"folder": str(tmp_path), "faults": list(faults)} if faults else {})
         instances = numbered_instances(0, 3, tmp_path / "instances")
-        return started(f"{HERE}:{name}", 3, [1, 2, 3], instances, Options(deterministic=True, check=check), args=args, **settings)
+        return started(
+            f"{HERE}:{name}", 3, [1, 2, 3], instances, Options(deterministic=True, check=check), args=args, **settings
+        )
 
     RELEASE.clear()
     yield start
@@ -63,7 +67,9 @@ def test_only_the_crashed_instance_is_replaced(start: Start, tmp_path: Path, wor
 
 @pytest.mark.parametrize("workers", PLACES)
 def test_the_replacement_has_the_curriculum_and_the_state_of_the_wrappers(start: Start, workers: int) -> None:
-    pool = start(("raise", "step 4"), ("raise", "create"), ("raise", "reset 1"), workers=workers, wrappers=[f"{HERE}:Counter"])
+    pool = start(
+        ("raise", "step 4"), ("raise", "create"), ("raise", "reset 1"), workers=workers, wrappers=[f"{HERE}:Counter"]
+    )
     pool.set_args({"level": Argument(7, 1)})
     steps(pool, 4)
     deadline = time.monotonic() + 30
@@ -103,7 +109,9 @@ def test_a_worker_that_dies_at_its_start_is_started_again(start: Start) -> None:
 def test_a_lost_worker_truncates_its_other_episodes_and_only_the_culprit_pays(
     start: Start, caplog: pytest.LogCaptureFixture, tmp_path: Path, fault: str, text: str
 ) -> None:
-    pool = start((fault, "step 3"), workers=2, crash_penalty=10.0, timeout_s=1.0)  # the second worker has the environments 1 and 2
+    pool = start(
+        (fault, "step 3"), workers=2, crash_penalty=10.0, timeout_s=1.0
+    )  # the second worker has the environments 1 and 2
     assert steps(pool, 3) == [Episode(1, -8.0, 3, crashed=True), Episode(2, 2.0, 2, crashed=True)]
     assert pool.row.valid.tolist() == [True, True, False]
     assert pool.row.terminated.tolist() == [False, True, False]
@@ -155,7 +163,9 @@ def test_a_close_that_hangs_is_given_up(start: Start, workers: int) -> None:
 
 
 @pytest.mark.parametrize("workers", PLACES)
-def test_the_programs_of_a_crashed_instance_end_even_in_a_session_of_their_own(start: Start, tmp_path: Path, workers: int) -> None:
+def test_the_programs_of_a_crashed_instance_end_even_in_a_session_of_their_own(
+    start: Start, tmp_path: Path, workers: int
+) -> None:
     pool = start(("raise", "step 1"), workers=workers, args={"program": True})
     with must_end(noted(tmp_path / "1.programs")):
         steps(pool, 1)

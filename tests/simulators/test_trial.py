@@ -91,7 +91,11 @@ class Counts(gymnasium.Env[Any, Any]):
 
     def __init__(self, shared: bool, noise: str) -> None:
         self.simulation = self.of_process if shared else {}
-        sources: dict[str, Any] = {"none": float, "unseeded": np.random.default_rng().random, "global": np.random.random}
+        sources: dict[str, Any] = {
+            "none": float,
+            "unseeded": np.random.default_rng().random,
+            "global": np.random.random,
+        }
         self.noise = sources[noise]
 
     def reset(self, *, seed: int | None = None, options: Any = None) -> Any:
@@ -100,7 +104,13 @@ class Counts(gymnasium.Env[Any, Any]):
 
     def step(self, action: Any) -> Any:
         self.simulation["time"] += 1
-        return np.array([self.simulation["time"], self.noise()], np.float32), 1.0, self.simulation["time"] >= 20, False, {}
+        return (
+            np.array([self.simulation["time"], self.noise()], np.float32),
+            1.0,
+            self.simulation["time"] >= 20,
+            False,
+            {},
+        )
 
 
 def vector(num_envs: int, extra: int = 0) -> gymnasium.vector.SyncVectorEnv:
@@ -128,7 +138,9 @@ def _in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"reset_s": 0.15, "length": 1000}, True),
     ],
 )
-def test_steps_are_slow_if_their_mean_with_resets_is(monkeypatch: pytest.MonkeyPatch, args: dict[str, float], slow: bool) -> None:
+def test_steps_are_slow_if_their_mean_with_resets_is(
+    monkeypatch: pytest.MonkeyPatch, args: dict[str, float], slow: bool
+) -> None:
     monkeypatch.setattr(trial, "STEPS", 50)
     assert try_environment(configure("Sleeps", args=args)).workers == (2 if slow else 0)
 
@@ -141,7 +153,9 @@ def test_a_simulator_that_crashes_gets_workers() -> None:
 
 
 @pytest.mark.parametrize("name", ["CartPole-v1", "Acrobot-v1", "pong"])
-def test_fast_environments_of_gymnasium_get_no_workers_and_start_no_process(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_fast_environments_of_gymnasium_get_no_workers_and_start_no_process(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
     monkeypatch.delattr("zpala.simulators.worker.ChildProcess")
     assert try_environment(EnvironmentConfig(id=name)).workers == 0
 
@@ -209,21 +223,29 @@ def test_a_vector_factory_must_obey_num_envs() -> None:
 def test_the_programs_of_a_simulator_end_with_the_trial(tmp_path: Path, workers: object) -> None:
     config = configure("leaves_program", args={"pid_file": str(tmp_path / "pid")}, workers=workers)
     assert try_environment(config).workers == 2
-    state = subprocess.run(["ps", "-o", "stat=", "-p", (tmp_path / "pid").read_text()], capture_output=True, text=True, check=False)
+    state = subprocess.run(
+        ["ps", "-o", "stat=", "-p", (tmp_path / "pid").read_text()], capture_output=True, text=True, check=False
+    )
     assert state.stdout.strip()[:1] in ("", "Z")
 
 
 @pytest.mark.parametrize(("num_envs", "free_gb", "workers"), [(8, 0, 8), (64, 3, 30), (1000, 100, 500)])
 @pytest.mark.usefixtures("_in_this_process")
-def test_memory_and_a_maximum_limit_the_workers(monkeypatch: pytest.MonkeyPatch, num_envs: int, free_gb: int, workers: int) -> None:
+def test_memory_and_a_maximum_limit_the_workers(
+    monkeypatch: pytest.MonkeyPatch, num_envs: int, free_gb: int, workers: int
+) -> None:
     monkeypatch.setattr(trial, "free_bytes", lambda: free_gb * 10**9)
     monkeypatch.setattr(trial, "SLOW_START_S", -1.0)
     assert try_environment(configure("Sleeps", num_envs=num_envs)).workers == workers
 
 
 @pytest.mark.parametrize("name", [f"{__name__}:Numbered", "Numbered-v0"])
-def test_a_class_gets_its_instance_beside_its_own_arguments(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, name: str) -> None:
-    monkeypatch.setitem(gymnasium.registry, "Numbered-v0", gymnasium.envs.registration.EnvSpec("Numbered-v0", f"{__name__}:Numbered"))
+def test_a_class_gets_its_instance_beside_its_own_arguments(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, name: str
+) -> None:
+    monkeypatch.setitem(
+        gymnasium.registry, "Numbered-v0", gymnasium.envs.registration.EnvSpec("Numbered-v0", f"{__name__}:Numbered")
+    )
     started(name, 2, instances=numbered_instances(256, 2, tmp_path), args={"instance": "la01"})
     written = {file.parent.name: file.read_text() for file in tmp_path.glob("*/identity")}
     assert written == {"256": "256 la01", "257": "257 la01"}

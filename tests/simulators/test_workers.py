@@ -64,7 +64,9 @@ class Complaining(Walk):
         return super().look()
 
 
-def test_a_warning_is_logged_once_for_all_workers(caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_warning_is_logged_once_for_all_workers(
+    caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
+) -> None:
     steps(f"{__name__}:Complaining", 3)
     assert caplog.messages == [f"{__name__}:Complaining: UserWarning: the map is out of date"]
     assert "out of date" not in capfd.readouterr().err

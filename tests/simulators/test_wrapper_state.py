@@ -74,7 +74,9 @@ class Remembers(gymnasium.Wrapper[Any, Any, Any, Any]):
         return self.env.step(action)
 
     def state_dict(self) -> Any:
-        return OrderedDict({"steps": self.steps, 3: (torch.ones(2), None), "random": 2**100, "large": np.array([np.inf, self.steps])})
+        return OrderedDict(
+            {"steps": self.steps, 3: (torch.ones(2), None), "random": 2**100, "large": np.array([np.inf, self.steps])}
+        )
 
     def load_state_dict(self, state: Any) -> None:
         assert state["random"] == 2**100
@@ -90,7 +92,10 @@ def step(pool: Pool, count: int) -> None:
 
 MAKING: dict[str, dict[str, Any]] = {
     "by name": {"env_id": "CartPole-v1", "wrappers": ["NormalizeReward", "gymnasium.wrappers:NormalizeObservation"]},
-    "own": {"env_id": "CartPole-v1", "wrappers": [f"{HERE}:Several", f"{HERE}:Remembers", f"{HERE}:Scaled", "TimeAwareObservation"]},
+    "own": {
+        "env_id": "CartPole-v1",
+        "wrappers": [f"{HERE}:Several", f"{HERE}:Remembers", f"{HERE}:Scaled", "TimeAwareObservation"],
+    },
     "in a factory": {"env_id": f"{HERE}:normalised"},
     "workers": {"env_id": f"{HERE}:normalised", "workers": 2},
     "vector environment": {"env_id": f"{HERE}:together"},
@@ -134,7 +139,9 @@ class Noise(gymnasium.Wrapper[Any, Any, Any, Any]):
 
 
 def test_settings_with_the_names_of_statistics_are_not_saved() -> None:
-    pool = started("CartPole-v1", 1, options=Options(deterministic=True), wrappers=[f"{HERE}:Noise", "TimeAwareObservation"])
+    pool = started(
+        "CartPole-v1", 1, options=Options(deterministic=True), wrappers=[f"{HERE}:Noise", "TimeAwareObservation"]
+    )
     step(pool, 3)
     assert pool.states() == []
 
@@ -165,7 +172,9 @@ def test_the_scale_of_rewards_is_that_of_all_steps() -> None:
     states: Any = []
     found: list[float] = []
     for _ in range(2):
-        pool = started("MountainCar-v0", 1, options=Options(states=states, deterministic=True), wrappers=["NormalizeReward"])
+        pool = started(
+            "MountainCar-v0", 1, options=Options(states=states, deterministic=True), wrappers=["NormalizeReward"]
+        )
         found.clear()
         for _ in range(30):
             pool.step(np.ones(1, np.int64))
@@ -181,7 +190,9 @@ class Unsaved(Remembers):
 
 
 def test_a_state_that_a_checkpoint_cannot_hold_is_rejected_at_the_start() -> None:
-    with pytest.raises(UnsupportedEnvironment, match=r"Unsaved\.state_dict\(\): TypeError: a checkpoint can't hold <object"):
+    with pytest.raises(
+        UnsupportedEnvironment, match=r"Unsaved\.state_dict\(\): TypeError: a checkpoint can't hold <object"
+    ):
         environment_spec("CartPole-v1", wrappers=[f"{HERE}:Unsaved"])
 
 
@@ -190,4 +201,6 @@ def test_statistics_of_another_shape_start_anew(caplog: pytest.LogCaptureFixture
     old.reset(seed=0)
     load_wrapper_state(new, read_wrapper_state(old))
     new.reset(seed=0)
-    assert "NormalizeObservation.obs_rms starts anew: its statistics had the shape (4,), and it needs (6,)" in caplog.text
+    assert (
+        "NormalizeObservation.obs_rms starts anew: its statistics had the shape (4,), and it needs (6,)" in caplog.text
+    )

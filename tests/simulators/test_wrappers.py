@@ -31,7 +31,11 @@ class Twice(gymnasium.Wrapper[Any, Any, Any, Any]):
 
 
 def test_arguments_are_literals() -> None:
-    assert parse_wrapper("FrameStackObservation(4, padding_type='zero')") == ("FrameStackObservation", [4], {"padding_type": "zero"})
+    assert parse_wrapper("FrameStackObservation(4, padding_type='zero')") == (
+        "FrameStackObservation",
+        [4],
+        {"padding_type": "zero"},
+    )
     assert parse_wrapper("a/b.py:Mine(sizes=[1, 2])") == ("a/b.py:Mine", [], {"sizes": [1, 2]})
 
 
@@ -66,7 +70,11 @@ def test_frames_are_stacked_as_by_hand() -> None:
 def test_reported_returns_are_those_of_the_environment_itself() -> None:
     """CartPole pays 1 per step, and its own time limit ends an episode of 9 steps."""
     pool = started(
-        "CartPole-v1", 2, seeds=[1, 2], args={"max_episode_steps": 9}, wrappers=["ClipReward(max_reward=0.5)", f"{__name__}:Twice"]
+        "CartPole-v1",
+        2,
+        seeds=[1, 2],
+        args={"max_episode_steps": 9},
+        wrappers=["ClipReward(max_reward=0.5)", f"{__name__}:Twice"],
     )
     rollout, ended = play(pool, 40, random_policy(pool.format.spec.actions))
     episodes = [episode for each in ended for episode in each]
@@ -109,7 +117,10 @@ def test_returns_are_finite_where_a_wrapper_limits_infinite_rewards() -> None:
 
 
 def test_wrappers_are_agreed_on_without_folders() -> None:
-    one, other = (environment_spec("Acrobot-v1", wrappers=[text]).agreement() for text in ("ClipReward( 0,1 )", "ClipReward(0, 1)"))
+    one, other = (
+        environment_spec("Acrobot-v1", wrappers=[text]).agreement()
+        for text in ("ClipReward( 0,1 )", "ClipReward(0, 1)")
+    )
     assert one == other
     assert one != environment_spec("Acrobot-v1").agreement()
 

@@ -21,7 +21,9 @@ FLOATS = 400_000
 def content(number: int) -> Content:
     """Every value of the checkpoint is its number, so that a mixture of two would show."""
     vector = np.full(FLOATS, number, dtype=np.float32)
-    return Content(model={"w": vector}, optimizer={"v": vector}, state={"report": {"time_s": float(number)}, "number": number})
+    return Content(
+        model={"w": vector}, optimizer={"v": vector}, state={"report": {"time_s": float(number)}, "number": number}
+    )
 
 
 def write_for_ever(node: Path, first: int) -> None:
@@ -66,7 +68,9 @@ def main() -> None:
         write_for_ever(given.write, given.first)
     with tempfile.TemporaryDirectory() as folder:
         interrupted = kill_while_writing(Path(folder), given.kills, random.Random(0))
-    print(f"{given.kills} kills, {interrupted} of them during a write: there was always a checkpoint that could be read")
+    print(
+        f"{given.kills} kills, {interrupted} of them during a write: there was always a checkpoint that could be read"
+    )
 
 
 if __name__ == "__main__":

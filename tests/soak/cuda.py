@@ -39,7 +39,9 @@ from tests.rl.tape import TapeRecorder
 from tests.soak import cuda_timings
 from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
 
-LIMIT_S = 180.0  # no part starts after this time; pong takes five minutes, because ALE creates its environments one by one
+LIMIT_S = (
+    180.0  # no part starts after this time; pong takes five minutes, because ALE creates its environments one by one
+)
 TOLERANCE = 1e-3  # largest relative distance between the parameters after eight updates
 EXCHANGE_BUDGET = 40_000
 EXCHANGE_LIMIT_S = 90.0
@@ -63,12 +65,18 @@ def graphs(device: torch.device) -> dict[str, Any]:
         distance, actions_differ = 0.0, 0
         for one, other in zip(learn(plain, given, device), learn(replaying, given, device), strict=True):
             actions_differ += int((one[0] != other[0]).sum()) if not one[0].is_floating_point() else 0
-            distance = max(distance, float(torch.linalg.vector_norm(one[2] - other[2]) / torch.linalg.vector_norm(one[2])))
+            distance = max(
+                distance, float(torch.linalg.vector_norm(one[2] - other[2]) / torch.linalg.vector_norm(one[2]))
+            )
         result[case] = {"distance": distance, "actions_differ": actions_differ, "recorded": dict(executor.recorded)}
         if set(executor.recorded) != expected or executor.refused:
-            raise CheckFailed(f"{case}: recorded {sorted(executor.recorded)}, refused {sorted(executor.refused)}, not {sorted(expected)}")
+            raise CheckFailed(
+                f"{case}: recorded {sorted(executor.recorded)}, refused {sorted(executor.refused)}, not {sorted(expected)}"
+            )
         if not distance <= (TOLERANCE if device.type == "cuda" else 0.0) or actions_differ:
-            raise CheckFailed(f"{case}: replaying is {distance:.2g} away from computing, {actions_differ} actions differ")
+            raise CheckFailed(
+                f"{case}: replaying is {distance:.2g} away from computing, {actions_differ} actions differ"
+            )
     return result
 
 
@@ -78,7 +86,10 @@ def exchange(device: torch.device) -> dict[str, Any]:
         try:
             hosts = processes.hosts(2)
             options = ("--total-env-steps", EXCHANGE_BUDGET, "--set", "gossip.max_staleness=64")
-            pair = [processes.node(hosts, "--name", f"n{i}", "--device", on, *options) for i, on in enumerate((device.type, "cpu"))]
+            pair = [
+                processes.node(hosts, "--name", f"n{i}", "--device", on, *options)
+                for i, on in enumerate((device.type, "cpu"))
+            ]
             statuses = [process.end(EXCHANGE_LIMIT_S) for process in pair]
             if statuses != [0, 0]:
                 raise CheckFailed(f"the nodes ended with {statuses}: {pair[0].text[-1500:]}\n{pair[1].text[-1500:]}")
@@ -102,13 +113,19 @@ CHECKS: dict[str, Part] = {"graphs": graphs, "exchange": exchange}
 TIMINGS: dict[str, Part] = {"overlap": cuda_timings.overlap, "compute": cuda_timings.compute, "pong": cuda_timings.pong}
 
 
-def play(device: torch.device, parts: dict[str, Part], limit_s: float, write: Callable[[dict[str, Any]], None]) -> dict[str, Any]:
+def play(
+    device: torch.device, parts: dict[str, Part], limit_s: float, write: Callable[[dict[str, Any]], None]
+) -> dict[str, Any]:
     """Runs the parts. Returns their results, with the names of ``failed`` and ``left_out`` parts.
 
     ``write`` receives the results so far after every part.
     """
     began = time.monotonic()
-    result: dict[str, Any] = {"device": _name(device), "torch": torch.__version__, "cores": len(os.sched_getaffinity(0))}
+    result: dict[str, Any] = {
+        "device": _name(device),
+        "torch": torch.__version__,
+        "cores": len(os.sched_getaffinity(0)),
+    }
     failed: dict[str, str] = {}
     left_out = list(parts)
     document: dict[str, Any] = {}
@@ -121,13 +138,25 @@ def play(device: torch.device, parts: dict[str, Part], limit_s: float, write: Ca
             result[name] = part(device)
         except Exception as error:  # the results of the other parts are still useful
             failed[name] = str(error) if isinstance(error, CheckFailed) else traceback.format_exc(limit=-4)
-        print(f"{name}: {'FAILED' if name in failed else 'done'} after {time.monotonic() - started:.1f} s", file=sys.stderr, flush=True)
+        print(
+            f"{name}: {'FAILED' if name in failed else 'done'} after {time.monotonic() - started:.1f} s",
+            file=sys.stderr,
+            flush=True,
+        )
         goals = {
-            f"{each}: {goal}": met for each in parts for goal, met in (result[each].get("goals", {}) if each in result else {}).items()
+            f"{each}: {goal}": met
+            for each in parts
+            for goal, met in (result[each].get("goals", {}) if each in result else {}).items()
         }
         missed = [goal for goal, met in goals.items() if not met]
         seconds = round(time.monotonic() - began, 1)
-        document = result | {"seconds": seconds, "failed": failed, "left_out": left_out, "goals": goals, "goals_missed": missed}
+        document = result | {
+            "seconds": seconds,
+            "failed": failed,
+            "left_out": left_out,
+            "goals": goals,
+            "goals_missed": missed,
+        }
         write(document)
     return document
 
@@ -158,7 +187,10 @@ def main() -> None:
     result = play(device, parts, options.limit, write)
     print(json.dumps(result, indent=2))
     if device.type == "cpu":
-        print("tests.soak.cuda: torch finds no CUDA device here, or was not to use it: the CPU has been checked.", file=sys.stderr)
+        print(
+            "tests.soak.cuda: torch finds no CUDA device here, or was not to use it: the CPU has been checked.",
+            file=sys.stderr,
+        )
     sys.exit(1 if result["failed"] else 2 if device.type == "cpu" else 0)
 
 

@@ -170,7 +170,9 @@ def pong(device: torch.device) -> dict[str, Any]:
 def _alone(num_envs: int) -> Iterator[Callable[[float], float]]:
     """Yields a function that steps the environments with random actions on all cores for N seconds, and returns the env_steps/s."""
     cores = len(os.sched_getaffinity(0))
-    environments = AtariVectorEnv("pong", num_envs, num_threads=cores, autoreset_mode=AutoresetMode.SAME_STEP, reward_clipping=False)
+    environments = AtariVectorEnv(
+        "pong", num_envs, num_threads=cores, autoreset_mode=AutoresetMode.SAME_STEP, reward_clipping=False
+    )
     actions = np.random.default_rng(1).integers(0, 6, (64, num_envs))
 
     def rate(seconds: float) -> float:

@@ -57,7 +57,9 @@ def check(processes: Processes, options: argparse.Namespace) -> dict[str, Any]:
         page = browser.new_page(viewport={"width": WIDTHS[1], "height": 900})
         bodies: dict[str, int] = {}
         page.on("requestfinished", lambda request: bodies.update({request.url: request.sizes()["responseBodySize"]}))
-        page.on("console", lambda message: problems.append(f"console: {message.text}") if message.type == "error" else None)
+        page.on(
+            "console", lambda message: problems.append(f"console: {message.text}") if message.type == "error" else None
+        )
         page.goto(address)
         page.locator("#charts canvas").nth(2).wait_for()
         strange = [url for url in bodies if not url.startswith((address, "data:"))]

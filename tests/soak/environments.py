@@ -24,18 +24,33 @@ from zpala.diagnostics.environment_check import examine
 # Each row has the arguments of pip install, the module to import, the value of --env, and other required options.
 ENVIRONMENTS = (
     ("gymnasium", "gymnasium", "Blackjack-v1", ""),
-    ("gymnasium", "ale_py", "gymnasium:make", "--env-arg id=ALE/Pong-v5 --env-arg obs_type=ram --set network.normalize_observations=true"),
+    (
+        "gymnasium",
+        "ale_py",
+        "gymnasium:make",
+        "--env-arg id=ALE/Pong-v5 --env-arg obs_type=ram --set network.normalize_observations=true",
+    ),
     ('"gymnasium[mujoco]" "mujoco<3.4"', "mujoco", "HalfCheetah-v5", ""),
     ("box2d pygame-ce", "Box2D", "LunarLander-v3", ""),
     ("box2d pygame-ce", "Box2D", "CarRacing-v3", ""),
     ("flappy-bird-gymnasium", "flappy_bird_gymnasium", "flappy_bird_gymnasium:FlappyBird-v0", ""),
     ("gym-anytrading", "gym_anytrading", "gym_anytrading:stocks-v0", "--set network.normalize_observations=true"),
-    ("gym-electric-motor", "gym_electric_motor", "gym_electric_motor:Finite-CC-PMSM-v0", "--set environment.max_episode_steps=1000"),
+    (
+        "gym-electric-motor",
+        "gym_electric_motor",
+        "gym_electric_motor:Finite-CC-PMSM-v0",
+        "--set environment.max_episode_steps=1000",
+    ),
     ("gym-invmgmt", "gym_invmgmt", "gym_invmgmt:GymInvMgmt/Serial-v0", "--set network.normalize_observations=true"),
     ("gym-pusht", "gym_pusht", "gym_pusht:gym_pusht/PushT-v0", "--set network.normalize_observations=true"),
     ("gym-sailing", "gym_sailing", "gym_sailing:SailboatDiscrete-v0", ""),
     ("gym-simplegrid", "gym_simplegrid", "gym_simplegrid:SimpleGrid-8x8-v0", ""),
-    ('gym gym-sokoban "setuptools<81"', "gym_sokoban", "examples/old_gym.py:make", "--env-arg id=gym_sokoban:Sokoban-small-v0"),
+    (
+        'gym gym-sokoban "setuptools<81"',
+        "gym_sokoban",
+        "examples/old_gym.py:make",
+        "--env-arg id=gym_sokoban:Sokoban-small-v0",
+    ),
     ("--no-deps gymnasium-2048", "gymnasium_2048", "gymnasium_2048:gymnasium_2048/TwentyFortyEight-v0", ""),
     ('gymnasium-robotics "mujoco<3.4"', "gymnasium_robotics", "gymnasium_robotics:FetchReach-v4", ""),
     ("gymnasium-robotics", "gymnasium_robotics", "gymnasium_robotics:PointMaze_UMaze-v3", ""),
@@ -54,7 +69,12 @@ ENVIRONMENTS = (
     ("--no-deps minatar", "minatar", "MinAtar/Breakout-v1", ""),
     ("minigrid", "minigrid", "minigrid:MiniGrid-DoorKey-5x5-v0", "--wrapper minigrid.wrappers:ImgObsWrapper"),
     ("miniworld", "miniworld", "miniworld:MiniWorld-Hallway-v0", ""),
-    ("mo-gymnasium", "mo_gymnasium", "mo_gymnasium:deep-sea-treasure-v0", "--wrapper mo_gymnasium.wrappers:LinearReward"),
+    (
+        "mo-gymnasium",
+        "mo_gymnasium",
+        "mo_gymnasium:deep-sea-treasure-v0",
+        "--wrapper mo_gymnasium.wrappers:LinearReward",
+    ),
     (
         "--no-deps neurogym loguru natsort pydantic-settings python-dotenv scipy tomlkit",
         "neurogym",
@@ -80,7 +100,12 @@ ENVIRONMENTS = (
     ("tetris-gymnasium", "tetris_gymnasium", "tetris_gymnasium.envs:tetris_gymnasium/Tetris", ""),
     ("vizdoom", "vizdoom", "vizdoom.gymnasium_wrapper:VizdoomBasic-v1", ""),
 )
-SHORT = {"environment.num_envs": 2, "environment.max_episode_steps": 100, "algorithm.num_steps": 16, "run.total_env_steps": 500}
+SHORT = {
+    "environment.num_envs": 2,
+    "environment.max_episode_steps": 100,
+    "algorithm.num_steps": 16,
+    "run.total_env_steps": 500,
+}
 
 
 def learn(name: str, options: str) -> None:
@@ -93,7 +118,9 @@ def learn(name: str, options: str) -> None:
         elif option in ("--workers", "--num-envs"):
             settings[f"environment.{option[2:].replace('-', '_')}"] = int(value)
         else:
-            settings.update([parse_assignment(value) if option == "--set" else parse_argument("environment.args", value)])
+            settings.update(
+                [parse_assignment(value) if option == "--set" else parse_argument("environment.args", value)]
+            )
     found = examine(load_config(None, settings, {}).environment, steps=200)
     if not found.usable:
         raise ValueError("\n".join(found.errors))

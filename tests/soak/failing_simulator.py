@@ -32,7 +32,9 @@ class FailingSimulator(gymnasium.Env[np.ndarray, np.int64]):
         self._cue = 0
         self._steps = 0
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[np.ndarray, dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[np.ndarray, dict[str, Any]]:
         super().reset(seed=seed)
         self._steps = 0
         return self._next_cue(), {}
@@ -60,5 +62,7 @@ class FailingSimulator(gymnasium.Env[np.ndarray, np.int64]):
             raise ConnectionError("the simulator has closed the connection")
         if fault == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # like native code, which no signal handler interrupts
+        signal.pthread_sigmask(
+            signal.SIG_BLOCK, signal.valid_signals()
+        )  # like native code, which no signal handler interrupts
         time.sleep(100_000)

@@ -101,12 +101,17 @@ class Play:
         self.cable = cable
         self.violations: list[str] = []
         hosts = folder / "hosts.txt"
-        hosts.write_text("".join(f"{name} {host.address}:{PORT}\n" for name, host in zip("ab", cable.hosts, strict=True)))
+        hosts.write_text(
+            "".join(f"{name} {host.address}:{PORT}\n" for name, host in zip("ab", cable.hosts, strict=True))
+        )
         settings = (f"network.hidden_sizes=[{hidden}, {hidden}]", f"run.log_interval_s={ROW_S}", "algorithm.lr=4e-3")
         options = ("--preset", "cartpole", "--insecure", "--run-dir", "run", "--total-env-steps", "1000000000")
         words = [word for setting in settings for word in ("--set", setting)]
         self.nodes = [
-            Node(self.processes("node", "--peers", hosts, *options, *words, command=(*host.command, *ZPALA)), folder / "run/nodes" / name)
+            Node(
+                self.processes("node", "--peers", hosts, *options, *words, command=(*host.command, *ZPALA)),
+                folder / "run/nodes" / name,
+            )
             for name, host in zip("ab", cable.hosts, strict=True)
         ]
 
@@ -140,7 +145,9 @@ class Play:
             before = [node.exchanges for node in self.nodes]
             self.hold(BUSY_S)
             result["exchanges"] = [node.exchanges - count for node, count in zip(self.nodes, before, strict=True)]
-            result["exchange_s"] = [round(node.row.get("gossip/exchange_ms_p50", math.nan) / 1000, 3) for node in self.nodes]
+            result["exchange_s"] = [
+                round(node.row.get("gossip/exchange_ms_p50", math.nan) / 1000, 3) for node in self.nodes
+            ]
             if min(result["exchange_s"]) < EXCHANGE_S:
                 self.violations.append(f"busy: an exchange takes {result['exchange_s']} s: the link is not busy")
         return result
@@ -154,7 +161,9 @@ class Play:
                 if count == 0:
                     self.violations.append("reset: there was no connection")
                 result["connections"].append(count)
-                healed.append(self._healed("reset", more=2))  # one exchange may be applied before the reset and reported after it
+                healed.append(
+                    self._healed("reset", more=2)
+                )  # one exchange may be applied before the reset and reported after it
             result["healed_s"] = healed
         return result
 
@@ -184,7 +193,9 @@ class Play:
         """Waits until both nodes have applied ``more`` further exchanges, and returns the seconds that this took."""
         began = time.monotonic()
         goals = [node.exchanges + more for node in self.nodes]
-        if not self.wait(lambda: all(node.exchanges >= goal for node, goal in zip(self.nodes, goals, strict=True)), 4 * HEALED_S):
+        if not self.wait(
+            lambda: all(node.exchanges >= goal for node, goal in zip(self.nodes, goals, strict=True)), 4 * HEALED_S
+        ):
             self.violations.append(f"{what}: no exchange within {4 * HEALED_S:g} s")
         took = time.monotonic() - began
         if took > HEALED_S:
@@ -235,17 +246,30 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mbit", type=int, default=100, help="link rate in Mbit/s, in each direction")
     parser.add_argument(
-        "--hidden", type=int, default=920, help="width of both hidden layers of both networks: 920 make 1.7 million parameters"
+        "--hidden",
+        type=int,
+        default=920,
+        help="width of both hidden layers of both networks: 920 make 1.7 million parameters",
     )
     parser.add_argument(
-        "--down", type=float, nargs="*", default=[20.0, 90.0], help="seconds with the cable unplugged, one outage after the other"
+        "--down",
+        type=float,
+        nargs="*",
+        default=[20.0, 90.0],
+        help="seconds with the cable unplugged, one outage after the other",
     )
-    parser.add_argument("--silent", type=float, nargs="*", default=[20.0, 90.0], help="like --down, but neither host gets an error")
+    parser.add_argument(
+        "--silent", type=float, nargs="*", default=[20.0, 90.0], help="like --down, but neither host gets an error"
+    )
     options = parser.parse_args()
     obstacle = namespaces.obstacle("tc", "ss")
     if obstacle is not None:
         sys.exit(f"tests.soak.links: {obstacle}")
-    with tempfile.TemporaryDirectory(prefix="zpala-soak-") as folder, namespaces.two_hosts() as cable, ExitStack() as stack:
+    with (
+        tempfile.TemporaryDirectory(prefix="zpala-soak-") as folder,
+        namespaces.two_hosts() as cable,
+        ExitStack() as stack,
+    ):
         for host in cable.hosts:
             stack.enter_context(cable.limited(host, 1_000_000 * options.mbit, burst_bytes=65_536))
         play = Play(Path(folder), cable, options.hidden)

@@ -52,7 +52,11 @@ def attend(run: Path, config: Config, options: argparse.Namespace, results: Any)
     """Joins the run, and reports when all other processes are live in it. Then it counts its operations on files."""
     delay_files(options.late)
     counts: Counter[str] = Counter()
-    sys.addaudithook(lambda event, arguments: counts.update([event]) if event in OPERATIONS and not isinstance(arguments[0], int) else None)
+    sys.addaudithook(
+        lambda event, arguments: (
+            counts.update([event]) if event in OPERATIONS and not isinstance(arguments[0], int) else None
+        )
+    )
     attendance = Attendance(run, config, {})
     hosts = attendance.hosts()
     connection = Connection(
@@ -79,13 +83,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, default=64)
     parser.add_argument("--late", type=float, default=0.0, help="seconds until a file becomes visible")
-    parser.add_argument("--dead-s", type=float, default=20.0, help="gossip.dead_s; two cores can't make 64 nodes' heartbeats at 5")
+    parser.add_argument(
+        "--dead-s", type=float, default=20.0, help="gossip.dead_s; two cores can't make 64 nodes' heartbeats at 5"
+    )
     options = parser.parse_args()
     config = load_config(None, {"node.listen": "127.0.0.1", "gossip.dead_s": options.dead_s}, {})
     context = multiprocessing.get_context("fork")
     results = context.Queue()
     with tempfile.TemporaryDirectory() as folder:
-        processes = [context.Process(target=attend, args=(Path(folder), config, options, results)) for _ in range(options.nodes)]
+        processes = [
+            context.Process(target=attend, args=(Path(folder), config, options, results)) for _ in range(options.nodes)
+        ]
         began = time.monotonic()
         try:
             for process in processes:
@@ -96,7 +104,9 @@ def main() -> None:
             for process in filter(lambda process: process.pid, processes):
                 process.kill()
                 process.join()
-    print(f"{options.nodes} processes in {len(set(runs))} run(s) knew each other {max(met_at) - started:.1f} s after the last start")
+    print(
+        f"{options.nodes} processes in {len(set(runs))} run(s) knew each other {max(met_at) - started:.1f} s after the last start"
+    )
     print(
         f"opened and renamed files per second: {sum(meeting) / (max(met_at) - began):.0f} until then, {sum(lasting) / COUNTED_S:.0f} later"
     )

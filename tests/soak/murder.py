@@ -102,7 +102,10 @@ class Soak:
         self.step_s = step_s
         self.settings = settings
         self.hosts = self.processes.hosts(nodes)
-        self.ports = {name: f":{address.rpartition(':')[2]}" for name, address in map(str.split, self.hosts.read_text().splitlines())}
+        self.ports = {
+            name: f":{address.rpartition(':')[2]}"
+            for name, address in map(str.split, self.hosts.read_text().splitlines())
+        }
         self.violations: list[str] = []
         self.faults: Counter[str] = Counter()
         self.lives: list[Life] = []
@@ -120,10 +123,23 @@ class Soak:
         self._numbers[name] += 1
         run = f"run{number}"
         # Each process gets an empty run directory. Without --resume auto, it would take that as the wish for a new run.
-        arguments = ("--name", name, "--run-dir", run, "--resume", "auto", "--total-env-steps", "1000000000", "--max-staleness", "64")
+        arguments = (
+            "--name",
+            name,
+            "--run-dir",
+            run,
+            "--resume",
+            "auto",
+            "--total-env-steps",
+            "1000000000",
+            "--max-staleness",
+            "64",
+        )
         node = ("node", "--peers", self.hosts, "--preset", "cartpole", *arguments, "--set", "run.log_interval_s=0.5")
         slow = (*REAL_TIME, "--env-arg", f"step_s={self.step_s}") if self.step_s else ()
-        process = self.processes(*node, "--set", "algorithm.lr=4e-3", *slow, *(f"--set={setting}" for setting in self.settings))
+        process = self.processes(
+            *node, "--set", "algorithm.lr=4e-3", *slow, *(f"--set={setting}" for setting in self.settings)
+        )
         life = Life(name, number, process, self.processes.folder / run / "nodes" / name, time.monotonic(), first)
         self.present[name] = life
         self.lives.append(life)
@@ -137,7 +153,23 @@ class Soak:
         self.faults[kind] += 1
         if kind == "disconnect":
             port = self.ports[life.name]
-            cut = ["ss", "-H", "-t", "-K", "state", "established", "(", "sport", "=", port, "or", "dport", "=", port, ")"]
+            cut = [
+                "ss",
+                "-H",
+                "-t",
+                "-K",
+                "state",
+                "established",
+                "(",
+                "sport",
+                "=",
+                port,
+                "or",
+                "dport",
+                "=",
+                port,
+                ")",
+            ]
             if not subprocess.run(cut, capture_output=True, check=True).stdout:
                 self.violations.append(f"{self.at()} {life.name} had no connections to cut")
             return True
@@ -149,7 +181,9 @@ class Soak:
         life.process.send(signal.SIGKILL if kind == "kill" else signal.SIGTERM)
         status = life.process.end(20.0)
         if status != (128 + signal.SIGKILL if kind == "kill" else ExitCode.STOPPED):
-            self.violations.append(f"{self.at()} {life.name} ended with {status} after {kind}: {life.process.text[-500:]}")
+            self.violations.append(
+                f"{self.at()} {life.name} ended with {status} after {kind}: {life.process.text[-500:]}"
+            )
         del self.present[life.name]
         self.due.append((time.monotonic() + self.rng.uniform(0.0, 3.0), "start", life.name))
         return True
@@ -194,7 +228,10 @@ class Soak:
                 if life.moved_at and not life.stopped:
                     life.longest_still_s = max(life.longest_still_s, now - life.moved_at)
                 life.env_steps, life.moved_at = row["env_steps"], now
-            life.mean_return, life.games = row.get("charts/episodic_return") or 0.0, row.get("charts/episodic_return_count") or 0
+            life.mean_return, life.games = (
+                row.get("charts/episodic_return") or 0.0,
+                row.get("charts/episodic_return_count") or 0,
+            )
             if "gossip/consensus_distance" in row:
                 life.distances.append(row["gossip/consensus_distance"])
             if "system/rss_mb" in row:
@@ -207,10 +244,14 @@ class Soak:
         if life.first or life.averaging_at is not None or life.stopped:
             return
         if life.adopted_at is not None and now - life.adopted_at > ADOPTED_TO_AVERAGING_S:
-            self.violations.append(f"{self.at()} {life.name} adopted {now - life.adopted_at:.1f} s ago and does not average")
+            self.violations.append(
+                f"{self.at()} {life.name} adopted {now - life.adopted_at:.1f} s ago and does not average"
+            )
             life.averaging_at = now
         elif now - life.started_at > START_TO_AVERAGING_S:
-            self.violations.append(f"{self.at()} {life.name} started {now - life.started_at:.1f} s ago and does not average")
+            self.violations.append(
+                f"{self.at()} {life.name} started {now - life.started_at:.1f} s ago and does not average"
+            )
             life.averaging_at = now
 
     def at(self) -> str:
@@ -232,7 +273,9 @@ class Soak:
 
     def play(self, minutes: float, faults: int, target_minutes: float) -> dict[str, Any]:
         start_s = max(60.0, 10.0 * len(self._numbers))
-        self.wait(lambda: all(life.averaging_at for life in self.present.values()), start_s, "everybody averages at the start")
+        self.wait(
+            lambda: all(life.averaging_at for life in self.present.values()), start_s, "everybody averages at the start"
+        )
         calm = self.count(lambda: self.wait_until(time.monotonic() + CALM_S)) if self.step_s else None
         env_steps, seconds = self.count(lambda: self.harm(minutes, faults))
         started = time.monotonic()
@@ -273,7 +316,9 @@ class Soak:
             self.look()
             if time.monotonic() >= next_at and self.fault():
                 done += 1
-                next_at = time.monotonic() + self.rng.uniform(0.2, 1.8) * (until - time.monotonic()) / (faults - done + 1)
+                next_at = time.monotonic() + self.rng.uniform(0.2, 1.8) * (until - time.monotonic()) / (
+                    faults - done + 1
+                )
             time.sleep(POLL_S)
         self.wait(lambda: not self.due and len(self.present) == len(self._numbers), 30.0, "everybody is back")
         self.wait(lambda: all(life.averaging_at for life in self.present.values()), 40.0, "everybody averages again")
@@ -296,7 +341,9 @@ class Soak:
             "asked": faults,
             "processes": len(self.lives),
             "longest_still_s": round(max(life.longest_still_s for life in self.lives), 2),
-            "start_to_averaging_s": _spread([life.averaging_at - life.started_at for life in back if life.averaging_at]),
+            "start_to_averaging_s": _spread(
+                [life.averaging_at - life.started_at for life in back if life.averaging_at]
+            ),
             "adopted_to_averaging_s": _spread(
                 [life.averaging_at - life.adopted_at for life in back if life.averaging_at and life.adopted_at]
             ),
@@ -338,7 +385,11 @@ def _slope(points: list[tuple[float, float]]) -> float | None:
 
 
 def _spread(values: list[float]) -> dict[str, float] | None:
-    return {"median": float(f"{median(values):.2g}"), "worst": float(f"{max(values):.2g}"), "count": len(values)} if values else None
+    return (
+        {"median": float(f"{median(values):.2g}"), "worst": float(f"{max(values):.2g}"), "count": len(values)}
+        if values
+        else None
+    )
 
 
 def main() -> None:
@@ -349,9 +400,18 @@ def main() -> None:
     parser.add_argument("--down", type=int, default=2, help="maximum number of nodes that are down at the same time")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--step-ms", type=float, default=0.0, help="how long a step of the environments takes")
-    parser.add_argument("--target-minutes", type=float, default=10.0, help="longest wait for the return after the faults; 0: don't check")
     parser.add_argument(
-        "--set", action="append", default=[], metavar="SECTION.FIELD=VALUE", help="a setting for all nodes, as in zpala node"
+        "--target-minutes",
+        type=float,
+        default=10.0,
+        help="longest wait for the return after the faults; 0: don't check",
+    )
+    parser.add_argument(
+        "--set",
+        action="append",
+        default=[],
+        metavar="SECTION.FIELD=VALUE",
+        help="a setting for all nodes, as in zpala node",
     )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="zpala-soak-") as folder:

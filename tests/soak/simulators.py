@@ -63,11 +63,22 @@ def memory_mb(pids: list[int]) -> int:
 def start_node(folder: Path, rank: int) -> subprocess.Popen[bytes]:
     simulator = Path(__file__).with_name("failing_simulator.py")
     command = [sys.executable, "-m", "zpala", "node", "--peers", "hosts.txt", "--name", f"n{rank}", "--run-dir", "run"]
-    command += ["--env", f"{simulator}:FailingSimulator", "--env-arg", f"folder={folder}", "--algorithm", "a2c", "--lr", "0.002"]
+    command += [
+        "--env",
+        f"{simulator}:FailingSimulator",
+        "--env-arg",
+        f"folder={folder}",
+        "--algorithm",
+        "a2c",
+        "--lr",
+        "0.002",
+    ]
     command += ["--num-envs", str(NUM_ENVS), "--workers", str(NUM_ENVS), "--total-env-steps", "1000000000"]
     command += ["--set", f"environment.timeout_s={TIMEOUT_S}", "--set", "run.log_interval_s=2"]
     with (folder / f"n{rank}.txt").open("wb") as output:
-        return subprocess.Popen(command, cwd=folder, stdout=output, stderr=output, env={**os.environ, VARIABLE: str(folder)})
+        return subprocess.Popen(
+            command, cwd=folder, stdout=output, stderr=output, env={**os.environ, VARIABLE: str(folder)}
+        )
 
 
 def last_row(folder: Path, rank: int) -> dict[str, Any]:
@@ -140,7 +151,8 @@ def main() -> int:
     checks = {
         "faults happened": bool(results["faults"]),
         "no node ended": not results["ended_early"],
-        "the nodes stopped in order": results["exit_statuses"] == [ExitCode.INTERRUPTED, ExitCode.STOPPED, -signal.SIGKILL],
+        "the nodes stopped in order": results["exit_statuses"]
+        == [ExitCode.INTERRUPTED, ExitCode.STOPPED, -signal.SIGKILL],
         "no process is left": not results["processes_left"],
         "the memory is level": results["memory_growth"] <= GROWTH_MAX,
         "the task is learned": all(value is not None and value >= TARGET for value in results["returns"]),

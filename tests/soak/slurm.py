@@ -39,8 +39,17 @@ TASK = (
 
 def newest_row(run: Path) -> dict[str, Any]:
     """Returns the row of metrics with the most env_steps of the cluster that has a return."""
-    rows = [row for file in run.glob("nodes/*/metrics.jsonl") for row in read_rows(file) if row.get("charts/cluster_return") is not None]
-    return max(rows, key=lambda row: row["cluster_env_steps"], default={"cluster_env_steps": 0, "charts/cluster_return": np.nan})
+    rows = [
+        row
+        for file in run.glob("nodes/*/metrics.jsonl")
+        for row in read_rows(file)
+        if row.get("charts/cluster_return") is not None
+    ]
+    return max(
+        rows,
+        key=lambda row: row["cluster_env_steps"],
+        default={"cluster_env_steps": 0, "charts/cluster_return": np.nan},
+    )
 
 
 def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, int, float]], dict[str, float]]:
@@ -70,7 +79,11 @@ def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, i
 
     rival = "sbatch -c 4 -o /dev/null --wrap 'sleep 60'"
     cluster.run(f"for _ in 1 2 3; do {rival}; done", user="eve")
-    print(cluster.run(f"zpala launch {TASK} --env-arg step_s={STEP_S} --seed {seed} --run-dir run -n 8 --slurm '-c 4 -t 3' --detach"))
+    print(
+        cluster.run(
+            f"zpala launch {TASK} --env-arg step_s={STEP_S} --seed {seed} --run-dir run -n 8 --slurm '-c 4 -t 3' --detach"
+        )
+    )
     cluster.run(f"for _ in 1 2; do {rival}; done", user="eve")
     at(0.15, "node killed", lambda name, machine: cluster.send(f"zpala node .* --name {name}$", signal.SIGKILL))
     at(0.35, "machine down", lose_machine)
@@ -82,7 +95,13 @@ def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, i
     print(f"no node ran for {pause_s:.0f} s")
     assert pause_s > 60
     outputs = "".join(file.read_text() for file in run.glob("slurm/*.out"))
-    events = ("starts the node", "goes back into the queue", "exit status 137", "DUE TO PREEMPTION", "DUE TO TIME LIMIT")
+    events = (
+        "starts the node",
+        "goes back into the queue",
+        "exit status 137",
+        "DUE TO PREEMPTION",
+        "DUE TO TIME LIMIT",
+    )
     print({event: len(re.findall(event, outputs)) for event in events})
     return samples, faults
 
@@ -90,7 +109,9 @@ def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, i
 def result(run: Path) -> dict[str, float]:
     """Returns the env_steps in a run's final model, its last return in training, and that of an evaluation."""
     states = [state for state in map(newest_state, run.glob("nodes/*")) if state]
-    evaluation = subprocess.check_output([sys.executable, "-m", "zpala", "eval", run, "--trust", "--json", "--env-arg", "step_s=0"])
+    evaluation = subprocess.check_output(
+        [sys.executable, "-m", "zpala", "eval", run, "--trust", "--json", "--env-arg", "step_s=0"]
+    )
     return {
         "env_steps": max(state["cluster_env_steps"] for state in states),
         "env_steps made": sum(int(np.maximum(np.diff([0, *steps]), 0).sum()) for steps in _own_env_steps(run)),
@@ -103,7 +124,9 @@ def _own_env_steps(run: Path) -> list[list[int]]:
     return [[row["env_steps"] for row in read_rows(file)] for file in run.glob("nodes/*/metrics.jsonl")]
 
 
-def draw(samples: list[tuple[float, int, float]], faults: dict[str, float], undisturbed: list[float], file: Path) -> None:
+def draw(
+    samples: list[tuple[float, int, float]], faults: dict[str, float], undisturbed: list[float], file: Path
+) -> None:
     from matplotlib.figure import Figure
 
     minutes, jobs, returns = zip(*samples, strict=True)
@@ -112,7 +135,9 @@ def draw(samples: list[tuple[float, int, float]], faults: dict[str, float], undi
     top.fill_between(minutes, jobs, step="post", alpha=0.6)
     top.set(ylabel="running jobs", yticks=range(5), ylim=(0, 5.2))
     bottom.plot(minutes, returns, label="this run")
-    bottom.axhspan(min(undisturbed), max(undisturbed), color="tab:green", alpha=0.35, label="end of three undisturbed runs")
+    bottom.axhspan(
+        min(undisturbed), max(undisturbed), color="tab:green", alpha=0.35, label="end of three undisturbed runs"
+    )
     bottom.set(xlabel="minutes after the command", ylabel="return (Reacher)")
     bottom.legend(loc="lower right")
     for fault, minute in faults.items():
@@ -125,7 +150,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seed", type=int, default=301)
     parser.add_argument("--picture", type=Path, default=Path("slurm.png"))
-    parser.add_argument("--undisturbed", type=float, nargs="+", default=[], help="final returns of an earlier comparison")
+    parser.add_argument(
+        "--undisturbed", type=float, nargs="+", default=[], help="final returns of an earlier comparison"
+    )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         with closing(SlurmCluster(requeue_s=120)) as cluster:

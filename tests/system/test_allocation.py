@@ -11,7 +11,13 @@ from zpala.system.memory import available_bytes
 
 def test_a_task_keeps_its_share_of_the_machine_and_hides_what_mpi_would_take_for_its_own() -> None:
     kept = {"SLURM_JOB_ID": "7", "SLURM_TMPDIR": "/scratch", "PMIX_MCA_gds": "hash"}
-    layout = {"SLURM_STEP_TASKS_PER_NODE": "2(x2),4", "SLURM_NODEID": "2", "SLURM_JOBID": "7", "SLURM_NODELIST": "m[1-3]", "PMI_RANK": "5"}
+    layout = {
+        "SLURM_STEP_TASKS_PER_NODE": "2(x2),4",
+        "SLURM_NODEID": "2",
+        "SLURM_JOBID": "7",
+        "SLURM_NODELIST": "m[1-3]",
+        "PMI_RANK": "5",
+    }
     environ = {**kept, **layout, "SLURM_CPUS_ON_NODE": "16", "SLURM_MEM_PER_NODE": "8000"}
     for _ in range(2):  # A launcher's nodes inherit its variables.
         hide_job_layout(environ)

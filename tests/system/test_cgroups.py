@@ -21,10 +21,34 @@ V1, V2 = "sys/fs/cgroup/cpu,cpuacct", "sys/fs/cgroup"
         ({f"{V2}/cpu.max": "50000 100000\n"}, 0.5, 1),
         ({f"{V2}/cpu.max": "350000 100000\n"}, 3.5, 3),
         ({f"{V2}/cpu.max": "6400000 100000\n"}, 64, 8),
-        ({"proc/self/cgroup": "0::/pod/job\n", f"{V2}/pod/job/cpu.max": "max 100000\n", f"{V2}/pod/cpu.max": "40000 20000\n"}, 2, 2),
-        ({"proc/self/cgroup": "0::/pod\n", f"{V2}/pod/cpu.max": "300000 100000\n", f"{V2}/cpu.max": "500000 100000\n"}, 3, 3),
+        (
+            {
+                "proc/self/cgroup": "0::/pod/job\n",
+                f"{V2}/pod/job/cpu.max": "max 100000\n",
+                f"{V2}/pod/cpu.max": "40000 20000\n",
+            },
+            2,
+            2,
+        ),
+        (
+            {
+                "proc/self/cgroup": "0::/pod\n",
+                f"{V2}/pod/cpu.max": "300000 100000\n",
+                f"{V2}/cpu.max": "500000 100000\n",
+            },
+            3,
+            3,
+        ),
         ({"sys/fs/cgroup/cpu/cpu.cfs_quota_us": "150000\n", "sys/fs/cgroup/cpu/cpu.cfs_period_us": "100000\n"}, 1.5, 1),
-        ({f"{V1}/cpu.cfs_quota_us": "-1\n", f"{V1}/cpu.cfs_period_us": "100000\n", "proc/self/cgroup": "3:cpu,cpuacct:/\n"}, None, 8),
+        (
+            {
+                f"{V1}/cpu.cfs_quota_us": "-1\n",
+                f"{V1}/cpu.cfs_period_us": "100000\n",
+                "proc/self/cgroup": "3:cpu,cpuacct:/\n",
+            },
+            None,
+            8,
+        ),
         (
             {
                 "proc/self/cgroup": "4:memory:/x\n3:cpu,cpuacct:/docker/5\n0::/\n",

@@ -36,7 +36,11 @@ def must_end(pids: Sequence[int]) -> Iterator[None]:
     try:
         assert not select.select(descriptors, [], [], 0.0)[0]
         yield
-        left = [pid for pid, descriptor in zip(pids, descriptors, strict=True) if not select.select([descriptor], [], [], LIMIT_S)[0]]
+        left = [
+            pid
+            for pid, descriptor in zip(pids, descriptors, strict=True)
+            if not select.select([descriptor], [], [], LIMIT_S)[0]
+        ]
         assert not left
     finally:
         for descriptor in descriptors:
@@ -44,11 +48,18 @@ def must_end(pids: Sequence[int]) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("start_method", get_args(StartMethod))
-def test_a_child_gets_streams_directory_and_variables(start_method: StartMethod, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_child_gets_streams_directory_and_variables(
+    start_method: StartMethod, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     preload_nodes()
     monkeypatch.setenv("ZPALA_LR", "0.1")
     monkeypatch.setenv("SET_AFTER_THE_SERVER_STARTED", "yes")
-    options: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "variables": {"LICENCE": "7"}, "cwd": tmp_path}
+    options: dict[str, Any] = {
+        "stdout": subprocess.PIPE,
+        "stderr": subprocess.PIPE,
+        "variables": {"LICENCE": "7"},
+        "cwd": tmp_path,
+    }
     with ChildProcess(child_functions.describe_process, start_method=start_method, **options) as child:
         cwd, environment, inherited_start_method = receive(child)
         assert child.wait(LIMIT_S) == 7
@@ -69,7 +80,10 @@ def test_close_ends_a_hanging_child_and_what_it_has_started() -> None:
 
 @pytest.mark.parametrize("start_method", get_args(StartMethod))
 def test_all_processes_end_when_the_parent_is_killed(start_method: StartMethod, tmp_path: Path) -> None:
-    with ChildProcess(child_functions.start_two_children, start_method, tmp_path / "checkpoint") as parent, must_end(receive(parent)):
+    with (
+        ChildProcess(child_functions.start_two_children, start_method, tmp_path / "checkpoint") as parent,
+        must_end(receive(parent)),
+    ):
         parent.send_signal(signal.SIGKILL)
     assert (tmp_path / "checkpoint").read_text() == "saved"
 
@@ -85,7 +99,9 @@ def test_a_worker_of_a_pool_starts_children() -> None:
         assert pool.apply_async(child_functions.status_of_a_child).get(LIMIT_S) == 7
 
 
-@pytest.mark.parametrize(("temporary_folder", "start_method"), [("x" * 100, "forkserver"), ("missing", "spawn")], ids=["long", "missing"])
+@pytest.mark.parametrize(
+    ("temporary_folder", "start_method"), [("x" * 100, "forkserver"), ("missing", "spawn")], ids=["long", "missing"]
+)
 def test_a_script_is_neither_run_again_nor_changed(tmp_path: Path, temporary_folder: str, start_method: str) -> None:
     """The script's working directory has a file that hides a module of Python, and its folder for temporary files is unusual."""
     long, working_directory = tmp_path / ("x" * 100), tmp_path / "work"
@@ -104,7 +120,9 @@ child = ChildProcess(describe_process, start_method=start_method, stdout=subproc
 print(start_method, child.wait(30))
 multiprocessing.set_start_method("fork")
 """)
-    ended = subprocess.run([sys.executable, tmp_path / "script.py"], capture_output=True, text=True, check=False, cwd=working_directory)
+    ended = subprocess.run(
+        [sys.executable, tmp_path / "script.py"], capture_output=True, text=True, check=False, cwd=working_directory
+    )
     assert (ended.returncode, ended.stdout) == (0, f"{start_method} 7\n"), ended.stderr
     assert not list(long.iterdir())
     assert not (working_directory / "marker").exists()

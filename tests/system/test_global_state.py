@@ -59,7 +59,9 @@ def learnt(name: str, given: EnvironmentSpec, network: dict[str, Any]) -> torch.
 
 
 @pytest.mark.parametrize("name", sorted(ALGORITHMS))
-@pytest.mark.parametrize("network", [{"normalize_observations": True}, {"core": "lstm", "core_size": 8}], ids=["normalized", "lstm"])
+@pytest.mark.parametrize(
+    "network", [{"normalize_observations": True}, {"core": "lstm", "core_size": 8}], ids=["normalized", "lstm"]
+)
 def test_the_default_dtype_changes_no_bit(name: str, network: dict[str, Any], request: pytest.FixtureRequest) -> None:
     if "core" in network and ALGORITHMS[name].HEADS == "action_values":
         network = {"dueling": True}
@@ -102,7 +104,9 @@ def test_a_constructor_changes_nothing_for_zpala(tmp_path: Path, monkeypatch: py
     assert settings() == before
 
 
-def test_a_module_finds_its_files_from_the_folder_that_it_changed_to(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_module_finds_its_files_from_the_folder_that_it_changed_to(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "level.txt").write_text("CartPole-v1")
     module = tmp_path / "level.py"
     module.write_text(

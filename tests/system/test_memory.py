@@ -21,7 +21,14 @@ TOTAL = available_bytes(Path("/nowhere"))
     [
         ({}, TOTAL),
         ({"proc/self/cgroup": "0::/a/b\n", "sys/fs/cgroup/a/b/memory.max": "max\n"}, TOTAL),
-        ({"proc/self/cgroup": "0::/a/b\n", "sys/fs/cgroup/a/b/memory.max": "max\n", "sys/fs/cgroup/a/memory.max": "3000\n"}, 3000),
+        (
+            {
+                "proc/self/cgroup": "0::/a/b\n",
+                "sys/fs/cgroup/a/b/memory.max": "max\n",
+                "sys/fs/cgroup/a/memory.max": "3000\n",
+            },
+            3000,
+        ),
         ({"proc/self/cgroup": "0::/\n", "sys/fs/cgroup/memory.max": "4000\n"}, 4000),
         (
             {
@@ -47,10 +54,13 @@ def test_a_process_that_grows_is_warned_of_once_and_then_is_too_big(
     monkeypatch.setattr(memory, "used_bytes", lambda: 10**6 * used.pop(0))
     limit = MemoryLimit(200, available=1)
     assert [limit.exceeded(look * POLL_INTERVAL_S) for look in range(5)] == [False, False, False, True, True]
-    assert caplog.messages == [
-        "this node's memory is 170 MB; its limit is 200 MB (node.max_memory_mb): above the limit it saves a checkpoint and stops",
-        "this node's memory is 201 MB; its limit is 200 MB (node.max_memory_mb)",  # nothing else is logged while environments start
-    ]
+    assert (
+        caplog.messages
+        == [
+            "this node's memory is 170 MB; its limit is 200 MB (node.max_memory_mb): above the limit it saves a checkpoint and stops",
+            "this node's memory is 201 MB; its limit is 200 MB (node.max_memory_mb)",  # nothing else is logged while environments start
+        ]
+    )
 
 
 @pytest.mark.parametrize(
@@ -88,7 +98,9 @@ def test_what_other_processes_use_is_not_free(tmp_path: Path, files: dict[str, s
     assert free_bytes(tmp_path) == expected
 
 
-def test_the_largest_nodes_stop_first_when_little_memory_is_free(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_largest_nodes_stop_first_when_little_memory_is_free(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     """Each of several nodes would stay below 90 % of the machine, while all together fill it."""
     stopped = []
     for free, used in itertools.product((10**9 + 1, 10**9 - 1, 299 * 10**6), (3 * 10**9, 300 * 10**6)):
@@ -96,7 +108,10 @@ def test_the_largest_nodes_stop_first_when_little_memory_is_free(monkeypatch: py
         monkeypatch.setattr(memory, "used_bytes", lambda used=used: used)
         stopped.append(MemoryLimit("auto", available=10**10).exceeded(0.0))
     assert stopped == [False, False, True, False, True, True]
-    assert "all processes leave 1000 MB free on this machine or in its control group: below 1000 MB it saves" in caplog.messages[0]
+    assert (
+        "all processes leave 1000 MB free on this machine or in its control group: below 1000 MB it saves"
+        in caplog.messages[0]
+    )
 
 
 def test_what_this_process_uses_is_seen() -> None:
@@ -135,7 +150,9 @@ def test_memory_that_was_freed_is_not_taken_from_the_system_again() -> None:
     # Page faults of the same twenty updates. The large block has 10,000 pages of 4 kB; where pages are larger there are fewer, in both.
     said = {}
     for mode in ("keep", "as it is"):
-        ran = subprocess.run([sys.executable, "-c", AGAIN, mode], capture_output=True, text=True, check=True, timeout=50)
+        ran = subprocess.run(
+            [sys.executable, "-c", AGAIN, mode], capture_output=True, text=True, check=True, timeout=50
+        )
         said[mode] = int(ran.stdout)
     assert said["keep"] < 50
     assert said["as it is"] > 20 * said["keep"]

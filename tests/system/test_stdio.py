@@ -19,7 +19,13 @@ separate_output()
 def run(code: str, stdout: int | IO[str] = subprocess.PIPE, **variables: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-c", PRELUDE + code]
     return subprocess.run(
-        command, env={**os.environ, **variables}, stdout=stdout, stderr=subprocess.PIPE, encoding="utf-8", timeout=30, check=False
+        command,
+        env={**os.environ, **variables},
+        stdout=stdout,
+        stderr=subprocess.PIPE,
+        encoding="utf-8",
+        timeout=30,
+        check=False,
     )
 
 

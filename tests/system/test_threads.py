@@ -60,8 +60,12 @@ def test_the_first_of_several_exceptions_is_kept(supervisor: Supervisor) -> None
         supervisor.raise_if_failed()
 
 
-@pytest.mark.parametrize(("raised", "exit_code"), [(RuntimeError("broken"), ExitCode.UNEXPECTED), (ConfigError("broken"), ExitCode.USAGE)])
-def test_a_failure_has_the_exit_status_of_its_exception(supervisor: Supervisor, raised: Exception, exit_code: ExitCode) -> None:
+@pytest.mark.parametrize(
+    ("raised", "exit_code"), [(RuntimeError("broken"), ExitCode.UNEXPECTED), (ConfigError("broken"), ExitCode.USAGE)]
+)
+def test_a_failure_has_the_exit_status_of_its_exception(
+    supervisor: Supervisor, raised: Exception, exit_code: ExitCode
+) -> None:
     def body(worker: Worker) -> None:
         worker.ready()
         raise raised

@@ -39,7 +39,10 @@ def write(path: Path, text: str) -> Path:
 def test_a_file_finds_its_neighbours_and_hides_no_installed_module(tmp_path: Path) -> None:
     """Both are called as modules of Python."""
     write(tmp_path / "mailbox.py", "LENGTH = 7")
-    write(tmp_path / "wave.py", "from mailbox import LENGTH\ndef late():\n    import late_rules\n    return late_rules.LENGTH")
+    write(
+        tmp_path / "wave.py",
+        "from mailbox import LENGTH\ndef late():\n    import late_rules\n    return late_rules.LENGTH",
+    )
     write(tmp_path / "late_rules.py", "LENGTH = 8")
     module = import_file(tmp_path / "wave.py")
     assert (module.LENGTH, module.late()) == (7, 8)
@@ -113,7 +116,14 @@ def test_text_of_a_windows_editor(tmp_path: Path, encoding: str) -> None:
 
 def test_the_import_of_a_script_ends_where_it_trains(tmp_path: Path) -> None:
     """A node imports the script for its function, and must not train itself. The arguments are those of the node."""
-    lines = ["import sys, zpala", "def make():", "    return sys.argv[1:]", "SEEN = sys.argv", "zpala.train(env=make)", "raise OSError"]
+    lines = [
+        "import sys, zpala",
+        "def make():",
+        "    return sys.argv[1:]",
+        "SEEN = sys.argv",
+        "zpala.train(env=make)",
+        "raise OSError",
+    ]
     module = import_file(write(tmp_path / "script.py", "\n".join(lines)))
     assert module.SEEN[0] == str(tmp_path / "script.py")
     assert callable(module.make)

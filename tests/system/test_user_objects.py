@@ -90,7 +90,9 @@ def test_the_script_is_stored_by_value_in_a_worker_of_multiprocessing(monkeypatc
     assert load(name)().level() == 1
 
 
-def test_a_module_that_trains_during_its_import_does_not_run_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_module_that_trains_during_its_import_does_not_run_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     naming = "from zpala.system.user_code.objects import name_of\nNAMES = [name_of(Game), name_of(lambda: Game())]"
     (tmp_path / "imported_experiment.py").write_text(NOTEBOOK + naming)
     monkeypatch.syspath_prepend(tmp_path)

@@ -44,14 +44,20 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-@pytest.mark.parametrize("name", ["{project}/entry.py:make", "{project}/sim/envs/grid.py:Grid('a:b')", "entry:make", "sim.rules:Rule"])
+@pytest.mark.parametrize(
+    "name", ["{project}/entry.py:make", "{project}/sim/envs/grid.py:Grid('a:b')", "entry:make", "sim.rules:Rule"]
+)
 def test_a_name_leads_to_all_files_that_it_imports(project: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if "{project}" not in name:
         monkeypatch.chdir(project)
-    assert source_files([name.format(project=project), "CartPole-v1", "a2c"]) == {file: project / file for file in PROJECT}
+    assert source_files([name.format(project=project), "CartPole-v1", "a2c"]) == {
+        file: project / file for file in PROJECT
+    }
 
 
-def test_a_package_on_the_path_is_the_users_unless_it_is_installed(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_package_on_the_path_is_the_users_unless_it_is_installed(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     installed = project / "site-packages"
     installed.mkdir()
     (installed / "library.py").touch()
@@ -71,7 +77,10 @@ def test_a_stored_object_leads_to_the_files_that_it_imports(project: Path) -> No
 def test_two_files_of_one_name_are_both_listed(project: Path) -> None:
     other = project / "spaced" / "maze.py"
     other.touch()
-    assert source_files([f"{project}/maze.py:Maze", f"{other}:Maze"]) == {"maze.py": project / "maze.py", "2/maze.py": other}
+    assert source_files([f"{project}/maze.py:Maze", f"{other}:Maze"]) == {
+        "maze.py": project / "maze.py",
+        "2/maze.py": other,
+    }
 
 
 def test_line_endings_do_not_change_a_checksum(tmp_path: Path) -> None:

@@ -9,7 +9,15 @@ import pytest
 from zpala.cluster.remote.messages import MESSAGE_MAX, PING, NodeView, encode, receive
 from zpala.system.stdio import printable
 
-VIEW = {"stage": "IDLE", "exit_code": None, "has_reason": False, "listens": False, "output": b"", "output_size": 0, "env_steps": None}
+VIEW = {
+    "stage": "IDLE",
+    "exit_code": None,
+    "has_reason": False,
+    "listens": False,
+    "output": b"",
+    "output_size": 0,
+    "env_steps": None,
+}
 
 
 @pytest.mark.parametrize(

@@ -83,7 +83,10 @@ def test_an_edit_is_shipped_although_size_and_time_are_the_same(node: RemoteNode
         node.call(type(None), "keep_shipped", digests=dict.fromkeys(names, file_digest(file)))
     with pytest.raises(Changed):
         copy(source, _RemoteFolder(node, Path()), {"files/a": Entry(1, 32 * "0")})
-    assert {path.name: path.read_text() for path in (there(node) / "files").iterdir()} == {"a": "2", "output": "of the simulator"}
+    assert {path.name: path.read_text() for path in (there(node) / "files").iterdir()} == {
+        "a": "2",
+        "output": "of the simulator",
+    }
 
     folder(original(node)).write(content(1), final=True)
     (there(node) / "files/a").write_text("changed by the simulator")
@@ -115,9 +118,15 @@ def test_a_bad_checkpoint_does_not_replace_a_good_one(node: RemoteNode, tmp_path
 
 @pytest.mark.parametrize(
     ("name", "entry"),
-    [("checkpoints/final/model.safetensors", Entry(1 << 60, 32 * "0")), ("run.json", Entry(10**9, 32 * "0")), ("run.json", Entry(1, ""))],
+    [
+        ("checkpoints/final/model.safetensors", Entry(1 << 60, 32 * "0")),
+        ("run.json", Entry(10**9, 32 * "0")),
+        ("run.json", Entry(1, "")),
+    ],
 )
-def test_a_machine_cannot_fill_the_disk_or_the_memory(node: RemoteNode, tmp_path: Path, name: str, entry: Entry) -> None:
+def test_a_machine_cannot_fill_the_disk_or_the_memory(
+    node: RemoteNode, tmp_path: Path, name: str, entry: Entry
+) -> None:
     view = node._view().model_copy(update={"files": {name: entry}})
     with pytest.raises(RunDirectoryError):
         node._mirror.fetch(lambda path: _RemoteFolder(node, Path(path)), view)

@@ -26,10 +26,19 @@ needs_ssh = pytest.mark.skipif(shutil.which("ssh") is None, reason="needs the pa
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 @needs_ssh
-def test_a_folder_is_shipped_without_runs_tools_loops_and_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_folder_is_shipped_without_runs_tools_loops_and_secrets(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     subprocess.run(["git", "init", "-q"], check=True)
-    for name in ("maps/crash.key", "runs/old/log.txt", "maps/.env", "venv/pyvenv.cfg", "maps/token.txt", "weather/rain.csv"):
+    for name in (
+        "maps/crash.key",
+        "runs/old/log.txt",
+        "maps/.env",
+        "venv/pyvenv.cfg",
+        "maps/token.txt",
+        "weather/rain.csv",
+    ):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("12345")
     (tmp_path / ".gitignore").write_text("token.txt\nweather/\n")
@@ -40,23 +49,38 @@ def test_a_folder_is_shipped_without_runs_tools_loops_and_secrets(tmp_path: Path
     assert list(data) == ["maps/crash.key", "maps/login.pub"]
     assert "2 file(s)" in line
     assert "weather, maps/login, maps/node.key and 1 more" in line
-    assert list(data_files([tmp_path / "weather", tmp_path / "maps/token.txt"])[0]) == ["weather/rain.csv", "maps/token.txt"]
+    assert list(data_files([tmp_path / "weather", tmp_path / "maps/token.txt"])[0]) == [
+        "weather/rain.csv",
+        "maps/token.txt",
+    ]
     with pytest.raises(ConfigError, match="--data"):
         data_files([tmp_path / "missing"])
 
 
-def test_the_settings_find_the_shipped_copies_of_the_recorded_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_settings_find_the_shipped_copies_of_the_recorded_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     own, library, prices = tmp_path / "work/mine.py", tmp_path / "editable/sim/core.py", tmp_path / "prices"
     own.parent.mkdir()
     for file in (own, prices, tmp_path / "line.edges"):
         file.write_text("edited since the start")
     callbacks = [f"{own}:Log('a.py:b')"]
-    config = load_config(None, {"run.callbacks": callbacks, "node.metrics_port": 9000, "gossip.topology": f"{tmp_path}/line.edges"}, {})
+    config = load_config(
+        None, {"run.callbacks": callbacks, "node.metrics_port": 9000, "gossip.topology": f"{tmp_path}/line.edges"}, {}
+    )
     sources = {
         "mine.py": SourceFile(path=str(own), checksum="", text="recorded"),
         "sim/core.py": SourceFile(path=str(library), checksum="", text=""),
     }
-    record = Record(task="", settings=config.values(), spaces={}, versions={}, sources=sources, objects={}, data=data_files([prices])[0])
+    record = Record(
+        task="",
+        settings=config.values(),
+        spaces={},
+        versions={},
+        sources=sources,
+        objects={},
+        data=data_files([prices])[0],
+    )
     plan = new_plan(tmp_path, remote=True)
     plan.set_hosts(parse_hosts("a:1\nb:1", "").hosts)
     plan.config = config.to_toml()
@@ -100,7 +124,9 @@ def test_a_run_can_be_moved_but_its_copy_does_not_get_its_nodes(tmp_path: Path) 
 
 @needs_ssh
 def test_a_name_that_only_ssh_knows_gets_its_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "config").write_text("Host Big.invalid localhost\n HostName 10.0.0.7\nHost tunnel.invalid\n HostName 127.0.0.1\n")
+    (tmp_path / "config").write_text(
+        "Host Big.invalid localhost\n HostName 10.0.0.7\nHost tunnel.invalid\n HostName 127.0.0.1\n"
+    )
     (tmp_path / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {tmp_path}/config "$@"\n')
     (tmp_path / "ssh").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))

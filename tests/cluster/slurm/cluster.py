@@ -87,7 +87,10 @@ class SlurmCluster:
         machines = {os.readlink(f"/proc/{file.read_text().strip()}/ns/pid") for file in self._folder.glob("*.init")}
         for process in sorted(psutil.process_iter(), key=lambda process: -process.pid):
             with suppress(psutil.Error, OSError):
-                if re.search(pattern, " ".join(process.cmdline())) and os.readlink(f"/proc/{process.pid}/ns/pid") in machines:
+                if (
+                    re.search(pattern, " ".join(process.cmdline()))
+                    and os.readlink(f"/proc/{process.pid}/ns/pid") in machines
+                ):
                     process.send_signal(number)
                     return
         raise AssertionError(f"no process has {pattern!r}")
@@ -99,4 +102,14 @@ class SlurmCluster:
 
     def _command(self, line: str, user: str, machine: str) -> list[str]:
         variables = f"unset XDG_STATE_HOME TMPDIR; PATH={Path(sys.executable).parent}:/usr/bin:/bin:/usr/sbin"
-        return ["bash", str(SCRIPT), str(self._folder), "on", machine, user, "bash", "-c", f"umask 002; {variables}; {line}"]
+        return [
+            "bash",
+            str(SCRIPT),
+            str(self._folder),
+            "on",
+            machine,
+            user,
+            "bash",
+            "-c",
+            f"umask 002; {variables}; {line}",
+        ]

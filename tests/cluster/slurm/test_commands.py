@@ -14,7 +14,9 @@ from zpala.errors import ConfigError
 
 @pytest.mark.parametrize(("status", "exit_code"), [("19200", 75), ("75:0", 75), ("4021", 0), ("9", 0)])
 def test_a_line_of_squeue_is_read_in_the_forms_of_all_versions(status: str, exit_code: int) -> None:
-    job = parse_job(f"12|FAILED|None|node1|0|{status}|N/A|2-01:00:05|3:07|/runs/a b/slurm/n3.sh|/out|".replace("|", "\t"))
+    job = parse_job(
+        f"12|FAILED|None|node1|0|{status}|N/A|2-01:00:05|3:07|/runs/a b/slurm/n3.sh|/out|".replace("|", "\t")
+    )
     assert job is not None
     assert (job.exit_code, job.limit_s, job.left_s, job.reason) == (exit_code, 49 * 3600 + 5, 187, "")
     assert (job.files[0], job.may_requeue, job.has_failed) == (Path("/runs/a b/slurm/n3.sh"), False, True)
@@ -39,7 +41,12 @@ def test_only_slurm_can_tell_a_cancelled_job_from_one_that_shall_come_back(
 
 
 def test_options_pass_unchanged_unless_the_jobs_could_not_be_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert sbatch_options("-A lab --comment='two words' --wait-all-nodes=1") == ["-A", "lab", "--comment=two words", "--wait-all-nodes=1"]
+    assert sbatch_options("-A lab --comment='two words' --wait-all-nodes=1") == [
+        "-A",
+        "lab",
+        "--comment=two words",
+        "--wait-all-nodes=1",
+    ]
     for text in ("--array=1-3", "-a1-3", "-M other", "--wrap x", "-p 'open"):
         with pytest.raises(ConfigError, match="--slurm"):
             sbatch_options(text)

@@ -17,7 +17,11 @@ from zpala.errors import ExitCode
 from zpala.runs.checkpoints import newest_state
 
 OBSTACLE = obstacle()
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE))]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE)),
+]
 
 ENVIRONMENT = """
 import os, pathlib, signal, time
@@ -70,10 +74,16 @@ def test_a_run_outlives_its_jobs_and_belongs_to_its_owner(cluster: SlurmCluster)
     cluster.run(f"{launch} -n 3 --detach")
     (cluster.home / "helper.py").write_text("raise SystemExit('the edited code runs')")
     wait_for_line(run / "nodes/n1/metrics.jsonl", '"gossip/averaged": ?1')
-    wait_until(lambda: re.search(r"n1 +running +\d+ +node[12] .* 1/1 peers\s+n2 +queued \(\w+", cluster.run("zpala status runs/a")))
+    wait_until(
+        lambda: re.search(
+            r"n1 +running +\d+ +node[12] .* 1/1 peers\s+n2 +queued \(\w+", cluster.run("zpala status runs/a")
+        )
+    )
 
     # Another member of the group can read the run, but neither joins nor stops it.
-    assert "belongs to another user" in cluster.run("zpala node --peers dir:runs/a", user="eve", status=ExitCode.SECURITY)
+    assert "belongs to another user" in cluster.run(
+        "zpala node --peers dir:runs/a", user="eve", status=ExitCode.SECURITY
+    )
     assert "refused" in cluster.run("zpala stop runs/a", user="eve", status=ExitCode.NETWORK)
     assert cluster.run("find runs/a/ -writable", user="eve") == ""
     assert [state for _, state, _ in cluster.jobs().values()].count("RUNNING") == 2
@@ -133,9 +143,15 @@ def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster
     launch = f"zpala launch {SMALL} --total-env-steps 400 -n 1 --seeds 1,3 --slurm ''"
     cluster.run(f"{launch} --detach")
     assert cluster.jobs().keys() == {"s1-n0", "s3-n0"}
-    assert re.findall(r"^runs/.*__(s\d)__", cluster.run("zpala status env.py runs/* || true"), re.MULTILINE) == ["s1", "s3"]
+    assert re.findall(r"^runs/.*__(s\d)__", cluster.run("zpala status env.py runs/* || true"), re.MULTILINE) == [
+        "s1",
+        "s3",
+    ]
     runs = cluster.run(launch).rpartition("zpala plot ")[2].split()[:2]
-    assert sorted(path.name for path in (cluster.home / "runs").iterdir()) == [*(Path(run).name for run in runs), "latest"]
+    assert sorted(path.name for path in (cluster.home / "runs").iterdir()) == [
+        *(Path(run).name for run in runs),
+        "latest",
+    ]
     assert "None was submitted" in cluster.run(f"{launch} --seeds 4 --dry-run")
     assert re.search("s4__.* is left out", cluster.run("zpala plot runs/*"))
     first, second, both = json.loads(cluster.run("zpala eval runs/* --episodes 2 --json 2>/dev/null"))["scores"]
@@ -145,7 +161,9 @@ def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster
 
 def test_refusals_leave_nothing_behind_and_failures_are_not_requeued_forever(cluster: SlurmCluster) -> None:
     (cluster.home / "bin").mkdir()
-    (cluster.home / "bin/sbatch").write_text('#!/bin/bash\n[[ $* == *n4.sh ]] && set -- -p none "$@"\nexec /usr/bin/sbatch "$@"\n')
+    (cluster.home / "bin/sbatch").write_text(
+        '#!/bin/bash\n[[ $* == *n4.sh ]] && set -- -p none "$@"\nexec /usr/bin/sbatch "$@"\n'
+    )
     (cluster.home / "bin/sbatch").chmod(0o755)
     refused = cluster.run("PATH=$PWD/bin:$PATH zpala launch -n 8 --slurm ''", status=ExitCode.USAGE)
     assert re.search("refused the job of n4.*invalid partition specified: none", refused, re.DOTALL)
@@ -163,7 +181,9 @@ def test_refusals_leave_nothing_behind_and_failures_are_not_requeued_forever(clu
 
 
 def test_a_job_leaves_a_machine_on_which_its_node_cannot_start(cluster: SlurmCluster) -> None:
-    cluster.run(f"zpala launch {SMALL} --env-arg dies=[node1] -n 2 --run-dir runs/a --slurm '-c 4 -x node[3-4]' --detach")
+    cluster.run(
+        f"zpala launch {SMALL} --env-arg dies=[node1] -n 2 --run-dir runs/a --slurm '-c 4 -x node[3-4]' --detach"
+    )
     name = wait_until(lambda: next((name for name, job in cluster.jobs().items() if job[2] == "node1"), None))
     wait_for_line(cluster.home / f"runs/a/slurm/{name[3:]}.out", "leaves node1 for another machine")
     wait_until(lambda: cluster.run(f"squeue --noheader --name zpala-{name} --format %T,%x") == "PENDING,node[1,3-4]\n")

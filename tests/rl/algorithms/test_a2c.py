@@ -24,7 +24,9 @@ def spec(shape: tuple[int, ...] = (3,), dtype: str = "float32", num_actions: int
     return EnvironmentSpec("test", shape, np.dtype(dtype), Discrete(num_actions), 1, False, "test")
 
 
-def algorithm(given: EnvironmentSpec, settings: A2CSettings, hidden: tuple[int, ...] = (16,), activation: str = "tanh") -> A2C:
+def algorithm(
+    given: EnvironmentSpec, settings: A2CSettings, hidden: tuple[int, ...] = (16,), activation: str = "tanh"
+) -> A2C:
     network = build_network(given, "auto", hidden, "relu" if activation == "relu" else "tanh", False, 1)
     flat = FlatParameters(network)
     return A2C(network, flat, build_optimizer(OptimizerSettings(), flat.numel), settings, seed=5)
@@ -137,7 +139,9 @@ class Constant:
     """Makes every value of a network ``value`` and every logit 0, whatever is observed."""
 
     def __init__(self, agent: A2C, value: float) -> None:
-        tensors: dict[str, Tensor] = {name: torch.zeros_like(tensor) for name, tensor in agent.flat.named_parameters().items()}
+        tensors: dict[str, Tensor] = {
+            name: torch.zeros_like(tensor) for name, tensor in agent.flat.named_parameters().items()
+        }
         tensors["value.bias"].fill_(value)
         agent.flat.load(tensors)
 
@@ -244,7 +248,10 @@ def test_evaluation_takes_the_best_action_or_a_sample() -> None:
     assert set(agent.choose(observations, begins, None).tolist()) == {1}
     shares = (
         torch.bincount(
-            agent.choose(observations, torch.ones(len(observations), dtype=torch.bool), torch.Generator().manual_seed(4)), minlength=3
+            agent.choose(
+                observations, torch.ones(len(observations), dtype=torch.bool), torch.Generator().manual_seed(4)
+            ),
+            minlength=3,
         )
         / 20_000
     )
@@ -268,7 +275,9 @@ def test_the_local_state_is_the_random_stream() -> None:
 
 def test_updates_equal_a_slow_reference() -> None:
     """Three updates of noise: plain autograd on copies of the tensors, one loop per environment, torch's own RMSprop and clipping."""
-    agent = algorithm(spec(), A2CSettings(gamma=0.9, entropy_coefficient=0.02, value_coefficient=0.4, max_grad_norm=0.3))
+    agent = algorithm(
+        spec(), A2CSettings(gamma=0.9, entropy_coefficient=0.02, value_coefficient=0.4, max_grad_norm=0.3)
+    )
     slow = build_network(spec(), "auto", (16,), "tanh", False, 1)
     optimizer = torch.optim.RMSprop(slow.parameters(), lr=1e-2, alpha=0.99, eps=1e-5)
     for seed in range(3):

@@ -53,7 +53,14 @@ def build(name: str, environments: Pool, normalize: bool = False, /, **overrides
     values: dict[str, object] = {"algorithm.name": name, **OVERRIDES.get(name, {}), **overrides}
     config: Config = load_config(None, values, {})
     network = build_network(
-        environments.format.spec, "auto", (32,), "tanh", False, 1, heads=ALGORITHMS[name].HEADS, normalize_observations=normalize
+        environments.format.spec,
+        "auto",
+        (32,),
+        "tanh",
+        False,
+        1,
+        heads=ALGORITHMS[name].HEADS,
+        normalize_observations=normalize,
     )
     flat = FlatParameters(network)
     optimizer = build_optimizer(OptimizerSettings(name="adam"), flat.numel)
@@ -71,7 +78,9 @@ def learn(agent: Algorithm, environments: Pool, updates: int, steps: int = 8, lr
         for t in range(steps):
             for start, stop in ((0, count // 2), (count // 2, count)):
                 rollout.set_actions(t, start, stop, agent.act(rollout, t, start, stop))
-            returns += [game.return_ for game in environments.step(rollout.action(t, 0, count), rollout.row(t, 0, count))]
+            returns += [
+                game.return_ for game in environments.step(rollout.action(t, 0, count), rollout.row(t, 0, count))
+            ]
         assert learn_from(agent, rollout, lr, update / updates).finite
         assert_views(agent.network, agent.flat)
         rollout.carry()
@@ -82,7 +91,9 @@ def test_the_help_names_all_algorithms() -> None:
     assert f"{', '.join(ALGORITHMS)}, or your own" in str(AlgorithmSettings.model_fields["name"].description)
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.slow) if name == "sac" else name for name in NAMES])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.slow) if name == "sac" else name for name in NAMES]
+)
 def test_a_guessing_game_is_solved_in_seconds(name: str) -> None:
     """Random play gets 8/3 of 8 points."""
     environments = environments_for(name, GUESS, 8)
@@ -197,7 +208,9 @@ def test_a_checkpoint_of_a_gpu_can_be_loaded_on_a_cpu(name: str) -> None:
     """The state of a CUDA generator has 16 bytes, that of the CPU's has 5056."""
     agent = build(name, environments_for(name, GUESS, 4))
     before = {state: tensor.clone() for state, tensor in agent.local_state().items()}
-    streams = {state: torch.zeros(16, dtype=torch.uint8) for state, tensor in before.items() if tensor.dtype is torch.uint8}
+    streams = {
+        state: torch.zeros(16, dtype=torch.uint8) for state, tensor in before.items() if tensor.dtype is torch.uint8
+    }
     assert streams
     agent.load_local_state({**before, **streams})
     assert all(torch.equal(tensor, before[state]) for state, tensor in agent.local_state().items())

@@ -83,7 +83,9 @@ def follow(rollouts: list[Rollout], index: int, constants: DQNSettings) -> Follo
         (True, True, "huber", True, 8),
     ],
 )
-def test_the_gradient_is_that_of_a_slow_reference(double: bool, prioritized: bool, loss: str, clip: bool, n_steps: int) -> None:
+def test_the_gradient_is_that_of_a_slow_reference(
+    double: bool, prioritized: bool, loss: str, clip: bool, n_steps: int
+) -> None:
     """One optimiser step of many: the same batch, drawn with a copy of the random stream, transition by transition."""
     constants = DQNSettings(
         gamma=0.9,
@@ -201,8 +203,12 @@ def test_steps_run_while_environments_step_and_more_of_them_if_there_is_time() -
     assert steps_of(0.0, 24) == (6, 0)  # the extra steps before don't replace later ones
 
 
-@pytest.mark.parametrize(("time_left", "lines"), [(0.0, 1), (1e9, 0), (None, 0)], ids=["no spare time", "enough", "deterministic"])
-def test_too_little_spare_time_is_logged_once(time_left: float | None, lines: int, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    ("time_left", "lines"), [(0.0, 1), (1e9, 0), (None, 0)], ids=["no spare time", "enough", "deterministic"]
+)
+def test_too_little_spare_time_is_logged_once(
+    time_left: float | None, lines: int, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = q_agent(DQN, DQNSettings(learning_starts=100, train_frequency=24.0, min_train_frequency=8.0, capacity=1000))
     caplog.set_level("INFO", "zpala")
     rollout = None
@@ -217,9 +223,13 @@ def test_too_little_spare_time_is_logged_once(time_left: float | None, lines: in
 
 
 @pytest.mark.parametrize(("affordable", "steps", "batch_size"), [(99, 12, 16), (7, 7, 32), (3, 3, 64)])
-def test_one_of_four_nodes_divides_the_batch_as_far_as_it_has_time_for_more_steps(affordable: int, steps: int, batch_size: int) -> None:
+def test_one_of_four_nodes_divides_the_batch_as_far_as_it_has_time_for_more_steps(
+    affordable: int, steps: int, batch_size: int
+) -> None:
     """One node alone would make 3 optimiser steps per rollout of 24 env_steps. The environments leave time for ``affordable``."""
-    settings = DQNSettings(learning_starts=4 * 48, train_frequency=24.0, min_train_frequency=8.0, batch_size=64, capacity=1000)
+    settings = DQNSettings(
+        learning_starts=4 * 48, train_frequency=24.0, min_train_frequency=8.0, batch_size=64, capacity=1000
+    )
     agent = q_agent(DQN, settings)
     agent.nodes = 4
     rollout = None
@@ -227,7 +237,9 @@ def test_one_of_four_nodes_divides_the_batch_as_far_as_it_has_time_for_more_step
     for seed in range(14):
         rollout = going_on(agent, rollout, seed)
         rollout.valid.fill_(True)
-        assert agent.learn_meanwhile(24, 1e-3, 0.0, lambda: 1e9 if agent.optimizer.steps < made[-1] + affordable else 0.0)
+        assert agent.learn_meanwhile(
+            24, 1e-3, 0.0, lambda: 1e9 if agent.optimizer.steps < made[-1] + affordable else 0.0
+        )
         assert agent.update(rollout, 1e-3, 0.0).finite
         made.append(agent.optimizer.steps)
     assert made[:3] == [0, 0, 1], "learning starts after a quarter of learning_starts"
@@ -253,7 +265,12 @@ def test_epsilon_is_one_number_that_falls() -> None:
 
 
 def test_a_bad_batch_ends_the_update() -> None:
-    agent = q_agent(DQN, DQNSettings(learning_starts=0, train_frequency=1.0, capacity=1000, batch_size=1, prioritized=True, loss="squared"))
+    agent = q_agent(
+        DQN,
+        DQNSettings(
+            learning_starts=0, train_frequency=1.0, capacity=1000, batch_size=1, prioritized=True, loss="squared"
+        ),
+    )
     rollout = filled(agent, 2)
     steps, parameters = agent.optimizer.steps, agent.flat.parameters.clone()
     rollout = going_on(agent, rollout, 9)
@@ -294,7 +311,9 @@ def test_another_state_is_adopted_the_replay_stays() -> None:
 
 
 def test_random_streams_and_target_continue_from_the_local_state() -> None:
-    first, second = (q_agent(DQN, DQNSettings(learning_starts=0, capacity=1000, target_update_steps=3), seed=seed) for seed in (5, 6))
+    first, second = (
+        q_agent(DQN, DQNSettings(learning_starts=0, capacity=1000, target_update_steps=3), seed=seed) for seed in (5, 6)
+    )
     last = filled(first)
     second.flat.parameters.copy_(first.flat.parameters)
     for name, vector in second.optimizer.state.items():
@@ -315,7 +334,9 @@ def test_a_replay_buffer_that_is_too_large_is_rejected_with_a_capacity_that_fits
     pong = EnvironmentSpec("ALE/Pong-v5", (4, 84, 84), np.dtype(np.uint8), Discrete(6), 4, True, "pong")
     settings = DQNSettings(capacity=1_000_000, prioritized=prioritized)
     DQN.check_memory(settings, pong, 8, 10_000_000_000)
-    with pytest.raises(ConfigError, match=re.escape("algorithm.capacity = 1,000,000 env_steps of ALE/Pong-v5 need 7.")) as refused:
+    with pytest.raises(
+        ConfigError, match=re.escape("algorithm.capacity = 1,000,000 env_steps of ALE/Pong-v5 need 7.")
+    ) as refused:
         DQN.check_memory(settings, pong, 8, 2_000_000_000)
     fits = int(re.findall(r"Use at most about ([\d,]+)", str(refused.value))[0].replace(",", ""))
     alpha = 0.6 if prioritized else 0.0

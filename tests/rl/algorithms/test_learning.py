@@ -60,7 +60,9 @@ def test_several_choices(kind: type[PolicyGradient], settings: Any) -> None:
 @pytest.mark.parametrize("squash", [False, True])
 @pytest.mark.parametrize(("kind", "settings"), KINDS)
 def test_continuous_actions(kind: type[PolicyGradient], settings: Any, squash: bool) -> None:
-    agent, environments = agent_for(kind, settings.model_copy(update={"entropy_coefficient": 0.0}), "Aim", squash_actions=squash)
+    agent, environments = agent_for(
+        kind, settings.model_copy(update={"entropy_coefficient": 0.0}), "Aim", squash_actions=squash
+    )
     returns = learn(agent, environments, 250, lr=1e-2)
     assert np.mean(returns[:16]) < 2.7
     assert np.mean(returns[-64:]) > 5.0
@@ -69,7 +71,9 @@ def test_continuous_actions(kind: type[PolicyGradient], settings: Any, squash: b
 
 
 def test_observations_of_several_parts() -> None:
-    agent, environments = agent_for(PPO, KINDS[1][1].model_copy(update={"epochs": 8}), "Parts", normalize_observations=True)
+    agent, environments = agent_for(
+        PPO, KINDS[1][1].model_copy(update={"epochs": 8}), "Parts", normalize_observations=True
+    )
     assert agent.network.describe() == "normalized nips_cnn+mlp 1-16-32-288-256 relu, 260-32 tanh, policy 3+2, value 1"
     returns = learn(agent, environments, 50, lr=1e-3)
     assert np.mean(returns[:16]) < 5.0
@@ -127,7 +131,9 @@ class _Chain:
 
 @pytest.mark.parametrize("double", [False, True])
 def test_one_step_learning_finds_the_values_of_a_known_game(double: bool) -> None:
-    constants = NStepQSettings(gamma=_Chain.GAMMA, double=double, loss="squared", max_grad_norm=1e9, target_update_steps=5)
+    constants = NStepQSettings(
+        gamma=_Chain.GAMMA, double=double, loss="squared", max_grad_norm=1e9, target_update_steps=5
+    )
     given = spec((4,), num_actions=2)
     agent = q_agent(NStepQ, constants, small_network(given), optimizer="adam")
     rollout = Rollout(given, 1, 16, extra=agent.per_step())

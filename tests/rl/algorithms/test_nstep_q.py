@@ -27,10 +27,14 @@ def test_hand_worked_losses() -> None:
 
 
 @pytest.mark.parametrize("truncations", [True, False])
-@pytest.mark.parametrize(("double", "loss", "clip"), [(False, "huber", False), (True, "huber", True), (True, "squared", False)])
+@pytest.mark.parametrize(
+    ("double", "loss", "clip"), [(False, "huber", False), (True, "huber", True), (True, "squared", False)]
+)
 def test_the_gradient_is_that_of_a_slow_reference(double: bool, loss: str, clip: bool, truncations: bool) -> None:
     """The third update, when network and target differ: every step alone, its return summed forwards until the game or the rollout ends."""
-    constants = NStepQSettings(gamma=0.9, double=double, loss=loss, clip_rewards=clip, max_grad_norm=1e9, target_update_steps=2)
+    constants = NStepQSettings(
+        gamma=0.9, double=double, loss=loss, clip_rewards=clip, max_grad_norm=1e9, target_update_steps=2
+    )
     agent = q_agent(NStepQ, constants, optimizer="adam")
     targets = [copy.deepcopy(agent.network)]
     for update in range(3):
@@ -155,14 +159,19 @@ def test_greedy_and_sampled_choices() -> None:
     best = agent.network(observations).argmax(-1)
     assert torch.equal(agent.choose(observations, torch.zeros(4000, dtype=torch.bool), None), best)
     share = (
-        (agent.choose(observations, torch.zeros(4000, dtype=torch.bool), torch.Generator().manual_seed(1)) != best).float().mean().item()
+        (agent.choose(observations, torch.zeros(4000, dtype=torch.bool), torch.Generator().manual_seed(1)) != best)
+        .float()
+        .mean()
+        .item()
     )
     assert share == pytest.approx(0.05 * 3 / 4, abs=0.012)
 
 
 def test_it_continues_from_its_local_state() -> None:
     """Another instance with the parameters, the optimiser's state and the local state of the first does the same from then on."""
-    first, second = (q_agent(NStepQ, NStepQSettings(target_update_steps=2, epsilon=(1.0, 0.1)), seed=seed) for seed in (5, 5))
+    first, second = (
+        q_agent(NStepQ, NStepQSettings(target_update_steps=2, epsilon=(1.0, 0.1)), seed=seed) for seed in (5, 5)
+    )
     for update in range(3):
         first.update(noisy_rollout(first, 5, 4, FOUR, seed=update), 1e-2, 0.5)
     second.flat.parameters.copy_(first.flat.parameters)

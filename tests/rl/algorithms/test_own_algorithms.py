@@ -119,7 +119,11 @@ def test_an_unknown_name_is_answered_with_the_list_and_the_closest() -> None:
     ("text", "name", "words"),
     [
         (None, "absent.py:Mine", ("absent.py", "not found")),
-        (None, "absent_module:Mine", ("module 'absent_module' not found", "PYTHONPATH", "path/to/absent_module.py:Mine")),
+        (
+            None,
+            "absent_module:Mine",
+            ("module 'absent_module' not found", "PYTHONPATH", "path/to/absent_module.py:Mine"),
+        ),
         (GOOD, "mine.py:Mien", ("has no class 'Mien'", "its algorithms are Mine, Other")),
         ("x = 1\n", "mine.py:Mine", ("has no class 'Mine'", "it has no subclass")),
         (GOOD, "mine.py:NoAlgorithm", ("not a subclass of Algorithm", "class NoAlgorithm(Algorithm)")),
@@ -161,7 +165,9 @@ def test_a_corrected_file_is_imported_again(tmp_path: Path) -> None:
 def fill(folder: Path, text: str, **values: object) -> Any:
     """The settings in a run of the algorithm ``Mine`` of ``text``."""
     name = f"{write(folder, text)}:Mine"
-    return load_config(None, {"algorithm.name": name, **{f"algorithm.{field}": value for field, value in values.items()}}, {}).algorithm
+    return load_config(
+        None, {"algorithm.name": name, **{f"algorithm.{field}": value for field, value in values.items()}}, {}
+    ).algorithm
 
 
 def test_a_subclass_inherits_settings_and_may_change_and_add_some(tmp_path: Path) -> None:
@@ -170,7 +176,9 @@ def test_a_subclass_inherits_settings_and_may_change_and_add_some(tmp_path: Path
     inherited = PPOSettings(epochs=2).model_dump(exclude={"name", "lr"})
     assert settings.model_dump(include=set(inherited)) == inherited
     assert fill(tmp_path, GOOD, lr=[0.1, 0]).lr == (0.1, 0.0), "only the default has changed, not the type"
-    with pytest.raises(ConfigError, match=r"algorithm\.lr = -1 is not allowed: the start must exceed 0.*\(Learning rate"):
+    with pytest.raises(
+        ConfigError, match=r"algorithm\.lr = -1 is not allowed: the start must exceed 0.*\(Learning rate"
+    ):
         fill(tmp_path, GOOD, lr=-1)
 
 
@@ -178,7 +186,10 @@ def test_a_subclass_inherits_settings_and_may_change_and_add_some(tmp_path: Path
     ("values", "words"),
     [
         ({}, "algorithm.depth has no default: set it, or give it a default in Settings"),
-        ({"depht": 3}, "--set algorithm.depht: unknown field 'depht' in [algorithm] of mine.py:Mine. Did you mean depth?"),
+        (
+            {"depht": 3},
+            "--set algorithm.depht: unknown field 'depht' in [algorithm] of mine.py:Mine. Did you mean depth?",
+        ),
         ({"epochs": 3, "depth": 2}, "unknown field 'epochs' in [algorithm] of mine.py:Mine. It is a setting of ppo."),
         ({"depth": "deep"}, "--set algorithm.depth: algorithm.depth = 'deep' is not allowed: expected an integer"),
         ({"depth": 1.5}, "algorithm.depth = 1.5 is not allowed: expected an integer"),
@@ -186,7 +197,9 @@ def test_a_subclass_inherits_settings_and_may_change_and_add_some(tmp_path: Path
         ({"depth": 0}, "--set algorithm.depth: [algorithm] depth must be at least 1"),
     ],
 )
-def test_settings_that_are_unknown_missing_or_wrong_are_rejected(values: dict[str, object], words: str, tmp_path: Path) -> None:
+def test_settings_that_are_unknown_missing_or_wrong_are_rejected(
+    values: dict[str, object], words: str, tmp_path: Path
+) -> None:
     assert fill(tmp_path, NEEDS, depth=2).num_steps == 7
     with pytest.raises(ConfigError) as caught:
         fill(tmp_path, NEEDS, **values)
@@ -202,7 +215,9 @@ def test_settings_that_are_unknown_missing_or_wrong_are_rejected(values: dict[st
         ("float", 1, 1.0),
     ],
 )
-def test_settings_may_be_of_any_type_and_survive_the_run_file(hint: str, given: object, value: object, tmp_path: Path) -> None:
+def test_settings_may_be_of_any_type_and_survive_the_run_file(
+    hint: str, given: object, value: object, tmp_path: Path
+) -> None:
     text = f"""
 from enum import Enum
 from pathlib import Path
@@ -224,7 +239,10 @@ class Mine(A2C):
 
 def test_a_type_that_cannot_be_written_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"algorithm\.name: .* for <class 'torch\.device'>"):
-        fill(tmp_path, NEEDS.replace("depth: int", "depth: torch.device").replace("from pydantic", "import torch\nfrom pydantic"))
+        fill(
+            tmp_path,
+            NEEDS.replace("depth: int", "depth: torch.device").replace("from pydantic", "import torch\nfrom pydantic"),
+        )
 
 
 def test_the_example_resumes_with_its_random_numbers() -> None:

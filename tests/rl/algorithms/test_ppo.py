@@ -29,7 +29,9 @@ def test_the_clipped_objective_equals_a_slow_reference() -> None:
     logits = torch.randn(200, 3, generator=generator)
     values, old_values, returns = torch.randn(3, 200, generator=generator).unbind(0)
     actions = torch.randint(3, (200,), generator=generator)
-    old = torch.log_softmax(logits + 0.4 * torch.randn(200, 3, generator=generator), -1).gather(-1, actions[:, None])[:, 0]
+    old = torch.log_softmax(logits + 0.4 * torch.randn(200, 3, generator=generator), -1).gather(-1, actions[:, None])[
+        :, 0
+    ]
     found = ppo_loss(
         categorical(logits, actions),
         values,
@@ -93,7 +95,13 @@ def test_beyond_the_range_there_is_no_gradient() -> None:
 @pytest.mark.parametrize(("gae_lambda", "normalize"), [(1.0, False), (0.9, False), (0.9, True)])
 def test_the_first_gradient_is_that_of_a2c(gae_lambda: float, normalize: bool) -> None:
     """One epoch of one minibatch, the whole rollout: every ratio is 1."""
-    same = {"gamma": 0.9, "gae_lambda": gae_lambda, "normalize_advantage": normalize, "max_grad_norm": 0.1, "clip_rewards": True}
+    same = {
+        "gamma": 0.9,
+        "gae_lambda": gae_lambda,
+        "normalize_advantage": normalize,
+        "max_grad_norm": 0.1,
+        "clip_rewards": True,
+    }
     same["entropy_coefficient"] = 0.01
     ppo = agent_of(PPO, PPOSettings(**same, epochs=1, minibatch_size=10**6))
     a2c = agent_of(A2C, A2CSettings(**same))
@@ -117,7 +125,9 @@ def test_a_single_advantage_is_not_normalised_to_nothing() -> None:
         assert agent.update(rollout, 1e-3, 0.0).named["policy_loss"] != 0.0
 
 
-@pytest.mark.parametrize(("size", "minibatches", "padded"), [(1000, 1, 30), (30, 1, 30), (12, 2, 15), (7, 4, 8), (1, 28, 1)])
+@pytest.mark.parametrize(
+    ("size", "minibatches", "padded"), [(1000, 1, 30), (30, 1, 30), (12, 2, 15), (7, 4, 8), (1, 28, 1)]
+)
 def test_every_valid_step_is_used_once_per_epoch(size: int, minibatches: int, padded: int) -> None:
     """28 valid steps of 30 in nearly equal parts, padded as if there were 30; the reset steps are in none."""
     agent = agent_of(PPO, PPOSettings(epochs=2, minibatch_size=size, normalize_advantage=False), optimizer="adam")
@@ -162,7 +172,9 @@ def test_nothing_valid_changes_nothing() -> None:
 def test_an_update_ends_when_the_policy_has_gone_far() -> None:
     steps = []
     for target_kl in (None, 1e-3):
-        agent = agent_of(PPO, PPOSettings(epochs=20, minibatch_size=1000, target_kl=target_kl, clip_range=10.0), optimizer="adam")
+        agent = agent_of(
+            PPO, PPOSettings(epochs=20, minibatch_size=1000, target_kl=target_kl, clip_range=10.0), optimizer="adam"
+        )
         statistics = agent.update(noisy_rollout(agent, 10, 8), 1e-2, 0.0)
         steps.append(agent.optimizer.steps)
         assert statistics.named["minibatches"] == agent.optimizer.steps
@@ -206,7 +218,13 @@ def test_one_bad_minibatch_of_many_ends_the_update() -> None:
 def test_the_critic_has_its_own_learning_rate_and_the_deviation_follows_the_state(core: str) -> None:
     """The first step of Adam moves each parameter by its learning rate, whatever the gradient."""
     given = replace(spec(), actions=Box((-1.0, -1.0), (1.0, 1.0)))
-    options: dict[str, Any] = {"core": core, "core_size": 4, "separate_critic": True, "log_std_init": -0.7, "state_dependent_std": True}
+    options: dict[str, Any] = {
+        "core": core,
+        "core_size": 4,
+        "separate_critic": True,
+        "log_std_init": -0.7,
+        "state_dependent_std": True,
+    }
     network = build_network(given, "auto", (16,), "tanh", False, 1, **options)
     flat = FlatParameters(network)
     optimizer = build_optimizer(OptimizerSettings(name="adam", epsilon=1e-12), flat.numel)

@@ -21,7 +21,9 @@ from zpala.rl.spec import EnvironmentSpec
 
 LOW, HIGH = (-1.0, 0.0), (3.0, 10.0)
 SPEC = EnvironmentSpec("test", (3,), np.dtype(np.float32), Box(LOW, HIGH), 1, False, "test")
-SETTINGS = SACSettings(gamma=0.9, max_grad_norm=1e9, learning_starts=0, train_frequency=6.0, batch_size=40, capacity=1000)
+SETTINGS = SACSettings(
+    gamma=0.9, max_grad_norm=1e9, learning_starts=0, train_frequency=6.0, batch_size=40, capacity=1000
+)
 DROQ = {"critic_dropout": 0.2, "policy_delay": 3, "policy_value": "mean", "initial_temperature": 0.3}
 
 
@@ -41,7 +43,13 @@ def agent_of(seed: int = 5, name: str = "mlp", *, droq: bool = False, optimizer:
     network = build_network(SPEC, name, (16, 12), "relu", False, 3, heads="twin_critics", critic_layer_norm=droq)
     flat = FlatParameters(network)
     settings = SETTINGS.model_copy(update=DROQ) if droq else SETTINGS
-    return SAC(network, flat, build_optimizer(OptimizerSettings(name=optimizer), flat.numel, "cpu", flat.learning), settings, seed=seed)
+    return SAC(
+        network,
+        flat,
+        build_optimizer(OptimizerSettings(name=optimizer), flat.numel, "cpu", flat.learning),
+        settings,
+        seed=seed,
+    )
 
 
 def going_on(agent: SAC, before: Rollout | None, seed: int) -> Rollout:
@@ -75,7 +83,9 @@ def slow_values(network: TwinCritics, observation: Tensor, action: Tensor, dropo
     for k in range(2):
         x = observation
         if f"trunks.{k}.0.module.layer.weight" in parameters:
-            x = (parameters[f"trunks.{k}.0.module.layer.weight"] @ x + parameters[f"trunks.{k}.0.module.layer.bias"]).tanh()
+            x = (
+                parameters[f"trunks.{k}.0.module.layer.weight"] @ x + parameters[f"trunks.{k}.0.module.layer.bias"]
+            ).tanh()
         x = torch.cat([x, action])
         for layer, units in enumerate((slice(0, 16), slice(16, 28))):
             x = x @ parameters[f"mlp.hidden.{layer}.weight"][k] + parameters[f"mlp.hidden.{layer}.bias"][k, 0]
@@ -103,7 +113,9 @@ def test_the_gradient_is_that_of_a_slow_reference(name: str, variant: str) -> No
     batch = agent.replay.sample(40, stream)
     noise = torch.empty(2, 40, 2).normal_(generator=stream)
     masks = DropoutMasks(0.2, 40, 28, agent.device)
-    target_masks, critic_masks, actor_masks = ([None] * 40 if variant == "sac" else masks.draw(40, stream).unbind(1) for _ in range(3))
+    target_masks, critic_masks, actor_masks = (
+        [None] * 40 if variant == "sac" else masks.draw(40, stream).unbind(1) for _ in range(3)
+    )
     critics, actor, heat = (copy.deepcopy(agent.network) for _ in range(3))
     temperature = agent.network.log_temperature.detach().exp()
     middle, half = (torch.tensor(HIGH) + torch.tensor(LOW)) / 2, (torch.tensor(HIGH) - torch.tensor(LOW)) / 2
@@ -126,10 +138,19 @@ def test_the_gradient_is_that_of_a_slow_reference(name: str, variant: str) -> No
         first, second = slow_values(agent.network, seen, action, actor_masks[i])
         value = min(first, second) if variant == "sac" else (first + second) / 2
         actor_loss = temperature * log_probability - value
-        losses.append((0.5 * (values - total).square().sum(), actor_loss, -heat.log_temperature * (log_probability.detach() - len(LOW))))
+        losses.append(
+            (
+                0.5 * (values - total).square().sum(),
+                actor_loss,
+                -heat.log_temperature * (log_probability.detach() - len(LOW)),
+            )
+        )
     expected: dict[str, Any] = {}
     for network, loss, prefixes in zip(
-        (critics, actor, heat), zip(*losses, strict=True), (("critics",), ("trunk", "policy"), ("log_temperature",)), strict=True
+        (critics, actor, heat),
+        zip(*losses, strict=True),
+        (("critics",), ("trunk", "policy"), ("log_temperature",)),
+        strict=True,
     ):
         torch.stack([each.squeeze() for each in loss]).mean().backward()  # type: ignore[no-untyped-call]
         expected |= {name: each.grad for name, each in network.named_parameters() if name.startswith(prefixes)}
@@ -236,7 +257,9 @@ def test_random_streams_and_target_continue_from_the_local_state(droq: bool) -> 
 def test_critics_see_images_and_actions(parts: bool) -> None:
     image, numbers = np.dtype(np.uint8), np.dtype(np.float32)
     packed = (ObservationPart("ear", (2,), numbers, 0), ObservationPart("eye", (1, 36, 36), image, 8)) if parts else ()
-    given = EnvironmentSpec("test", (8 + 36 * 36,) if parts else (1, 36, 36), image, Box(LOW, HIGH), 1, False, "test", packed)
+    given = EnvironmentSpec(
+        "test", (8 + 36 * 36,) if parts else (1, 36, 36), image, Box(LOW, HIGH), 1, False, "test", packed
+    )
     network = build_network(given, "auto", (16,), "relu", False, 3, heads="twin_critics")
     observation = torch.zeros((3, *given.observation_shape), dtype=torch.uint8)
     observation[:2, ..., 8:] = 200

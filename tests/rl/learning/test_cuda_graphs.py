@@ -93,7 +93,13 @@ CASES: dict[str, Case] = {
         {"name": "impala_resnet"},
         A2C_FUNCTIONS,
     ),
-    "nstep_q": (NStepQ, NStepQSettings(target_update_steps=3), spec(), {}, {"NStepQ._act", "NStepQ._bootstrap", "NStepQ._gradient"}),
+    "nstep_q": (
+        NStepQ,
+        NStepQSettings(target_update_steps=3),
+        spec(),
+        {},
+        {"NStepQ._act", "NStepQ._bootstrap", "NStepQ._gradient"},
+    ),
     "dqn": (
         DQN,
         DQNSettings(capacity=600, learning_starts=30, batch_size=8, prioritized=True, target_update_steps=5),
@@ -101,7 +107,13 @@ CASES: dict[str, Case] = {
         {"dueling": True},
         {"DQN._act", "DQN._gradient"},
     ),
-    "sac": (SAC, SACSettings(capacity=600, learning_starts=30, batch_size=8, train_frequency=4.0), BOX, {}, {"SAC._act", "SAC._gradient"}),
+    "sac": (
+        SAC,
+        SACSettings(capacity=600, learning_starts=30, batch_size=8, train_frequency=4.0),
+        BOX,
+        {},
+        {"SAC._act", "SAC._gradient"},
+    ),
 }
 
 
@@ -143,7 +155,9 @@ class Slab:
             tensor.normal_(generator=self._generator)
 
 
-def learn(agent: Algorithm, given: EnvironmentSpec, device: torch.device, updates: int = UPDATES) -> Iterator[tuple[Tensor, ...]]:
+def learn(
+    agent: Algorithm, given: EnvironmentSpec, device: torch.device, updates: int = UPDATES
+) -> Iterator[tuple[Tensor, ...]]:
     """Some updates; of every one actions, gradients, parameters, target (if any) and statistics."""
     columns = Slab(agent, given, device)
     rollout = columns.rollout
@@ -163,7 +177,14 @@ def learn(agent: Algorithm, given: EnvironmentSpec, device: torch.device, update
         local = [tensor.clone() for name, tensor in agent.local_state().items() if name == "target"]
         extra = [tensor.clone() for tensor in rollout.extra.values()]
         named = torch.tensor(list(statistics.named.values()))
-        yield rollout.actions.clone(), agent.flat.gradients.clone(), agent.flat.parameters.clone(), named, *local, *extra
+        yield (
+            rollout.actions.clone(),
+            agent.flat.gradients.clone(),
+            agent.flat.parameters.clone(),
+            named,
+            *local,
+            *extra,
+        )
 
 
 @pytest.mark.cuda
@@ -243,7 +264,11 @@ def test_another_shape_and_an_empty_place_are_other_recordings(graphs: Graphs) -
     counting = Counting()
     total = 0.0
     for number in range(WARM_UP_RUNS + 3):
-        for inputs in (Pair(torch.ones(2), None), Pair(torch.ones(3), None), Pair(torch.ones(3), torch.full((1,), float(number)))):
+        for inputs in (
+            Pair(torch.ones(2), None),
+            Pair(torch.ones(3), None),
+            Pair(torch.ones(3), torch.full((1,), float(number))),
+        ):
             total += float(inputs.x.sum())
             wanted = total if inputs.y is None else total + number
             assert graphs.run(counting.add, inputs, {}).item() == wanted
@@ -271,7 +296,9 @@ def test_a_fixed_tensor_that_moved_is_not_read_at_its_old_place(graphs: Graphs) 
         assert graphs.run(counting.read, Pair(torch.ones(2), None), {"offset": second}).tolist() == [6.0, 6.0]
 
 
-def test_what_cannot_be_recorded_runs_eagerly_and_says_so_once(graphs: Graphs, caplog: pytest.LogCaptureFixture) -> None:
+def test_what_cannot_be_recorded_runs_eagerly_and_says_so_once(
+    graphs: Graphs, caplog: pytest.LogCaptureFixture
+) -> None:
     counting = Counting()
     with caplog.at_level(logging.WARNING, logger="zpala"):
         for number in range(1, WARM_UP_RUNS + 5):
@@ -291,7 +318,9 @@ def test_a_mistake_of_the_function_is_no_fallback(graphs: Graphs) -> None:
         graphs.run(Counting().fail, Pair(torch.ones(1), None), {})
 
 
-def test_too_many_shapes_run_eagerly_and_the_known_ones_are_replayed(graphs: Graphs, caplog: pytest.LogCaptureFixture) -> None:
+def test_too_many_shapes_run_eagerly_and_the_known_ones_are_replayed(
+    graphs: Graphs, caplog: pytest.LogCaptureFixture
+) -> None:
     counting = Counting()
     total = 0
     for _ in range(WARM_UP_RUNS + 2):
@@ -355,7 +384,13 @@ def test_the_tape_is_as_strict_as_a_device() -> None:
     """What is recorded on it depends on no value and on no chance."""
     recorder = TapeRecorder()
     x = torch.ones(3)
-    for work in (lambda: x.sum().item(), lambda: x.nonzero(), lambda: x[x > 0], lambda: x.uniform_(), lambda: torch.randperm(3)):
+    for work in (
+        lambda: x.sum().item(),
+        lambda: x.nonzero(),
+        lambda: x[x > 0],
+        lambda: x.uniform_(),
+        lambda: torch.randperm(3),
+    ):
         with pytest.raises(RuntimeError, match="cannot be recorded"):
             recorder.record(work)
     assert x.tolist() == [1.0, 1.0, 1.0]

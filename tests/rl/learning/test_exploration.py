@@ -51,7 +51,9 @@ def test_every_environment_explores_as_often_as_its_epsilon_says() -> None:
         assert greedy.mean_epsilon == pytest.approx(sum(epsilons) / envs)
         values = torch.zeros(envs, 5)
         values[:, 2] = 1.0
-        actions = torch.stack([epsilon_greedy_actions(values, greedy.randomness(t, 0, envs)) for t in range(steps)]).numpy()
+        actions = torch.stack(
+            [epsilon_greedy_actions(values, greedy.randomness(t, 0, envs)) for t in range(steps)]
+        ).numpy()
         for n, epsilon in enumerate(epsilons):
             found = np.bincount(actions[:, n], minlength=5) / steps
             expected = np.full(5, 0.2 * epsilon)
@@ -66,14 +68,19 @@ def test_actions_do_not_depend_on_how_environments_are_grouped() -> None:
         greedy = EpsilonGreedy(FALLING, FINALS, 11, CPU)
         greedy.begin(9, 6, 0.0)
         greedy.begin(9, 6, 0.2)
-        rows = [[epsilon_greedy_actions(values[t, a:b], greedy.randomness(t, a, b)) for a, b in itertools.pairwise(cuts)] for t in range(9)]
+        rows = [
+            [epsilon_greedy_actions(values[t, a:b], greedy.randomness(t, a, b)) for a, b in itertools.pairwise(cuts)]
+            for t in range(9)
+        ]
         taken.append(torch.stack([torch.cat(row) for row in rows]))
     assert torch.equal(taken[0], taken[1])
     assert torch.equal(taken[0], taken[2])
     assert (taken[0] != values.argmax(-1)).any()
     other = EpsilonGreedy(FALLING, FINALS, 12, CPU)
     other.begin(9, 6, 0.2)
-    assert not torch.equal(taken[0], torch.stack([epsilon_greedy_actions(values[t], other.randomness(t, 0, 6)) for t in range(9)]))
+    assert not torch.equal(
+        taken[0], torch.stack([epsilon_greedy_actions(values[t], other.randomness(t, 0, 6)) for t in range(9)])
+    )
 
 
 def test_a_stream_continues_where_its_state_was_taken() -> None:

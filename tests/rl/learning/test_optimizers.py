@@ -21,7 +21,10 @@ def test_rmsprop_equals_a_numpy_reference(inside: bool, initial: float) -> None:
     x, v = np.ones(NUMEL), np.full(NUMEL, initial)
     parameters = torch.ones(NUMEL)
     optimizer = RMSprop(
-        NUMEL, settings=OptimizerSettings(alpha=alpha, epsilon=epsilon, epsilon_inside_root=inside, initial_square_average=initial)
+        NUMEL,
+        settings=OptimizerSettings(
+            alpha=alpha, epsilon=epsilon, epsilon_inside_root=inside, initial_square_average=initial
+        ),
     )
     for gradient in gradients():
         optimizer.step(parameters, gradient, lr)
@@ -59,7 +62,10 @@ def test_a_slot_that_starts_at_one_makes_the_first_step_small() -> None:
 def test_adam_equals_torch() -> None:
     expected = torch.nn.Parameter(torch.ones(NUMEL))
     reference = torch.optim.Adam([expected], lr=0.01, betas=(0.8, 0.95), eps=1e-5)
-    parameters, optimizer = torch.ones(NUMEL), Adam(NUMEL, settings=OptimizerSettings(beta1=0.8, beta2=0.95, epsilon=1e-5))
+    parameters, optimizer = (
+        torch.ones(NUMEL),
+        Adam(NUMEL, settings=OptimizerSettings(beta1=0.8, beta2=0.95, epsilon=1e-5)),
+    )
     for gradient in gradients():
         expected.grad = gradient
         reference.step()
@@ -83,7 +89,9 @@ def test_an_adopted_state_continues_exactly() -> None:
 
 
 def test_settings_reach_the_optimizer() -> None:
-    inside = build_optimizer(OptimizerSettings(epsilon=0.25, epsilon_inside_root=True, initial_square_average=0.75, alpha=0.0), 1)
+    inside = build_optimizer(
+        OptimizerSettings(epsilon=0.25, epsilon_inside_root=True, initial_square_average=0.75, alpha=0.0), 1
+    )
     assert inside.state["square_average"].item() == 0.75
     parameters = torch.zeros(1)
     inside.step(parameters, torch.full((1,), 2.0), 1.0)
@@ -117,10 +125,15 @@ def test_frozen_parts_and_their_state_stay_and_the_others_step_as_ever(kind: typ
     before: list[torch.Tensor] = []
     for number, gradient in enumerate(gradients()):
         if number == 5:  # with moments that would still move them
-            parts, before = [slice(0, 16), slice(48, NUMEL)], [tensor.clone() for tensor in (vectors[1], *partly.state.values())]
+            parts, before = (
+                [slice(0, 16), slice(48, NUMEL)],
+                [tensor.clone() for tensor in (vectors[1], *partly.state.values())],
+            )
         for optimizer, vector in zip((free, partly), vectors, strict=True):
             optimizer.step(vector, gradient, 0.01)
-    for expected, found, then in zip((vectors[0], *free.state.values()), (vectors[1], *partly.state.values()), before, strict=True):
+    for expected, found, then in zip(
+        (vectors[0], *free.state.values()), (vectors[1], *partly.state.values()), before, strict=True
+    ):
         assert torch.equal(found[16:48], then[16:48])
         assert not torch.equal(expected[16:48], then[16:48])
         assert torch.equal(found[:16], expected[:16])

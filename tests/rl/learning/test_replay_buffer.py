@@ -51,7 +51,10 @@ def scripts(num_envs: int, seed: int) -> list[list[Game]]:
     """Games of many lengths, one step among them, with all three endings."""
     rng = np.random.default_rng(seed)
     endings = [(True, False), (False, True), (True, True), (False, True)]
-    return [[Game(int(rng.choice([1, 1, 2, 3, 5, 8])), *endings[rng.integers(4)]) for _ in range(17)] for _ in range(num_envs)]
+    return [
+        [Game(int(rng.choice([1, 1, 2, 3, 5, 8])), *endings[rng.integers(4)]) for _ in range(17)]
+        for _ in range(num_envs)
+    ]
 
 
 def told(batch: Transitions) -> list[Told]:
@@ -93,7 +96,9 @@ def expected(stories: list[list[Told]], valid: NDArray[np.bool_], rows: int) -> 
     [(MODES[0], 0, 0.6), (MODES[1], 3, 0.6), (MODES[1], 4, 0.0)],
     ids=["vectors", "pictures of 9 bytes", "pictures of 16 bytes"],
 )
-def test_it_returns_exactly_the_transitions_of_a_scripted_environment(mode: AutoresetMode, size: int, priority_alpha: float) -> None:
+def test_it_returns_exactly_the_transitions_of_a_scripted_environment(
+    mode: AutoresetMode, size: int, priority_alpha: float
+) -> None:
     """After every rollout all that is stored, and nothing else, can be drawn, while the ring is wrapped many times."""
     environments, stories = recorded(scripts(3, seed=size), mode, size)
     player = Player(environments)
@@ -141,16 +146,28 @@ def summed(story: list[Told], games: list[Game], kept: int, n_steps: int) -> lis
     found = []
     for start in range(len(story) - kept, len(story)):
         here, total = start, story[start].reward
-        while not (end := "full" if here - start + 1 == n_steps else ends.get(here, "newest" if here == len(story) - 1 else "")):
+        while not (
+            end := "full" if here - start + 1 == n_steps else ends.get(here, "newest" if here == len(story) - 1 else "")
+        ):
             here += 1
             total += GAMMA ** (here - start) * story[here].reward
         first, last = story[start], story[here]
-        found.append(Sum(Told(first.observation, first.action, total, last.after, last.terminated), GAMMA ** (here - start + 1), end))
+        found.append(
+            Sum(
+                Told(first.observation, first.action, total, last.after, last.terminated),
+                GAMMA ** (here - start + 1),
+                end,
+            )
+        )
     return found
 
 
-@pytest.mark.parametrize(("mode", "size", "priority_alpha"), [(MODES[0], 4, 0.6), (MODES[1], 0, 0.0)], ids=["pictures", "vectors"])
-def test_transitions_of_several_steps_are_those_of_the_script(mode: AutoresetMode, size: int, priority_alpha: float) -> None:
+@pytest.mark.parametrize(
+    ("mode", "size", "priority_alpha"), [(MODES[0], 4, 0.6), (MODES[1], 0, 0.0)], ids=["pictures", "vectors"]
+)
+def test_transitions_of_several_steps_are_those_of_the_script(
+    mode: AutoresetMode, size: int, priority_alpha: float
+) -> None:
     """While the ring is wrapped many times; most rollouts are shorter than the longest transitions, and 50 steps are more than it holds."""
     script = scripts(3, seed=size)
     environments, stories = recorded(script, mode, size)
@@ -170,14 +187,19 @@ def test_transitions_of_several_steps_are_those_of_the_script(mode: AutoresetMod
             sums = [one for n in range(3) for one in summed(stories[n], script[n], int(kept[n]), n_steps)]
             generator.set_state(state)
             batch = replay.sample(14 * 3 * rows, generator, n_steps=n_steps, gamma=GAMMA)
-            assert set(zip(told(batch), batch.discounts.tolist(), strict=True)) == {(one.told, one.discount) for one in sums}
+            assert set(zip(told(batch), batch.discounts.tolist(), strict=True)) == {
+                (one.told, one.discount) for one in sums
+            }
             assert all(
-                torch.equal(getattr(batch, name), getattr(plain, name)) for name in ("indices", "observations", "actions", "weights")
+                torch.equal(getattr(batch, name), getattr(plain, name))
+                for name in ("indices", "observations", "actions", "weights")
             )
             why.update((n_steps, one.end) for one in sums)
     assert len(valid) > 5 * rows
     assert bool(valid.all()) is (mode is AutoresetMode.SAME_STEP)
-    assert all(why[n_steps, end] > 5 for n_steps in (2, 3, 5) for end in ("terminated", "truncated", "newest", "full")), why
+    assert all(
+        why[n_steps, end] > 5 for n_steps in (2, 3, 5) for end in ("terminated", "truncated", "newest", "full")
+    ), why
     assert {end for n_steps, end in why if n_steps == 1} == {"full"}
     assert {end for n_steps, end in why if n_steps == 50} == {"terminated", "truncated", "newest"}
 
@@ -196,10 +218,20 @@ def test_what_is_behind_the_end_of_a_transition_does_not_touch_it() -> None:
     replay = Replay(rollout.spec, 6, 1)
     replay.add(rollout)
     batch = replay.sample(100, torch.Generator().manual_seed(0), n_steps=4, gamma=0.5)
-    expected = {0: (3.0, 50.0, 0.125), 1: (4.0, 50.0, 0.25), 2: (4.0, 50.0, 0.5), 4: (0.625, 6.0, 0.25), 5: (0.25, 6.0, 0.5)}
+    expected = {
+        0: (3.0, 50.0, 0.125),
+        1: (4.0, 50.0, 0.25),
+        2: (4.0, 50.0, 0.5),
+        4: (0.625, 6.0, 0.25),
+        5: (0.25, 6.0, 0.5),
+    }
     seen = {}
     for index, reward, behind, discount in zip(
-        batch.indices.tolist(), batch.rewards.tolist(), batch.next_observations[:, 0].tolist(), batch.discounts.tolist(), strict=True
+        batch.indices.tolist(),
+        batch.rewards.tolist(),
+        batch.next_observations[:, 0].tolist(),
+        batch.discounts.tolist(),
+        strict=True,
     ):
         seen[index] = (reward, behind, discount)
     assert math.isnan(seen.pop(3)[0])
@@ -209,7 +241,9 @@ def test_what_is_behind_the_end_of_a_transition_does_not_touch_it() -> None:
 @pytest.mark.parametrize(("capacity", "num_envs"), [(39, 3), (200, 1), (20, 5)])
 @pytest.mark.parametrize("steps", [7, 30], ids=["partly filled", "wrapped"])
 @pytest.mark.parametrize("priority_alpha", [0.0, 0.6])
-def test_a_saved_buffer_keeps_its_transitions_in_any_layout(capacity: int, num_envs: int, steps: int, priority_alpha: float) -> None:
+def test_a_saved_buffer_keeps_its_transitions_in_any_layout(
+    capacity: int, num_envs: int, steps: int, priority_alpha: float
+) -> None:
     environments, _ = recorded(scripts(3, seed=4), AutoresetMode.NEXT_STEP, 4)
     player = Player(environments)
     saved = Replay(environments.format.spec, 39, 3, priority_alpha=0.6)
@@ -268,7 +302,10 @@ def test_atari_is_returned_as_if_every_observation_were_stored_whole(
         assert len(replay) == 40 * len(kept)
         if played not in (1, 3, 4, 7):
             continue
-        whole = {name: torch.cat([rollout.tensors()[name][:20] for rollout in kept]).flatten(0, 1) for name in kept[0].tensors()}
+        whole = {
+            name: torch.cat([rollout.tensors()[name][:20] for rollout in kept]).flatten(0, 1)
+            for name in kept[0].tensors()
+        }
         after = torch.cat([rollout.observations[1:] for rollout in kept]).flatten(0, 1)
         cut_off = whole["truncated"] & ~whole["terminated"]
         after[cut_off] = whole["final_observations"][cut_off]
@@ -312,7 +349,11 @@ def test_games_so_short_that_frames_run_out_of_room_cost_the_oldest_steps_only(p
 
 def test_very_little_memory_holds_at_least_the_newest_row() -> None:
     environments, stories = recorded([[Game(1, False, True)]] * 2, AutoresetMode.SAME_STEP, 84, noise_only=True)
-    player, replay, generator = Player(environments), Replay(environments.format.spec, 2, 2), torch.Generator().manual_seed(0)
+    player, replay, generator = (
+        Player(environments),
+        Replay(environments.format.spec, 2, 2),
+        torch.Generator().manual_seed(0),
+    )
     for _ in range(40):
         replay.add(player.play(1))
         assert set(draw_all(replay, generator)) == {story[-1] for story in stories}
@@ -322,7 +363,9 @@ def test_very_little_memory_holds_at_least_the_newest_row() -> None:
 def test_the_memory_it_takes_is_known_before_and_taken_at_once(priority_alpha: float, size: int) -> None:
     given, capacity = spec_of(size), 4_000
     rollout = endless_game(size)
-    Replay(given, 1600, 16, priority_alpha=priority_alpha).add(rollout)  # NumPy imports parts of itself when they are first used
+    Replay(given, 1600, 16, priority_alpha=priority_alpha).add(
+        rollout
+    )  # NumPy imports parts of itself when they are first used
     tracemalloc.start()
     try:
         before = tracemalloc.get_traced_memory()[0]
@@ -398,7 +441,11 @@ class Reference:
 @pytest.mark.parametrize("mode", MODES)
 def test_priorities_and_weights_are_those_of_the_formulas(mode: AutoresetMode) -> None:
     environments, _ = recorded(scripts(3, seed=4), mode)
-    player, replay, reference = Player(environments), Replay(environments.format.spec, 90, 3, priority_alpha=0.7), Reference(0.7)
+    player, replay, reference = (
+        Player(environments),
+        Replay(environments.format.spec, 90, 3, priority_alpha=0.7),
+        Reference(0.7),
+    )
     generator = torch.Generator().manual_seed(1)
     rows = 0
     for _ in range(9):
@@ -408,9 +455,13 @@ def test_priorities_and_weights_are_those_of_the_formulas(mode: AutoresetMode) -
         rows += 11
         for beta in (0.4, 1.0):
             batch = replay.sample(32, generator, beta=beta)
-            np.testing.assert_allclose(batch.weights.numpy(), reference.weights(batch.indices.tolist(), beta), rtol=1e-5)
+            np.testing.assert_allclose(
+                batch.weights.numpy(), reference.weights(batch.indices.tolist(), beta), rtol=1e-5
+            )
             assert batch.weights.max() == 1.0
-            errors = torch.randn(len(replay), generator=generator)[batch.indices % len(replay)] * 3  # one error for one transition
+            errors = (
+                torch.randn(len(replay), generator=generator)[batch.indices % len(replay)] * 3
+            )  # one error for one transition
             replay.update_priorities(batch.indices, errors)
             reference.update(batch.indices.tolist(), errors.double().tolist())
     assert reference.largest > 2.0
@@ -453,7 +504,10 @@ def test_without_priorities_errors_and_weights_say_nothing() -> None:
 @pytest.mark.parametrize("priority_alpha", [0.0, 0.5])
 def test_the_generator_decides_everything(priority_alpha: float) -> None:
     environments, _ = recorded(scripts(2, seed=1), AutoresetMode.SAME_STEP, 4)
-    replay, generator = Replay(environments.format.spec, 100, 2, priority_alpha=priority_alpha), torch.Generator().manual_seed(1)
+    replay, generator = (
+        Replay(environments.format.spec, 100, 2, priority_alpha=priority_alpha),
+        torch.Generator().manual_seed(1),
+    )
     replay.add(Player(environments).play(50))
     replay.sample(8, generator)
     state = generator.get_state()
@@ -496,7 +550,9 @@ def test_batches_of_a_pinned_replay_are_page_locked_and_not_written_while_they_a
     copies = []
     for _ in range(50):
         batch = replay.sample(64, generator)
-        assert all(tensor.is_pinned() for tensor in (batch.observations, batch.next_observations, batch.actions, batch.weights))
+        assert all(
+            tensor.is_pinned() for tensor in (batch.observations, batch.next_observations, batch.actions, batch.weights)
+        )
         copies.append([tensor.to("cuda", non_blocking=True) for tensor in batch])
     torch.cuda.synchronize()
     generator.set_state(state)

@@ -47,7 +47,9 @@ def test_equals_a_slow_loop(steps: int, envs: int, percent: int, seed: int) -> N
             expected[t, n] = total
     f32 = torch.float32
     discount = discounts(torch.from_numpy(terminated), torch.from_numpy(truncated), gamma)
-    found = n_step_returns(torch.tensor(rewards, dtype=f32), discount, torch.tensor(finals, dtype=f32), torch.tensor(bootstrap, dtype=f32))
+    found = n_step_returns(
+        torch.tensor(rewards, dtype=f32), discount, torch.tensor(finals, dtype=f32), torch.tensor(bootstrap, dtype=f32)
+    )
     np.testing.assert_allclose(found.numpy(), expected, rtol=1e-5, atol=1e-5)
 
 
@@ -72,7 +74,9 @@ def test_hand_worked_generalised_advantages() -> None:
     truncated = torch.tensor([[False] * 3, [False, False, True], [False] * 3])
     values, final_values = torch.full((3, 3), 8.0), torch.zeros(3, 3)
     final_values[1] = 100.0
-    found = lambda_returns(rewards, discounts(terminated, truncated, 0.5), values, final_values, torch.full((3,), 8.0), 0.5)
+    found = lambda_returns(
+        rewards, discounts(terminated, truncated, 0.5), values, final_values, torch.full((3,), 8.0), 0.5
+    )
     # delta of the last row: 4 + 4 - 8 = 0. Second: 2 + 4 - 8 = -2; 2 - 8 = -6; 2 + 50 - 8 = 44. First: 1 + 4 - 8 = -3, plus a quarter.
     assert (found - values).tolist() == [[-3.5, -4.5, 8.0], [-2.0, -6.0, 44.0], [0.0] * 3]
 

@@ -26,7 +26,9 @@ Learner = tuple[type[Algorithm], type[Any]]
 A = (A2C, A2CSettings)
 
 
-def updated(learner: Learner, *, reuse: bool, updates: int, given: EnvironmentSpec = IMAGES, **network: Any) -> tuple[Algorithm, list[Any]]:
+def updated(
+    learner: Learner, *, reuse: bool, updates: int, given: EnvironmentSpec = IMAGES, **network: Any
+) -> tuple[Algorithm, list[Any]]:
     """An agent after some updates, acting for two groups of environments, and what it said of each. Noise, the same for all."""
     kind, settings = learner
     options = {"name": "nature_cnn", "channels_last": True, **network}
@@ -42,7 +44,9 @@ def updated(learner: Learner, *, reuse: bool, updates: int, given: EnvironmentSp
         for observations in (rollout.observations, rollout.final_observations):
             for part in given.parts:
                 if part.dtype.kind == "f":
-                    observations[..., part.offset : part.offset + part.nbytes] = 1  # a small number, where noise may be none at all
+                    observations[..., part.offset : part.offset + part.nbytes] = (
+                        1  # a small number, where noise may be none at all
+                    )
         rollout.rewards.normal_(generator=generator)
         for tensor, probability in ((rollout.terminated, 0.2), (rollout.truncated, 0.2), (rollout.valid, 0.8)):
             tensor.copy_(torch.rand(tensor.shape, generator=generator) < probability)
@@ -73,7 +77,9 @@ def test_a_convolution_equals_a_plain_one_in_every_mode(layout: Literal["contigu
     one, two = Convolution(2, 3, 3, 2, 1), Convolution(3, 4, 2)
     layers = torch.nn.Sequential(one, torch.nn.Tanh(), two)
     memory = Activations(layers)
-    x = torch.randn(6, 2, 10, 10).contiguous(memory_format=torch.channels_last if layout == "channels_last" else torch.contiguous_format)
+    x = torch.randn(6, 2, 10, 10).contiguous(
+        memory_format=torch.channels_last if layout == "channels_last" else torch.contiguous_format
+    )
 
     def plain(x: Tensor) -> Tensor:
         conv = torch.nn.functional.conv2d

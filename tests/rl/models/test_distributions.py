@@ -84,7 +84,9 @@ def test_squashed_gaussian_stays_within_the_space() -> None:
 
 def test_squashed_densities_are_those_of_a_transformed_gaussian() -> None:
     policy, outputs = distribution_for(BOX, squash=True), numbers(500, 4) * 0.7
-    reference = Independent(TransformedDistribution(Normal(outputs[:, :2], outputs[:, 2:].exp()), [TanhTransform(cache_size=1)]), 1)
+    reference = Independent(
+        TransformedDistribution(Normal(outputs[:, :2], outputs[:, 2:].exp()), [TanhTransform(cache_size=1)]), 1
+    )
     draws = draws_of(policy, outputs).clamp(-4, 4)  # beyond it, the reference has to invert a rounded tanh
     found = policy.evaluate(outputs, draws)
     torch.testing.assert_close(found.log_probabilities, reference.log_prob(draws.tanh()), rtol=1e-3, atol=2e-3)  # type: ignore[no-untyped-call]

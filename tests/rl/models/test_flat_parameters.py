@@ -30,7 +30,10 @@ def test_layout_is_canonical() -> None:
         ("2.bias", (2,), 48, 2),
     ]
     assert flat.numel == 64
-    assert all(parameter.data_ptr() % (4 * ALIGNMENT) == flat.parameters.data_ptr() % (4 * ALIGNMENT) for parameter in small_views(flat))
+    assert all(
+        parameter.data_ptr() % (4 * ALIGNMENT) == flat.parameters.data_ptr() % (4 * ALIGNMENT)
+        for parameter in small_views(flat)
+    )
 
 
 def small_views(flat: FlatParameters) -> list[torch.Tensor]:
@@ -71,7 +74,9 @@ def test_a_recurrent_layer_on_a_gpu_keeps_its_parameters_in_the_vector() -> None
     flat = FlatParameters(module)
     module(torch.ones(2, 3))
     assert_views(module, flat)
-    warnings.warn("RNN module weights are not part of single contiguous chunk of memory. [...]", stacklevel=1)  # as cuDNN does
+    warnings.warn(
+        "RNN module weights are not part of single contiguous chunk of memory. [...]", stacklevel=1
+    )  # as cuDNN does
 
 
 def test_parts_follow_what_is_frozen_and_statistics_are_only_averaged() -> None:
@@ -83,7 +88,10 @@ def test_parts_follow_what_is_frozen_and_statistics_are_only_averaged() -> None:
     offsets = {entry.name: entry.offset for entry in flat.entries}
     first, second, third = offsets["trunk.hidden.0.weight"], offsets["trunk.hidden.1.weight"], offsets["policy.weight"]
     assert flat.trainable_from == first > 0
-    for frozen, learning in ((False, [slice(first, flat.numel)]), (True, [slice(first, second), slice(third, flat.numel)])):
+    for frozen, learning in (
+        (False, [slice(first, flat.numel)]),
+        (True, [slice(first, second), slice(third, flat.numel)]),
+    ):
         network.trunk.get_submodule("hidden.1").requires_grad_(not frozen)
         assert flat.learning() == learning
         assert flat.averaged() == [slice(0, learning[0].stop), *learning[1:]]
@@ -131,7 +139,11 @@ def test_load_copies_or_changes_nothing() -> None:
     flat.load(tensors)
     assert torch.equal(flat.parameters, source.parameters)
     before = flat.parameters.clone()
-    for wrong in ({**tensors, "0.bias": torch.zeros(4)}, {**tensors, "other": torch.zeros(1)}, {"0.weight": tensors["0.weight"]}):
+    for wrong in (
+        {**tensors, "0.bias": torch.zeros(4)},
+        {**tensors, "other": torch.zeros(1)},
+        {"0.weight": tensors["0.weight"]},
+    ):
         with pytest.raises(ValueError, match="parameter"):
             flat.load(wrong)
     assert torch.equal(flat.parameters, before)
@@ -169,7 +181,13 @@ def test_all_that_a_network_computes_with_lies_on_the_device() -> None:
 
 
 def test_patterns_match_parameters_and_whole_modules() -> None:
-    names = ["inputs.normalizer.weight", "inputs.normalizer.total", "trunk.hidden.0.weight", "trunk.hidden.0.bias", "log_std"]
+    names = [
+        "inputs.normalizer.weight",
+        "inputs.normalizer.total",
+        "trunk.hidden.0.weight",
+        "trunk.hidden.0.bias",
+        "log_std",
+    ]
     for patterns, expected in (
         (["trunk"], names[2:4]),
         (["*.bias", "log_std"], names[3:]),
@@ -178,5 +196,7 @@ def test_patterns_match_parameters_and_whole_modules() -> None:
         (["*"], names),
     ):
         assert matching(names, patterns) == expected
-    with pytest.raises(ValueError, match=r"'hidden' matches no parameter. The network has inputs\.normalizer\.weight, "):
+    with pytest.raises(
+        ValueError, match=r"'hidden' matches no parameter. The network has inputs\.normalizer\.weight, "
+    ):
         matching(names, ["trunk", "hidden"])

@@ -90,7 +90,9 @@ def test_sensors_that_vary_by_a_fraction_of_their_value_are_seen() -> None:
         normalizer.observe(x[step : step + 80], torch.ones(80, dtype=torch.bool))
     moderate = [0, 1, 2, 3, 5]
     np.testing.assert_allclose(normalizer(x)[:, moderate], standardised(x, x)[:, moderate], atol=0.05)
-    assert (normalizer(x)[:, 4].numpy() * standardised(x, x)[:, 4]).mean() > 1.0  # its squares exceed float32, but the sign remains
+    assert (
+        normalizer(x)[:, 4].numpy() * standardised(x, x)[:, 4]
+    ).mean() > 1.0  # its squares exceed float32, but the sign remains
 
 
 def test_nodes_that_average_know_the_statistics_of_all() -> None:
@@ -148,7 +150,9 @@ def test_old_observations_fade() -> None:
     for value in (0.0, 4.0):
         for _ in range(10):
             normalizer.observe(torch.full((200_000, 1), value), everything)
-    old = np.exp(-2_000_000 / HORIZON) * (np.exp(2_000_000 / HORIZON) - 1)  # weights of the first and of the second half
+    old = np.exp(-2_000_000 / HORIZON) * (
+        np.exp(2_000_000 / HORIZON) - 1
+    )  # weights of the first and of the second half
     new = 1 - np.exp(-2_000_000 / HORIZON)
     expected = 4.0 * new / (new + old * np.exp(-2_000_000 / HORIZON))
     assert normalizer.statistics()[0].item() == pytest.approx(expected, rel=1e-3)
@@ -205,7 +209,11 @@ def rows(count: int) -> tuple[torch.Tensor, dict[str, np.ndarray]]:
     parts: dict[str, np.ndarray] = {}
     for part in PARTS:
         shape = (count, *part.shape)
-        parts[part.name] = rng.normal(size=shape).astype(np.float32) if part.dtype == "float32" else rng.integers(0, 256, shape, np.uint8)
+        parts[part.name] = (
+            rng.normal(size=shape).astype(np.float32)
+            if part.dtype == "float32"
+            else rng.integers(0, 256, shape, np.uint8)
+        )
         packed[:, part.offset : part.offset + part.nbytes] = parts[part.name].reshape(count, -1).view(np.uint8)
     return torch.from_numpy(packed), parts
 
@@ -243,7 +251,9 @@ def test_every_part_reaches_both_heads(name: str, separate: bool) -> None:
 
 def test_a_packed_row_without_an_image_needs_no_network_for_images() -> None:
     small = EnvironmentSpec("test", (16,), np.dtype("uint8"), Discrete(3), 1, False, "test", PARTS[:1])
-    assert build_network(small, "auto", (8,), "tanh", False, 1).describe() == "mlp 2 x 2-8 tanh, policy 3, value 1"  # as for one vector
+    assert (
+        build_network(small, "auto", (8,), "tanh", False, 1).describe() == "mlp 2 x 2-8 tanh, policy 3, value 1"
+    )  # as for one vector
     with pytest.raises(ValueError, match=r"nature_cnn needs images of at least 8 x 8 pixels, which test doesn't have"):
         build_network(small, "nature_cnn", (8,), "tanh", False, 1)
 

@@ -28,7 +28,9 @@ KINDS: list[tuple[type[PolicyGradient], object]] = [
 ]
 
 
-def recurrent(kind: type[PolicyGradient], settings: object, given: EnvironmentSpec, separate: bool = False) -> PolicyGradient:
+def recurrent(
+    kind: type[PolicyGradient], settings: object, given: EnvironmentSpec, separate: bool = False
+) -> PolicyGradient:
     network = build_network(given, "mlp", (16,), "tanh", False, 1, core="lstm", core_size=8, separate_critic=separate)
     with torch.no_grad():
         for parameter in network.parameters():
@@ -94,7 +96,12 @@ def test_a_sequence_equals_its_steps(beginnings: float) -> None:
     for way in (slow, lambda x, state: core(x, fresh, states_before(fresh, state))):
         leaves = [x.clone().requires_grad_(), state.clone().requires_grad_()]
         outputs = way(*leaves)
-        found.append([outputs, *torch.autograd.grad((outputs * weight).sum(), [*leaves, *core.parameters()], materialize_grads=True)])
+        found.append(
+            [
+                outputs,
+                *torch.autograd.grad((outputs * weight).sum(), [*leaves, *core.parameters()], materialize_grads=True),
+            ]
+        )
     for expected, actual in zip(*found, strict=True):
         torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5)
 
@@ -149,7 +156,9 @@ def test_a_rollout_equals_playing_every_game_step_by_step(mode: str, separate: b
             for n in range(4):
                 if begins[n]:
                     states[n] = 0.0
-                step = network.step(rollout.observations[t, n][None], torch.zeros(1, dtype=torch.bool), states[n : n + 1])
+                step = network.step(
+                    rollout.observations[t, n][None], torch.zeros(1, dtype=torch.bool), states[n : n + 1]
+                )
                 states[n] = step.state[0].detach()
                 torch.testing.assert_close(rollout.extra[VALUES][t, n], step.values[0].detach())
                 torch.testing.assert_close(rollout.extra[STATES][t, n], states[n])
@@ -191,7 +200,9 @@ def test_values_behind_a_rollout_remember_its_games(kind: type[PolicyGradient], 
     def value(observations: list[Tensor]) -> float:
         sequence = torch.stack(observations)[:, None]
         fresh = torch.zeros(len(observations), 1, dtype=torch.bool)
-        return float(network.unroll(sequence, fresh, torch.zeros(len(observations), 1, network.state_size)).values[-1].detach())
+        return float(
+            network.unroll(sequence, fresh, torch.zeros(len(observations), 1, network.state_size)).values[-1].detach()
+        )
 
     o, f = rollout.observations, rollout.final_observations
     assert final is not None

@@ -47,7 +47,9 @@ def build(given: EnvironmentSpec, seed: int = 1, channels_last: bool = False, co
     return actor_critic(build_network(given, "auto", (64, 64), "tanh", channels_last, seed, contrast=contrast))
 
 
-def named(name: str, given: EnvironmentSpec = SMALL, *, channels_last: bool = False, separate: bool = False) -> ActorCritic:
+def named(
+    name: str, given: EnvironmentSpec = SMALL, *, channels_last: bool = False, separate: bool = False
+) -> ActorCritic:
     return actor_critic(build_network(given, name, (64, 64), "tanh", channels_last, 1, separate_critic=separate))
 
 
@@ -80,7 +82,11 @@ def test_one_seed_one_network_and_the_global_generator_is_left_alone(given: Envi
 def test_initial_weights_are_orthogonal() -> None:
     network = build(IMAGES)
     assert isinstance(network.trunk, NatureCNN)
-    for weight, gain in ((network.trunk.convolution2.weight, 2.0), (network.trunk.hidden.weight, 2.0), (network.policy.weight, 1e-4)):
+    for weight, gain in (
+        (network.trunk.convolution2.weight, 2.0),
+        (network.trunk.hidden.weight, 2.0),
+        (network.policy.weight, 1e-4),
+    ):
         rows = weight.detach().flatten(1)
         torch.testing.assert_close(rows @ rows.T, gain * torch.eye(len(rows)), atol=1e-4, rtol=0)
     assert not network.trunk.hidden.bias.any()
@@ -199,7 +205,9 @@ def test_the_nips_network_computes_what_the_paper_draws() -> None:
     features = (x.flatten(1) @ network.trunk.hidden.weight.T + network.trunk.hidden.bias).clamp(min=0)
     logits, values = network(pictures(2))
     torch.testing.assert_close(logits, features @ network.policy.weight.T + network.policy.bias, rtol=1e-4, atol=1e-6)
-    torch.testing.assert_close(values, (features @ network.value.weight.T + network.value.bias)[:, 0], rtol=1e-4, atol=1e-5)
+    torch.testing.assert_close(
+        values, (features @ network.value.weight.T + network.value.bias)[:, 0], rtol=1e-4, atol=1e-5
+    )
 
 
 def test_the_impala_network_computes_what_the_paper_draws() -> None:
@@ -248,7 +256,13 @@ def test_a_separate_critic_shares_nothing(given: EnvironmentSpec, name: str) -> 
         for output in (0, 1):
             network.zero_grad()
             network(observation)[output].square().sum().backward()
-            moved.append({key for key, parameter in network.named_parameters() if parameter.grad is not None and parameter.grad.any()})
+            moved.append(
+                {
+                    key
+                    for key, parameter in network.named_parameters()
+                    if parameter.grad is not None and parameter.grad.any()
+                }
+            )
         assert moved[0]
         assert moved[1]
         assert bool(moved[0] & moved[1]) is not separate
@@ -331,13 +345,18 @@ def test_networks_that_do_not_fit_are_rejected() -> None:
             named(name, VECTORS)
     with pytest.raises(ValueError, match=r"nips_cnn needs images .* 20 x 20"):
         named("nips_cnn", spec((4, 84, 19), "uint8"))
-    assert named("nips_cnn", spec((4, 20, 20), "uint8")).trunk(torch.zeros(1, 4, 20, 20, dtype=torch.uint8)).shape == (1, 256)
+    assert named("nips_cnn", spec((4, 20, 20), "uint8")).trunk(torch.zeros(1, 4, 20, 20, dtype=torch.uint8)).shape == (
+        1,
+        256,
+    )
     with pytest.raises(ValueError, match="initial_weights = contrast works only for nature_cnn and nips_cnn"):
         build_network(IMAGES, "impala_resnet", (), "relu", False, 0, contrast=True)
 
 
 @pytest.mark.parametrize("dtype", ["uint8", "float32"])
-@pytest.mark.parametrize(("side", "features"), [(8, 16 * 6 * 7), (19, 16 * 17 * 18), (20, 64 * 3 * 4), (34, 64 * 7 * 7), (36, 64)])
+@pytest.mark.parametrize(
+    ("side", "features"), [(8, 16 * 6 * 7), (19, 16 * 17 * 18), (20, 64 * 3 * 4), (34, 64 * 7 * 7), (36, 64)]
+)
 def test_auto_learns_images_of_every_size_with_convolutions(side: int, features: int, dtype: str) -> None:
     """Another pixel, in any corner, changes the features; bytes and floats of the same brightness have the same."""
     network = build(spec((3, side, side + 1), dtype))

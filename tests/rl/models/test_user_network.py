@@ -65,7 +65,9 @@ def test_it_gets_the_parts_of_a_dict_by_name() -> None:
 
 
 def test_the_critics_of_sac_have_one_each_and_get_the_action_beside_its_features() -> None:
-    packing = Packing(spaces.Dict(camera=spaces.Box(0, 255, (1, 9, 9), np.uint8), joints=spaces.Box(-1, 1, (2,), np.float32)))
+    packing = Packing(
+        spaces.Dict(camera=spaces.Box(0, 255, (1, 9, 9), np.uint8), joints=spaces.Box(-1, 1, (2,), np.float32))
+    )
     given = replace(spec(packing.shape, "uint8"), parts=packing.parts, actions=Box((-1.0, -1.0), (1.0, 1.0)))
     network = own(given, heads="twin_critics")
     assert isinstance(network, TwinCritics)
@@ -82,7 +84,12 @@ def test_the_critics_of_sac_have_one_each_and_get_the_action_beside_its_features
 
 def test_heads_fit_its_features_and_the_seed_decides_its_weights() -> None:
     """Its own weights stay: PyTorch's linear layers have biases that are not 0."""
-    for options in ({}, {"separate_critic": True}, {"heads": "action_values", "dueling": True}, {"normalize_observations": True}):
+    for options in (
+        {},
+        {"separate_critic": True},
+        {"heads": "action_values", "dueling": True},
+        {"normalize_observations": True},
+    ):
         network = own(spec(num_actions=4), args={"width": 7}, **options)
         outputs = network(torch.zeros(2, 3))
         assert (outputs.policy if isinstance(network, ActorCritic) else outputs).shape == (2, 4)
@@ -100,26 +107,49 @@ def test_heads_fit_its_features_and_the_seed_decides_its_weights() -> None:
 @pytest.mark.parametrize(
     ("body", "words"),
     [
-        ("raise KeyError('gone')", ("can't create FILE:Net with the shape (3,) and no arguments: KeyError: 'gone'", "mine.py:6)")),
+        (
+            "raise KeyError('gone')",
+            ("can't create FILE:Net with the shape (3,) and no arguments: KeyError: 'gone'", "mine.py:6)"),
+        ),
         ("self.f = lambda x: x[:, :, 0]", ("forward failed for a batch of 3 observations: IndexError", "mine.py:6)")),
         ("self.f = lambda x: x.sum(1)", ("forward returned torch.float32 of shape (3,)", "features of shape (3, n)")),
         ("self.f = lambda x: (x, x)", ("forward returned a tuple",)),
         ("self.f = lambda x: x.double()", ("forward returned torch.float64 of shape (3, 3)",)),
-        ("self.f = nn.BatchNorm1d(3)", ("f.running_mean is a buffer, and nodes average and save only parameters. Use LayerNorm",)),
+        (
+            "self.f = nn.BatchNorm1d(3)",
+            ("f.running_mean is a buffer, and nodes average and save only parameters. Use LayerNorm",),
+        ),
         ("self.f = nn.BatchNorm1d(3, track_running_stats=False)", ("forward failed for a batch of 1",)),
-        ("self.f = lambda x: x - x.mean(0)", ("the features of an observation depend on randomness, on the rest of its batch",)),
+        (
+            "self.f = lambda x: x - x.mean(0)",
+            ("the features of an observation depend on randomness, on the rest of its batch",),
+        ),
         ("self.f = lambda x: x.cumsum(0)", ("on the rest of its batch",)),
         ("self.f = nn.Dropout(1e-9)", ("depend on randomness",)),
         ("self.f = lambda x: x.sub(2).log()", ("forward returned NaN",)),
         ("self.g = nn.Linear(3, 3); self.f = lambda x: self.g(x).detach()", ("its features have no gradient",)),
-        ("self.g = [nn.Linear(3, 3)]; self.f = lambda x: self.g[0](x)", ("some of its layers or tensors can't learn", "nn.ModuleList")),
+        (
+            "self.g = [nn.Linear(3, 3)]; self.f = lambda x: self.g[0](x)",
+            ("some of its layers or tensors can't learn", "nn.ModuleList"),
+        ),
         ("self.f = lambda x: x.sub_(1)", ("forward changes the observations in place",)),
-        ("self.f = nn.Linear(3, 3); self.g = self.f", ("the parameter f.weight must be float32 and have only one name",)),
+        (
+            "self.f = nn.Linear(3, 3); self.g = self.f",
+            ("the parameter f.weight must be float32 and have only one name",),
+        ),
     ],
 )
 def test_an_unsupported_network_is_rejected(body: str, words: tuple[str, ...], tmp_path: Path) -> None:
-    lines = ("from torch import nn", "", "class Net(nn.Module):", "    def __init__(self, shape):", "        super().__init__()")
-    (tmp_path / "mine.py").write_text("\n".join([*lines, f"        {body}", "", "    def forward(self, x):", "        return self.f(x)"]))
+    lines = (
+        "from torch import nn",
+        "",
+        "class Net(nn.Module):",
+        "    def __init__(self, shape):",
+        "        super().__init__()",
+    )
+    (tmp_path / "mine.py").write_text(
+        "\n".join([*lines, f"        {body}", "", "    def forward(self, x):", "        return self.f(x)"])
+    )
     name = f"{tmp_path}/mine.py:Net"
     with pytest.raises(ValueError, match=r"mine\.py:Net") as refusal:
         own(spec(), name)
@@ -157,7 +187,8 @@ class Pretrained(nn.Module):
 
 
 @pytest.mark.parametrize(
-    ("options", "copies"), [({"heads": "twin_critics"}, 3), ({"separate_critic": True}, 2), ({"heads": "action_values"}, 1)]
+    ("options", "copies"),
+    [({"heads": "twin_critics"}, 3), ({"separate_critic": True}, 2), ({"heads": "action_values"}, 1)],
 )
 def test_every_trunk_of_every_network_has_its_own_copy_of_a_shared_layer(options: dict[str, Any], copies: int) -> None:
     given = replace(spec(), actions=Box((-1.0,), (1.0,))) if copies == 3 else spec()
