@@ -1,4 +1,4 @@
-# Trains with one node per pod. docs/guides/kubernetes.md has the commands for the keys and the number of pods, Containerfile for the image.
+# Trains with one node per pod. docs/guides/start-nodes.md has the commands for the keys and the number of pods, Containerfile for the image.
 apiVersion: v1
 kind: Service
 metadata: {name: zpala}

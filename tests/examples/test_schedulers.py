@@ -146,7 +146,7 @@ class Pods:
 
 @pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE))
 def test_a_kubernetes_set_grows_and_shrinks_while_it_trains(processes: Processes, tmp_path: Path) -> None:
-    section = (EXAMPLES / "docs" / "guides" / "kubernetes.md").read_text()
+    section = (EXAMPLES / "docs" / "guides" / "start-nodes.md").read_text().partition("## Kubernetes")[2]
     commands = section.split("```")[1].partition("kubectl")[0]
     subprocess.run(["sh", "-ec", commands], cwd=tmp_path, env={**os.environ, "PATH": PATH}, timeout=120, check=True)
     pods = Pods(processes)

@@ -40,7 +40,7 @@ from network import Net as MyNetwork
 zpala.train = functools.partial(zpala.train, total_env_steps=200, num_envs=2)
 observations = np.zeros((3, 1), np.float32)
 """
-SCRIPT_PAGES = ("guides/export.md", "guides/own-training-loop.md", "guides/python.md")
+SCRIPT_PAGES = ("guides/trained-runs.md", "guides/own-training-loop.md", "guides/python.md")
 
 
 def run(processes: Processes, line: str) -> None:

@@ -137,7 +137,7 @@ def test_the_hosts_files_parse() -> None:
     hosts = parse_hosts(blocks(MANUAL["reference/hosts-file.md"])[0], "hosts-file.md")
     assert [(host.name, host.port) for host in hosts] == [("10.0.0.11:5670", 5670), ("gpu1", 5670), ("v6", 5670)]
     assert len(parse_hosts(blocks(MANUAL["start/several-machines.md"], "text")[0], "several-machines.md")) == 3
-    keyed = parse_hosts(blocks(MANUAL["guides/keys.md"])[1], "keys.md")
+    keyed = parse_hosts(blocks(MANUAL["guides/start-nodes.md"])[2], "start-nodes.md")
     assert len(keyed) == 2
     assert keyed.keyed
 
