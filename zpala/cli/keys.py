@@ -5,45 +5,59 @@ from __future__ import annotations
 import json
 import shlex
 from pathlib import Path
+from typing import Annotated
 
+import typer
+
+from zpala.cli.parameters import Json, path_argument, path_option
 from zpala.errors import ConfigError
-from zpala.network.keys import default_folder, new_key, secret_keys
+from zpala.system.stdio import print_error, print_result
 
 
-def create_key_pair(folder: Path | None, name: str | None) -> tuple[str, str]:
-    """Creates a key pair for a node's connections, and saves the secret key as folder/name.key.
+def new(
+    folder: Annotated[
+        Path | None,
+        path_option(
+            "--dir", metavar="DIR", help="Folder for the secret key (default ~/.config/zpala)."
+        ),
+    ] = None,
+    name: Annotated[
+        str | None,
+        typer.Option(
+            "--name",
+            metavar="NAME",
+            help="Name of the key file, NAME.key (default: this machine's name).",
+        ),
+    ] = None,
+) -> None:
+    """Create a key pair.
 
-    The defaults are ~/.config/zpala and this machine's name.
-
-    Returns:
-        The public key as 64 hex digits, and a paragraph that tells the user where the secret key is
-        and what to do next.
-
-    Raises:
-        ConfigError: The name is invalid, or the file exists already or can't be written.
+    The secret key goes into a private file, and the public key is printed for hosts.txt.
     """
+    from zpala.network.keys import default_folder, new_key
+
     key = new_key(folder, name)
     key_advice = ""
     if key.path.parent != default_folder():
         key_advice = f" and start it with --key {shlex.quote(str(key.path))}"
-    return key.public, (
+    print_result(key.public)
+    print_error(
         f"The secret key is in {key.path} (mode 600) and stays on this machine. The line on "
         "stdout is the public key: write it at the end of this node's line in every copy of "
         f"hosts.txt{key_advice}."
     )
 
 
-def list_public_keys(location: Path | None, *, as_json: bool) -> str:
-    """Returns one line for each secret key, with its public key and its path.
+def show(
+    location: Annotated[
+        Path | None,
+        path_argument(metavar="FILE", help="Secret key file or folder (default ~/.config/zpala)."),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Print the public keys that belong to your secret keys."""
+    from zpala.network.keys import default_folder, secret_keys
 
-    Args:
-        location: A key file or a folder of them. None means the default folder.
-        as_json: Whether to return a JSON list instead of lines.
-
-    Raises:
-        SecurityError: A key file is invalid, or other users can read it.
-        ConfigError: There is no key.
-    """
     keys = secret_keys(location)
     if not keys:
         raise ConfigError(
@@ -51,5 +65,6 @@ def list_public_keys(location: Path | None, *, as_json: bool) -> str:
             "keys new'."
         )
     if as_json:
-        return json.dumps([{"public": key.public, "path": str(key.path)} for key in keys])
-    return "\n".join(f"{key.public}  {key.path}" for key in keys)
+        print_result(json.dumps([{"public": key.public, "path": str(key.path)} for key in keys]))
+    else:
+        print_result("\n".join(f"{key.public}  {key.path}" for key in keys))

@@ -1,0 +1,212 @@
+"""The commands that train: ``node`` and ``launch``."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from zpala.cli.generated_options import with_settings
+from zpala.cli.parameters import RunFile, Trust, path_option
+from zpala.config.precedence import load_config
+from zpala.errors import ConfigError
+from zpala.runs.directory import Resume
+from zpala.system.tables_and_progress import progress
+
+SEEDS_MAX = 100
+
+
+@with_settings
+def node(
+    peers: Annotated[
+        Path,
+        path_option(
+            metavar="HOSTS.txt",
+            envvar="ZPALA_PEERS",
+            help="File with one line for each node: '[name] host:port [key]'. "
+            "Instead of a file, write dir:PATH to meet in a shared run directory, slurm: to do so "
+            "in a Slurm job, or dns:NAME:PORT with --wait-for N.",
+        ),
+    ],
+    run_file: RunFile = None,
+    resume: Annotated[
+        Resume,
+        typer.Option(
+            metavar="MODE",
+            envvar="ZPALA_RESUME",
+            help="unfinished: continue this node's last run with the same settings if it was "
+            "stopped or killed. never: start a new run. auto: resume the newest checkpoint in "
+            "--run-dir if there is one; must: fail if there is none.",
+            rich_help_panel="Run",
+        ),
+    ] = Resume.UNFINISHED,
+    *,
+    overrides: dict[str, object],
+) -> None:
+    """Run one node of a cluster. Start the same command on every machine."""
+    from zpala.runs.frozen import load_frozen_objects
+
+    load_frozen_objects()
+    settings = load_config(run_file, overrides, os.environ)
+    from zpala.node.start import start_node
+
+    raise typer.Exit(start_node(settings, peers=peers, resume=resume))
+
+
+@with_settings
+def launch(
+    run_file: RunFile = None,
+    nodes: Annotated[
+        int | None,
+        typer.Option(
+            "--nodes",
+            "-n",
+            metavar="N",
+            min=1,
+            max=256,
+            help="Number of nodes on this machine, or of jobs with --slurm (default 4; with "
+            "--resume as before).",
+        ),
+    ] = None,
+    slurm: Annotated[
+        str | None,
+        typer.Option(
+            metavar="OPTIONS",
+            help="Submit one Slurm job for each node, with these options of sbatch, such as '-p "
+            "cpu -c 16 -t 4:00:00'.",
+        ),
+    ] = None,
+    dry_run: Annotated[
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="With --slurm: prepare the run, and print the first job's script instead of "
+            "submitting the jobs.",
+        ),
+    ] = False,
+    seeds: Annotated[
+        str | None,
+        typer.Option(
+            metavar="LIST",
+            help="Make one run for each seed, such as 1-5 or 1,4,9: on Slurm side by side, "
+            "elsewhere one after another.",
+        ),
+    ] = None,
+    peers: Annotated[
+        Path | None,
+        path_option(
+            metavar="HOSTS.txt",
+            help="Start one node for each line '[name] user@host:port' of this file, over ssh, and "
+            "fetch the results.",
+        ),
+    ] = None,
+    python: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PATH",
+            help="With --peers or --slurm: the Python that has zpala on the machines (default: the "
+            "path of this one, else python3).",
+        ),
+    ] = None,
+    setup: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COMMAND",
+            help="With --peers or --slurm: a shell command that prepares each machine, such as "
+            "'module load sumo'.",
+        ),
+    ] = None,
+    export: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --peers: pass on this environment variable, or set it with NAME=VALUE. "
+            "Repeatable.",
+        ),
+    ] = None,
+    data: Annotated[
+        list[Path] | None,
+        path_option(
+            metavar="PATH",
+            help="With --peers: a file or folder that the machines need besides your code. "
+            "Repeatable.",
+        ),
+    ] = None,
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach",
+            help="With --peers or --slurm: return as soon as the nodes have been started or "
+            "submitted.",
+        ),
+    ] = False,
+    resume: Annotated[
+        bool | None,
+        typer.Option(
+            "--resume/--no-resume",
+            help="Resume the run whose run directory is given instead of RUN.toml; options "
+            "change its settings. --no-resume starts a new run. By default the last run with the "
+            "same settings continues, unless it has finished or is still running.",
+        ),
+    ] = None,
+    verbose: Annotated[
+        bool,
+        typer.Option("--verbose", "-v", help="Show all columns and every log line of the nodes."),
+    ] = False,
+    trust: Trust = False,
+    *,
+    overrides: dict[str, object],
+) -> None:
+    """Train with several nodes: on this machine, or with --peers or --slurm on others."""
+    from zpala.cluster.preload import preload_nodes
+    from zpala.system.child_process import kill_fork_server
+    from zpala.system.signals import end_on_signals
+
+    seed_list = None if seeds is None else _parse_seeds(seeds, overrides)
+    # Until there are nodes to stop, these signals end the command at once. Ctrl-C is not among
+    # them, because it has to restore the terminal.
+    ending = (signal.SIGTERM, signal.SIGUSR1)
+    end_on_signals(ending, before=kill_fork_server)
+    # The fork server starts first, so that its slow imports run in parallel with those below.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ending)  # The handler needs its process id.
+    preload_nodes()
+    signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+    with progress("loading PyTorch"):
+        from zpala.cluster.launch import choose_nodes, launch_seeds
+        from zpala.cluster.launch import launch as launch_nodes
+        from zpala.cluster.plan import Machines
+        from zpala.node.resume import resumed_launch
+    default_nodes = 4
+    if resume:
+        settings, default_nodes = resumed_launch(run_file, overrides, os.environ, trust=trust)
+    else:
+        settings = load_config(run_file, overrides, os.environ)
+    machines = Machines(
+        peers, python, setup, tuple(export or ()), tuple(data or ()), detach, slurm, dry_run=dry_run
+    )
+    chosen = choose_nodes(
+        nodes, machines, settings.run.directory if resume else None, default_nodes
+    )
+    if seed_list is not None:
+        status = launch_seeds(settings, seed_list, nodes=chosen, resume=resume, verbose=verbose)
+    else:
+        status = launch_nodes(settings, nodes=chosen, resume=resume, verbose=verbose).status
+    raise typer.Exit(status)
+
+
+def _parse_seeds(text: str, overrides: dict[str, object]) -> list[int]:
+    """Returns the seeds of a list such as "1-3,7", each once."""
+    if "run.seed" in overrides:
+        raise ConfigError("--seeds and --seed both set the seed. Leave out one of them.")
+    seeds: list[int] = []
+    for part in text.split(","):
+        match = re.fullmatch(r"\s*([0-9]{1,9})(?:-([0-9]{1,9}))?\s*", part)
+        span = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
+        if not 0 < len(span) <= SEEDS_MAX:
+            raise ConfigError(f"--seeds {text}: write up to {SEEDS_MAX} seeds as 1-5 or 1,4,9.")
+        seeds += span
+    return list(dict.fromkeys(seeds))
