@@ -7,11 +7,13 @@ CHECKS := $(VENV)/.checks
 DOCS := $(VENV)/.docs
 NODES ?= 4
 RUN_OPTIONS ?=
+NEWEST_PYTHON ?= python3.14
+INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 # Three workers on two cores, since some tests wait for real processes. A file stays whole in one of them.
 # Containers often forbid compiled files: each of the many processes would compile zpala again.
 PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder
 
-.PHONY: demo test test-all lint format docs bench clean
+.PHONY: demo test test-all release-check lint format docs bench clean
 
 demo: $(STAMP)
 	$(BIN)/zpala launch examples/cartpole.toml -n $(NODES) --target-return 475 $(RUN_OPTIONS)
@@ -20,9 +22,15 @@ demo: $(STAMP)
 test: $(CHECKS)
 	$(PYTEST) -m 'not slow'
 
-# Also the other tests with processes, the examples, learning, and the simulator's mutants.
+# Also the other tests with processes, the examples, learning, the simulator's mutants, and the wheel.
 test-all: test
 	$(PYTEST) -m slow
+	$(BIN)/python -m tests.release.wheel
+
+# The wheel with the lowest versions that pyproject.toml allows, and with the newest Python. This downloads PyTorch twice.
+release-check: $(CHECKS)
+	$(BIN)/python -m tests.release.wheel --versions lowest
+	$(BIN)/python -m tests.release.wheel --python $(NEWEST_PYTHON)
 
 lint: $(CHECKS)
 	$(BIN)/ruff format --check .
@@ -36,10 +44,11 @@ format: $(CHECKS)
 	$(BIN)/ruff format .
 
 # The manual as a web site. A warning, such as a broken link, is an error.
-# mkdocstrings formats signatures with the ruff that it finds in PATH. The variable hides a notice about the theme's successor, Zensical.
+# mkdocstrings formats signatures with the ruff that it finds in PATH.
 docs: $(DOCS)
-	PATH="$(abspath $(BIN)):$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build --config-file examples/mkdocs.yml
-	@echo "To read it at http://localhost:8000, run: $(PYTHON) -m http.server --bind localhost --directory build/docs"
+	$(BIN)/python -m tests.pages.site build/manual
+	PATH="$(abspath $(BIN)):$$PATH" zensical build --strict --config-file build/manual/mkdocs.yml
+	@echo "To read it at http://localhost:8000, run: $(PYTHON) -m http.server --bind localhost --directory build/manual/site"
 
 # Speed of a node on this machine with Pong, in env_steps/s, and what limits it.
 bench: $(STAMP)
@@ -52,14 +61,16 @@ clean:
 $(STAMP): pyproject.toml constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "zpala needs Python 3.11 or newer: make PYTHON=python3.12 ...")'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[tb,plot,dashboard,video]'
+	$(INSTALL) -e '.[tb,plot,dashboard,video]'
 	touch $@
 
-# What only checks and tests need, so that "make demo" starts sooner.
+# What only checks and tests need, so that "make demo" starts sooner. Dependency groups need pip 25.1.
 $(CHECKS): $(STAMP)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev,onnx,wandb,ray]'
+	$(INSTALL) 'pip>=25.1'
+	$(INSTALL) -e '.[onnx,wandb]' --group dev
 	touch $@
 
 $(DOCS): $(STAMP)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[docs]'
+	$(INSTALL) 'pip>=25.1'
+	$(INSTALL) --group docs
 	touch $@

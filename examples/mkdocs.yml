@@ -1,23 +1,9 @@
-# The manual as a web site: "make docs" builds it from docs/ into build/docs.
+# The manual as a web site. "make docs" copies this file and the pages into build/manual, where Zensical builds it.
 site_name: zpala
 site_description: Reinforcement learning on several machines, without a central server
-site_dir: ../build/docs
-strict: true
-exclude_docs: |
-  *.py
-  __pycache__/
-not_in_nav: source/
-hooks: [docs/source_links.py]
 extra_css: [style.css]
 
-validation:
-  omitted_files: warn
-  absolute_links: warn
-  unrecognized_links: warn
-  anchors: warn
-
 theme:
-  name: material
   font: false  # the site loads nothing from other servers
   features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, search.highlight]
   palette:
@@ -41,7 +27,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [..]
+          paths: [../..]
           options:
             docstring_section_style: list
             filters: ["!^_", "^__call__$"]
@@ -105,5 +91,6 @@ nav:
       - reference/networks.md
       - reference/hosts-file.md
       - reference/run-directory.md
+      - reference/stability.md
   - Troubleshooting: troubleshooting.md
   - Results: results/README.md

@@ -1,6 +1,6 @@
 """Trains on a Ray cluster, with one zpala node per bundle of a placement group:
 
-    pip install 'zpala[ray]'
+    pip install 'ray[tune]'
     python examples/ray_cluster.py examples/pong.toml --nodes 4 --run-dir /shared/pong --seed 1
 
 If a machine fails, Ray starts its node again on another one, where it takes the parameters of a running node. Nodes exchange parameters

@@ -160,11 +160,13 @@ def test_the_examples_are_valid_run_files(name: str) -> None:
 
 
 def test_constraints_cover_the_direct_dependencies() -> None:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    requirements = [
-        *project["dependencies"],
-        *(entry for extra in project["optional-dependencies"].values() for entry in extra),
+    file = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    lists = [
+        file["project"]["dependencies"],
+        *file["project"]["optional-dependencies"].values(),
+        *file["dependency-groups"].values(),
     ]
+    requirements = [entry for entries in lists for entry in entries if isinstance(entry, str)]
     pinned = {
         line.partition("==")[0].lower() for line in (ROOT / "constraints.txt").read_text().splitlines() if "==" in line
     }
