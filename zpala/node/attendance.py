@@ -55,29 +55,20 @@ class RunIsFinished(Exception):
 
 @dataclass(slots=True)
 class _Peer:
-    """The newest entry of another node, with times of this node's clock.
-
-    Attributes:
-        changed_at: The time at which the entry was first read, or last found changed.
-        has_changed: Whether it has changed at all, so that its process is known to have lived.
-        is_silent: Whether it was last found unchanged for longer than the patience.
-        missed_since: The time since which this node should have been connected to it.
-    """
+    """The newest entry of another node, with times of this node's clock."""
 
     entry: Entry
-    changed_at: float
-    has_changed: bool = False
-    is_silent: bool = False
-    missed_since: float | None = None
+    changed_at: float  # when the entry was first read, or last found changed
+    has_changed: bool = False  # If it has, its process is known to have lived.
+    is_silent: bool = False  # whether it was last found unchanged for longer than the patience
+    missed_since: float | None = None  # since when this node should have been connected to it
 
 
 class Roll:
     """Judges the other nodes by their entries. It has no I/O, and gets the time as an argument.
 
-    Args:
-        size: The number of nodes that a launcher has submitted.
-        patience_s: A node counts as dead after this time without a sign of life. It counts as
-            unreachable after this time with signs of life.
+    ``size`` is the number of nodes that a launcher has submitted. A node counts as dead after
+    ``patience_s`` without a sign of life, and as unreachable after that time with signs of life.
     """
 
     def __init__(self, size: int, patience_s: float) -> None:
@@ -153,28 +144,16 @@ def topology_of(hosts: HostList) -> Topology:
 class Attendance:
     """Takes a rank, a free port and a new key in the run directory ``run``, until ``close``.
 
-    Args:
-        environ: The environment variables, which tell the Slurm job.
-
-    Attributes:
-        claim: The node's rank, listening socket and key.
-        run_id: The run's id, which was fixed when its directory was made.
-        cluster_env_steps: The env_steps of all nodes at this node's last update. The node sets it.
-        end: Ends the node with an exit status, for a reason. The node replaces it while it trains.
-
-    Raises:
-        ConfigError: ``node.name`` or the topology doesn't suit such a run.
-        RunDirectoryError: The directory can't be written, or belongs to another kind of run.
-        RunIsFinished: There is nothing left to do.
-        SecurityError: Another user could write the folder.
+    It raises ``RunIsFinished`` if there is nothing left to do, and ``SecurityError`` if another
+    user could write the folder.
     """
 
     def __init__(self, run: Path, config: Config, environ: Mapping[str, str]) -> None:
         check_topology(config)
         facts = open_meeting(run)
         self.run_id = bytes.fromhex(facts.id)
-        self.cluster_env_steps = 0
-        self.end: Callable[[int, str], None] = _exit
+        self.cluster_env_steps = 0  # The node sets it after every update.
+        self.end: Callable[[int, str], None] = _exit  # The node replaces it while it trains.
         self._meeting = Meeting(run, checks=True)
         settings = config.run
         goal = [settings.total_env_steps, list(map(str, settings.targets)), settings.eval_patience]

@@ -50,22 +50,12 @@ _log = logging.getLogger(__name__)
 
 
 def automatic_device(node: int, gpus: int) -> str:
-    """Returns "cuda:N" for the ``node``-th node on this machine (from 0), or "cpu" without GPUs.
-
-    The nodes get the ``gpus`` GPUs in turn.
-    """
+    """Returns the device of the ``node``-th node on this machine. Nodes get the GPUs in turn."""
     return f"cuda:{node % gpus}" if gpus else "cpu"
 
 
 def choose_device(config: NodeConfig, node: int) -> torch.device:
-    """Returns the device that ``config.device`` names. A numbered GPU becomes the current one.
-
-    ``node`` is the node's position among those on this machine, from 0. With "auto", it selects the
-    GPU.
-
-    Raises:
-        Error: The machine doesn't have the device.
-    """
+    """Returns the device of the ``node``-th node on this machine, and makes it the current one."""
     name = config.device
     if name == "auto":
         name = automatic_device(node, 0 if lacks_gpu() else torch.cuda.device_count())
@@ -92,15 +82,7 @@ def check_deterministic(config: Config, nodes: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The network, optimiser and algorithm of a node, with the flat vectors that peers average.
-
-    Attributes:
-        algorithm: The algorithm, which holds the network and the optimiser.
-        flat: The network's parameters as one vector.
-        vectors: The parameters and the optimiser's state as flat vectors, for ``Connection``.
-        schema: The layout of the parameters.
-        network: The description of the network.
-    """
+    """A node's algorithm, with its network and optimiser, and the vectors that peers average."""
 
     algorithm: Algorithm
     flat: FlatParameters
@@ -164,11 +146,7 @@ def _uses_cuda_graphs(config: Config) -> bool:
 
 
 def _build_network(config: Config, spec: EnvironmentSpec, device: torch.device) -> Network:
-    """Builds the algorithm's network on the CPU, with the memory layout for ``device``.
-
-    Raises:
-        ConfigError: The network is not supported.
-    """
+    """Builds the algorithm's network on the CPU, with the memory layout for ``device``."""
     algorithm_class = find_algorithm(config.algorithm.name)
     refuse_combinations(config.algorithm.label, algorithm_class, spec, config.network.values())
     try:
@@ -191,12 +169,7 @@ def _build_network(config: Config, spec: EnvironmentSpec, device: torch.device) 
 
 
 def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, available: int) -> None:
-    """Raises ConfigError if the algorithm's replay buffer exceeds this node's share of the memory.
-
-    Args:
-        nodes_here: The number of the run's nodes on this machine.
-        available: The bytes that are available to all of them (``memory.available_bytes``).
-    """
+    """Raises ConfigError if a replay buffer exceeds this node's share of ``available`` bytes."""
     limit_mb = config.node.max_memory_mb
     if isinstance(limit_mb, int):
         share = limit_mb * 1_000_000
@@ -214,12 +187,7 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
 def build_collector(
     config: Config, spec: EnvironmentSpec, algorithm: Algorithm, report: Report
 ) -> Collector:
-    """Creates the rollout buffer, and the collector that fills it with environment steps.
-
-    With several worker processes, each steps at its own pace (``FirstReady``). All environments
-    step together (``LockStep``) otherwise, and also if the run is deterministic or the algorithm
-    lacks ``SUPPORTS_UNEVEN_STEPS``.
-    """
+    """Creates the rollout, and the collector that fills it with environment steps."""
     settings = config.environment
     device = algorithm.device
     columns = spec.columns(settings.num_envs)

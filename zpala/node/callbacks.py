@@ -35,10 +35,7 @@ _parse_arguments = TypeAdapter(dict[str, Argument]).validate_json
 
 
 class _Metrics(dict[str, Any]):
-    """A row of metrics that returns nan for a missing name.
-
-    If that name is close to the name of another metric, a warning is logged once.
-    """
+    """A row of metrics that returns nan for a missing name, and warns once of a likely typo."""
 
     asked: ClassVar[set[str]] = set()
 
@@ -60,9 +57,6 @@ def find_callback(text: str) -> Callable[[], Any]:
     """Returns a function that creates the callback ``path/to/mine.py:Class(key=value)``.
 
     Instead of a class, ``text`` may name a function that returns a callback, or a callback object.
-
-    Raises:
-        ConfigError: There is no such callback, or it takes other arguments.
     """
     name, args, kwargs = parse_call(text)
     try:
@@ -80,27 +74,16 @@ def find_callback(text: str) -> Callable[[], Any]:
 class Callbacks:
     """Creates and calls the user's callbacks on one node, and serves their requests to the run.
 
-    ``calls`` has a string such as ``path/to/mine.py:Class(key=value)`` for each callback.
-
-    Attributes:
-        progress: The used fraction of the run's budget.
-        started: Whether the run has started.
-        stopped: Whether a callback has ended the run.
-        logged: The metrics that callbacks have logged, by name.
-        state: The states of the callbacks at the last ``keep_state``, by the names of their
-            classes. A checkpoint stores this as JSON.
-
-    Raises:
-        ConfigError: A callback is missing, or can't be created.
+    It is the ``TrainingRun`` of ``zpala/callback.py``. A callback's exception becomes an ``Error``.
     """
 
     def __init__(self, calls: Sequence[str]) -> None:
         self.metrics: Mapping[str, Any] = _Metrics()
-        self.progress = 0.0
+        self.progress = 0.0  # the used fraction of the run's budget
         self.started = False
         self.stopped = False
         self.logged: dict[str, float] = {}
-        self.state: dict[str, list[Any]] = {}
+        self.state: dict[str, list[Any]] = {}  # by class name, one for each callback of the class
         self._args = "{}"  # the environments' arguments, as JSON like ``Decision.args``
         self._connection: Connection
         self._set_args: Callable[[Arguments], None]
@@ -144,12 +127,7 @@ class Callbacks:
         return _parse_arguments(self._args)
 
     def load_state(self, state: Mapping[str, Sequence[Any]], args: str = "{}") -> None:
-        """Restores the callbacks from a checkpoint, by calling their ``load_state_dict``.
-
-        Args:
-            state: The saved states by class name, one for each callback of that class.
-            args: The attributes that callbacks had set on the environments, as JSON.
-        """
+        """Restores the callbacks' ``state``, and the JSON ``args`` that they had set."""
         if self._callbacks:
             self._args = args
         self.state = {name: list(states) for name, states in state.items()}
@@ -161,10 +139,7 @@ class Callbacks:
                     callback.load_state_dict(decoded(states.pop(0)))  # type: ignore[attr-defined]
 
     def keep_state(self) -> None:
-        """Copies the ``state_dict`` of every callback into ``state``, for the next checkpoint.
-
-        Raises Error if a callback fails.
-        """
+        """Copies the ``state_dict`` of every callback into ``state``, for the next checkpoint."""
         state: dict[str, list[Any]] = {}
         for callback, name in self._callbacks:
             if _has_state(callback):
@@ -174,28 +149,17 @@ class Callbacks:
         self.state = state
 
     def call(self, method: str, *arguments: object) -> None:
-        """Calls the method named ``method`` of every callback. Raises Error if one fails."""
         for callback, name in self._callbacks:
             with _callback_errors(name, method):
                 getattr(callback, method)(*arguments)
 
     def start(self, progress: float = 0.0) -> None:
-        """Calls ``on_run_start`` of every callback. Raises Error if a callback raises.
-
-        Before that, it gives the environments any attributes that a peer's callbacks have set.
-        ``progress`` is the fraction of ``run.total_env_steps`` that is already used.
-        """
         self.started = True
         self.progress = progress
         self._apply_newest_args()
         self.call("on_run_start")
 
     def updated(self, episodes: Sequence[FinishedEpisode], progress: float) -> None:
-        """Calls ``on_episode`` for each of the ``episodes``, then ``on_update``. Raises Error.
-
-        Before that, it sets any new attributes from callbacks on the environments. ``progress`` is
-        the used fraction of the run's budget.
-        """
         self.progress = progress
         self._apply_newest_args()
         for episode in episodes:
@@ -203,11 +167,7 @@ class Callbacks:
         self.call("on_update")
 
     def row(self, row: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Returns the metrics in ``row`` plus the callbacks' own, and keeps them for callbacks.
-
-        It adds the values that callbacks have logged (``custom/NAME``), and the numeric attributes
-        that they have set on the environments (``env_args/NAME``).
-        """
+        """Adds the metrics custom/NAME and env_args/NAME, and keeps the row for the callbacks."""
         # At the end of the run, the connection's arguments are newer than ``env_args``.
         decided = _parse_arguments(self._connection.decision.args)
         args = {
@@ -219,10 +179,7 @@ class Callbacks:
         return self.metrics
 
     def _apply_newest_args(self) -> None:
-        """Gives the environments the newest attributes that any node's callbacks have set.
-
-        Raises Error, for example if an environment lacks such an attribute.
-        """
+        """Gives the environments the newest attributes that any node's callbacks have set."""
         args = self._connection.decision.args
         # Nodes agree on their callbacks, so only a peer that lies sends these to a node with none.
         if args == self._args or not self._callbacks:
@@ -235,10 +192,7 @@ class Callbacks:
             ) from error
 
     def _apply_args(self, args: str) -> None:
-        """Sets the attributes in the JSON ``args`` on this node's environments.
-
-        Raises ValueError if an environment lacks such an attribute.
-        """
+        """Sets the attributes in the JSON ``args``. Raises ValueError if one doesn't exist."""
         self._set_args(_parse_arguments(args))
         self._args = args
 
@@ -246,16 +200,10 @@ class Callbacks:
 
     @property
     def env_args(self) -> dict[str, Any]:
-        """A copy of the attributes that callbacks have set on the environments."""
         return {name: argument.value for name, argument in _parse_arguments(self._args).items()}
 
     def set_env_args(self, args: Mapping[str, Any]) -> None:
-        """Sets the attributes ``args`` on the environments of all nodes, at their next resets.
-
-        Callbacks run on every node, so only the call on the live node with the lowest rank has an
-        effect. Raises ValueError if an attribute doesn't exist, or the values don't fit in a JSON
-        message.
-        """
+        """Sets attributes on the environments of all nodes, if this is the node that decides."""
         arguments = _parse_arguments(self._args)
         for name, value in args.items():
             calls = arguments[name].calls if name in arguments else 0
@@ -282,14 +230,12 @@ class Callbacks:
             self._connection.decide(text)
 
     def log(self, name: str, value: float) -> None:
-        """Logs ``value`` as the metric ``custom/<name>``. Raises TypeError for a non-number."""
         try:
             self.logged[f"custom/{name}"] = float(value)
         except (TypeError, ValueError, RuntimeError):
             raise TypeError(f"log({name!r}, ...) needs a number, not {value!r}") from None
 
     def stop(self) -> None:
-        """Ends the run after the current update, if this is the live node with the lowest rank."""
         self.stopped |= self._connection.view.decides
 
 
@@ -301,7 +247,6 @@ def _to_python(value: Any) -> Any:
 
 
 def _has_state(callback: Callback) -> bool:
-    """Returns whether ``callback`` defines both ``state_dict`` and ``load_state_dict``."""
     return hasattr(callback, "state_dict") and hasattr(callback, "load_state_dict")
 
 

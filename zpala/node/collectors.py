@@ -31,19 +31,14 @@ class Collector(ABC):
 
     Only the learner's thread uses it. A *cell* of a rollout is one step (row) of one environment or
     agent (column).
-
-    Attributes:
-        rollout: The rollout that the algorithm learns from.
-        buffer: The rollout that the pool writes into.
-        pool: The simulators, after ``attach``.
     """
 
     pool: Pool
 
     def __init__(self, algorithm: Algorithm, rollout: Rollout, report: Report) -> None:
         self.algorithm = algorithm
-        self.rollout = rollout
-        self.buffer = rollout
+        self.rollout = rollout  # The algorithm learns from it.
+        self.buffer = rollout  # The pool writes into it.
         self._report = report
         self._order = EpisodeOrder(rollout.num_envs // rollout.spec.agents)
         self._valid_share = 1.0  # the share of the last rollout's cells that were env_steps
@@ -64,14 +59,7 @@ class Collector(ABC):
     def collect(self, progress: float, meanwhile: Meanwhile) -> None:
         """Chooses actions and steps the environments until ``rollout`` is full.
 
-        Args:
-            progress: The used fraction of ``run.total_env_steps``, for the algorithm's schedules.
-            meanwhile: Does other work before every wait for the environments. It gets the number of
-                environment steps so far, and a function that returns the seconds available.
-
-        Raises:
-            Error: An environment or another thread has failed.
-            Interrupted: The node has to stop.
+        ``progress`` is the used fraction of ``run.total_env_steps``, for the algorithm's schedules.
         """
 
         def meanwhile_by_cells(cells: int) -> None:
@@ -84,10 +72,7 @@ class Collector(ABC):
         self._valid_share = rollout.valid_steps() / rollout.valid.numel()
 
     def carry(self) -> None:  # noqa: B027 - optional
-        """Moves the last observations to the start of the next rollout. Call it after the update.
-
-        By default it does nothing, for collectors whose ``buffer`` has them there already.
-        """
+        """Moves the last observations to the start of the next rollout, after an update."""
 
     def without_lock_step(self) -> FirstReady:
         """Returns a collector that takes over the pool between two rollouts, for a shared batch."""
@@ -113,7 +98,6 @@ class LockStep(Collector):
     """
 
     def carry(self) -> None:
-        """Moves the last observations to the start of the next rollout, after an update."""
         self.buffer.carry()
 
     def _fill(self, progress: float, meanwhile: Callable[[int], None]) -> None:
@@ -155,16 +139,12 @@ class FirstReady(Collector):
 
     It chooses actions, in one batch, for all environments that have finished their step. Steps that
     are under way continue during the update.
-
-    Attributes:
-        queue: The finished steps.
-        version: The number of updates in the model, which the queue stores with every action.
     """
 
     def __init__(self, algorithm: Algorithm, rollout: Rollout, report: Report) -> None:
         super().__init__(algorithm, rollout, report)
         self.queue = StepQueue(rollout, algorithm.per_step(), algorithm.device)
-        self.version = 0
+        self.version = 0  # the model's number of updates, which the queue stores with every action
         self.buffer = self.queue.current
         self._finished: deque[Group] = deque()  # groups whose step is not in the queue yet
         algorithm.reuse_activations = False  # Some activations would come from older parameters.
@@ -180,11 +160,7 @@ class FirstReady(Collector):
             self._step(idle, progress)
 
     def receive_steps(self, wait_s: float = POLL_INTERVAL_S) -> int:
-        """Waits at most ``wait_s`` seconds for steps, and adds them to ``queue`` unless it is full.
-
-        Returns:
-            The number of cells that were added.
-        """
+        """Adds finished steps to ``queue`` unless it is full, and returns the number of cells."""
         cells = 0
         with self._report.timed("env_step"):
             if not self._finished:

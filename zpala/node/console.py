@@ -23,11 +23,8 @@ _SHORT_FORMATTER = logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S")
 class Console:
     """Prints a node's log lines, metrics and summary. Use it as a context manager around the node.
 
-    Args:
-        followed: Whether a parent process (``zpala launch``) shows both this node's log.txt and its
-            stderr. If so, stderr gets only the lines that are not in the file, so that none appears
-            twice.
-        quiet: Whether to print nothing on stdout.
+    A node is ``followed`` if ``zpala launch`` shows both its log.txt and its stderr. Then stderr
+    gets only the lines that are not in the file. A ``quiet`` node prints nothing on stdout.
     """
 
     def __init__(self, *, followed: bool = False, quiet: bool = False) -> None:
@@ -48,10 +45,7 @@ class Console:
                 self._file.close()
 
     def log_to(self, path: Path) -> None:
-        """Writes log lines to ``path`` from now on, with their time in UTC.
-
-        A full disk doesn't end the run.
-        """
+        """Writes log lines to ``path`` from now on. A full disk doesn't end the run."""
         if self._followed:
             self._file = LogFile(path, fallback=self._stderr)
             set_handlers(self._file)
@@ -60,7 +54,6 @@ class Console:
             set_handlers(self._file, self._stderr)
 
     def row(self, row: Row) -> None:
-        """Prints the current metrics as one line on stdout. Never raises."""
         self._print(format_line(row))
 
     def summary(
@@ -107,7 +100,6 @@ class _StderrHandler(logging.Handler):
     """Writes to zpala's own stderr, which an environment can't close or replace."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Writes the formatted log record to stderr."""
         try:
             print_error(self.format(record))
         except Exception:  # The record's arguments can't be formatted.

@@ -26,10 +26,7 @@ inherited_trials: list[Trial] = []
 
 
 def given_environments(config: Config, in_hosts: int | None, nodes_here: int) -> int | None:
-    """Returns the node's own number of environments, if a setting or its cores decide one.
-
-    ``in_hosts`` is the number on its line of hosts.txt.
-    """
+    """Returns the node's own number of environments, if a setting, hosts.txt or its cores say."""
     settings = config.environment
     given = config.node.num_envs or in_hosts
     # The result of a deterministic run must not depend on the machine.
@@ -51,14 +48,8 @@ def check_environment(
     """Tries the environment, and returns its spaces and the number of workers.
 
     A run that resumes keeps its number of workers, and waits for a simulator that doesn't start.
-
-    Args:
-        rank: The node's rank, which gives the simulator an index that no other node uses.
-        num_envs: The number of environments on its line of hosts.txt.
-        keep: Whether this process will train, and can go on with the trial's simulator.
-
-    Raises:
-        ConfigError: The environment can't be created, or has other spaces with ``run.eval_args``.
+    ``num_envs`` is the number on the node's line of hosts.txt. With ``keep``, this process will
+    train, and continues with the trial's simulator.
     """
     earlier = earlier_record(config, resume)
     own_envs = given_environments(config, num_envs, nodes_here)

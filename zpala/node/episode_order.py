@@ -19,10 +19,7 @@ HELD_MAX = 100
 
 
 class EpisodeOrder:
-    """Sorts finished episodes by their start, so that recent means don't favour short episodes.
-
-    It holds back an episode until all episodes that began no later have ended.
-    """
+    """Holds back a finished episode until all episodes that began no later have ended."""
 
     def __init__(self, num_envs: int) -> None:
         self._steps = 0
@@ -34,9 +31,7 @@ class EpisodeOrder:
     def step(self, ended: Sequence[Episode], down: Sequence[int] = ()) -> list[Episode]:
         """Takes the episodes that have just ``ended``, and returns those that can be reported now.
 
-        An episode can be reported once all episodes that began no later have ended. Call it after
-        every step of any environments. Those that are ``down`` are in no episode, so they hold none
-        back.
+        Call it after every step. Environments that are ``down`` hold no episode back.
         """
         self._steps += 1
         if not ended:

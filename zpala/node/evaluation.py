@@ -65,16 +65,9 @@ _log = logging.getLogger(__name__)
 class Evaluations:
     """Evaluates copies of the model in a child process during training, and keeps the best one.
 
-    Use it only in the main thread.
-
-    Args:
-        node: The node's directory.
-        capture: Returns a copy of the model.
-        limit_s: The evaluation's process is killed if it gives no sign of life for this long. It
-            gives them while it waits for a simulator, so an evaluation may take any time.
-        instances: A unique index and a directory for each of the evaluation's environments.
-        env_steps: The number of environment steps of all nodes when this node starts.
-        start_method: The way in which the evaluation's process starts; see ``ChildProcess``.
+    Use it only in the main thread. The process is killed after ``limit_s`` without a sign of life.
+    It gives them while it waits for a simulator, so an evaluation may take any time. All counts
+    ``env_steps`` are those of all nodes.
     """
 
     def __init__(
@@ -110,13 +103,7 @@ class Evaluations:
         self._without_improvement = 0
 
     def updated(self, env_steps: int, first: bool) -> None:
-        """Starts an evaluation if one is due and the last has ended. Call it after every update.
-
-        Args:
-            env_steps: The number of environment steps of all nodes.
-            first: Whether this node has the lowest rank of all live nodes. Only that node
-                evaluates.
-        """
+        """Starts an evaluation if one is due, the last has ended, and this node is ``first``."""
         self._is_lowest_rank = first
         if self._run.eval_every and env_steps // self._run.eval_every > self._intervals_passed:
             if self._due and not self._warned_of_skipping and not self.out_of_patience:
@@ -149,7 +136,6 @@ class Evaluations:
 
     @property
     def has_news(self) -> bool:
-        """Whether the metrics of a finished evaluation are waiting to be fetched with ``news``."""
         return bool(self._results)
 
     @property
@@ -161,10 +147,7 @@ class Evaluations:
         )
 
     def finish(self, env_steps: int, interrupted: Callable[[], bool]) -> None:
-        """Waits for the running evaluation, then runs a last one if one is due at ``env_steps``.
-
-        Call it when training has ended normally. It returns early if ``interrupted`` returns true.
-        """
+        """Waits for the running evaluation, then runs a last one if it is due at ``env_steps``."""
         notices = Notices()
         began = time.monotonic()
         while not interrupted():
@@ -188,15 +171,10 @@ class Evaluations:
             self._thread.join(STOP_S)
 
     def _running(self) -> bool:
-        """Returns whether an evaluation is in progress."""
         return self._thread is not None and self._thread.is_alive()
 
     def _evaluate(self, content: Content, env_steps: int) -> None:
-        """Writes the model ``content``, evaluates it, and keeps it if it is the best.
-
-        It runs in its own thread, and queues the metrics for ``news``. ``env_steps`` is the count
-        of all nodes when the model was copied.
-        """
+        """Writes the model, evaluates it, and keeps it if it is the best. It has its own thread."""
         path: Path | None = None
         began = time.monotonic()
         try:
@@ -233,12 +211,7 @@ class Evaluations:
     def _judge(self, path: Path, score: Mapping[str, Any], task: str | None) -> str:
         """Keeps the model in ``path`` if it is the best one, and returns the verdict for the log.
 
-        It also counts the evaluations without improvement, for ``run.eval_patience``.
-
-        Args:
-            score: The result of the model's evaluation.
-            task: The checksum of the model's environment. An earlier best model with another
-                checksum is replaced without a comparison.
+        An earlier best model of another ``task`` is replaced without a comparison.
         """
         measure = self._run.measure
         if not is_measured(score["outcomes"], measure):

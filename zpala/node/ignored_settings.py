@@ -42,10 +42,7 @@ def warn_of_ignored_settings(
 def _without_effect(
     config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList
 ) -> Iterator[tuple[str, str]]:
-    """Yields ``(name, reason)`` for every setting that this run ignores.
-
-    An example is ``("run.init_parts", "without run.init_from")``.
-    """
+    """Yields every setting that this run ignores, with the words that follow "has no effect"."""
     run = config.run
     environment = config.environment
     algorithm = config.algorithm

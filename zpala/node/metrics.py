@@ -32,44 +32,28 @@ _log = logging.getLogger(__name__)
 
 
 class _EpisodeSummary(NamedTuple):
-    """A finished episode's return, length, metrics and crash flag, for means and checkpoints."""
-
     return_: float
     length: int
     metrics: dict[str, float]
     crashed: bool
 
     def merit(self, measure: Measure) -> float | None:
-        """Returns the episode's return or metric that ``measure`` names, or None if it is missing.
-
-        The value is negated if lower is better.
-        """
+        """Returns the value of ``measure``, negated if lower is better, if the episode has one."""
         value = self.return_ if measure.name == RETURN else self.metrics.get(measure.name)
         return None if value is None else measure.merit(value)
 
 
 class Totals(NamedTuple):
-    """The work of this process since it began to train, at one moment during a rollout.
-
-    Attributes:
-        time_s: Seconds of training.
-        cpu_s: The process's CPU time, in seconds.
-        stages_s: Seconds spent in each stage; see ``Report.timed``.
-        updates: Number of updates.
-        env_steps: Number of environment steps in those updates.
-        rollout_env_steps: Number of environment steps in the current rollout so far.
-        rollout_steps: The same number per environment or agent, rounded down.
-        num_steps: Number of steps per environment or agent in a full rollout.
-    """
+    """The work of this process since it began to train, at one moment during a rollout."""
 
     time_s: float
     cpu_s: float
-    stages_s: Mapping[str, float]
+    stages_s: Mapping[str, float]  # see ``Report.timed``
     updates: int
-    env_steps: int
-    rollout_env_steps: int
-    rollout_steps: int
-    num_steps: int
+    env_steps: int  # without the current rollout
+    rollout_env_steps: int  # in the current rollout so far
+    rollout_steps: int  # the same per environment or agent, rounded down
+    num_steps: int  # steps per environment or agent in a full rollout
 
 
 class _Stopwatch:
@@ -94,13 +78,9 @@ class _Stopwatch:
 
 
 class Report:
-    """Collects a node's training metrics, and summarises them in one log row per interval.
+    """Collects a node's training metrics, and summarises them in one row per interval.
 
-    Args:
-        frame_skip: The number of frames per environment step: 4 in Atari, otherwise 1.
-        interval_s: The longest time between two rows.
-        now: The current time, in monotonic seconds.
-        targets: The quantities (return or episode metrics) whose target values end the run.
+    All times ``now`` are monotonic seconds. ``targets`` has the measures that can end the run.
     """
 
     def __init__(
@@ -161,10 +141,7 @@ class Report:
         }
 
     def load_state(self, state: Mapping[str, Any], env_steps: int, updates: int) -> None:
-        """Restores training time and last episodes from a checkpoint's ``state``.
-
-        ``env_steps`` and ``updates`` are the node's totals at that checkpoint.
-        """
+        """Restores a checkpoint's ``state``, at which the node had these totals."""
         self._before_s = float(state["time_s"])
         self._before_env_steps = env_steps
         self._before_updates = updates
@@ -211,10 +188,7 @@ class Report:
         return islice(reversed(self._fair_episodes), count)
 
     def newest(self, count: int = EPISODES) -> tuple[float, int]:
-        """Returns the mean raw return of the last ``count`` episodes, and their number.
-
-        There may be fewer than ``count``. Before the first episode, the mean is 0.0.
-        """
+        """Returns the mean raw return of at most ``count`` last episodes, and their number."""
         returns = [episode.return_ for episode in self._last_episodes(count)]
         mean = sum(returns) / len(returns) if returns else 0.0
         return mean, len(returns)
@@ -224,10 +198,9 @@ class Report:
         return len([episode for episode in self._last_episodes(count) if episode.crashed])
 
     def newest_metrics(self, count: int) -> tuple[MetricMean, ...]:
-        """Returns the mean over the last ``count`` episodes of each metric that has a target value.
+        """Returns the mean merit of the last ``count`` episodes for each target.
 
-        Reaching such a target ends the run. The values are signed so that higher is better. A
-        crashed episode counts as the worst one so far.
+        A crashed episode counts as the worst one so far.
         """
         means = []
         for measure in self._targets:
@@ -263,7 +236,7 @@ class Report:
     def collecting(
         self, updates: int, env_steps: int, rollout: Rollout, rollout_env_steps: int
     ) -> None:
-        """Gives the current totals to ``watch``, if that is set. ``Totals`` explains the counts."""
+        """Gives the current totals to ``watch``, if that is set."""
         if self.watch is None:
             return
         totals = Totals(
@@ -281,13 +254,7 @@ class Report:
     def updated(
         self, statistics: Statistics, learning_rate: float, staleness: int, step_factor: float = 1.0
     ) -> None:
-        """Records the statistics of an update.
-
-        Args:
-            staleness: The number of updates since the last new parameters from a neighbour.
-            step_factor: The factor by which the learning rate was multiplied because other nodes
-                average with this one.
-        """
+        """Records the statistics of an update."""
         self._update_metrics = {
             "charts/learning_rate": learning_rate,
             "gossip/step_factor": round(step_factor, 4),
@@ -298,11 +265,9 @@ class Report:
         self._staleness.append(staleness)
 
     def request_row(self) -> None:
-        """Makes ``due`` return true, so that the next row of metrics is logged at once."""
         self._row_requested = True
 
     def due(self, now: float) -> bool:
-        """Returns whether it is time to log the next row of metrics."""
         if self._row_requested:
             return True
         # The first intervals are shorter, so that short runs have curves, too.
@@ -389,8 +354,7 @@ def cluster_return_row(view: View) -> Row:
 def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
     """Returns the metrics of averaging with peers, and the steps, speed and return of all nodes.
 
-    Numbers that are not known yet are left out. ``elapsed_s`` and ``env_steps`` are the training
-    time and the environment steps of this process.
+    ``elapsed_s`` and ``env_steps`` count only this process. Unknown numbers are left out.
     """
     view = connection.view
     staleness_limit = connection.staleness_limit

@@ -35,20 +35,11 @@ _SPELLINGS = {"True": "1", "False": "0", "nan": "NaN", "inf": "+Inf", "-inf": "-
 
 
 class Monitor:
-    """Serves the node's metrics and health over HTTP.
+    """Serves the node's metrics and health over HTTP, unless ``port`` is None.
 
-    The learner sets ``row``, and calls ``working`` and ``finished``. It doesn't watch the
-    simulators, which have their own timeouts.
-
-    Args:
-        port: The port to listen on. If it is None, no port is opened.
-        address: The numeric address on which the node listens for peers, so that the same machines
-            can connect to both ports.
-        start_limit_s: The time that a simulator may need to start, which the learner may spend
-            without a sign of life.
-
-    Raises:
-        NetworkError: The port is in use or not allowed.
+    The learner sets ``row``, and calls ``working`` and ``finished``. It may spend ``start_limit_s``
+    without a sign of life while a simulator starts. ``address`` is the one on which the node
+    listens for peers, so that the same machines can connect to both ports.
     """
 
     def __init__(self, port: int | None, address: str, start_limit_s: float = 0.0) -> None:
@@ -78,10 +69,7 @@ class Monitor:
         self._limit_s = math.inf
 
     def answer(self, path: str) -> tuple[HTTPStatus, str]:
-        """Returns the HTTP status and body for a GET of ``path``: /metrics, /healthz or /readyz.
-
-        /readyz fails before the first sign of life, and /healthz after a long time without one.
-        """
+        """Returns the HTTP status and body for a GET request of ``path``."""
         match path:
             case "/metrics":
                 return HTTPStatus.OK, exposition(self.row)
@@ -134,11 +122,9 @@ class _Server(ThreadingHTTPServer):
         self._free_slots = threading.Semaphore(CONNECTIONS_MAX)
 
     def verify_request(self, request: object, client_address: object) -> bool:
-        """Reserves a slot for a new connection. Returns false, which closes it, if none is free."""
         return self._free_slots.acquire(blocking=False)
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """Handles one connection, then frees the slot that ``verify_request`` has taken."""
         try:
             super().process_request_thread(request, client_address)
         finally:
@@ -149,13 +135,10 @@ class _Server(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """Answers GET requests with the text of ``Monitor.answer``."""
-
     server: _Server
     timeout = REQUEST_S
 
     def do_GET(self) -> None:
-        """Answers a request for /metrics, /healthz or /readyz with plain text."""
         status, text = self.server.monitor.answer(self.path.partition("?")[0])
         self.send_response(status)
         self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")

@@ -57,26 +57,16 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """The settings and hosts of a ``zpala node`` or ``zpala launch`` command.
-
-    They are compared with earlier runs, to find one that the command continues.
-
-    Attributes:
-        hosts_text: The content of its hosts.txt.
-        node: The name of the node that it runs. None stands for ``zpala launch``, which runs all
-            nodes.
-        is_seed: Whether it is one of several seeds. It then takes a finished run, too.
-    """
+    """A ``zpala node`` or ``zpala launch`` command, for comparison with earlier runs."""
 
     config: Config
     record: Record
     hosts_text: str
-    node: str | None
-    is_seed: bool = False
+    node: str | None  # None stands for ``zpala launch``, which runs all nodes.
+    is_seed: bool = False  # One of several seeds takes a finished run, too.
 
     @property
     def hosts(self) -> HostList:
-        """The run's nodes, parsed from ``hosts_text``."""
         return parse_hosts(self.hosts_text, "hosts.txt")
 
     @property
@@ -97,12 +87,8 @@ class Command:
         return "slurm" if self.is_on_slurm else platform.node().partition(".")[0]
 
     def own_directories(self, run: Path) -> list[Path]:
-        """Returns the existing directories in ``run`` of the nodes that this command runs.
-
-        If it starts them on other machines, their files may not have arrived yet. The result is
-        then ``[run]``, once ``run`` has stored settings.
-        """
-        # The files of remote nodes may not have arrived yet.
+        """Returns the existing directories in ``run`` of the nodes that this command runs."""
+        # The files of remote nodes may not have arrived yet, so the launcher's record counts.
         if self.is_remote and (run / "records").is_dir():
             return [run]
         if self.node is None:
@@ -111,7 +97,7 @@ class Command:
         return [path] if path.exists() else []
 
     def advice(self, run: Path) -> str:
-        """Returns a sentence for messages that tells the user how to force resuming ``run``."""
+        """Returns a sentence that tells the user how to force resuming ``run``."""
         quoted = shlex.quote(str(run))
         if self.node is None:
             return (
@@ -124,12 +110,7 @@ class Command:
 def choose_run(command: Command, resume: Resume) -> Path:
     """Returns the run directory of ``command``: the named one, an unfinished one, or a new one.
 
-    A new numbered directory is created. Earlier runs are searched only if ``resume`` is
-    ``UNFINISHED``.
-
-    Raises:
-        RunDirectoryError: The command names a directory whose run it can't continue, or a new
-            directory can't be written.
+    It raises RunDirectoryError if the command names a run that it can't continue.
     """
     named = command.config.run.directory
     if named is not None:
@@ -152,16 +133,7 @@ def resumed_launch(
 ) -> tuple[Config, int]:
     """Returns the settings and the number of nodes of the run that ``zpala launch --resume`` names.
 
-    Args:
-        argument: The run directory, or None if ``--run-dir`` names it.
-        overrides: The settings from the command line, by dotted name.
-        environ: The environment variables, which may hold settings, too.
-        trust: Whether the code of the run may be executed, even if this user has not trained it
-            here.
-
-    Raises:
-        ConfigError: The command names no run of ``zpala launch``, or the settings are invalid.
-        RunDirectoryError: The run's stored settings may be loaded only with ``trust``.
+    ``argument`` is the run directory, or None if ``--run-dir`` names it.
     """
     if "run.init_from" in overrides:
         raise ConfigError(
@@ -251,10 +223,7 @@ def known_nodes(config: Config, hosts: HostList) -> list[str]:
 
 
 def _check_named(command: Command, run: Path) -> None:
-    """Raises RunDirectoryError unless ``command`` can resume ``run``, its ``--run-dir``.
-
-    The run must have the same settings, code and nodes, and be neither finished nor running.
-    """
+    """Raises RunDirectoryError unless ``command`` can resume ``run``, its ``--run-dir``."""
     directory = command.own_directories(run)[0]
     differences = _differences(command, directory)
     if differences is None:
@@ -302,13 +271,9 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
 
 
 def _new_run(command: Command, stem: str, runs: list[Path]) -> Path:
-    """Returns the directory for a new run, which it creates with the next free number.
+    """Creates the directory with the next free number. ``runs`` has the others, newest first.
 
     If peers have just created one and this node is still missing there, it returns that instead.
-
-    Args:
-        stem: The name of the directory without its number.
-        runs: The existing runs with that stem, the newest one first.
     """
     last = next((run for run in runs if _has_same_addresses(command, run)), None)
     if last is not None and _awaits_node(command, last):
@@ -331,10 +296,7 @@ def _awaits_node(command: Command, run: Path) -> bool:
 
 
 def _obstacle(command: Command, run: Path) -> str:
-    """Returns why ``command`` can't continue ``run``, or "" if it can.
-
-    The text completes a sentence that begins with "this run".
-    """
+    """Returns why ``command`` can't continue ``run``, as words after "this run", or ""."""
     if command.is_remote and (run / UNFETCHED).exists():
         return ""
     if has_finished(run):
@@ -382,10 +344,7 @@ def _may_be_running(node: Path) -> bool:
 
 
 def _differences(command: Command, node: Path) -> Differences | None:
-    """Returns the settings and source files that differ between ``command`` and an earlier run.
-
-    ``node`` is a node's directory in that run. Returns None if its stored settings can't be read.
-    """
+    """Returns the differences between ``command`` and the record in ``node``, if it is readable."""
     try:
         record = newest_record(node)
     except RunDirectoryError:
@@ -434,15 +393,11 @@ def _has_same_addresses(command: Command, run: Path) -> bool:
 
 
 def _node_directories(run: Path) -> list[Path]:
-    """Returns the sorted directories ``run/nodes/NAME``, one for each node with files there."""
     return sorted(run.glob("nodes/*/"))
 
 
 def _stem(config: Config, origin: str) -> str:
-    """Returns a run directory's name without its number: ``environment__preset__s<seed>__origin``.
-
-    ``origin`` is the name of the first node, or of the machine that runs ``zpala launch``.
-    """
+    """Returns a run directory's name without its number."""
     parts = (config.environment.label, config.preset or "default", f"s{config.run.seed}", origin)
     return "__".join(directory_name(part) for part in parts if part)
 
@@ -461,5 +416,4 @@ def _numbered_runs(stem: str) -> list[Path]:
 
 
 def _number(run: Path) -> int:
-    """Returns the number at the end of a run directory's name: 7 for ``...__007``."""
     return int(run.name.rpartition("__")[2])

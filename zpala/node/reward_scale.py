@@ -18,14 +18,10 @@ _ATTRIBUTE = ".return_rms"
 
 
 class RewardScale:
-    """The statistics by which a node's wrappers scale rewards.
-
-    Attributes:
-        vector: Their count, mean and variance, f32[3]. It is zero if there is no such wrapper. The
-            size is fixed, because all nodes must have the same vectors.
-    """
+    """The statistics by which a node's wrappers scale rewards."""
 
     def __init__(self) -> None:
+        # Count, mean and variance, or zeros without such a wrapper: all nodes need the same size.
         self.vector = torch.zeros(3, dtype=torch.float32)
 
     def read(self, states: Sequence[WrapperState]) -> None:

@@ -28,24 +28,15 @@ SAMPLE = 16_384  # number of parameters whose movement is measured, evenly sprea
 
 
 def scales_with_nodes(config: Config) -> bool:
-    """Returns whether batch size and learning rate are adapted to the number of nodes.
-
-    That needs ``gossip.enabled`` and ``algorithm.scale_with_nodes``, which a custom algorithm may
-    lack.
-    """
+    """Returns whether batch size and learning rate are adapted to the number of nodes."""
     return config.gossip.enabled and getattr(config.algorithm, "scale_with_nodes", False)
 
 
 def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
     """Returns the number of environments that this node steps in a run of ``nodes`` nodes.
 
-    That is usually ``num_envs``. The nodes divide ``num_envs`` among them if the algorithm makes
-    one optimiser step per rollout, and the environments run in worker processes or return images. A
-    node keeps at least as many environments as it can step in parallel.
-
-    Args:
-        config: The run's settings, with the number of workers decided.
-        cores: The number of this node's cores.
+    The nodes divide ``num_envs`` among them if the algorithm makes one optimiser step per rollout.
+    A node keeps as many as it can step in parallel. The number of workers must be decided.
     """
     num_envs = config.environment.num_envs
     workers = config.environment.worker_count
@@ -66,10 +57,8 @@ class StepScaling:
     It measures how far learning moves a sample of the parameters. ``StepFactor`` compares that with
     the distance to the peers, and computes the learning rate's multiplier.
 
-    Args:
-        environment_share: This node's number of environments, as a fraction of ``num_envs``. While
-            nodes are missing, the batch is smaller than the run's, and the learning rate falls with
-            the square root of its size.
+    This node has the fraction ``environment_share`` of ``num_envs``. While nodes are missing, the
+    batch is smaller than the run's, and the learning rate falls with the square root of its size.
     """
 
     def __init__(
@@ -98,11 +87,7 @@ class StepScaling:
             self._square_moved.zero_()
 
     def begin(self, connection: Connection) -> float:
-        """Returns the learning rate's multiplier, updated from the latest averagings with peers.
-
-        It also copies a sample of the parameters, so that ``end`` can measure how far learning
-        moves them. Call it whenever ``connection`` may have averaged.
-        """
+        """Begins a measurement after any averaging, and returns the learning rate's multiplier."""
         factor = self._factor
         if factor is None:
             return 1.0
@@ -121,11 +106,7 @@ class StepScaling:
         return factor.value * math.sqrt(min(1.0, self._live_nodes * self._environment_share))
 
     def end(self) -> None:
-        """Records how far learning has moved the parameters since ``begin``.
-
-        The learning rate's multiplier is estimated from that. It also scales gradient clipping with
-        the number of nodes. Call it before the next averaging with peers.
-        """
+        """Ends the measurement before the next averaging, and scales the gradient clipping."""
         factor = self._factor
         if factor is None or self._algorithm.optimizer.steps == self._steps_at_begin:
             return

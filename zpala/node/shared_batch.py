@@ -46,27 +46,16 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sharing:
-    """The batch that the nodes of a run collect together.
-
-    Attributes:
-        rank: This node's rank.
-        hosts: The number of lines in hosts.txt at the start.
-        num_steps: The rows of one machine's rollout.
-        columns: Its columns: one for every environment of the run's settings, or for every agent.
-        shortest: The fewest steps that a column shall bring to a batch.
-        format: The format in which steps travel.
-        part_bytes_max: The size of the largest part that a node can send.
-        wait_s: The longest wait for the parts of a round.
-    """
+    """The batch that the nodes of a run collect together."""
 
     rank: int
-    hosts: int
-    num_steps: int
-    columns: int
-    shortest: int
+    hosts: int  # number of lines in hosts.txt at the start
+    num_steps: int  # rows of one machine's rollout
+    columns: int  # one for every environment of the run's settings, or for every agent
+    shortest: int  # the fewest steps that a column shall bring to a batch
     format: StepFormat
     part_bytes_max: int
-    wait_s: float
+    wait_s: float  # the longest wait for the parts of a round
 
     @property
     def batch(self) -> int:
@@ -125,16 +114,12 @@ def plan_sharing(
 
 
 class SharedBatch:
-    """Collects this node's part of every batch, and packs the parts of all nodes into a rollout.
-
-    Attributes:
-        own_env_steps: The env_steps in this node's part of the last call of ``collect``.
-    """
+    """Collects this node's part of every batch, and packs the parts of all nodes into a rollout."""
 
     def __init__(
         self, sharing: Sharing, collector: FirstReady, connection: Connection, report: Report
     ) -> None:
-        self.own_env_steps = 0
+        self.own_env_steps = 0  # the env_steps in this node's part of the last ``collect``
         self._sharing = sharing
         self._collector = collector
         self._connection = connection
@@ -158,10 +143,7 @@ class SharedBatch:
     ) -> Rollout | None:
         """Returns the next batch, or None if a peer's model has replaced this node's meanwhile.
 
-        Args:
-            progress: The node's progress, for the peers.
-            run_progress: The used fraction of ``run.total_env_steps``.
-            meanwhile: Is called several times a second, with the env_steps of this node's part.
+        It calls ``meanwhile`` several times a second, with the env_steps of this node's part.
         """
         collector = self._collector
         connection = self._connection

@@ -34,24 +34,16 @@ class Ending:
     SIGINT, SIGTERM, SIGUSR1 and, unless nohup ignores it, SIGHUP set ``signal``, which every wait
     polls. A second Ctrl-C ends the process at once, unless it comes within ``SAME_SIGNAL_S``. Other
     signals may be repeated, because schedulers repeat them while the checkpoint is written.
-
-    Attributes:
-        signal: The first signal that was received, or None.
-        preparing: Whether the node is still being built. A signal then raises
-            ``KeyboardInterrupt``, because the main thread may be in the constructor of an
-            environment, and the process ends within ``PREPARATION_LIMIT_S`` seconds.
-        exit_code: The exit status, as far as it is known.
-        abandoned: Whether a thread hangs in an environment, so that the interpreter can't shut down
-            normally.
-        stop_file: A file whose existence counts as SIGTERM, or None. ``zpala stop`` writes it if
-            the node doesn't answer on its port, because it starts simulators or only evaluates.
     """
 
     def __init__(self) -> None:
-        self.signal: int | None = None
+        self.signal: int | None = None  # the first signal
+        # While the node is being built, a signal raises ``KeyboardInterrupt``, because the main
+        # thread may be in the constructor of an environment.
         self.preparing = False
         self.exit_code = int(ExitCode.UNEXPECTED)
-        self.abandoned = False
+        self.abandoned = False  # A thread hangs in an environment, and would block a normal exit.
+        # This file counts as SIGTERM. ``zpala stop`` writes it if the node's port doesn't answer.
         self.stop_file: Path | None = None
         self._request: tuple[int, str] | None = None  # the exit status and cause of ``stop``
         self._next_look_at = 0.0
@@ -71,11 +63,7 @@ class Ending:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
-        """Sets the exit status, logs and suppresses the exception, and restores signal handlers.
-
-        A ``RunDirectoryError`` propagates. If a thread hangs (``abandoned``), the process ends
-        here.
-        """
+        """Sets the exit status, and logs and suppresses any exception but ``RunDirectoryError``."""
         self.take(error_type, error, traceback)
         if isinstance(error, Exception) and not isinstance(error, RunDirectoryError | Interrupted):
             log_error(error)
@@ -99,10 +87,7 @@ class Ending:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Sets the process's ``exit_code`` from the exception ``error``, if there is one.
-
-        It has the signature of ``__exit__``, for ``ExitStack.push``, and suppresses nothing.
-        """
+        """Sets ``exit_code`` from ``error``. It has the signature of ``__exit__``."""
         if isinstance(error, KeyboardInterrupt | Interrupted):
             self.exit_code = self.early_status
         elif error is not None:
@@ -159,10 +144,6 @@ class Ending:
         self._timer.start()
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        """Records the first signal, and raises ``KeyboardInterrupt`` if the node is being built.
-
-        A later Ctrl-C ends the process at once.
-        """
         now = time.monotonic()
         if self.signal is None:
             self.signal = number
@@ -176,11 +157,6 @@ class Ending:
 
 
 def exit_code_of(error: BaseException) -> int:
-    """Returns the process's exit status for ``error``.
-
-    That is the status that a zpala ``Error`` carries, ``CUDA`` for a GPU failure, or else
-    ``UNEXPECTED``.
-    """
     match error:
         case Error():
             return error.exit_code
@@ -205,11 +181,7 @@ def log_error(error: Exception) -> None:
 
 
 def _error_in_code(error: Error) -> BaseException | None:
-    """Returns the original exception behind zpala's ``error``, whose traceback is worth logging.
-
-    It comes from an environment, a callback or a thread. Returns None if there is none, and for
-    invalid settings.
-    """
+    """Returns the exception of an environment, callback or thread that has caused ``error``."""
     if isinstance(error, ConfigError):
         return None
     cause = error.__cause__

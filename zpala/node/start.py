@@ -38,12 +38,6 @@ def start_node(
 
     ``peers`` is a hosts file or ``dns:NAME:PORT``. With ``dir:PATH`` or ``slurm:``, the nodes meet
     in the run directory.
-
-    Raises:
-        ConfigError: The input is invalid (exit status 2).
-        RunDirectoryError: The run directory can't be used (exit status 2).
-        NetworkError: The network has failed (exit status 3).
-        SecurityError: Another user could take over the run (exit status 4).
     """
     end_on_signals()
     check_wandb(config)
@@ -136,6 +130,5 @@ def _weights_reader(config: Config) -> Callable[[], Weights] | None:
 
 
 def check_wandb(config: Config) -> None:
-    """Raises ConfigError if ``run.wandb`` is set but the package wandb is not installed."""
     if config.run.wandb is not None and importlib.util.find_spec("wandb") is None:
         raise ConfigError("run.wandb needs wandb. Install it: pip install 'zpala[wandb]'.")
