@@ -16,13 +16,13 @@ from typing import Any, ClassVar
 import gymnasium
 import numpy as np
 from gymnasium import spaces
-from gymnasium.vector import AutoresetMode, SyncVectorEnv, VectorEnv, VectorWrapper
+from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
 Observation = Any  # what is wrong is often the type
 
 
 class Walk(gymnasium.Env[Observation, np.int64]):
-    """A walk from 0 on with noise; it ends beyond 1 and -1 and is truncated after 40 steps. Nothing is wrong with it."""
+    """A noisy walk from 0 that ends beyond 1 and -1, and is truncated after 40 steps. Nothing is wrong with it."""
 
     observation_space: spaces.Space[Any] = spaces.Box(-2.0, 2.0, (2,), np.float32)
     action_space: spaces.Space[Any] = spaces.Discrete(2)
@@ -363,15 +363,6 @@ class SmallCamera(Dashboard):
         return {**super().look(), "camera": np.zeros((1, 4, 4), dtype=np.uint8)}
 
 
-class ReusesItsDashboard(Dashboard):
-    def __init__(self) -> None:
-        self.seen: dict[str, Any] = {}
-
-    def look(self) -> Observation:
-        self.seen.update(super().look())
-        return self.seen
-
-
 class LoudDashboard(Dashboard):
     observation_space = spaces.Dict(
         {"camera": spaces.Box(0, 255, (8, 8, 3), np.uint8), "place": spaces.Box(-1e6, 1e6, (1,), np.float32)}
@@ -454,10 +445,6 @@ class NanRewards(SyncVectorEnv):
 
 def vector(num_envs: int) -> SyncVectorEnv:
     return SyncVectorEnv([Walk for _ in range(num_envs)])
-
-
-def next_step_walks(num_envs: int) -> VectorEnv[Any, Any, Any]:
-    return VectorWrapper(SyncVectorEnv([Walk for _ in range(num_envs)]))
 
 
 def dashboards(num_envs: int, mode: str = "NextStep") -> SyncVectorEnv:

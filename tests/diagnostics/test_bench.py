@@ -58,7 +58,7 @@ def user_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def totals(time_s: float, env_steps: int) -> Totals:
-    """Returns the totals of a node that spends half of its time in the environments, a tenth in inference and a fifth in learning."""
+    """Returns the totals of a node that spends 50 % in the environments, 10 % in inference and 20 % in learning."""
     updates, in_rollout = divmod(env_steps, NUM_ENVS * NUM_STEPS)
     stages_s = {"env_step": 0.5 * time_s, "inference": 0.1 * time_s, "learn": 0.2 * time_s}
     return Totals(

@@ -113,7 +113,8 @@ def test_what_is_counted_is_what_was_played() -> None:
         ("NanReward", "env_step 9: the reward is nan"),
         (
             "FourValues",
-            "not Gymnasium's 5 values (observation, reward, terminated, truncated, info). If it was written for the older package gym",
+            "not Gymnasium's 5 values (observation, reward, terminated, truncated, info). "
+            "If it was written for the older package gym",
         ),
         ("OldReset", "the reset returned a ndarray, not Gymnasium's 2 values"),
         ("Raises", "env_step 8: ZeroDivisionError: a leg broke"),

@@ -50,28 +50,14 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class NodeSpeed:
-    """The speed of one node, as ``zpala bench`` has measured it.
-
-    Attributes:
-        sps: Number of environment steps per second.
-        stages_ms: Milliseconds per update spent in "environment", "inference", "learning" and
-            "other". "learning" is missing if it was not measured.
-        cores: Mean number of busy cores.
-        rss_mb: Resident memory at the end, in MB.
-    """
-
     sps: float
-    stages_ms: Mapping[str, float]
-    cores: float
+    stages_ms: Mapping[str, float]  # per update, by the names in ``ADVICE``; may lack "learning"
+    cores: float  # mean number of busy cores
     rss_mb: float
 
 
 def bench(config: Config, *, as_json: bool = False) -> int:
-    """Trains one node briefly, prints its speed and its bottleneck, and returns the exit status.
-
-    Raises:
-        Error: One of the user's callbacks has ended training too early.
-    """
+    """Trains one node briefly, prints its speed and its bottleneck, and returns the exit status."""
     from zpala.node.node import StopTraining, run_node  # Only this function needs PyTorch.
 
     facts = machine()  # This comes first, because the measurement increases the load.
@@ -104,11 +90,7 @@ def bench(config: Config, *, as_json: bool = False) -> int:
 
 
 def endless(config: Config, directory: Path | None = None) -> Config:
-    """Returns a copy of ``config`` that only trains, on this machine, until it is stopped.
-
-    The copy has no step limit, target, evaluation, periodic checkpoint or W&B. Its run directory
-    is ``directory``.
-    """
+    """Returns ``config`` without a step limit, target, evaluation, periodic checkpoint or W&B."""
     run = RunConfig(
         seed=config.run.seed,
         deterministic=config.run.deterministic,
@@ -139,7 +121,6 @@ class Stopwatch:
         self._rollout_began_s = 0.0
 
     def record(self, totals: Totals) -> None:
-        """Takes the node's current totals."""
         previous = self._previous or totals
         self._previous = totals
         if totals.updates > previous.updates:

@@ -67,17 +67,11 @@ def examine(
     episode: bool = False,
     in_process: bool = False,
 ) -> Examination:
-    """Steps an environment with random actions, and reports its problems.
+    """Makes ``steps`` random steps in all, and passes each line of the report to ``show`` at once.
 
-    Args:
-        steps: Number of random steps, of all environments together.
-        show: Gets each line of the report as soon as it is known. The verdict comes last.
-        episode: Whether the first simulator goes on until an episode ends, however long that takes.
-            It makes at most ``EPISODE_STEPS`` steps.
-        in_process: Whether simulators that training would step in a thread run in this process.
-
-    Raises:
-        ConfigError: The environment's name is unknown, or its module can't be imported.
+    With ``episode``, the first simulator goes on until an episode ends. With ``in_process``,
+    simulators that training would step in a thread run in this process. Only an unknown or
+    unimportable name raises ConfigError.
     """
     resolve(settings.id)
     if settings.cores is not None and not is_vector(settings):
@@ -96,21 +90,14 @@ def examine(
 
 @dataclass(slots=True)
 class _Play:
-    """The statistics of one pool's random steps.
+    """The statistics of one pool's random steps."""
 
-    Attributes:
-        results: The ``first_results`` of the first ``COMPARED_STEPS`` steps.
-        durations: The seconds of each step in the simulator's own thread.
-        largest: The largest absolute value in each part of the observations, except uint8 parts.
-        truncations: For each truncated step, whether it was also terminated.
-    """
-
-    results: list[NDArray[np.float32]] = field(default_factory=list)
-    durations: list[float] = field(default_factory=list)
+    results: list[NDArray[np.float32]] = field(default_factory=list)  # see ``first_results``
+    durations: list[float] = field(default_factory=list)  # seconds in the simulator's own thread
     rewards: list[float] = field(default_factory=list)
     episodes: list[Episode] = field(default_factory=list)
-    largest: dict[str, float] = field(default_factory=dict)
-    truncations: list[bool] = field(default_factory=list)
+    largest: dict[str, float] = field(default_factory=dict)  # by part of the observation
+    truncations: list[bool] = field(default_factory=list)  # whether each was also terminated
 
 
 class _Check:
@@ -132,7 +119,6 @@ class _Check:
         self._workers = settings.worker_count
 
     def show_new_lines(self) -> None:
-        """Shows the lines of the report that haven't been shown yet."""
         for line in self.report.lines():
             if line not in self._shown:
                 self._shown.add(line)

@@ -8,25 +8,15 @@ from dataclasses import asdict, dataclass, field
 
 @dataclass(slots=True)
 class Examination:
-    """The report of ``zpala env check`` on one environment. A field is None while it is unknown.
-
-    Attributes:
-        agents: Number of agents in each environment.
-        workers: The number of worker processes that ``workers = "auto"`` chose, with the reason.
-        steps: Number of random steps that the check has made.
-        steps_per_s: The speed of one simulator, in env_steps per second.
-        errors: Problems that would stop a run or make it learn from wrong data.
-        warnings: Problems with which a run can still train.
-        not_checked: The checks that were skipped, with the reason.
-    """
+    """The report on one environment. A field is None while it is unknown."""
 
     id: str
     wrappers: tuple[str, ...] = ()
     observation: str | None = None
     action: str | None = None
     num_envs: int = 1
-    agents: int = 1
-    workers: str | None = None
+    agents: int = 1  # in each environment
+    workers: str | None = None  # the number that "auto" chose, with the reason
     steps: int = 0
     reward_min: float | None = None
     reward_max: float | None = None
@@ -34,14 +24,13 @@ class Examination:
     length_min: int | None = None
     length_max: int | None = None
     return_mean: float | None = None
-    steps_per_s: float | None = None
+    steps_per_s: float | None = None  # of one simulator
     errors: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     not_checked: list[str] = field(default_factory=list)
 
     @property
     def usable(self) -> bool:
-        """Whether zpala can train on the environment."""
         return not self.errors
 
     def lines(self) -> list[str]:
@@ -76,13 +65,11 @@ class Examination:
         return [_line(name, text) for name, text in rows if text is not None]
 
     def verdict(self) -> str:
-        """Returns the last line of the report."""
         if self.usable and self.not_checked:
             return _line("usable", "yes, as far as it was checked")
         return _line("usable", "yes" if self.usable else "no")
 
     def json(self) -> str:
-        """Returns the report as one JSON document."""
         return json.dumps({**asdict(self), "usable": self.usable}, indent=2)
 
 

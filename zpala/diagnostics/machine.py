@@ -25,10 +25,7 @@ MEMORY_MIN_BYTES = 2_000_000_000
 
 
 class Finding(NamedTuple):
-    """One row of the report on this machine, such as its free memory.
-
-    ``advice`` tells the user what to do, and is empty if ``value`` is not a problem.
-    """
+    """One row of the report. ``advice`` is empty if ``value`` is not a problem."""
 
     subject: str
     value: str
@@ -36,11 +33,7 @@ class Finding(NamedTuple):
 
 
 def examine(root: Path = Path("/")) -> list[Finding]:
-    """Reports this machine's versions, cores, memory, GPUs, free disk and limit of open files.
-
-    Args:
-        root: The folder under which /proc and /sys are read. Tests pass another one.
-    """
+    """Reports on this machine, whose /proc and /sys are below ``root``."""
     cores = available_cores(root)
     quota = cpu_quota(root)
     memory = available_bytes(root)
@@ -75,7 +68,6 @@ def examine(root: Path = Path("/")) -> list[Finding]:
 
 
 def as_text(findings: list[Finding]) -> str:
-    """Returns the findings as a table with one row for each."""
     table = Table("this machine", "", "advice", box=box.SIMPLE_HEAD, pad_edge=False)
     for finding in findings:
         table.add_row(*finding)
@@ -83,10 +75,8 @@ def as_text(findings: list[Finding]) -> str:
 
 
 def as_json(findings: list[Finding]) -> str:
-    """Returns the findings as one JSON document."""
     return json.dumps({"machine": [finding._asdict() for finding in findings]}, indent=2)
 
 
 def _gigabytes(count: int) -> str:
-    """Formats ``count`` bytes as text such as "1.5 GB"."""
     return f"{count / 1e9:.1f} GB"
