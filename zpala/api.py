@@ -20,7 +20,7 @@ from zpala.config.python_values import as_settings, to_builtin_types
 from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError, Error, ExitCode, describe_status
 from zpala.node.resume import resumed_launch
-from zpala.results.evaluate import Evaluation, evaluate_runs
+from zpala.results.evaluate import Evaluation, PlayOptions, evaluate_runs
 from zpala.results.plot import plot_runs
 from zpala.results.policy import Policy
 from zpala.results.video import record_video
@@ -558,11 +558,9 @@ def evaluate(
     overrides = _overrides(env, algorithm, network, env_args)
     return evaluate_runs(
         [Path(run)],
-        episodes=index(episodes),
+        PlayOptions(index(episodes), stochastic=stochastic, seed=index(seed)),
         checkpoint=checkpoint,
         constant_action=constant_action,
-        stochastic=stochastic,
-        seed=index(seed),
         overrides=overrides,
         trust=trust,
     )

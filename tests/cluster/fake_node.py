@@ -51,9 +51,7 @@ def start(arguments: Sequence[str], console: Console) -> int:
         return 7
     if plan == "exit early":  # its environment calls exit when it is imported
         return 0
-    directory = create_node_directory(
-        run, name, config_toml="", hosts_text="", command=[], resume="--resume" in arguments
-    )
+    directory = create_node_directory(run, name, config_toml="", hosts_text="", resume="--resume" in arguments)
     console.log_to(Path("/dev/full") if plan == "full" else directory.log_path)
     _log.info("%s is here", name)
     with MetricsLog(directory.path, tensorboard=False) as metrics:

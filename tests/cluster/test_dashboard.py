@@ -110,7 +110,7 @@ def test_new_rows_are_read_although_the_clock_of_another_machine_is_ahead(tmp_pa
     with files[0].open("a", encoding="utf-8") as appended:
         appended.write('{"time_s": 2, "env_steps": 200}\n')
     run._read()
-    assert [curve.env_steps[-1] for curve in run.curves.curves] == [200, 100]
+    assert [curve.newest("env_steps") for curve in run.curves.curves] == [200, 100]
 
 
 def test_silent_connections_take_few_threads_of_a_node(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -124,7 +124,7 @@ def test_a_run_directory_tells_how_its_nodes_ended(tmp_path: Path) -> None:
     (tmp_path / "hosts.txt").write_text(hosts)
     write_facts(tmp_path, "n0", exit_code=0)
     write_facts(tmp_path, "n1", exit_code=130)
-    create_node_directory(tmp_path, "n2", config_toml="", hosts_text=hosts, command=[])
+    create_node_directory(tmp_path, "n2", config_toml="", hosts_text=hosts)
     reports = look(tmp_path, None)
     assert [report.sighting.state for report in reports] == [
         State.FINISHED,

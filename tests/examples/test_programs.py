@@ -18,7 +18,7 @@ from tests.end_to_end.processes import SMALL, ZPALA, Processes, column, spread
 from zpala.diagnostics.environment_check import examine
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.binding import free_ports, is_own_address
-from zpala.results.evaluate import evaluate_runs
+from zpala.results.evaluate import PlayOptions, evaluate_runs
 from zpala.runs.metrics_log import read_rows
 from zpala.simulators.settings import EnvironmentConfig
 
@@ -188,7 +188,7 @@ def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(
         assert column(run / "nodes" / name, "charts/episodic_return")[-1] > 44.0, "a random policy gets 22"
         assert column(run / "nodes" / name, "gossip/deltas_applied")[-1] > 0
     monkeypatch.chdir(processes.folder)
-    assert evaluate_runs([run], episodes=8).scores[-1].mean > 44.0
+    assert evaluate_runs([run], PlayOptions(8)).scores[-1].mean > 44.0
 
 
 @pytest.mark.slow
@@ -207,7 +207,7 @@ def test_a_network_of_ones_own_learns_resumes_and_is_evaluated_from_anywhere(
         assert column(run / "nodes" / name, "gossip/deltas_applied")[-1] > 0
         assert "custom_network.py:Residual(blocks=3) 64" in (run / "nodes" / name / "log.txt").read_text()
     monkeypatch.chdir(processes.folder)
-    assert evaluate_runs([run], episodes=8).scores[-1].mean > 44.0, "a random policy gets 22"
+    assert evaluate_runs([run], PlayOptions(8)).scores[-1].mean > 44.0, "a random policy gets 22"
 
 
 @pytest.mark.filterwarnings("ignore:The old environment creation API:DeprecationWarning")

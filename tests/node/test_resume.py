@@ -49,7 +49,7 @@ def start_run(
 ) -> Path:
     """Leaves the files of a node that has trained until ``reason``. ``process`` replaces entries of its run.json."""
     run = choose_run(started, resume)
-    write_run_files(run, config_toml=started.config.to_toml(), hosts_text=started.hosts_text, command=[])
+    write_run_files(run, config_toml=started.config.to_toml(), hosts_text=started.hosts_text)
     node = node_path(run, started.node or "n0")
     node.mkdir(parents=True, exist_ok=True)
     (node / "run.json").write_text(json.dumps({"exit_code": 0, **process}))

@@ -25,13 +25,13 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError, EnvironmentFailed, RunDirectoryError
 from zpala.node.init_from import weights
 from zpala.results import evaluate
-from zpala.results.evaluate import MEAN, evaluate_runs, relative_distance
+from zpala.results.evaluate import MEAN, Agent, Evaluation, PlayOptions, evaluate_runs
 from zpala.rl.models.networks import build_network
 from zpala.rl.spec import EnvironmentSpec
-from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content, load_checkpoint
+from zpala.runs.checkpoints import CheckpointFolder, Content, load_checkpoint
 from zpala.runs.directory import create_node_directory, node_directories
 from zpala.runs.record import add_revision, make_record
-from zpala.runs.trained_models import load_agents, load_trained, mean_parameters, record_of
+from zpala.runs.trained_models import load_agents, load_trained, record_of
 from zpala.runs.trust import note_as_trusted
 from zpala.simulators.episodes import Episode
 from zpala.simulators.instances import FIRST_OF_COMMANDS, Instance
@@ -41,7 +41,7 @@ LENGTHS = "tests.results.test_evaluate:Lengths"
 
 
 class Lengths(gymnasium.Env[NDArray[np.float32], np.int64]):
-    """Games end after 1 or 10 steps by turns, beginning as the seed says; the reward is 1 per step. The action is counted by nobody."""
+    """Episodes end after 1 or 10 steps by turns, beginning as the seed says. The reward is 1 per step."""
 
     observation_space = gymnasium.spaces.Box(-1.0, 1.0, (2,), np.float32)
     action_space = gymnasium.spaces.Discrete(2)
@@ -82,7 +82,11 @@ def spec_of(config: Config) -> EnvironmentSpec:
 
 
 def play(config: Config, parameters: dict[str, NDArray[np.float32]], **options: Any) -> list[Episode]:
-    return evaluate.play(config, parameters, **options).episodes
+    return evaluate.play(config, Agent("n0", parameters), PlayOptions(**options)).episodes
+
+
+def evaluated(runs: list[Path], episodes: int, seed: int = 0, **selection: Any) -> Evaluation:
+    return evaluate_runs(runs, PlayOptions(episodes, seed=seed), **selection)
 
 
 def parameters_of(config: Config, seed: int) -> dict[str, NDArray[np.float32]]:
@@ -100,7 +104,7 @@ def save(
     *wrapper_states: object,
     **state: object,
 ) -> None:
-    directory = create_node_directory(run, node, config_toml=config.to_toml(), hosts_text="", command=[])
+    directory = create_node_directory(run, node, config_toml=config.to_toml(), hosts_text="")
     record = add_revision(directory.path, make_record(config, spec_of(config)))
     note_as_trusted(record)
     content = Content(
@@ -114,7 +118,7 @@ def save(
 
 
 def change_record(run: Path, **fields: object) -> None:
-    """Gives every node of ``run`` a newer checkpoint with other ``fields`` in its record, as the sender of a run can."""
+    """Gives every node a newer checkpoint with other ``fields`` in its record, as the sender of a run can."""
     for node in node_directories(run):
         checkpoint = load_checkpoint(node)
         record = record_of(checkpoint).model_copy(update=fields)
@@ -133,7 +137,7 @@ def run(tmp_path: Path) -> Path:
 
 
 def test_every_node_and_the_mean_play(run: Path) -> None:
-    evaluation = evaluate_runs([run], episodes=5)
+    evaluation = evaluated([run], episodes=5)
     assert [score.node for score in evaluation.scores] == ["n0", "n1", MEAN]
     assert all(score.episodes == 5 for score in evaluation.scores)
     assert all(1 <= score.minimum <= score.median <= score.maximum <= 500 for score in evaluation.scores)
@@ -152,26 +156,26 @@ def test_every_node_and_the_mean_play(run: Path) -> None:
 
 def test_a_node_that_was_killed_costs_only_its_own_games(run: Path) -> None:
     config = configure()
-    killed = create_node_directory(run, "gpu1:5670", config_toml=config.to_toml(), hosts_text="", command=[])
-    evaluation = evaluate_runs([run], episodes=1)
+    killed = create_node_directory(run, "gpu1:5670", config_toml=config.to_toml(), hosts_text="")
+    evaluation = evaluated([run], episodes=1)
     assert [score.node for score in evaluation.scores] == ["n0", "n1", MEAN]
     (reason,) = evaluation.missing
     assert str(killed.path) in reason
     assert f"missing: {reason}" in evaluation.table()
-    assert [score.node for score in evaluate_runs([run], episodes=1, node="n1").scores] == ["n1"]
+    assert [score.node for score in evaluated([run], episodes=1, node="n1").scores] == ["n1"]
     assert load_trained(run)[1].keys() == parameters_of(config, 0).keys(), (
         "load_policy, video and export use the others, too"
     )
     with pytest.raises(RunDirectoryError, match="no such checkpoint"):
         load_trained(run / "nodes/n0/checkpoints/000001")
     with pytest.raises(RunDirectoryError, match=r"gpu1_5670.*no checkpoint yet"):
-        evaluate_runs([run], episodes=1, node="gpu1:5670")
+        evaluated([run], episodes=1, node="gpu1:5670")
 
 
 def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_path: Path) -> None:
     moved = shutil.copytree(run / "nodes/n1/checkpoints/final", tmp_path / "best")
     ways: dict[tuple[str, ...], list[str | Path]] = {
-        ("n0", "n1", MEAN): ["", "nodes", "config.toml"],
+        ("n0", "n1"): ["", "nodes", "config.toml"],
         ("n1",): [
             "nodes/n1",
             "nodes/n1/checkpoints",
@@ -182,7 +186,7 @@ def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_
     }
     for nodes, names in ways.items():
         for name in names:
-            assert tuple(score.node for score in evaluate_runs([run / name], episodes=1).scores) == nodes
+            assert tuple(checkpoint.node for checkpoint in load_agents([run / name])[0]) == nodes
             model = load_trained(run / name)[1]
             expected = parameters_of(configure(), 1)["policy.weight"]
             assert np.array_equal(model["policy.weight"], expected) == (nodes == ("n1",))
@@ -191,7 +195,7 @@ def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_
         ("nodes/n1", "there is no node 'n0'. Its nodes are n1"),
     ):
         with pytest.raises(ConfigError, match=words):
-            evaluate_runs([run / name], episodes=1, node="n0")
+            evaluated([run / name], episodes=1, node="n0")
 
 
 def test_weights_of_an_earlier_zpala_can_be_read(run: Path) -> None:
@@ -210,36 +214,36 @@ def test_a_node_that_was_killed_long_before_the_others_ended_is_not_in_the_avera
     for name, minutes, clock in (("n0", 60, 0.0), ("n1", 55, 1e5), ("n2", 40, 2e5)):  # 100 env_steps a minute
         state = {"cluster_env_steps": 100 * minutes, "report": {"time_s": 60.0 * minutes}, "saved_at": clock}
         save(tmp_path, name, config, parameters_of(config, 0), **state)
-    evaluation = evaluate_runs([tmp_path], episodes=1)
+    evaluation = evaluated([tmp_path], episodes=1)
     assert [score.node for score in evaluation.scores] == ["n0", "n1", MEAN]
     (reason,) = evaluation.missing
     assert "2,000 env_steps of the cluster older" in reason
-    assert [score.node for score in evaluate_runs([tmp_path], episodes=1, node="n2").scores] == ["n2"]
+    assert [score.node for score in evaluated([tmp_path], episodes=1, node="n2").scores] == ["n2"]
 
 
 def test_a_node_that_was_killed_before_the_others_finished_is_not_in_the_average(run: Path) -> None:
     config = configure()
     save(run, "n2", config, parameters_of(config, 2), finish_reason="budget", cluster_env_steps=100)
-    evaluation = evaluate_runs([run], episodes=1)
+    evaluation = evaluated([run], episodes=1)
     assert [score.node for score in evaluation.scores] == ["n2"]
     assert "saved before the run was finished" in evaluation.missing[0]
     save(run, "n3", config, parameters_of(config, 2), finish_reason="running", cluster_env_steps=101)
-    assert [score.node for score in evaluate_runs([run], episodes=1).scores] == ["n2", "n3", MEAN], (
+    assert [score.node for score in evaluated([run], episodes=1).scores] == ["n2", "n3", MEAN], (
         "n3 trains the finished run further"
     )
 
 
 def test_a_node_without_which_the_run_was_resumed_is_not_in_the_average(run: Path) -> None:
     (run / "hosts.txt").write_text("n1 127.0.0.1:5670\n", encoding="utf-8")
-    evaluation = evaluate_runs([run], episodes=1)
+    evaluation = evaluated([run], episodes=1)
     assert [score.node for score in evaluation.scores] == ["n1"]
     assert "no longer has this node. --node n0" in evaluation.missing[0]
-    assert [score.node for score in evaluate_runs([run], episodes=1, node="n0").scores] == ["n0"]
+    assert [score.node for score in evaluated([run], episodes=1, node="n0").scores] == ["n0"]
 
 
 def test_nodes_whose_files_are_elsewhere_are_named(run: Path, caplog: pytest.LogCaptureFixture) -> None:
     (run / "hosts.txt").write_text("n0 10.0.0.1:5670\nn1 10.0.0.2:5670\nfar 10.0.0.3:5670\n", encoding="utf-8")
-    (reason,) = evaluate_runs([run], episodes=1).missing
+    (reason,) = evaluated([run], episodes=1).missing
     assert " far" in reason
     for read in (load_trained, weights):
         caplog.clear()
@@ -271,13 +275,13 @@ def test_a_node_of_another_run_is_not_in_the_average(tmp_path: Path) -> None:
 
 def test_runs_given_twice_count_once_and_different_runs_are_refused(run: Path) -> None:
     (run.parent / "latest").symlink_to(run)
-    assert len(evaluate_runs([run, run.parent / "latest"], episodes=1).scores) == 3
+    assert len(evaluated([run, run.parent / "latest"], episodes=1).scores) == 3
     save(run.parent / "other", "n0", configure(), parameters_of(configure(), 2))
-    repeated = evaluate_runs([run, run.parent / "other"], episodes=1)
+    repeated = evaluated([run, run.parent / "other"], episodes=1)
     assert (len(repeated.scores), "repeats the settings and the seed" in repeated.missing[0]) == (1, True)
     save(run.parent / "third", "n0", configure(LENGTHS), parameters_of(configure(LENGTHS), 2))
     with pytest.raises(RunDirectoryError, match="differ in more than their seeds"):
-        evaluate_runs([run, run.parent / "third"], episodes=1)
+        evaluated([run, run.parent / "third"], episodes=1)
 
 
 def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> None:
@@ -290,31 +294,24 @@ def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> 
         parameters = {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
         assert any(name.startswith("critic.") for name in parameters) is separate
         save(tmp_path / f"run{separate}", "n0", config, parameters)
-        (score,) = evaluate_runs([tmp_path / f"run{separate}"], episodes=2, node="n0").scores
+        (score,) = evaluated([tmp_path / f"run{separate}"], episodes=2, node="n0").scores
         assert score.episodes == 2
     save(tmp_path / "other", "n0", load_config(None, {"network.separate_critic": False}, {}), parameters)
     with pytest.raises(RunDirectoryError, match="does not fit"):
-        evaluate_runs([tmp_path / "other"], episodes=1)
+        evaluated([tmp_path / "other"], episodes=1)
 
 
 def test_the_same_seed_gives_the_same_games_and_another_one_others(run: Path) -> None:
-    first, again, other = (evaluate_runs([run], episodes=6, node="n0", seed=seed) for seed in (1, 1, 2))
+    first, again, other = (evaluated([run], episodes=6, node="n0", seed=seed) for seed in (1, 1, 2))
     assert first == again
     assert first != other
-
-
-def test_one_node_alone(run: Path) -> None:
-    evaluation = evaluate_runs([run], episodes=2, node="n1")
-    assert [score.node for score in evaluation.scores] == ["n1"]
-    with pytest.raises(ConfigError, match="n0, n1"):
-        evaluate_runs([run], episodes=2, node="n7")
 
 
 def test_nodes_with_run_directories_of_their_own(tmp_path: Path) -> None:
     config = configure()
     for index in range(2):
         save(tmp_path / f"run{index}", f"n{index}", config, parameters_of(config, 3))
-    evaluation = evaluate_runs([tmp_path / "run0", tmp_path / "run1"], episodes=1)
+    evaluation = evaluated([tmp_path / "run0", tmp_path / "run1"], episodes=1)
     assert [score.node for score in evaluation.scores] == ["n0", "n1", MEAN]
     assert evaluation.max_distance < 1e-6
 
@@ -375,9 +372,8 @@ def with_time_limit() -> gymnasium.Env[Any, Any]:
 def test_an_episode_with_a_time_limit_in_a_wrapper_is_not_cut_off_and_shows_progress() -> None:
     config = configure(f"{__name__}:with_time_limit")
     seen: set[int] = set()
-    played = evaluate.play(
-        config, parameters_of(config, 0), episodes=1, limit=10, watch=lambda played: seen.add(played.env_steps)
-    )
+    options = PlayOptions(1, watch=lambda played: seen.add(played.env_steps))
+    played = evaluate.play(config, Agent("n0", parameters_of(config, 0)), options, limit=10)
     assert (played.episodes[0].length, played.cut_off) == (30, 0)
     assert seen == set(range(30))
 
@@ -409,7 +405,7 @@ def test_endless_episodes_are_cut_off(
     monkeypatch.setattr(evaluate, "EVALUATION_MAX", 2)
     config = configure(LENGTHS, endless=True)
     save(tmp_path / "run", "n0", config, parameters_of(config, 0), report={"episodes": [[0.0, trained_length, {}]]})
-    evaluation = evaluate_runs([tmp_path / "run"], episodes=3, overrides=settings)
+    evaluation = evaluated([tmp_path / "run"], episodes=3, overrides=settings)
     (score,) = evaluation.scores
     assert (score.episodes, score.length, score.mean) == (3, length, length)
     assert ("environment.max_episode_steps" in evaluation.table()) == warns
@@ -417,12 +413,12 @@ def test_endless_episodes_are_cut_off(
 
 
 def test_wrappers_keep_the_statistics_of_training(tmp_path: Path) -> None:
-    """Rewards are divided by the deviations that the nodes' environments had learned, 2 and 4; the average uses both."""
+    """Rewards are divided by the deviations that the nodes had learned, 2 and 4. The average uses both."""
     config = configure("tests.results.test_evaluate:scaled")
     for index, var in enumerate((4.0, 16.0)):
         wrapper_states = {"NormalizeReward.return_rms": [{"mean": 0.0, "var": var, "count": 100.0}]}
         save(tmp_path / "run", f"n{index}", config, parameters_of(config, 0), wrapper_states)
-    scores = evaluate_runs([tmp_path / "run"], episodes=4).scores
+    scores = evaluated([tmp_path / "run"], episodes=4).scores
     assert [score.length / score.mean for score in scores[:2]] == pytest.approx([2.0, 4.0])
     assert 2.0 < scores[2].length / scores[2].mean < 4.0
 
@@ -439,7 +435,7 @@ def test_greedy_actions_follow_the_logits() -> None:
 
 
 def test_the_documents(run: Path) -> None:
-    evaluation = evaluate_runs([run], episodes=1)
+    evaluation = evaluated([run], episodes=1)
     document = json.loads(evaluation.json())
     assert (document["environment"], document["greedy"], len(document["scores"])) == ("CartPole-v1", True, 3)
     assert document["max_distance"] == evaluation.max_distance
@@ -451,7 +447,7 @@ def test_the_documents(run: Path) -> None:
 def test_metrics_of_the_environment_are_beside_the_return(tmp_path: Path) -> None:
     config = configure(LENGTHS)
     save(tmp_path, "n0", config, parameters_of(config, 0))
-    evaluation = evaluate_runs([tmp_path], episodes=32)
+    evaluation = evaluated([tmp_path], episodes=32)
     assert json.loads(evaluation.json())["scores"][0]["metrics"] == {"env/is_short": 0.5, "env/at": 5.5}
     _, heads, _, values = evaluation.table().splitlines()
     assert "env/is_short" in heads
@@ -462,14 +458,7 @@ def test_nodes_of_different_networks_have_no_mean(run: Path) -> None:
     config = load_config(None, {"network.hidden_sizes": [9]}, {})
     save(run, "n2", config, parameters_of(config, 0))
     with pytest.raises(RunDirectoryError, match=r"n2.*differs"):
-        evaluate_runs([run], episodes=1)
-
-
-def test_a_checkpoint_that_does_not_fit_its_configuration(tmp_path: Path) -> None:
-    config = configure()
-    save(tmp_path / "run", "n0", load_config(None, {"network.hidden_sizes": [9]}, {}), parameters_of(config, 0))
-    with pytest.raises(RunDirectoryError, match="does not fit"):
-        evaluate_runs([tmp_path / "run"], episodes=1)
+        evaluated([run], episodes=1)
 
 
 def test_a_missing_algorithm_file_is_taken_from_the_record_or_named(tmp_path: Path) -> None:
@@ -477,23 +466,12 @@ def test_a_missing_algorithm_file_is_taken_from_the_record_or_named(tmp_path: Pa
     path.write_text("from zpala import A2C\nclass Mine(A2C): ...\n")
     config = load_config(None, {"network.hidden_sizes": [8], "algorithm.name": f"{path}:Mine"}, {})
     save(tmp_path / "run", "n0", config, parameters_of(config, 0))
-    assert evaluate_runs([tmp_path / "run"], episodes=1).scores[0].episodes == 1
+    assert evaluated([tmp_path / "run"], episodes=1).scores[0].episodes == 1
     path.unlink()
-    assert evaluate_runs([tmp_path / "run"], episodes=1).scores[0].episodes == 1
+    assert evaluated([tmp_path / "run"], episodes=1).scores[0].episodes == 1
     change_record(tmp_path / "run", sources={})
     with pytest.raises(ConfigError, match=rf"algorithm.name: {path}:Mine: file '{path}' not found"):
-        evaluate_runs([tmp_path / "run"], episodes=1)
-
-
-def test_the_mean_and_the_distance_by_hand(tmp_path: Path) -> None:
-    arrays = [np.array([1.0, 2.0], np.float32), np.array([3.0, 6.0], np.float32)]
-    checkpoints = [
-        Checkpoint({"w": array}, {}, {}, node=f"n{index}", path=tmp_path) for index, array in enumerate(arrays)
-    ]
-    mean = mean_parameters(checkpoints)
-    np.testing.assert_array_equal(mean["w"], [2.0, 4.0])
-    assert relative_distance({"w": arrays[0]}, mean) == pytest.approx(np.sqrt(5) / np.sqrt(20))
-    assert relative_distance(mean, mean) == 0
+        evaluated([tmp_path / "run"], episodes=1)
 
 
 def test_no_other_checkpoint_stands_in_for_the_best_model(run: Path) -> None:
@@ -515,7 +493,7 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(
     model = folder.write_model(replace(load_checkpoint(run / "nodes/n1"), model=parameters_of(config, 7)))
     (model / "evaluation.json").write_text(evaluation_json(3.0))
     folder.keep_as_best(model)
-    evaluation = evaluate_runs(
+    evaluation = evaluated(
         [run], episodes=2, checkpoint="best", overrides={"environment.args.sutton_barto_reward": True}
     )
     assert [(score.node, score.mean) for score in evaluation.scores] == [("n1", -1.0)]
@@ -530,9 +508,9 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(
     (run / "hosts.txt").write_text("".join(f"n{rank} gpu{rank}:5670\n" for rank in range(4)))
     load_trained(run / "best")
     assert "n3" in caplog.text, "its files are on another machine"
-    assert len(evaluate_runs([run], episodes=1, checkpoint="final").scores) == 4
+    assert len(evaluated([run], episodes=1, checkpoint="final").scores) == 4
     with pytest.raises(ConfigError, match=r"no checkpoint 'worst'\. It has best, final"):
-        evaluate_runs([run], episodes=1, checkpoint="worst")
+        evaluated([run], episodes=1, checkpoint="worst")
 
 
 def test_an_evaluation_replaces_a_simulator_that_crashes() -> None:
@@ -567,11 +545,11 @@ def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
 def test_a_constant_action_is_the_first_score(tmp_path: Path, space: str, action: Any, expected: float) -> None:
     config = configure(f"{__name__}:PaysTheAction", space=space)
     save(tmp_path, "n0", config, parameters_of(config, 0))
-    baseline, agent = evaluate_runs([tmp_path], episodes=3, constant_action=action).scores
+    baseline, agent = evaluated([tmp_path], episodes=3, constant_action=action).scores
     assert (baseline.node, baseline.minimum, baseline.maximum, agent.node) == ("baseline", expected, expected, "n0")
     for wrong in (9, [0, 0, 0], "off", 2.5):
         with pytest.raises(ConfigError, match="it isn't in the action space"):
-            evaluate_runs([tmp_path], episodes=1, constant_action=wrong)
+            evaluated([tmp_path], episodes=1, constant_action=wrong)
 
 
 class PaysTheAction(Lengths):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import json
-import math
 import re
 import sys
 from collections.abc import Mapping, Sequence
@@ -18,12 +17,13 @@ from tests.simulators.pools import environment_spec
 from zpala.cli import commands as cli
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.results.curves import COLUMNS, POINTS_MAX, csv_text, curve, iqm_curve, mean_curve, read_runs, speed, title
-from zpala.results.plot import draw, plot_runs
+from zpala.results.curves import POINTS_MAX, SPS, csv_text, curve, iqm_curve, mean_curve, read_runs, title
+from zpala.results.plot import plot_runs
 from zpala.runs.directory import create_node_directory
 from zpala.runs.record import add_revision, make_record
 
 SPEC = environment_spec("CartPole-v1")
+HEADER = "label,run,node,time_s,env_steps,cluster_env_steps,return,return_count,cluster_return,sps\n"
 PNG = b"\x89PNG\r\n\x1a\n"
 
 
@@ -52,7 +52,7 @@ def rows_of(speeds: Sequence[float], interval_s: float = 10.0) -> list[dict[str,
 def make_run(run: Path, nodes: Mapping[str, Sequence[Mapping[str, Any]]], **overrides: object) -> Path:
     config = load_config(None, {key.replace("__", "."): value for key, value in overrides.items()}, {})
     for name, rows in nodes.items():
-        directory = create_node_directory(run, name, config_toml=config.to_toml(), hosts_text="", command=[])
+        directory = create_node_directory(run, name, config_toml=config.to_toml(), hosts_text="")
         add_revision(directory.path, make_record(config, SPEC))
         (directory.path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     return run
@@ -71,52 +71,14 @@ def test_nodes_whose_metrics_are_elsewhere_are_named(run: Path, caplog: pytest.L
     assert "of far." in caplog.text
 
 
-def test_a_node_as_fast_at_the_end_as_at_the_beginning() -> None:
-    found = speed(rows_of([500] * 40), window=100_000)
-    assert found is not None
-    assert (found.overall, found.first, found.last, found.window) == pytest.approx((500, 500, 500, 100_000))
-    assert found.lasting == pytest.approx(1)
-
-
-def test_speeds_at_both_ends_are_interpolated_between_rows() -> None:
-    # 10 s at 100, 10 s at 400, 10 s at 50 env_steps/s: 1000, 5000, 5500 env_steps.
-    found = speed(rows_of([100, 400, 50]), window=2000)
-    assert found is not None
-    assert found.first == pytest.approx(2000 / (10 + 1000 / 400))
-    assert found.last == pytest.approx(2000 / (10 + 1500 / 400))
-    assert found.overall == pytest.approx(5500 / 30)
-
-
-def test_a_short_run_is_cut_into_halves() -> None:
-    found = speed(rows_of([100, 300]), window=100_000)
-    assert found is not None
-    assert found.window == 2000
-    assert found.lasting == pytest.approx((2000 / (20 / 3)) / (2000 / (10 + 10 / 3)))
-
-
-def test_what_follows_the_last_update_is_no_training() -> None:
-    rows = rows_of([100] * 10)
-    drained = [*rows, {**rows[-1], "time_s": 150.0}, {**rows[-1], "time_s": 190.0, "phase": "finished"}]
-    assert speed(drained) == speed(rows)
-    assert math.isnan(curve("n0", drained).sps[-1])
-
-
-@pytest.mark.parametrize("rows", [[], rows_of([100])])
-def test_too_few_rows_have_no_speed(rows: list[dict[str, Any]]) -> None:
-    assert speed(rows) is None
-
-
 def test_points_are_thinned_and_keep_both_ends() -> None:
     rows = rows_of([100 + index % 7 for index in range(3000)])
     thinned = curve("n0", rows)
-    assert len(thinned.time_s) == POINTS_MAX
-    assert (thinned.time_s[0], thinned.time_s[-1]) == (10, 30_000)
-    assert thinned.env_steps[-1] == rows[-1]["env_steps"]
-    elapsed_s = np.diff(thinned.time_s, prepend=0.0)
-    assert (thinned.sps * elapsed_s).sum() == pytest.approx(
-        rows[-1]["env_steps"]
-    )  # no env_step is lost between the kept points
-    assert len(curve("n0", rows[:10]).time_s) == 10
+    time_s = thinned.metric("time_s")
+    assert (len(time_s), time_s[0], time_s[-1]) == (POINTS_MAX, 10, 30_000)
+    env_steps = (thinned.metric(SPS) * np.diff(time_s, prepend=0.0)).sum()
+    assert env_steps == pytest.approx(rows[-1]["env_steps"]), "no env_step is lost between the kept points"
+    assert len(curve("n0", rows[:10]).rows) == 10
 
 
 def test_the_mean_is_of_the_nodes_that_have_a_value() -> None:
@@ -152,7 +114,8 @@ def test_seeds_are_one_line(tmp_path: Path) -> None:
     ]
     (tmp_path / "latest").symlink_to(runs[-1])
     text = plot_runs([*runs, tmp_path / "latest"], out=tmp_path / "curves.png", over="env_steps_per_node")
-    line = "gamma 0.1: return of 3 runs after 7,000 env_steps per node: interquartile mean -19.5, 95 % interval -19.5 to -19.5"
+    line = "gamma 0.1: return of 3 runs after 7,000 env_steps per node: "
+    line += "interquartile mean -19.5, 95 % interval -19.5 to -19.5"
     assert text.splitlines()[-4:-2] == [line, line.replace("0.1", "0.2")]
     assert [run.label for run in read_runs([tmp_path / "curves.csv"])] == ["gamma 0.1"] * 3 + ["gamma 0.2"] * 3
     assert "after 1.2 minutes of training" in plot_runs(
@@ -192,10 +155,10 @@ def test_the_picture_and_its_points(run: Path, tmp_path: Path) -> None:
         points = list(csv.DictReader(file))
     assert [point["node"] for point in points] == ["n0"] * 6 + ["n1"] * 5
     assert (points[0]["label"], points[0]["run"]) == ("2 nodes", "pair")
-    assert [points[1][key] for key in ("return", "return_count", "cluster_return")] == ["-18.000", "2", "-19.500"]
+    assert [points[1][key] for key in ("return", "return_count", "cluster_return")] == ["-18", "2", "-19.5"]
     assert points[0]["return"] == points[0]["cluster_return"] == ""
-    assert (points[5]["time_s"], points[5]["env_steps"], points[5]["cluster_env_steps"]) == ("60.0", "6000", "12000")
-    assert {point["sps"] for point in points} == {"100.0", "200.0"}
+    assert (points[5]["time_s"], points[5]["env_steps"], points[5]["cluster_env_steps"]) == ("60", "6000", "12000")
+    assert {point["sps"] for point in points} == {"100", "200"}
 
 
 def test_a_metric_instead_of_the_return(tmp_path: Path) -> None:
@@ -206,15 +169,15 @@ def test_a_metric_instead_of_the_return(tmp_path: Path) -> None:
     run = make_run(tmp_path / "run", {"n0": rows, "n1": rows_of([100] * 6)})
     text = plot_runs([run], out=tmp_path / "success.svg", metric="env/is_success")
     assert "env/is_success" in text
-    assert text.splitlines()[2].split()[-5] == "0.5"
-    assert (tmp_path / "success.svg").read_bytes() != draw(read_runs([run]), ".svg")
+    assert text.splitlines()[2].split()[-2] == "0.5"
+    assert "<!-- 0.5 -->" in (tmp_path / "success.svg").read_text(), "the axis has the metric's values"
     with (tmp_path / "success.csv").open(newline="") as file:
         points = list(csv.DictReader(file))
     assert [(point["env/is_success"], point["env/energy"]) for point in (points[5], points[6])] == [
         ("0.5", "2"),
         ("", ""),
     ]
-    assert plot_runs([tmp_path / "success.csv"], out=None, metric="env/energy").splitlines()[2].split()[-5] == "2"
+    assert plot_runs([tmp_path / "success.csv"], out=None, metric="env/energy").splitlines()[2].split()[-2] == "2"
     for metric, advice in (
         ("is_success", "mean env/is_success?"),
         ("speed", "have env/is_success, env/energy, charts/episodic_return"),
@@ -234,19 +197,18 @@ def test_a_long_run_keeps_every_evaluation(tmp_path: Path) -> None:
     (tmp_path / "points.csv").write_text(csv_text(read_runs([run])))
     for source in (run, tmp_path / "points.csv"):
         (node,) = read_runs([source])[0].curves
-        steps, returns = mean_curve([(node.cluster_env_steps_of("eval/return"), node.metric("eval/return"))])
+        steps, returns = mean_curve([(node.positions("env_steps", "eval/return"), node.metric("eval/return"))])
         assert dict(zip(steps, returns, strict=True)) == evaluations
 
 
 def test_points_stand_for_their_runs_in_a_later_picture(run: Path, tmp_path: Path) -> None:
     rows = rows_of([100] * 6)
     drained = make_run(tmp_path / "alone", {"n0": [*rows, {**rows[-1], "time_s": 90.0, "phase": "finished"}]})
-    plot_runs([run, drained], out=tmp_path / "first.png", labels=["two", "one"])
+    text = plot_runs([run, drained], out=tmp_path / "first.png", labels=["two", "one"])
     read = read_runs([tmp_path / "first.csv"])
     assert [one.label for one in read] == ["two", "one"]
     assert csv_text(read) == (tmp_path / "first.csv").read_text()
-    for saved, original in zip(read, read_runs([run, drained]), strict=True):
-        assert [one.speed for one in saved.curves] == [one.speed for one in original.curves]
+    assert plot_runs([tmp_path / "first.csv"], out=None) in text
     plot_runs([tmp_path / "first.csv", run], out=tmp_path / "second.png", labels=["a", "b", "c"])
     assert [one.label for one in read_runs([tmp_path / "second.csv"])] == ["a", "b", "c"]
     assert title(read) == ""
@@ -256,13 +218,12 @@ def test_points_stand_for_their_runs_in_a_later_picture(run: Path, tmp_path: Pat
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("a,b\n1,2\n", "line 1: the columns are not"),
-        ("", "line 1: the columns are not"),
-        (",".join(COLUMNS) + "\n", "no points"),
-        (",".join(COLUMNS) + "\nl,r,n0,1.0,x,5,,,1.0\n", "line 2: time_s and env_steps have to be numbers"),
-        (",".join(COLUMNS) + "\nl,r,n0,,100,5,,,1.0\n", "line 2: time_s and env_steps have to be numbers"),
-        (",".join(COLUMNS) + "\nl,r,n0,1.0\n", "line 2: time_s and env_steps have to be numbers"),
-        ("\xff", "cannot be read"),
+        ("a,b\n1,2\n", "it lacks one of label"),
+        ("", "it lacks one of label"),
+        (HEADER, "no points"),
+        (HEADER + "l,r,n0,1.0,x,5,,,1.0\n", "can't be read .*'x'"),
+        (HEADER + "l,r,n0" + ",1" * 9 + "\n", "can't be read"),
+        ("\xff", "can't be read"),
     ],
 )
 def test_points_that_zpala_did_not_write(text: str, message: str, tmp_path: Path) -> None:
@@ -271,11 +232,6 @@ def test_points_that_zpala_did_not_write(text: str, message: str, tmp_path: Path
     with pytest.raises(RunDirectoryError, match=message) as raised:
         read_runs([path])
     assert str(path) in str(raised.value)
-
-
-def test_missing_points(tmp_path: Path) -> None:
-    with pytest.raises(RunDirectoryError, match=r"nothing\.csv: cannot be read"):
-        read_runs([tmp_path / "nothing.csv"])
 
 
 @pytest.mark.parametrize("suffix", [".png", ".svg"])
@@ -287,26 +243,25 @@ def test_the_same_run_gives_the_same_bytes(run: Path, tmp_path: Path, suffix: st
     assert written[0] == written[1]
 
 
-def test_the_table_says_whether_speed_lasted(tmp_path: Path) -> None:
-    slowing = make_run(tmp_path / "slow", {"n0": rows_of([1000] * 100 + [900] * 200)})
-    text = plot_runs([slowing], out=None, labels=["control"])
-    (line,) = [line for line in text.splitlines() if "n0" in line]
-    assert line.split() == ["control", "n0", "2,800,000", "50.0", "280.0", "100", "933", "1,000", "900", "0.900"]
-    assert "first and the last 100,000 env_steps" in text
+def test_the_speed_in_the_table_leaves_out_the_time_after_the_last_update(tmp_path: Path) -> None:
+    rows = rows_of([1000] * 100 + [900] * 200)
+    rows += [{**rows[-1], "time_s": 3300.0}, {**rows[-1], "time_s": 3600.0, "phase": "finished"}]
+    text = plot_runs([make_run(tmp_path / "run", {"n0": rows})], out=None, labels=["control"])
+    assert text.splitlines()[-1].split() == ["control", "n0", "2,800,000", "60.0", "280.0", "100", "933"]
 
 
-@pytest.mark.parametrize(
-    "label", ["_baseline", "cost $5 to $6", r"$\frac{a$", "[/b] {lr} [red] :smile:", "größer \u1d81"]
-)
-def test_names_are_shown_as_they_were_written(label: str, tmp_path: Path) -> None:
-    """The last letter is missing in matplotlib's default font, which would be a warning."""
+def test_names_are_shown_as_they_were_written(tmp_path: Path) -> None:
+    labels = ["_baseline", "cost $5 to $6", r"$\frac{a$", "[/b] {lr} [red] :smile:", "größer"]
     metric = "env/$a_b^$"
-    run = make_run(tmp_path / "run", {"n0": [row | {metric: 1.0} for row in rows_of([100] * 3)]})
-    assert label in plot_runs([run], out=tmp_path / "a.svg", labels=[label], metric=metric)
+    nodes = {"n0": [row | {metric: 1.0} for row in rows_of([100] * 3)]}
+    runs = [make_run(tmp_path / str(index), nodes, algorithm__num_steps=index + 1) for index in range(len(labels))]
+    text = plot_runs(runs, out=tmp_path / "a.svg", labels=labels, metric=metric)
     picture = (tmp_path / "a.svg").read_text(encoding="utf-8")
-    assert f"<!-- {label} -->" in picture
+    for label in labels:
+        assert label in text
+        assert f"<!-- {label} -->" in picture
     assert "Oblique" not in picture, "formulas have this font"
-    assert read_runs([tmp_path / "a.csv"])[0].label == label
+    assert [run.label for run in read_runs([tmp_path / "a.csv"])] == labels
 
 
 def test_a_title_says_what_the_runs_share(tmp_path: Path) -> None:
@@ -327,7 +282,7 @@ def test_steps_that_a_resumed_node_made_again_are_drawn_once(tmp_path: Path) -> 
     rows = rows_of([100] * 8)
     killed_after_6_resumed_from_3 = [*rows[:6], *rows[3:]]
     (found,) = read_runs([make_run(tmp_path / "run", {"n0": killed_after_6_resumed_from_3})])
-    assert found.curves[0].env_steps.tolist() == [row["env_steps"] for row in rows]
+    assert found.curves[0].metric("env_steps").tolist() == [row["env_steps"] for row in rows]
 
 
 def test_a_node_without_a_step_is_left_out(run: Path) -> None:

@@ -68,10 +68,7 @@ def test_an_atari_video_is_in_colour(tmp_path: Path) -> None:
     field = imageio.imread(tmp_path / "video.gif")[-1][100:300, 20:300].astype(int)
     assert (field[..., 0] - field[..., 2]).mean() > 50, "Pong's field is brown"
     record_video(run, tmp_path / "video.mp4", seconds=2.0)
-    assert count_frames_and_secs(tmp_path / "video.mp4") == (
-        30,
-        2.0,
-    )  # 60 frames per second, of which the agent sees every fourth
+    assert count_frames_and_secs(tmp_path / "video.mp4") == (30, 2.0), "the agent sees every fourth of 60 frames"
 
 
 def test_an_atari_video_shows_a_new_game_after_a_time_limit() -> None:
@@ -126,13 +123,10 @@ def test_a_vector_environment_is_recorded(env_id: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("first", [(75, 101), (1, 1), (3, 2001), (2001, 3), (3000, 5000)])
-@pytest.mark.parametrize("then", [(80, 101), (1, 1), (400, 3)])
-def test_all_frames_of_a_video_have_one_even_size_that_players_show(
-    first: tuple[int, int], then: tuple[int, int]
-) -> None:
+def test_all_frames_of_a_video_have_one_even_size_that_players_show(first: tuple[int, int]) -> None:
     add_score = ScoreOverlay()
-    frames = [add_score(np.full((*size, 3), 200, np.uint8), 1.0) for size in (first, then)]
-    assert frames[0].shape == frames[1].shape
+    frames = [add_score(np.full((*size, 3), 200, np.uint8), 1.0) for size in (first, (80, 101), (1, 1), (400, 3))]
+    assert len({frame.shape for frame in frames}) == 1
     height, width, _ = frames[0].shape
     assert height % 2 == width % 2 == 0
     assert 20 < height < 2100

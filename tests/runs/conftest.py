@@ -13,7 +13,7 @@ import pytest
 
 @pytest.fixture
 def bucket(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes the file system a mounted bucket: it renames only files, and has no hard links, no locks and no fsync."""
+    """Makes the file system a mounted bucket: it renames only files, and has no hard links, locks or fsync."""
     replace = os.replace
 
     def refuse(*arguments: object) -> NoReturn:

@@ -30,6 +30,7 @@ from zpala.runs.checkpoints import (
     result_path,
     verified_replay,
 )
+from zpala.runs.directory import FORMAT_VERSION
 
 MODEL = {"a.weight": np.arange(6, dtype=np.float32).reshape(2, 3), "a.bias": np.zeros(3, dtype=np.float32)}
 OPTIMIZER = {"square_average": np.full(16, 0.5, dtype=np.float32)}
@@ -112,16 +113,13 @@ def test_a_damaged_checkpoint_is_skipped_with_its_reason(
     )
 
 
-def test_no_checkpoint_and_one_of_the_future(tmp_path: Path) -> None:
+def test_no_checkpoint_and_one_that_lists_no_files(tmp_path: Path) -> None:
     with pytest.raises(RunDirectoryError, match="no checkpoint yet"):
         load_checkpoint(tmp_path)
     path = folder(tmp_path).write(content())
-    (path / "manifest.json").write_text(json.dumps({"format_version": 1, "files": {}}))
-    with pytest.raises(RunDirectoryError, match=r"incomplete: missing state\.json, model\.safetensors"):
+    (path / "manifest.json").write_text(json.dumps({"format_version": FORMAT_VERSION, "files": {}}))
+    with pytest.raises(RunDirectoryError, match=r"incomplete: missing state\.json, record\.toml, model"):
         load_checkpoint(path)
-    (path / "manifest.json").write_text(json.dumps({"format_version": 99, "files": {}}))
-    with pytest.raises(RunDirectoryError, match="Update zpala"):
-        load_checkpoint(tmp_path)
 
 
 def test_the_final_checkpoint_of_an_earlier_process_is_kept_as_one_among_others(tmp_path: Path) -> None:
@@ -152,9 +150,8 @@ def test_in_a_bucket_a_kill_at_any_moment_leaves_the_newest_and_the_best(
     checkpoints = folder(node)
     checkpoints.write(content(1), final=True)
     keep_evaluated(checkpoints, 1)
-    moments: list[
-        tuple[Path, int]
-    ] = []  # what a kill would have left, and the number of the checkpoint that was being written
+    # Each moment is what a kill would have left, with the number of the checkpoint that was being written.
+    moments: list[tuple[Path, int]] = []
 
     def after_a_copy(change: Callable[..., None]) -> Callable[..., None]:
         def changed(*arguments: Any, **options: Any) -> None:
@@ -171,13 +168,7 @@ def test_in_a_bucket_a_kill_at_any_moment_leaves_the_newest_and_the_best(
             if number == 2:
                 keep_evaluated(checkpoints, number)
     assert updates(node) == [1, 3, 4, 5]
-    assert sorted(path.name for path in (node / "checkpoints").iterdir()) == [
-        "000001",
-        "000003",
-        "000004",
-        "000005",
-        "best",
-    ]
+    assert sorted(os.listdir(node / "checkpoints")) == ["000001", "000003", "000004", "000005", "best"]
     for left, number in moments:
         assert load_checkpoint(left, complete=True).state["updates"] in (number - 1, number)
         best = best_checkpoint([left])
@@ -216,7 +207,7 @@ except OSError as error:
 
 
 def test_a_full_disk_costs_no_complete_checkpoint_and_the_last_one_keeps_its_model(tmp_path: Path) -> None:
-    """On a real file system of 450 kB: 120 kB fit, 400 kB don't, and of the last checkpoint the model (200 kB) is worth keeping."""
+    """On a real file system of 450 kB, 120 kB fit and 400 kB don't. The last checkpoint's model has 200 kB."""
     write = f'"{sys.executable}" -c "$PROGRAM" node'
     script = f"""
         mkdir -p node && mount -t tmpfs -o size=450k tmpfs node || exit 99

@@ -6,9 +6,9 @@ import errno
 import json
 import logging
 import os
+import shlex
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,6 @@ import pytest
 from zpala.errors import RunDirectoryError
 from zpala.runs.directory import (
     NodeDirectory,
-    create_folder_of,
     create_node_directory,
     directory_name,
     node_directories,
@@ -26,7 +25,7 @@ from zpala.runs.directory import (
 
 
 def create(run: Path, node: str = "n0", config: str = "c", hosts: str = "h") -> NodeDirectory:
-    return create_node_directory(run, node, config_toml=config, hosts_text=hosts, command=["zpala", "node"])
+    return create_node_directory(run, node, config_toml=config, hosts_text=hosts)
 
 
 def test_the_layout(tmp_path: Path) -> None:
@@ -40,7 +39,7 @@ def test_the_layout(tmp_path: Path) -> None:
         "run.json",
     ]
     facts = json.loads((directory.path / "run.json").read_text())
-    assert facts["command"] == ["zpala", "node"]
+    assert facts["command"] == sys.orig_argv
     assert facts["versions"]["torch"]
     assert "finished" not in facts
 
@@ -81,16 +80,6 @@ def test_a_place_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(RunDirectoryError, match=r"file.*--run-dir"):
         create(tmp_path / "file")
-
-
-def test_temporary_files_lie_beside_the_result_where_the_system_has_no_folder(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tempfile, "tempdir", None)
-    monkeypatch.setattr(tempfile, "_candidate_tempdir_list", lambda: ["/nowhere"])
-    create_folder_of(tmp_path / "new" / "curves.png")
-    with tempfile.TemporaryDirectory() as folder:
-        assert Path(folder).parent == tmp_path / "new"
 
 
 def test_a_node_whose_name_has_changed_is_told_why_it_does_not_resume(
@@ -194,29 +183,8 @@ def test_a_node_does_not_resume_through_a_link(tmp_path: Path, name: str) -> Non
         create_node_directory(tmp_path / "run", "n0", config_toml="c", hosts_text="h", resume=True)
 
 
-def test_the_recorded_command_has_no_exported_values() -> None:
-    command = [
-        "zpala",
-        "launch",
-        "--export",
-        "TOKEN=a b",
-        "--export=KEY=c",
-        "--export",
-        "NAME",
-        "--setup",
-        "login d",
-        "-v",
-    ]
-    hidden = [
-        "zpala",
-        "launch",
-        "--export",
-        "TOKEN=...",
-        "--export=KEY=...",
-        "--export",
-        "NAME",
-        "--setup",
-        "...",
-        "-v",
-    ]
-    assert process_facts(command)["command"] == hidden
+def test_the_recorded_command_has_no_exported_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    command = shlex.split("zpala launch --export 'TOKEN=a b' --export=KEY=c --export NAME --setup 'login d' -v")
+    monkeypatch.setattr(sys, "orig_argv", command)
+    hidden = "zpala launch --export TOKEN=... --export=KEY=... --export NAME --setup ... -v"
+    assert process_facts()["command"] == hidden.split()

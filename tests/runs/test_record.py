@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from datetime import date
 from pathlib import Path
 from typing import Any
@@ -19,15 +20,19 @@ from tests.simulators.pools import specification
 from zpala import load_policy
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.build import check_parts
 from zpala.node.callbacks import find_callback
 from zpala.node.init_from import weights
+from zpala.node.resume import Command, choose_run
 from zpala.results.curves import read_runs
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint
+from zpala.runs.directory import FORMAT_VERSION, Resume
 from zpala.runs.record import Record, add_revision, make_record, newest_record, parse_record, read_revisions
+from zpala.runs.trust import settings_for_resuming
 from zpala.simulators.observations import Packing
 from zpala.system.user_code.objects import names_of
+from zpala.version import __version__
 
 NUMBER = Box(-1.0, 1.0, (1,), np.float32)
 SOURCE = "import gymnasium\n\ndef make():\n    return gymnasium.make('CartPole-v1')\n"
@@ -203,15 +208,20 @@ def test_runs_are_pooled_only_if_everything_that_affects_learning_is_equal(tmp_p
     assert len(set(labels)) == len(runs) - 1
 
 
-def test_a_record_without_a_later_setting_equals_one_with_its_default() -> None:
-    now = record_with()
-    later = ("log_std_init", "state_dependent_std", "critic_lr_factor", "cores")
-    older = now.model_copy(
-        update={"settings": {name: value for name, value in now.settings.items() if not name.endswith(later)}}
-    )
-    assert older.differences(now) == {}
-    changed = record_with(algorithm__critic_lr_factor=10, environment__cores=2)
-    assert (list(older.differences(changed)), changed.task) == (
-        ["algorithm.critic_lr_factor", "environment.cores"],
-        now.task,
-    )
+@pytest.mark.parametrize(("change", "age"), [(-1, "an older"), (1, "a newer")])
+def test_another_format_is_refused_with_the_version_that_wrote_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: int, age: str
+) -> None:
+    run = untrained(tmp_path)
+    (run / "nodes/n0/metrics.jsonl").write_text('{"time_s": 1.0, "env_steps": 1}\n')
+    command = Command(configure(run__directory=str(run)), record_with(), "n0 a:1\n", "n0")
+    monkeypatch.setattr("zpala.runs.directory.FORMAT_VERSION", FORMAT_VERSION - change)
+    monkeypatch.setattr("zpala.runs.directory.__version__", "99.0")
+    for read in (
+        lambda: load_policy(run),
+        lambda: read_runs([run]),
+        lambda: choose_run(command, Resume.UNFINISHED),
+        lambda: settings_for_resuming(run, {}, {}, trust=False),
+    ):
+        with pytest.raises(RunDirectoryError, match=rf"zpala {re.escape(__version__)}\S* wrote this in {age} format"):
+            read()

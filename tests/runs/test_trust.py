@@ -1,4 +1,4 @@
-"""Stored settings run code only if the command names it, this user has trained with it, or the user gives ``--trust``."""
+"""Stored settings run code only if the command names it, this user has trained with it, or with ``--trust``."""
 
 from __future__ import annotations
 

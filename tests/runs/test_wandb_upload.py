@@ -44,7 +44,7 @@ end_process(75)
 
 
 def history(file: Path) -> list[dict[str, float]]:
-    """The rows in a file that W&B has written offline: seven bytes, then records in the format of LevelDB's log."""
+    """The rows in an offline file of W&B: seven bytes, then records in the format of LevelDB's log."""
     from wandb.proto.wandb_internal_pb2 import Record
 
     data, place, content, rows = file.read_bytes(), 7, b"", []
@@ -68,7 +68,7 @@ def history(file: Path) -> list[dict[str, float]]:
 def run_node(
     node: Path, steps: list[int], timeout_s: float, evaluations: Sequence[float] = (), **variables: str
 ) -> list[str]:
-    """Logs a row for each of ``steps`` and of the last ``evaluations``, in a process that ends as a node does. Returns its stderr lines."""
+    """Logs ``steps`` and the last ``evaluations`` in a process that ends as a node does, and returns its stderr."""
     node.mkdir(parents=True, exist_ok=True)
     (node / "config.toml").write_text("[run]\nseed = 1\n")
     rows = [{**ROW, "env_steps": env_steps} for env_steps in steps]
@@ -103,7 +103,7 @@ def test_a_resumed_node_continues_its_run(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_server_that_never_answers_costs_one_warning(tmp_path: Path) -> None:
-    """The process ends while ``wandb.init`` waits. Without a timeout of that call, wandb's exit function would wait forever."""
+    """The process ends while ``wandb.init`` waits. Without a timeout, wandb's exit function would wait forever."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         url = f"http://127.0.0.1:{server.getsockname()[1]}"
         (warning,) = run_node(tmp_path / "n0", [100], timeout_s=4.0, WANDB_BASE_URL=url, WANDB_API_KEY="0" * 40)

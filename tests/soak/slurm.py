@@ -113,7 +113,7 @@ def result(run: Path) -> dict[str, float]:
         [sys.executable, "-m", "zpala", "eval", run, "--trust", "--json", "--env-arg", "step_s=0"]
     )
     return {
-        "env_steps": max(state["cluster_env_steps"] for state in states),
+        "env_steps": max(state.cluster_env_steps for state in states),
         "env_steps made": sum(int(np.maximum(np.diff([0, *steps]), 0).sum()) for steps in _own_env_steps(run)),
         "return": round(newest_row(run)["charts/cluster_return"], 2),
         "evaluation": round(json.loads(evaluation)["scores"][-1]["mean"], 2),

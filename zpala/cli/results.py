@@ -93,19 +93,15 @@ def evaluate(
     """
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
     with progress("loading PyTorch"):
-        from zpala.results.evaluate import evaluate_runs
+        from zpala.results.evaluate import PlayOptions, evaluate_runs
     action: Any = None if constant_action is None else parse_value(constant_action)
     evaluation = evaluate_runs(
         runs,
+        PlayOptions(episodes, stochastic=stochastic, seed=seed, device=device, num_envs=num_envs),
         constant_action=action,
-        episodes=episodes,
         node=node,
         checkpoint=checkpoint,
         overrides=overrides,
-        stochastic=stochastic,
-        seed=seed,
-        device=device,
-        num_envs=num_envs,
         trust=trust,
     )
     print_result(evaluation.json() if as_json else evaluation.table())

@@ -27,6 +27,10 @@ from zpala.gossip.messages import PeerStatus
 from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology, shipped_topologies
 from zpala.results.curves import (
+    CLUSTER_RETURN,
+    CRASHED,
+    NODE_RETURN,
+    SPS,
     Curve,
     RunCurves,
     Vector,
@@ -48,12 +52,13 @@ ANSWER_S = 2.0
 READ_S = 2.0  # minimum pause between two readings of the metrics
 READ_SHARE = 0.05  # Reading the metrics takes at most this share of the time.
 POINTS = 200  # number of points per line in a chart
+DISTANCE = "gossip/consensus_distance"
 ROWS_MAX = 1_000  # number of rows to keep for a node whose metrics are on another machine
-# For each chart: the field of ``Curve`` for a node's line, and the field for the run's line.
+# For each chart: the metric of a node's line, and that of the run's line.
 MEASURES = {
-    "return": ("returns", "cluster_returns"),
-    "sps": ("sps", "sps"),
-    "distance": ("distances", "distances"),
+    "return": (NODE_RETURN, CLUSTER_RETURN),
+    "sps": (SPS, SPS),
+    "distance": (DISTANCE, DISTANCE),
 }
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
@@ -234,7 +239,9 @@ class WatchedRun:
                 edges[pair] = edges.get(pair, False) or _has_averaged_with(peer)
         curves = {node_curve.node: node_curve for node_curve in self.curves.curves}
         newest = max(
-            curves.values(), key=lambda node_curve: node_curve.cluster_env_steps[-1], default=None
+            curves.values(),
+            key=lambda node_curve: node_curve.positions("env_steps")[-1],
+            default=None,
         )
         nodes = [_node(report, curves.get(directory_name(report.host.name))) for report in reports]
         self.state = {
@@ -246,8 +253,8 @@ class WatchedRun:
                 sum(node["env_steps"] for node in nodes),
                 int(_last_value(newest, "cluster_env_steps") or 0),
             ),
-            "return": _last_value(newest, "cluster_returns"),
-            "crashed_share": _last_value(newest, "cluster_crashed_shares"),
+            "return": _last_value(newest, CLUSTER_RETURN),
+            "crashed_share": _last_value(newest, "charts/cluster_crashed_share"),
             "nodes": nodes,
             "edges": [[*pair, averaged] for pair, averaged in edges.items()],
         }
@@ -305,10 +312,10 @@ def _node(report: NodeReport, node_curve: Curve | None) -> dict[str, Any]:
         "advice": report.advice,
         "reason": report.sighting.reason,
         "env_steps": int(_last_value(node_curve, "env_steps") or 0),
-        "return": _last_value(node_curve, "returns"),
-        "crashed_share": _last_value(node_curve, "crashed_shares"),
-        "sps": _last_value(node_curve, "sps") if shows_speed else None,
-        "distance": _last_value(node_curve, "distances"),
+        "return": _last_value(node_curve, NODE_RETURN),
+        "crashed_share": _last_value(node_curve, CRASHED),
+        "sps": _last_value(node_curve, SPS) if shows_speed else None,
+        "distance": _last_value(node_curve, DISTANCE),
         "peers": "",
     }
     if (status := report.sighting.status) is not None:
@@ -337,9 +344,9 @@ def chart_lines(
         unknown). After the nodes of each run comes their mean, whose "node" is "".
     """
 
-    def x(node_curve: Curve, name: str | None = None) -> Vector:
+    def x(node_curve: Curve, name: str = NODE_RETURN) -> Vector:
         """Returns the x values: minutes, or the cluster's env_steps for the metric ``name``."""
-        return node_curve.time_s / 60 if over_time else node_curve.cluster_env_steps_of(name)
+        return node_curve.positions("minutes" if over_time else "env_steps", name)
 
     spans = [(x(node_curve)[0], x(node_curve)[-1]) for run in runs for node_curve in run.curves]
     if not spans:
@@ -364,16 +371,16 @@ def chart_lines(
         for node_curve in run.curves:
             lines.append({"run": index, "node": node_curve.node})
             lines[-1] |= {
-                name: _interpolate(grid, x(node_curve), getattr(node_curve, node_field))
-                for name, (node_field, _) in MEASURES.items()
+                name: _interpolate(grid, x(node_curve), node_curve.metric(node_metric))
+                for name, (node_metric, _) in MEASURES.items()
             }
             lines[-1]["metric"] = _interpolate(grid, x(node_curve, shown), node_curve.metric(shown))
         lines.append({"run": index, "node": ""})
-        for name, (_, run_field) in MEASURES.items():
+        for name, (_, run_metric) in MEASURES.items():
             lines[-1][name] = _interpolate(
                 grid,
                 *mean_curve(
-                    [(x(node_curve), getattr(node_curve, run_field)) for node_curve in run.curves]
+                    [(x(node_curve), node_curve.metric(run_metric)) for node_curve in run.curves]
                 ),
             )
         lines[-1]["metric"] = _interpolate(
@@ -394,11 +401,8 @@ def _interpolate(grid: Vector, x: Vector, y: Vector) -> list[float | None]:
     return [None if np.isnan(value) else float(f"{value:.5g}") for value in values]
 
 
-def _last_value(node_curve: Curve | None, field: str) -> float | None:
-    """Returns the last non-NaN value of a learning curve's ``field`` (e.g. "sps"), or None."""
-    vector = np.empty(0) if node_curve is None else getattr(node_curve, field)
-    known = vector[~np.isnan(vector)]
-    return float(known[-1]) if len(known) else None
+def _last_value(node_curve: Curve | None, metric: str) -> float | None:
+    return None if node_curve is None else node_curve.newest(metric)
 
 
 def _has_averaged_with(peer: PeerStatus) -> bool:

@@ -24,7 +24,7 @@ from typing import Any
 from zpala.config.measures import Measure
 from zpala.config.sections import RunConfig
 from zpala.node.metrics import Row
-from zpala.results.evaluate import Evaluation, Played, evaluate_runs
+from zpala.results.evaluate import Evaluation, Played, PlayOptions, evaluate_runs
 from zpala.runs.checkpoints import (
     EVALUATION,
     CheckpointFolder,
@@ -298,13 +298,11 @@ def _play(
     try:
         evaluation = evaluate_runs(
             [path],
-            episodes=episodes,
-            seed=SEED,
-            instances=instances,
+            PlayOptions(
+                episodes, seed=SEED, instances=instances, has_worked=True, watch=send_progress
+            ),
             overrides={f"environment.args.{name}": value for name, value in args.items()},
             trust=True,
-            has_worked=True,
-            watch=send_progress,
         )
     except Exception as error:
         traceback.print_exc()

@@ -37,6 +37,7 @@ from zpala.runs.directory import (
     RUNS,
     UNFETCHED,
     Resume,
+    check_run_format,
     directory_name,
     node_path,
     reserve_run,
@@ -114,6 +115,7 @@ def choose_run(command: Command, resume: Resume) -> Path:
     """
     named = command.config.run.directory
     if named is not None:
+        check_run_format(named)
         if resume is Resume.UNFINISHED and command.own_directories(named):
             _check_named(command, named)
         return named
@@ -323,11 +325,11 @@ def has_finished(run: Path) -> bool:
         with suppress(OSError):
             return Meeting(run).listing().is_finished()
     states = [state for state in map(newest_state, _node_directories(run)) if state is not None]
-    furthest = max((state.get("cluster_env_steps", 0) for state in states), default=0)
+    furthest = max((state.cluster_env_steps for state in states), default=0)
     return any(
-        state.get("finish_reason") in FINISH_REASONS
+        state.finish_reason in FINISH_REASONS
         for state in states
-        if state.get("cluster_env_steps", 0) == furthest
+        if state.cluster_env_steps == furthest
     )
 
 

@@ -33,15 +33,10 @@ from zpala.system.global_state import network_lock
 
 
 class Turn(NamedTuple):
-    """One step of a playing agent: the episodes that have just ended, and its next actions.
-
-    Attributes:
-        ended: The episodes that ended in the previous step.
-        actions: The actions for the next step, with one row for each agent of each environment.
-    """
+    """The episodes that the previous step has ended, and the actions for the next step."""
 
     ended: list[Episode]
-    actions: NDArray[Any]
+    actions: NDArray[Any]  # one row for each agent of each environment
 
 
 def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
@@ -87,11 +82,7 @@ def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iter
 
 
 def constant_turns(action: ArrayLike, pool: Pool) -> Iterator[Turn]:
-    """Takes the environment's ``action`` without end, and yields before every step.
-
-    Raises:
-        ConfigError: It isn't in the action space, or the environment has action masks.
-    """
+    """Takes the environment's ``action`` without end, and yields before every step."""
     if pool.format.spec.masked is not None:
         raise ConfigError("--constant-action: the environment's action masks may forbid it.")
     space = pool.format.action_space
@@ -117,14 +108,7 @@ def constant_turns(action: ArrayLike, pool: Pool) -> Iterator[Turn]:
 
 
 def compare_with_training(config: Config, spec: EnvironmentSpec, record: Record) -> None:
-    """Warns if the spaces, the user's code or package versions have changed since training.
-
-    ``config`` and ``spec`` describe the current settings and spaces, and ``record`` describes those
-    of training.
-
-    Raises:
-        ConfigError: The observation has other parts than in training.
-    """
+    """Warns of changes since the training of ``record``, and raises if the model can't work."""
     current_record = make_record(config, spec)
     check_observation_parts(record, current_record, "the model")
     warn_of_changes(record, current_record, "the model")
@@ -133,12 +117,7 @@ def compare_with_training(config: Config, spec: EnvironmentSpec, record: Record)
 def load_agent(
     config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device
 ) -> Algorithm:
-    """Builds the run's algorithm with ``parameters``, only to choose actions, not to train.
-
-    Raises:
-        RunDirectoryError: The parameters don't fit the network.
-        ConfigError: The algorithm refuses its settings.
-    """
+    """Builds the run's algorithm with ``parameters``, only to choose actions, not to train."""
     heads = find_algorithm(config.algorithm.name).HEADS
     try:
         with network_lock:

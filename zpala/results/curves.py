@@ -1,8 +1,4 @@
-"""Reads the learning curves of runs, from their metrics.jsonl or from points saved earlier.
-
-A curve has at most ``POINTS_MAX`` points, plus one for every evaluation. Speeds are computed from
-the counters of two rows, because the logged speeds cover intervals of different lengths.
-"""
+"""Reads the learning curves of runs, from their metrics.jsonl or from the CSV file of a plot."""
 
 from __future__ import annotations
 
@@ -26,179 +22,258 @@ from zpala.runs.record import Record, read_revisions
 from zpala.system.paths import decode_text
 from zpala.system.user_code.files import file_label
 
-POINTS_MAX = 400  # points in the curve of one node
+POINTS_MAX = 400  # points in the curve of one node, besides its evaluations
 RESAMPLES = 2_000  # number of resamples for a bootstrap interval
-SPEED_WINDOW = 100_000  # env_steps for measuring a node's speed at the start and at the end
-COLUMNS = (
-    "label",
-    "run",
-    "node",
-    "time_s",
-    "env_steps",
-    "cluster_env_steps",
-    "return",
-    "return_count",
-    "cluster_return",
-    "sps",
-)
-OPTIONAL_COLUMNS = {"label", "cluster_return"}  # columns that older files don't have
+NODE_RETURN = "charts/episodic_return"
+CLUSTER_RETURN = "charts/cluster_return"
+CRASHED = "charts/crashed_share"
+SPS = "sps"  # env_steps per second since the curve's previous point
+# A CSV file begins with the columns of names and of numbers. Each of the latter has its metric.
+NAME_COLUMNS = ("label", "run", "node")
+NUMBER_COLUMNS = {
+    "time_s": "time_s",
+    "env_steps": "env_steps",
+    "cluster_env_steps": "cluster_env_steps",
+    "return": NODE_RETURN,
+    "return_count": "charts/episodic_return_count",
+    "cluster_return": CLUSTER_RETURN,
+    "sps": SPS,
+}
 # These settings may differ between repetitions of an experiment.
 _REPETITION_SETTINGS = ("run.seed", "run.target", "run.target_return")
 
 Vector = NDArray[np.float64]
+Row = Mapping[str, Any]
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Speed:
-    """The speed of one node, in env_steps per second.
-
-    Attributes:
-        overall: Speed over the whole training.
-        first: Speed over the first ``window`` env_steps.
-        last: Speed over the last ``window`` env_steps.
-        window: Number of env_steps over which ``first`` and ``last`` are measured.
-    """
-
-    overall: float
-    first: float
-    last: float
-    window: int
-
-    @property
-    def lasting(self) -> float:
-        """The speed at the end of training divided by that at the start; 1 means no slowdown."""
-        return self.last / self.first
-
-
-@dataclass(frozen=True, slots=True)
 class Curve:
-    """The learning curve of one node, as vectors with one value per point, or NaN if missing.
+    """The learning curve of one node, with a row of metrics for each point."""
 
-    Attributes:
-        node: Name of the node's directory.
-        time_s: Seconds since this node began to train.
-        env_steps: Number of env_steps of this node.
-        cluster_env_steps: Number of env_steps of all nodes.
-        returns: Mean raw return of the node's last episodes, at most 100.
-        return_count: Number of episodes in that mean.
-        cluster_returns: Mean raw return of the cluster's last 100 episodes.
-        sps: env_steps per second since the previous point.
-        distances: Relative distance to the model of the last peer that the node averaged with.
-        speed: The summary of the node's speed, or None if there are too few rows.
-        rows: The row of metrics.jsonl for each point.
-    """
-
-    node: str
-    time_s: Vector
-    env_steps: Vector
-    cluster_env_steps: Vector
-    returns: Vector
-    return_count: Vector
-    cluster_returns: Vector
-    sps: Vector
-    distances: Vector
-    speed: Speed | None
-    rows: Sequence[Mapping[str, Any]]
+    node: str  # the name of its directory
+    rows: Sequence[Row]
 
     def metric(self, name: str) -> Vector:
-        """Returns the logged metric ``name``, such as ``env/is_success``, at each point, or NaN."""
-        return _column(self.rows, name)
+        """Returns the metric ``name`` at each point, or NaN where it is not a finite number."""
+        values = [row.get(name) for row in self.rows]
+        numbers = [value if isinstance(value, int | float) else np.nan for value in values]
+        # An integer may be too large for a float.
+        return np.array([value if abs(value) < 1e308 else np.nan for value in numbers], np.float64)
 
-    @property
-    def crashed_shares(self) -> Vector:
-        """At each point, the share of the node's recent episodes that a simulator crash ended."""
-        return self.metric("charts/crashed_share")
+    def newest(self, name: str) -> float | None:
+        """Returns the last known value of the metric ``name``."""
+        values = self.metric(name)
+        known = values[~np.isnan(values)]
+        return float(known[-1]) if len(known) else None
 
-    @property
-    def cluster_crashed_shares(self) -> Vector:
-        """At each point, the share of all nodes' recent episodes that a simulator crash ended."""
-        return self.metric("charts/cluster_crashed_share")
-
-    def cluster_env_steps_of(self, metric: str | None) -> Vector:
-        """Returns the x values for plotting ``metric``: the env_steps of all nodes at each point.
-
-        For a metric from evaluations, it is the count at which the evaluated model was taken,
-        because the result is logged later. None stands for the training return.
-        """
-        if metric is None or not metric.startswith(EVAL):
-            return self.cluster_env_steps
+    def positions(self, over: str, metric: str = NODE_RETURN) -> Vector:
+        """Returns the x values of ``metric`` in "env_steps", "env_steps_per_node" or "minutes"."""
+        if over == "minutes":
+            return self.metric("time_s") / 60
+        if over == "env_steps_per_node":
+            return self.metric("env_steps")
+        logged_at = self.metric("cluster_env_steps")
+        if not metric.startswith(EVAL):
+            return logged_at
+        # The result of an evaluation is logged later than its model was taken.
         evaluated_at = self.metric(EVAL_ENV_STEPS)
-        return np.where(np.isnan(evaluated_at), self.cluster_env_steps, evaluated_at)
+        return np.where(np.isnan(evaluated_at), logged_at, evaluated_at)
 
 
 @dataclass(frozen=True, slots=True)
 class RunCurves:
-    """The learning curves of all nodes of one run, with the run's labels for a plot.
+    """The learning curves of all nodes of one run. A CSV file has only the first three fields."""
 
-    Attributes:
-        label: The run's label in the legend. Runs with the same label repeat one experiment.
-        name: The name or path of the run directory.
-        curves: One curve per node.
-        facts: The parts of the plot's title, such as the environment and the algorithm.
-        settings: The settings that affect learning, except the seed and the target. Empty for a
-            .csv file.
-        cluster: The content of the run's hosts.txt, followed by ``facts``. Directories from several
-            machines belong to one run if these match. Empty for a .csv file.
-        seed: The run's seed, or None for a .csv file.
-    """
-
-    label: str
+    label: str  # Runs with the same label repeat one experiment, and share a line.
     name: str
     curves: tuple[Curve, ...]
-    facts: tuple[str, ...] = ()
-    settings: Mapping[str, Any] = field(default_factory=dict)
-    cluster: tuple[str, ...] = ()
+    facts: tuple[str, ...] = ()  # the parts of the plot's title
+    settings: Mapping[str, Any] = field(default_factory=dict)  # those that make an experiment
+    hosts_text: str = ""  # empty unless hosts.txt lists nodes
     seed: int | None = None
 
 
-def read_runs(runs: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurves]:
-    """Reads the curves of ``runs``, and gives each run a label.
+def curve(node: str, rows: Sequence[Row]) -> Curve:
+    """Thins out the rows of a metrics.jsonl, which all have ``time_s`` and ``env_steps``.
 
-    A label lists the settings in which a run differs from the others, so runs that differ only in
-    their seeds get the same label. A .csv file keeps the labels that it contains.
-
-    Args:
-        runs: Run directories, which may still be written to, and .csv files from ``zpala plot``.
-        labels: Replacements for the labels: one for each distinct label in the order of the runs,
-            or none at all.
-
-    Raises:
-        ConfigError: The number of ``labels`` is wrong.
-        RunDirectoryError: A path is neither a run directory nor such a .csv file, or no node has
-            made a step yet.
+    Speeds are computed from the counters, because a logged speed covers only its own interval.
     """
-    runs, waiting = started_runs(runs, "metrics.jsonl")
+    evaluations = [index for index, row in enumerate(rows) if EVAL_RETURN in row]
+    thinned = Curve(node, [rows[index] for index in sorted({*_thinned(len(rows)), *evaluations})])
+    elapsed_s = np.diff(thinned.metric("time_s"), prepend=0.0)
+    new_env_steps = np.diff(thinned.metric("env_steps"), prepend=0.0)
+    points = []
+    for row, seconds, env_steps in zip(thinned.rows, elapsed_s, new_env_steps, strict=True):
+        has_trained = row.get("phase", "running") == "running" and seconds > 0 and env_steps > 0
+        speed = env_steps / seconds if has_trained else None
+        points.append({"cluster_env_steps": row["env_steps"], **row, SPS: speed})
+    return Curve(node, points)
+
+
+def read_runs(paths: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurves]:
+    """Reads run directories and CSV files, and labels the runs by the settings that differ.
+
+    Runs that differ only in their seeds get the same label. ``labels`` replaces the distinct
+    labels, in the order of the runs.
+    """
+    paths, waiting = started_runs(paths, "metrics.jsonl")
     for message in waiting:
         _log.warning("%s", message)
-    names_collide = len({run.resolve().name for run in runs}) < len(runs)
-    unmerged: list[RunCurves] = []
-    for path in runs:
+    names_collide = len({path.resolve().name for path in paths}) < len(paths)
+    parts: list[RunCurves] = []
+    for path in paths:
         if path.suffix.lower() == ".csv":
-            unmerged.extend(read_points(path))
+            parts += _read_csv(path)
         else:
-            unmerged.append(read_run(path, whole_path=names_collide))
-    run_curves = _merge_machines(unmerged)
-    for run in run_curves:
+            parts.append(read_run(path, whole_path=names_collide))
+    runs = _merge_machines(parts)
+    for run in runs:
         _warn_of_absent_nodes(run)
-    default_labels = iter(_labels([run.settings for run in run_curves if run.settings]))
-    run_curves = [
-        replace(run, label=next(default_labels)) if run.settings else run for run in run_curves
-    ]
-    run_curves = _set_repeated_seeds_apart(run_curves)
-    lines = list(dict.fromkeys(run.label for run in run_curves))
-    if labels and len(labels) != len(lines):
+    default_labels = iter(_labels([run.settings for run in runs if run.settings]))
+    runs = [replace(run, label=next(default_labels)) if run.settings else run for run in runs]
+    runs = _set_repeated_seeds_apart(runs)
+    if not labels:
+        return runs
+    lines = list(dict.fromkeys(run.label for run in runs))
+    if len(labels) != len(lines):
         raise ConfigError(
             f"--label: {len(labels)} label(s) for {len(lines)} line(s): {'; '.join(lines)}. "
-            "Give one --label for each line, in this order, "
-            "or none."
+            "Give one --label for each line, in this order, or none."
         )
-    return (
-        [replace(run, label=labels[lines.index(run.label)]) for run in run_curves]
-        if labels
-        else run_curves
+    return [replace(run, label=labels[lines.index(run.label)]) for run in runs]
+
+
+def read_run(run: Path, whole_path: bool = False) -> RunCurves:
+    """Reads one run directory, or raises RunDirectoryError if no node has logged a step."""
+    nodes = node_directories(run)
+    curves = tuple(curve(node.name, rows) for node in nodes if (rows := _training_rows(node)))
+    if not curves:
+        raise RunDirectoryError(
+            f"{run}: no node of this run has logged a step yet. "
+            "Wait for the first row of metrics.jsonl."
+        )
+    name = str(run) if whole_path else run.resolve().name
+    records = [record for node in nodes for record in read_revisions(node)]
+    if not records:  # only the metrics were copied
+        return RunCurves(name, name, curves)
+    hosts = (run / "hosts.txt").read_text(encoding="utf-8") if (run / "hosts.txt").exists() else ""
+    host_lines = [line for line in hosts.splitlines() if line.partition("#")[0].strip()]
+    meeting = facts_of(run)
+    settings = _learning_settings(records)
+    settings["nodes"] = len(host_lines) or (meeting and meeting.nodes) or len(curves)
+    newest = records[-1].settings
+    hosts_text = hosts if host_lines else ""
+    return RunCurves(
+        name, name, curves, _title_parts(newest), settings, hosts_text, newest.get("run.seed")
     )
+
+
+def _training_rows(node: Path) -> list[Row]:
+    """Returns the rows of a node's metrics.jsonl that have a time and env_steps above 0.
+
+    A node that was killed and resumed logs the steps after its last checkpoint a second time. The
+    later rows then replace the earlier ones. The last evaluations of a run have equal env_steps and
+    time, and all of their rows are kept.
+    """
+    path = node / "metrics.jsonl"
+    if not path.exists():
+        return []
+    kept: list[Row] = []
+    for row in read_rows(path):
+        position = (row.get("env_steps"), row.get("time_s"))
+        if not all(isinstance(value, int | float) for value in position):
+            continue
+        while kept and (kept[-1]["env_steps"], kept[-1]["time_s"]) >= position:
+            if EVAL_RETURN in row and kept[-1]["env_steps"] == row["env_steps"]:
+                break
+            kept.pop()
+        kept.append(row)
+    return [row for row in kept if row["env_steps"] > 0]
+
+
+def _learning_settings(records: Sequence[Record]) -> dict[str, Any]:
+    """Returns a run's settings as strings, with all variants of its nodes and resumes."""
+    revisions = [record.learning() for record in records]
+    names = dict.fromkeys(
+        name for revision in revisions for name in revision if name not in _REPETITION_SETTINGS
+    )
+    return {
+        name: " and ".join(dict.fromkeys(str(revision.get(name)) for revision in revisions))
+        for name in names
+    }
+
+
+def _title_parts(settings: Mapping[str, Any]) -> tuple[str, ...]:
+    algorithm = str(settings.get("algorithm.name"))
+    facts = [
+        file_label(str(settings.get("environment.id"))),
+        file_label(algorithm) if ":" in algorithm else algorithm.upper(),
+    ]
+    if settings.get("preset"):
+        facts.append(f"preset {settings['preset']}")
+    steps = settings.get("algorithm.num_steps")
+    return (*facts, f"{steps} steps per update", f"seed {settings.get('run.seed')}")
+
+
+def _merge_machines(parts: Sequence[RunCurves]) -> list[RunCurves]:
+    """Joins the directories that one run has on several machines."""
+    runs: list[RunCurves] = []
+    for part in parts:
+        for index, run in enumerate(runs):
+            if _are_one_run(run, part):
+                newest = max(run, part, key=lambda candidate: len(candidate.hosts_text))
+                runs[index] = replace(newest, name=run.name, curves=(*run.curves, *part.curves))
+                break
+        else:
+            runs.append(part)
+    return runs
+
+
+def _are_one_run(one: RunCurves, other: RunCurves) -> bool:
+    # One hosts.txt may continue the other, because a node that joins late adds a line.
+    shorter, longer = sorted([one.hosts_text, other.hosts_text], key=len)
+    has_same_hosts = bool(shorter) and longer.startswith(shorter)
+    nodes = [node_curve.node for node_curve in (*one.curves, *other.curves)]
+    return has_same_hosts and one.facts == other.facts and len(set(nodes)) == len(nodes)
+
+
+def _warn_of_absent_nodes(run: RunCurves) -> None:
+    if not run.hosts_text:
+        return
+    drawn = {node_curve.node for node_curve in run.curves}
+    hosts = parse_hosts(run.hosts_text, f"{run.name}/hosts.txt")
+    listed = [directory_name(host.name) for host in hosts]
+    if absent := ", ".join(name for name in listed if name not in drawn):
+        _log.warning(
+            "%s has no metrics of %s. "
+            "Also name the run directories of other machines, if they have trained",
+            run.name,
+            absent,
+        )
+
+
+def _labels(runs: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Returns labels such as "ppo, 4 nodes", with as few settings as tell the runs apart."""
+    chosen: list[str] = []
+    preferred = ("environment.id", "algorithm.name", "nodes", "preset")
+
+    def texts(names: Sequence[str]) -> list[str]:
+        return [", ".join(_setting_text(name, run.get(name)) for name in names) for run in runs]
+
+    for name in dict.fromkeys((*preferred, *(name for run in runs for name in run))):
+        if len(set(texts([*chosen, name]))) > len(set(texts(chosen))):
+            chosen.append(name)
+    return texts(chosen or ["nodes"])
+
+
+def _setting_text(name: str, value: object) -> str:
+    if name == "nodes":
+        return f"{value} node{'' if value == 1 else 's'}"
+    if name in ("environment.id", "algorithm.name", "preset"):
+        return str(value)
+    return f"{name.rpartition('.')[2]} {value}"
 
 
 def _set_repeated_seeds_apart(runs: Sequence[RunCurves]) -> list[RunCurves]:
@@ -221,369 +296,8 @@ def _set_repeated_seeds_apart(runs: Sequence[RunCurves]) -> list[RunCurves]:
     return result
 
 
-def _warn_of_absent_nodes(run: RunCurves) -> None:
-    """Warns of nodes that are in the run's hosts.txt, but whose metrics were not found."""
-    if not run.cluster:
-        return
-    drawn = {curve.node for curve in run.curves}
-    listed = [
-        directory_name(host.name) for host in parse_hosts(run.cluster[0], f"{run.name}/hosts.txt")
-    ]
-    if absent := ", ".join(name for name in listed if name not in drawn):
-        _log.warning(
-            "%s has no metrics of %s. "
-            "Also name the run directories of other machines, if they have trained",
-            run.name,
-            absent,
-        )
-
-
-def _merge_machines(parts: Sequence[RunCurves]) -> list[RunCurves]:
-    """Joins curves that were read from different machines' directories of the same run.
-
-    Two parts belong to one run if their hosts.txt and title parts match, and they have no node in
-    common. The result has one entry per run.
-    """
-    runs: list[RunCurves] = []
-    for part in parts:
-        nodes = {curve.node for curve in part.curves}
-        for index, run in enumerate(runs):
-            run_nodes = {curve.node for curve in run.curves}
-            if _is_same_cluster(run.cluster, part.cluster) and nodes.isdisjoint(run_nodes):
-                newest = max(run, part, key=lambda candidate: len(candidate.cluster[0]))
-                runs[index] = replace(
-                    run,
-                    curves=(*run.curves, *part.curves),
-                    settings=newest.settings,
-                    cluster=newest.cluster,
-                )
-                break
-        else:
-            runs.append(part)
-    return runs
-
-
-def _is_same_cluster(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
-    """Returns whether two run directories hold the same run, judging by hosts.txt and settings.
-
-    Each tuple has the text of hosts.txt, followed by the parts of the plot's title, such as the
-    environment and the seed. One hosts.txt may continue the other, because a node that joins late
-    adds lines.
-    """
-    return (
-        bool(one and other)
-        and one[1:] == other[1:]
-        and (one[0].startswith(other[0]) or other[0].startswith(one[0]))
-    )
-
-
-def read_run(run: Path, whole_path: bool = False) -> RunCurves:
-    """Reads the learning curves of all nodes in one run directory; ``read_runs`` adds the label.
-
-    With ``whole_path``, the run is named after its path instead of its directory's name. Raises
-    RunDirectoryError if no node has logged a step.
-    """
-    rows = {
-        directory.name: _training_rows(directory / "metrics.jsonl")
-        for directory in node_directories(run)
-    }
-    curves = tuple(curve(node, node_rows) for node, node_rows in rows.items() if node_rows)
-    if not curves:
-        raise RunDirectoryError(
-            f"{run}: no node of this run has logged a step yet. "
-            "Wait for the first row of metrics.jsonl."
-        )
-    records = [
-        record for directory in node_directories(run) for record in read_revisions(directory)
-    ]
-    name = str(run) if whole_path else run.resolve().name
-    if not records:  # only the metrics were copied
-        return RunCurves(name, name, curves)
-    facts = _title_parts(records[-1].settings)
-    hosts = (run / "hosts.txt").read_text(encoding="utf-8") if (run / "hosts.txt").exists() else ""
-    settings = _learning_settings(records)
-    host_lines = [line for line in hosts.splitlines() if line.partition("#")[0].strip()]
-    meeting = facts_of(run)
-    settings["nodes"] = len(host_lines) or (meeting and meeting.nodes) or len(curves)
-    cluster = (hosts, *facts) if host_lines else ()
-    return RunCurves(
-        "", name, curves, facts, settings, cluster, records[-1].settings.get("run.seed")
-    )
-
-
-def _learning_settings(records: Sequence[Record]) -> dict[str, Any]:
-    """Returns the settings that affect learning in one run, except seed and target, as strings.
-
-    ``records`` hold the settings of every node, also those before a resume. If a value differs
-    between them, the string lists all variants.
-    """
-    revisions = [record.learning() for record in records]
-    names = dict.fromkeys(
-        name for revision in revisions for name in revision if name not in _REPETITION_SETTINGS
-    )
-    return {
-        name: " and ".join(dict.fromkeys(str(revision.get(name)) for revision in revisions))
-        for name in names
-    }
-
-
-def _labels(runs: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Returns a legend label for each run, such as ``ppo, 4 nodes``, from its settings by name.
-
-    The labels have only the few settings that distinguish the runs from each other.
-    """
-    chosen: list[str] = []
-    preferred = ("environment.id", "algorithm.name", "nodes", "preset")
-
-    def texts(names: Sequence[str]) -> list[str]:
-        """Returns each run's legend label if it showed only the settings ``names``."""
-        return [", ".join(_setting(name, run.get(name)) for name in names) for run in runs]
-
-    for name in dict.fromkeys((*preferred, *(name for run in runs for name in run))):
-        if len(set(texts([*chosen, name]))) > len(set(texts(chosen))):
-            chosen.append(name)
-    return texts(chosen or ["nodes"])
-
-
-def _setting(name: str, value: object) -> str:
-    """Formats one setting for a label in the legend, such as "4 nodes", "ppo" or "gamma 0.99"."""
-    if name == "nodes":
-        return f"{value} node{'' if value == 1 else 's'}"
-    if name in ("environment.id", "algorithm.name", "preset"):
-        return str(value)
-    return f"{name.rpartition('.')[2]} {value}"
-
-
-def read_points(path: Path) -> list[RunCurves]:
-    """Reads learning curves back from a .csv file that ``zpala plot`` wrote, one entry per run.
-
-    The file has no settings and no title, so ``settings`` and ``facts`` stay empty.
-    """
-    runs: dict[tuple[str, str], dict[str, list[dict[str, Any]]]] = {}
-    try:
-        with io.StringIO(decode_text(path.read_bytes())) as file:
-            reader = csv.DictReader(file)
-            columns = set(reader.fieldnames or ())
-            required = set(COLUMNS) - OPTIONAL_COLUMNS
-            allowed = {*COLUMNS, *(name for name in columns if "/" in name)}
-            if not required <= columns <= allowed:
-                raise RunDirectoryError(
-                    f"{path}, line 1: the columns are not {','.join(COLUMNS)}. "
-                    "Name a .csv that zpala plot wrote."
-                )
-            for point in reader:
-                nodes = runs.setdefault((point.get("label", point["run"]), point["run"]), {})
-                nodes.setdefault(point["node"], []).append(
-                    _row_from_csv(point, f"{path}, line {reader.line_num}")
-                )
-    except (OSError, UnicodeDecodeError, csv.Error) as error:
-        raise RunDirectoryError(
-            f"{path}: cannot be read ({error}). Name a .csv that zpala plot wrote."
-        ) from None
-    if not runs:
-        raise RunDirectoryError(
-            f"{path}: there are no points in it. Name a .csv that zpala plot wrote."
-        )
-    return [
-        RunCurves(*names, tuple(curve(node, rows) for node, rows in nodes.items()))
-        for names, nodes in runs.items()
-    ]
-
-
-def curve(node: str, rows: Sequence[Mapping[str, Any]]) -> Curve:
-    """Builds the learning curve of the node named ``node`` from the rows of its metrics.jsonl.
-
-    It keeps at most ``POINTS_MAX`` evenly spaced rows, plus all rows with an evaluation. There must
-    be at least one row, and each must have ``time_s`` and ``env_steps``.
-    """
-    evaluations = [index for index, row in enumerate(rows) if EVAL_RETURN in row]
-    kept = [rows[index] for index in sorted({*_thinned(len(rows)), *evaluations})]
-    time_s = _column(kept, "time_s")
-    env_steps = _column(kept, "env_steps")
-    elapsed_s = np.diff(time_s, prepend=0.0)
-    new_env_steps = np.diff(env_steps, prepend=0.0)
-    running = np.array([row.get("phase", "running") == "running" for row in kept])
-    trained = running & (elapsed_s > 0) & (new_env_steps > 0)
-    sps = np.divide(new_env_steps, elapsed_s, out=np.full(len(kept), np.nan), where=trained)
-    cluster = _column(kept, "cluster_env_steps")
-    return Curve(
-        node,
-        time_s,
-        env_steps,
-        np.where(np.isnan(cluster), env_steps, cluster),
-        _column(kept, "charts/episodic_return"),
-        _column(kept, "charts/episodic_return_count"),
-        _column(kept, "charts/cluster_return"),
-        sps,
-        _column(kept, "gossip/consensus_distance"),
-        speed(rows),
-        kept,
-    )
-
-
-def _thinned(count: int) -> list[int]:
-    """Returns at most ``POINTS_MAX`` evenly spaced indexes from 0 to ``count - 1``, inclusive."""
-    return [round(position) for position in np.linspace(0, count - 1, min(count, POINTS_MAX))]
-
-
-def crash_metrics(runs: Sequence[RunCurves]) -> list[str]:
-    """Returns the names of the crash metrics that are above 0 somewhere in ``runs``.
-
-    There are two such metrics: the shares of crashed episodes in training and in evaluations.
-    """
-    curves = [node_curve for run in runs for node_curve in run.curves]
-    return [
-        name
-        for name in ("charts/crashed_share", EVAL_CRASHED)
-        if any((node_curve.metric(name) > 0).any() for node_curve in curves)
-    ]
-
-
-def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
-    """Returns the names of the numeric metrics logged in ``runs`` that begin with ``prefix``.
-
-    The environment's own metrics, ``env/...``, come first.
-    """
-    rows = (row for run in runs for node_curve in run.curves for row in node_curve.rows)
-    names = dict.fromkeys(
-        name
-        for row in rows
-        for name, value in row.items()
-        if "/" in name and isinstance(value, int | float)
-    )
-    return sorted(
-        (name for name in names if name.startswith(prefix)),
-        key=lambda name: not name.startswith("env/"),
-    )
-
-
-def speed(rows: Sequence[Mapping[str, Any]], window: int = SPEED_WINDOW) -> Speed | None:
-    """Returns a node's env_steps per second: overall, and in its first and last ``window`` steps.
-
-    ``rows`` are those of its metrics.jsonl; with fewer than two, the result is None. The time after
-    the last update doesn't count. A run that is shorter than two windows is divided into halves.
-    """
-    training = [row for row in rows if row.get("phase", "running") == "running"]
-    while len(training) > 1 and training[-1]["env_steps"] == training[-2]["env_steps"]:
-        training.pop()  # training was over
-    time_s, env_steps = (
-        np.concatenate([[0.0], _column(training, key)]) for key in ("time_s", "env_steps")
-    )
-    if len(training) < 2 or env_steps[-1] <= 0 or time_s[-1] <= 0:
-        return None
-    window = int(min(window, env_steps[-1] // 2))
-    first_window_end_s, last_window_start_s = np.interp(
-        [window, env_steps[-1] - window], env_steps, time_s
-    )
-    return Speed(
-        float(env_steps[-1] / time_s[-1]),
-        window / float(first_window_end_s),
-        window / float(time_s[-1] - last_window_start_s),
-        window,
-    )
-
-
-def mean_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector]:
-    """Returns the mean (x, y) of several nodes' curves, each of which has ascending x.
-
-    At every x, the mean includes only the nodes that have a value there.
-    """
-    known = [(x[~np.isnan(y)], y[~np.isnan(y)]) for x, y in points]
-    known = [(x, y) for x, y in known if len(x)]
-    if not known:
-        return np.empty(0), np.empty(0)
-    # An evenly spaced grid would miss the peaks of a curve with few points.
-    grid = np.unique(np.concatenate([x for x, _ in known]))
-    grid = grid[_thinned(len(grid))]
-    values = np.stack([np.interp(grid, x, y, left=np.nan, right=np.nan) for x, y in known])
-    has_value = ~np.isnan(values)
-    count = has_value.sum(axis=0)
-    return grid[count > 0], np.where(has_value, values, 0.0).sum(axis=0)[count > 0] / count[
-        count > 0
-    ]
-
-
-def iqm_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector, Vector, Vector]:
-    """Returns the interquartile mean of several runs' curves, with its 95 % interval.
-
-    The method is that of rliable (Agarwal et al. 2021, arXiv 2108.13264). The mean leaves out the
-    lowest and the highest quarter of the runs, rounded down. The interval reaches from percentile
-    2.5 to 97.5 of that mean over bootstrap resamples of the runs.
-
-    Args:
-        points: One curve (x, y) per run, with ascending x.
-
-    Returns:
-        x, the mean, and the lower and upper end of the interval. x ends with the shortest run.
-    """
-    known = [(x, y) for x, y in points if len(x)]
-    if not known:
-        return (np.empty(0),) * 4
-    start = max(x[0] for x, _ in known)
-    end = min(x[-1] for x, _ in known)
-    if start > end:
-        return (np.empty(0),) * 4
-    grid = np.linspace(start, end, POINTS_MAX)
-    values = np.stack([np.interp(grid, x, y) for x, y in known], axis=1)
-    resamples = np.random.default_rng(0).integers(0, len(known), (RESAMPLES, len(known)))
-    ends = [np.percentile(_interquartile_mean(row[resamples]), (2.5, 97.5)) for row in values]
-    return grid, _interquartile_mean(values), *np.array(ends).T
-
-
-def _interquartile_mean(values: Vector) -> Vector:
-    """Returns the interquartile mean over the last axis."""
-    count = values.shape[-1]
-    mean: Vector = np.sort(values, axis=-1)[..., count // 4 : count - count // 4].mean(axis=-1)
-    return mean
-
-
-def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
-    """Returns the learning curves as CSV, with one line for each point of each node.
-
-    The fixed ``COLUMNS`` are followed by the environment's metrics, those of evaluations, the share
-    of crashed episodes, and the extra ``metric``. A missing value is an empty field.
-    """
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    recorded = [*metric_names(runs, "env/"), *metric_names(runs, EVAL), *crash_metrics(runs)]
-    metrics = list(dict.fromkeys([*recorded, *([metric] if metric else [])]))
-    writer.writerow([*COLUMNS, *metrics])
-    for run in runs:
-        for node_curve in run.curves:
-            vectors = (
-                node_curve.time_s,
-                node_curve.env_steps,
-                node_curve.cluster_env_steps,
-                node_curve.returns,
-                node_curve.return_count,
-                node_curve.cluster_returns,
-                node_curve.sps,
-            )
-            formats = (
-                ".1f",
-                ".0f",
-                ".0f",
-                ".3f",
-                ".0f",
-                ".3f",
-                ".1f",
-                *(".0f" if name == EVAL_ENV_STEPS else ".6g" for name in metrics),
-            )
-            for values in zip(*vectors, *map(node_curve.metric, metrics), strict=True):
-                numbers = (
-                    "" if np.isnan(value) else format(value, number_format)
-                    for value, number_format in zip(values, formats, strict=True)
-                )
-                writer.writerow([run.label, run.name, node_curve.node, *numbers])
-    return text.getvalue()
-
-
 def title(runs: Sequence[RunCurves]) -> str:
-    """Returns a plot's title, such as "CartPole-v1, 16 steps per update (A2C / PPO)".
-
-    Settings that all runs share come first, and those that differ follow in brackets. Differing
-    seeds are left out, and so are runs from .csv files.
-    """
+    """Returns a title such as "CartPole-v1, 16 steps per update (A2C / PPO)", without seeds."""
     runs = [run for run in runs if run.facts]
     if not runs:
         return ""
@@ -598,81 +312,113 @@ def title(runs: Sequence[RunCurves]) -> str:
     return text
 
 
-def _training_rows(path: Path) -> list[dict[str, Any]]:
-    """Reads a node's metrics.jsonl, and returns its rows with ``time_s`` and ``env_steps`` above 0.
-
-    A node that was killed and resumed logs the steps after its last checkpoint a second time. The
-    later rows then replace the earlier ones. The last evaluations of a run have equal env_steps and
-    time, and all of their rows are kept. A missing file has no rows.
-    """
-    if not path.exists():
-        return []
-    rows = [
-        row
-        for row in read_rows(path)
-        if all(isinstance(row.get(key), int | float) for key in ("time_s", "env_steps"))
+def crash_metrics(runs: Sequence[RunCurves]) -> list[str]:
+    """Returns the names of the shares of crashed episodes that are above 0 somewhere."""
+    curves = [node_curve for run in runs for node_curve in run.curves]
+    return [
+        name
+        for name in (CRASHED, EVAL_CRASHED)
+        if any((node_curve.metric(name) > 0).any() for node_curve in curves)
     ]
-    kept: list[dict[str, Any]] = []
-    for row in rows:
-        position = (row["env_steps"], row["time_s"])
-        while kept and (kept[-1]["env_steps"], kept[-1]["time_s"]) >= position:
-            if EVAL_RETURN in row and kept[-1]["env_steps"] == row["env_steps"]:
-                break
-            kept.pop()
-        kept.append(row)
-    return [row for row in kept if row["env_steps"] > 0]
 
 
-def _row_from_csv(point: Mapping[str, str | None], place: str) -> dict[str, Any]:
-    """Converts a line of a plot's .csv file, by column name, back to a row of metrics.jsonl.
-
-    A line without a speed is marked as logged after the end of training. ``place`` names the file
-    and line in the RunDirectoryError for an invalid number.
-    """
-    try:
-        texts = {
-            column: text
-            for column, text in point.items()
-            if column not in COLUMNS[:3] and text != ""
-        }
-        numbers = {column: float(text) for column, text in texts.items()}  # type: ignore[arg-type]
-        row: dict[str, Any] = {"time_s": numbers["time_s"], "env_steps": numbers["env_steps"]}
-    except (KeyError, TypeError, ValueError):
-        raise RunDirectoryError(
-            f"{place}: time_s and env_steps have to be numbers, the others numbers or nothing."
-        ) from None
-    names = {
-        "cluster_env_steps": "cluster_env_steps",
-        "return": "charts/episodic_return",
-        "return_count": "charts/episodic_return_count",
-        "cluster_return": "charts/cluster_return",
-    }
-    row |= {
-        names.get(column, column): value
-        for column, value in numbers.items()
-        if column in names or "/" in column
-    }
-    return row | {"phase": "running" if "sps" in numbers else "draining"}
-
-
-def _column(rows: Sequence[Mapping[str, Any]], key: str) -> Vector:
-    """Returns the value of ``key`` in every row as a vector, with NaN where it is not a number."""
-    values = [row.get(key) for row in rows]
-    numbers = [value if isinstance(value, int | float) else np.nan for value in values]
-    return np.array([value if abs(value) < 1e308 else np.nan for value in numbers], np.float64)
-
-
-def _title_parts(settings: Mapping[str, Any]) -> tuple[str, ...]:
-    """Returns a plot title's parts: environment, algorithm, preset, steps per update and seed."""
-    algorithm = str(settings.get("algorithm.name"))
-    facts = [
-        file_label(str(settings.get("environment.id"))),
-        file_label(algorithm) if ":" in algorithm else algorithm.upper(),
-    ]
-    if settings.get("preset"):
-        facts.append(f"preset {settings['preset']}")
-    return (
-        *facts,
-        f"{settings.get('algorithm.num_steps')} steps per update",
-        f"seed {settings.get('run.seed')}",
+def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
+    """Returns the names of the numeric metrics with ``prefix``, those of the environment first."""
+    rows = (row for run in runs for node_curve in run.curves for row in node_curve.rows)
+    names = dict.fromkeys(
+        name
+        for row in rows
+        for name, value in row.items()
+        if "/" in name and name.startswith(prefix) and isinstance(value, int | float)
     )
+    return sorted(names, key=lambda name: not name.startswith("env/"))
+
+
+def mean_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector]:
+    """Averages curves (x, y) with ascending x. At every x, only those with a value there count."""
+    known = [(x[~np.isnan(y)], y[~np.isnan(y)]) for x, y in points]
+    known = [(x, y) for x, y in known if len(x)]
+    if not known:
+        return np.empty(0), np.empty(0)
+    # An evenly spaced grid would miss the peaks of a curve with few points.
+    grid = np.unique(np.concatenate([x for x, _ in known]))
+    grid = grid[_thinned(len(grid))]
+    values = np.stack([np.interp(grid, x, y, left=np.nan, right=np.nan) for x, y in known])
+    has_value = ~np.isnan(values).all(axis=0)
+    return grid[has_value], np.nanmean(values[:, has_value], axis=0)
+
+
+def iqm_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector, Vector, Vector]:
+    """Returns x, the interquartile mean of runs' curves (x, y), and the ends of its 95 % interval.
+
+    The method is that of rliable (Agarwal et al. 2021, arXiv 2108.13264). The mean leaves out the
+    lowest and the highest quarter of the runs, rounded down. The interval reaches from percentile
+    2.5 to 97.5 of that mean over bootstrap resamples of the runs. x ends with the shortest run.
+    """
+    known = [(x, y) for x, y in points if len(x)]
+    start = max((x[0] for x, _ in known), default=np.inf)
+    end = min((x[-1] for x, _ in known), default=-np.inf)
+    if start > end:
+        return (np.empty(0),) * 4
+    grid = np.linspace(start, end, POINTS_MAX)
+    values = np.stack([np.interp(grid, x, y) for x, y in known], axis=1)
+    resamples = np.random.default_rng(0).integers(0, len(known), (RESAMPLES, len(known)))
+    ends = [np.percentile(_interquartile_mean(row[resamples]), (2.5, 97.5)) for row in values]
+    return grid, _interquartile_mean(values), *np.array(ends).T
+
+
+def _interquartile_mean(values: Vector) -> Vector:
+    count = values.shape[-1]
+    mean: Vector = np.sort(values, axis=-1)[..., count // 4 : count - count // 4].mean(axis=-1)
+    return mean
+
+
+def _thinned(count: int) -> list[int]:
+    """Returns at most ``POINTS_MAX`` evenly spaced indexes, with the first and the last."""
+    return [round(position) for position in np.linspace(0, count - 1, min(count, POINTS_MAX))]
+
+
+def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
+    """Returns a line for each point of each node. A missing value is an empty field."""
+    further = [*metric_names(runs, "env/"), *metric_names(runs, EVAL), *crash_metrics(runs)]
+    if metric is not None:
+        further.append(metric)
+    columns = NUMBER_COLUMNS | {name: name for name in further}
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow([*NAME_COLUMNS, *columns])
+    for run in runs:
+        for node_curve in run.curves:
+            for values in zip(*map(node_curve.metric, columns.values()), strict=True):
+                writer.writerow([run.label, run.name, node_curve.node, *map(_csv_field, values)])
+    return text.getvalue()
+
+
+def _csv_field(value: np.float64) -> str:
+    if np.isnan(value):
+        return ""
+    return f"{value:.0f}" if value.is_integer() else f"{value:.7g}"
+
+
+def _read_csv(path: Path) -> list[RunCurves]:
+    runs: dict[tuple[str, str], dict[str, list[Row]]] = {}
+    advice = "Name a .csv that zpala plot wrote."
+    try:
+        reader = csv.DictReader(io.StringIO(decode_text(path.read_bytes())))
+        columns = [*NAME_COLUMNS, *NUMBER_COLUMNS]
+        if not set(columns) <= set(reader.fieldnames or ()):
+            raise RunDirectoryError(f"{path}: it lacks one of {','.join(columns)}. {advice}")
+        for line in reader:
+            label, run, node = map(line.pop, NAME_COLUMNS)
+            row = {
+                NUMBER_COLUMNS.get(name, name): float(text or "nan") for name, text in line.items()
+            }
+            runs.setdefault((label, run), {}).setdefault(node, []).append(row)
+    except (OSError, ValueError, TypeError, csv.Error) as error:
+        raise RunDirectoryError(f"{path}: can't be read ({error}). {advice}") from None
+    if not runs:
+        raise RunDirectoryError(f"{path}: there are no points in it. {advice}")
+    return [
+        RunCurves(*names, tuple(Curve(node, rows) for node, rows in nodes.items()))
+        for names, nodes in runs.items()
+    ]

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -37,7 +37,7 @@ from zpala.results.agent import (
 )
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
-from zpala.runs.metrics_log import format_return
+from zpala.runs.metrics_log import format_number, format_return
 from zpala.runs.ranking import Outcome
 from zpala.runs.record import Record
 from zpala.runs.trained_models import (
@@ -171,37 +171,18 @@ class Evaluation:
     def table(self) -> str:
         """Returns a text table with one row per agent, followed by any warnings."""
         title = f"{file_label(self.environment)}, {'greedy' if self.greedy else 'sampled'} actions"
-        metrics = list(dict.fromkeys(name for score in self.scores for name in score.metrics))
-        returns = ("mean return", "median", "std", "min", "max", "length")
-        columns = ("agent", "episodes", *returns, *metrics[:METRICS_SHOWN], "distance from average")
-        column_count = len(columns)
-        if self.scores[-1].node != MEAN:
-            column_count -= 1  # Only the nodes of one run have a distance.
         table = Table(
-            *columns[:column_count],
-            box=box.SIMPLE_HEAD,
-            pad_edge=False,
-            title=title,
-            title_justify="left",
+            "agent", box=box.SIMPLE_HEAD, pad_edge=False, title=title, title_justify="left"
         )
-        for column in table.columns[1:]:
-            column.justify = "right"
-        for score in self.scores:
-            mean = format_return(score.mean, score.crashed_share)
-            values = (score.median, score.std, score.minimum, score.maximum, score.length)
-            metric_cells = (
-                f"{score.metrics[name]:.4g}" if name in score.metrics else "-"
-                for name in metrics[:METRICS_SHOWN]
-            )
-            cells = (
-                score.node,
-                str(score.episodes),
-                mean,
-                *(format_return(value) for value in values),
-                *metric_cells,
-                "-" if score.node == BASELINE else f"{score.distance:.2e}",
-            )
-            table.add_row(*cells[:column_count])
+        metrics = list(dict.fromkeys(name for score in self.scores for name in score.metrics))
+        rows = [_cells(score, metrics[:METRICS_SHOWN]) for score in self.scores]
+        columns = list(rows[0])
+        if self.scores[-1].node != MEAN:
+            columns.pop()  # Only the nodes of one run have a distance.
+        for column in columns:
+            table.add_column(column, justify="right")
+        for score, row in zip(self.scores, rows, strict=True):
+            table.add_row(score.node, *(row[column] for column in columns))
         lines = [render_table(table)]
         if hidden_metrics := metrics[METRICS_SHOWN:]:
             lines.append(f"--json also shows {', '.join(hidden_metrics)}")
@@ -211,83 +192,67 @@ class Evaluation:
         return "\n".join(lines)
 
 
+def _cells(score: Score, metrics: Sequence[str]) -> dict[str, str]:
+    """Returns an agent's row of the table, by the headings of the columns."""
+    return {
+        "episodes": str(score.episodes),
+        "mean return": format_return(score.mean, score.crashed_share),
+        "median": format_return(score.median),
+        "std": format_return(score.std),
+        "min": format_return(score.minimum),
+        "max": format_return(score.maximum),
+        "length": format_return(score.length),
+        **{name: format_number(score.metrics, name, ".4g") for name in metrics},
+        "distance from average": "-" if score.node == BASELINE else f"{score.distance:.2e}",
+    }
+
+
 @dataclass(slots=True)
 class Played:
-    """The episodes of one agent so far.
+    """The episodes of one agent so far."""
 
-    Attributes:
-        episodes: The episodes that count, including those that were cut off.
-        cut_off: The number of episodes that were cut off.
-        env_steps: The steps of these episodes, and of the running ones that will count.
-    """
-
-    episodes: list[Episode] = field(default_factory=list)
+    episodes: list[Episode] = field(default_factory=list)  # including those that were cut off
     cut_off: int = 0
-    env_steps: int = 0
+    env_steps: int = 0  # of these episodes, and of the running ones that will count
 
 
-class _Agent(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class PlayOptions:
+    """The conditions under which each agent of an evaluation plays."""
+
+    episodes: int
+    stochastic: bool = False
+    seed: int = 0  # for the environments and for sampled actions
+    device: str = "cpu"
+    num_envs: int | None = None  # The default is that of training, as far as the cores allow.
+    instances: Sequence[Instance] = ()  # The default is temporary ones.
+    has_worked: bool = False  # If the simulator is known to work, an outage is waited out.
+    watch: Callable[[Played], None] = lambda played: None  # called in every step and every wait
+
+
+class Agent(NamedTuple):
     name: str
     parameters: Parameters
-    wrapper_states: Sequence[WrapperState]
+    wrapper_states: Sequence[WrapperState] = ()
     action: ArrayLike | None = None  # It replaces the policy.
 
 
 def evaluate_runs(
     runs: Sequence[Path],
+    options: PlayOptions,
     *,
-    episodes: int,
     node: str | None = None,
     checkpoint: str | None = None,
     constant_action: ArrayLike | None = None,
-    stochastic: bool = False,
-    seed: int = 0,
-    device: str = "cpu",
-    num_envs: int | None = None,
-    instances: Sequence[Instance] = (),
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
-    has_worked: bool = False,
-    watch: Callable[[Played], None] = lambda played: None,
 ) -> Evaluation:
-    """Plays episodes with the agent of every node that has a checkpoint, and with their average.
+    """Plays with each agent that ``load_agents`` selects, and with their average.
 
     With the runs of several seeds, only the average of each run plays, and the last score has the
-    statistics over the seeds.
-
-    Args:
-        runs: Run directories, one per machine or seed, or the folder of one node or checkpoint.
-        episodes: Number of episodes for each agent.
-        node: The only node to evaluate, named as in hosts.txt or as its directory. The distance is
-            0 then.
-        checkpoint: "best" or the name of a checkpoint. The default is the newest.
-        constant_action: An action of the environment, or one number for all its components. It
-            plays the same episodes as a baseline.
-        stochastic: Whether to sample from the policy instead of taking its most probable action.
-        seed: Seed of the environments and of sampled actions.
-        device: The PyTorch device for the network.
-        num_envs: Number of environments that run at once, see ``play``.
-        instances: A folder and a port index for each simulator. The default is temporary ones.
-        overrides: Values that replace the run's settings, by dotted name.
-        trust: Whether the code that the run names may be executed, even if this user has not
-            trained it here.
-        has_worked: Whether the simulator is known to work, so that an outage is waited out.
-        watch: Is called in every step, and regularly in every wait for a simulator.
-
-    Raises:
-        RunDirectoryError: No node has a readable checkpoint, or the nodes' networks differ.
-        ConfigError: There is no such node, device or action.
+    statistics over the seeds. ``constant_action`` plays the same episodes as a baseline.
     """
-    try:
-        wanted_device = torch.device(device)
-    except RuntimeError:
-        raise ConfigError(f"--device {device}: no such device. Use cpu, cuda or cuda:1.") from None
-    if wanted_device.type == "cuda" and (wanted_device.index or 0) >= torch.cuda.device_count():
-        raise ConfigError(
-            f"--device {device}: this machine shows {torch.cuda.device_count()} CUDA device(s). "
-            "Use --device cpu."
-        )
-    agents: list[_Agent]
+    _check_device(options.device)
     are_seeds = are_separate_runs(runs)
     if are_seeds:
         by_seed, missing = load_seeds(runs, node, checkpoint)
@@ -295,7 +260,7 @@ def evaluate_runs(
         agents = [_average(f"seed {number}", group) for number, group in by_seed.items()]
     else:
         checkpoints, missing = load_agents(runs, node, checkpoint)
-        agents = [_Agent(saved.node, saved.model, saved.wrapper_states) for saved in checkpoints]
+        agents = [Agent(saved.node, saved.model, saved.wrapper_states) for saved in checkpoints]
         if len(agents) > 1:
             agents.append(_average(MEAN, checkpoints))
     if constant_action is not None:
@@ -304,42 +269,28 @@ def evaluate_runs(
     config = settings_for_playing(record, runs[0], overrides, trust=trust)
     scores: list[Score] = []
     metric_filter = MetricFilter()
+    episodes = options.episodes
     total = episodes * len(agents)
-    lengths = [
-        int(length)
-        for saved in checkpoints
-        for _, length, *_ in saved.state.get("report", {}).get("episodes", ())
-    ]
+    longest = max(map(_longest_episode, checkpoints))
     # An episode that ends in training may be endless without exploration.
-    limit = max(CUT_OFF_STEPS, CUT_OFF_FACTOR * max(lengths, default=0))
-    expected_length = max(lengths, default=0) or config.environment.max_episode_steps or limit
+    limit = max(CUT_OFF_STEPS, CUT_OFF_FACTOR * longest)
+    expected_length = longest or config.environment.max_episode_steps or limit
     cut_off = 0
     with progress(f"evaluating {config.environment.label}") as advance:
 
         def show_progress(played: Played) -> None:
             estimate = min(played.env_steps / expected_length, episodes - 0.1)
             advance((len(scores) * episodes + max(len(played.episodes), estimate)) / total)
-            watch(played)
+            options.watch(played)
 
-        for name, parameters, wrapper_states, action in agents:
-            played = play(
-                config,
-                parameters,
-                wrapper_states,
-                episodes=episodes,
-                limit=limit,
-                constant_action=action,
-                stochastic=stochastic,
-                seed=seed,
-                device=device,
-                num_envs=num_envs,
-                instances=instances,
-                record=None if scores else record,
-                has_worked=has_worked or bool(scores),
-                watch=show_progress,
-            )
-            distance = 0.0 if are_seeds else relative_distance(parameters, agents[-1].parameters)
-            scores.append(_score(name, played.episodes, distance, metric_filter))
+        for agent in agents:
+            has_worked = options.has_worked or bool(scores)
+            watched = replace(options, has_worked=has_worked, watch=show_progress)
+            played = play(config, agent, watched, limit, None if scores else record)
+            distance = 0.0
+            if not are_seeds:
+                distance = relative_distance(agent.parameters, agents[-1].parameters)
+            scores.append(_score(agent.name, played.episodes, distance, metric_filter))
             cut_off += played.cut_off
     trained = scores if constant_action is None else scores[1:]
     if are_seeds and len(trained) > 1:
@@ -351,11 +302,29 @@ def evaluate_runs(
             "and count with their return so far. "
             "Give the environment a time limit, for example with environment.max_episode_steps."
         )
-    return Evaluation(config.environment.id, not stochastic, tuple(scores), tuple(missing), warning)
+    greedy = not options.stochastic
+    return Evaluation(config.environment.id, greedy, tuple(scores), tuple(missing), warning)
 
 
-def _average(name: str, checkpoints: Sequence[Checkpoint]) -> _Agent:
-    return _Agent(name, mean_parameters(checkpoints), wrapper_states_of(checkpoints))
+def _check_device(name: str) -> None:
+    try:
+        device = torch.device(name)
+    except RuntimeError:
+        raise ConfigError(f"--device {name}: no such device. Use cpu, cuda or cuda:1.") from None
+    if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
+        raise ConfigError(
+            f"--device {name}: this machine shows {torch.cuda.device_count()} CUDA device(s). "
+            "Use --device cpu."
+        )
+
+
+def _longest_episode(checkpoint: Checkpoint) -> int:
+    episodes = checkpoint.state.get("report", {}).get("episodes", ())
+    return max((int(length) for _, length, *_ in episodes), default=0)
+
+
+def _average(name: str, checkpoints: Sequence[Checkpoint]) -> Agent:
+    return Agent(name, mean_parameters(checkpoints), wrapper_states_of(checkpoints))
 
 
 def _score_of_seeds(scores: Sequence[Score]) -> Score:
@@ -378,10 +347,7 @@ def _score_of_seeds(scores: Sequence[Score]) -> Score:
 
 
 def relative_distance(parameters: Parameters, mean: Parameters) -> float:
-    """Returns ``||parameters - mean|| / ||mean||``, with all parameters as one vector.
-
-    Running statistics are left out. The sums are computed in double precision.
-    """
+    """Returns ``||parameters - mean|| / ||mean||``, without the running statistics."""
     names = [name for name in mean if not name.startswith(STATISTICS)]
     difference = sum(
         float(np.sum(np.square(parameters[name].astype(np.float64) - mean[name]))) for name in names
@@ -392,70 +358,53 @@ def relative_distance(parameters: Parameters, mean: Parameters) -> float:
 
 def play(
     config: Config,
-    parameters: Parameters,
-    wrapper_states: Sequence[WrapperState] = (),
-    *,
-    episodes: int,
+    agent: Agent,
+    options: PlayOptions,
     limit: float = CUT_OFF_STEPS,
-    constant_action: ArrayLike | None = None,
-    stochastic: bool = False,
-    seed: int = 0,
-    device: str = "cpu",
-    num_envs: int | None = None,
-    instances: Sequence[Instance] = (),
     record: Record | None = None,
-    has_worked: bool = False,
-    watch: Callable[[Played], None] = lambda played: None,
 ) -> Played:
-    """Plays exactly ``episodes`` episodes with one agent. See ``evaluate_runs`` for most arguments.
+    """Plays exactly ``options.episodes`` episodes, and warns of changes since ``record``.
 
-    Args:
-        wrapper_states: The states of the wrappers after training.
-        limit: An episode without a declared end is cut off after this many env_steps.
-        num_envs: Number of environments that run at once. The default is ``environment.num_envs``.
-        record: The record of training, with which the environment is compared.
-
-    Raises:
-        ConfigError: The environment can't be created, or doesn't fit ``record``.
-        EnvironmentFailed: The pool gives its simulators up.
+    An episode without a declared end is cut off after ``limit`` env_steps.
     """
     settings = config.environment
     played = Played()
     cores = available_cores()
-    options = Options(
-        threads=min(torch.get_num_threads(), cores),
-        states=wrapper_states,
-        has_worked=lambda: has_worked or bool(played.episodes),
-        check=lambda: watch(played),
+    threads = min(torch.get_num_threads(), cores)
+    pool_options = Options(
+        threads=threads,
+        states=agent.wrapper_states,
+        has_worked=lambda: options.has_worked or bool(played.episodes),
+        check=lambda: options.watch(played),
     )
+    fitting = settings.num_envs if is_vector(settings) else settings.fitting(cores)
     with temporary_instances(EVALUATION_MAX, evaluation=True) as temporary:
-        instances = instances or temporary
+        instances = options.instances or temporary
         # If episodes were cut off, new simulators play those that are still missing.
-        while missing := episodes - len(played.episodes):
-            count = num_envs or (
-                settings.num_envs if is_vector(settings) else settings.fitting(cores)
-            )
+        while missing := options.episodes - len(played.episodes):
+            count = options.num_envs or fitting
             if not takes_num_envs(settings.id):  # The user's vector factory may have only one size.
                 count = min(count, missing, len(instances))
             first = instances[0]
             used = numbered_instances(first.index, count, first.directory.parent, evaluation=True)
-            sequence = np.random.SeedSequence([_SEED_SALT, seed, len(played.episodes)])
+            sequence = np.random.SeedSequence([_SEED_SALT, options.seed, len(played.episodes)])
             *words, sampler_seed = sequence.generate_state(count + 1).tolist()
-            sampler = torch.Generator().manual_seed(sampler_seed) if stochastic else None
+            sampler = torch.Generator().manual_seed(sampler_seed) if options.stochastic else None
             seeds = [word & 0x7FFFFFFF for word in words]
-            with playing_pool(settings, used, seeds, options) as pool:
+            with playing_pool(settings, used, seeds, pool_options) as pool:
                 spec = pool.format.spec
                 if record is not None and not played.episodes:
                     compare_with_training(config, spec, record)
                 if _has_declared_end(settings, pool):
                     limit = math.inf
                 # Small networks gain nothing from a second thread, and would wait for it.
-                with torch_threads(options.threads if len(spec.observation_shape) > 1 else 1):
-                    if constant_action is None:
-                        agent = load_agent(config, spec, parameters, torch.device(device))
-                        steps = turns(agent, pool, sampler)
+                with torch_threads(threads if len(spec.observation_shape) > 1 else 1):
+                    if agent.action is None:
+                        device = torch.device(options.device)
+                        algorithm = load_agent(config, spec, agent.parameters, device)
+                        steps = turns(algorithm, pool, sampler)
                     else:
-                        steps = constant_turns(constant_action, pool)
+                        steps = constant_turns(agent.action, pool)
                     _play_equal_shares(steps, pool, missing, limit, played)
     return played
 
@@ -518,11 +467,6 @@ def _has_time_limit(simulator: Simulator) -> bool:
 def _score(
     name: str, episodes: Sequence[Episode], distance: float, metric_filter: MetricFilter
 ) -> Score:
-    """Summarises the ``episodes`` of the agent ``name`` as statistics of returns and metrics.
-
-    ``distance`` is that of its parameters from the mean of all nodes. ``metric_filter`` selects the
-    environment's metrics to keep.
-    """
     returns = np.array([episode.return_ for episode in episodes])
     outcomes = tuple(
         {RETURN: episode.return_, "crashed": episode.crashed, **metric_filter(episode.metrics)}

@@ -10,10 +10,8 @@ from __future__ import annotations
 
 import logging
 import math
-import secrets
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,13 +22,13 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.onnx.errors import OnnxExporterError
 
-from zpala.errors import ConfigError, RunDirectoryError
+from zpala.errors import ConfigError
 from zpala.results.agent import load_agent
+from zpala.results.output import writing
 from zpala.results.policy import Policy
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
 from zpala.rl.spec import MASK
-from zpala.runs.directory import create_folder_of
 from zpala.runs.trained_models import load_trained
 from zpala.simulators.actions import sizes, starts
 from zpala.simulators.observations import Choices, Leaf, Numbers, Packing
@@ -45,16 +43,7 @@ TOLERANCE = 1e-4  # The tolerance is absolute for values below 1, and relative a
 class Graph(nn.Module):
     """The trained policy as a module for ONNX export: from raw observations to greedy actions.
 
-    Args:
-        agent: The trained algorithm. Its network is modified, so don't use it elsewhere.
-        packing: The description of an observation's arrays, and of their conversion for the
-            network.
-        space: The environment's action space.
-        masked: Whether the environment has action masks.
-
-    Attributes:
-        outputs: The names of the outputs, in order.
-        state_size: Number of floats in the LSTM's state (S), or 0 without an LSTM.
+    It modifies the network of ``agent``, so don't use that elsewhere.
     """
 
     def __init__(
@@ -72,15 +61,11 @@ class Graph(nn.Module):
             self.outputs.append("next_state")
 
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
-        """Returns the greedy actions and the network's outputs for a batch of B raw observations.
+        """Returns the actions, the policy f32[B, P], and the next state if there is an LSTM.
 
-        Args:
-            *inputs: The arrays [B, ...] of the observations, then the action masks i8[B, A] if
-                there are any, then the state f32[B, S] if there is an LSTM.
-
-        Returns:
-            The actions, the policy f32[B, P], and the next state if there is an LSTM. The policy
-                holds logits, action values, or means and logarithms of standard deviations.
+        The ``inputs`` are the observation's arrays [B, ...], then any action masks i8[B, A], then
+        any state f32[B, S]. The policy holds logits, action values, or means and logarithms of
+        standard deviations.
         """
         arrays = list(inputs)
         state = arrays.pop() if self.state_size else None
@@ -108,10 +93,7 @@ class Graph(nn.Module):
         return self.decide(policy), policy, *state_outputs
 
     def decide(self, policy: Tensor) -> Tensor:
-        """Returns the greedy actions for the network's output ``policy`` f32[B, P].
-
-        They have the shape, dtype and bounds of the environment's action space.
-        """
+        """Returns the greedy actions, with the shape, dtype and bounds of the action space."""
         space, dtype = self._space, np.dtype(self._space.dtype)
         if isinstance(self._network, ActionValues):
             actions = policy.argmax(dim=-1)
@@ -133,11 +115,7 @@ class Graph(nn.Module):
 
 
 def stored(leaf: Leaf, values: Tensor) -> Tensor:
-    """Converts one array of raw observations [B, ...] to the network's input [B, *leaf.shape].
-
-    ``leaf`` describes the array and its conversion: one-hot encoding, or reordering of axes and
-    scaling. This repeats ``leaf.write`` in PyTorch, so that ONNX can export it.
-    """
+    """Repeats ``leaf.write`` in PyTorch, so that ONNX can export it: [B, ...] to [B, *shape]."""
     if isinstance(leaf, Choices):
         columns = values.reshape(-1, math.prod(leaf.space_shape))[:, torch.from_numpy(leaf.number)]
         return (columns == torch.from_numpy(leaf.value)).to(torch.float32)
@@ -151,40 +129,17 @@ def stored(leaf: Leaf, values: Tensor) -> Tensor:
 
 
 class Sample(NamedTuple):
-    """A test case for the exported ONNX file: one observation, and the PyTorch policy's action.
+    """A test case for the ONNX file: one observation, and the action of the PyTorch policy."""
 
-    Attributes:
-        inputs: The inputs of the ONNX file by name, each with shape [1, ...].
-        action: The action that the policy chose.
-        begins: Whether this step is the first of an episode.
-    """
-
-    inputs: dict[str, NDArray[Any]]
+    inputs: dict[str, NDArray[Any]]  # by name, each with shape [1, ...]
     action: Any
-    begins: bool
+    begins: bool  # whether it is the first of an episode
 
 
 @torch.no_grad()
 @torch_threads(1)  # one observation at a time gains nothing from a second thread
 def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool = False) -> str:
-    """Writes a trained policy to the ONNX file ``out``, after checking it against PyTorch.
-
-    Args:
-        run: A run directory, for the average of all nodes' parameters, or the folder of one node or
-            checkpoint.
-        out: The file to write.
-        checkpoint: "best" or the name of a checkpoint. The default is the newest.
-        trust: Whether the code that the run names may be executed, even if this user has not
-            trained it here.
-
-    Returns:
-        The text to print, which describes the file's inputs and outputs.
-
-    Raises:
-        ConfigError: The extra ``onnx`` is not installed, ONNX lacks an operation of the network, or
-            the file's results differ from PyTorch's.
-        RunDirectoryError: ``run`` has no checkpoint, or ``out`` can't be written.
-    """
+    """Writes the policy of ``run`` to ``out``, and returns a text on its inputs and outputs."""
     try:
         import onnxruntime  # noqa: F401
         import onnxscript  # noqa: F401 - torch.onnx needs it
@@ -202,30 +157,22 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "in training")  # The summary names these statistics.
         steps = list(_samples(policy))
-    partial = out.with_name(f".{out.name}-{secrets.token_hex(4)}.tmp")
-    try:
-        create_folder_of(out)  # PyTorch's exporter needs temporary files
-        state = {"state": np.zeros((1, graph.state_size), np.float32)} if graph.state_size else {}
-        example = {**steps[0].inputs, **state}
-        _write(graph, example, partial)
-        difference, results = _compare(graph, state, steps, partial)
+    state = {"state": np.zeros((1, graph.state_size), np.float32)} if graph.state_size else {}
+    example = {**steps[0].inputs, **state}
+    with writing(out) as path:
+        try:
+            _write(graph, example, path)
+        except OnnxExporterError as error:
+            reason = error.__cause__ or error
+            raise ConfigError(
+                f"{settings.label}: the network can't be exported to ONNX: {reason}"
+            ) from error
+        difference, results = _compare(graph, state, steps, path)
         if not difference <= TOLERANCE:
             raise ConfigError(
                 f"{out}: not written, "
                 f"because its results differ by {difference:.1e} from those of PyTorch."
             )
-        partial.replace(out)
-    except OnnxExporterError as error:
-        raise ConfigError(
-            f"{settings.label}: the network can't be exported to ONNX: {error.__cause__ or error}"
-        ) from error
-    except OSError as error:
-        raise RunDirectoryError(
-            f"{out}: can't be written ({error.strerror}). Choose another --out."
-        ) from None
-    finally:
-        with suppress(OSError):
-            partial.unlink()
     missing = ""
     if policy.statistics:
         missing = (
@@ -306,15 +253,11 @@ def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:
 def _compare(
     graph: Graph, initial_state: dict[str, NDArray[Any]], steps: Sequence[Sample], path: Path
 ) -> tuple[float, dict[str, NDArray[Any]]]:
-    """Runs the ONNX file ``path`` and the PyTorch ``graph`` on ``steps``, and compares the results.
+    """Returns the largest difference of the file ``path`` from ``graph``, and its last outputs.
 
-    ``initial_state`` is the LSTM's input at the start of an episode, or empty without an LSTM.
     Rounding can change the choice between two equally good actions. So the file's action is
     compared with the best action of the file's own output "policy", and that output is compared
     with PyTorch's.
-
-    Returns:
-        The largest difference, and the file's outputs in the last step by name.
     """
     import onnxruntime
 

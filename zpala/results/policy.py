@@ -122,7 +122,6 @@ class Policy:
         return self._choose([0])[0]
 
     def _act_for_agents(self, observations: Any, masks: Any) -> dict[Hashable, Any]:
-        """Returns each PettingZoo agent's action. Both arguments are dictionaries by agent."""
         masks = {} if masks is None else masks
         for argument in (observations, masks):
             if not isinstance(argument, Mapping) or not argument.keys() <= self._columns.keys():
@@ -136,18 +135,13 @@ class Policy:
         return {name: actions[self._columns[name]] for name in observations}
 
     def _store(self, column: int, observation: Any, mask: Any) -> None:
-        """Writes one agent's observation and action mask into row ``column`` of the input batch."""
         self.format.pack(observation, self._observations[column : column + 1])
         if mask is None and isinstance(observation, Mapping):
             mask = observation.get(MASK)
         self.format.pack_mask(self._observations[column], mask)
 
     def _choose(self, active_columns: list[int]) -> NDArray[Any]:
-        """Runs the network on the input batch, and returns each row's action for ``env.step``.
-
-        ``active_columns`` are the rows of the agents that have a new observation. The LSTM state of
-        all other agents is reset in the next call.
-        """
+        """Returns an action for each row. Rows without a new observation lose their LSTM state."""
         actions = self._agent.choose(
             torch.from_numpy(self._observations), self._episode_starts, self._sampler
         )

@@ -5,9 +5,8 @@ from __future__ import annotations
 import inspect
 import itertools
 import math
-import secrets
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -17,8 +16,9 @@ import torch
 from gymnasium.vector import VectorEnv
 from numpy.typing import NDArray
 
-from zpala.errors import ConfigError, RunDirectoryError
+from zpala.errors import ConfigError
 from zpala.results.agent import compare_with_training, load_agent, playing_pool, turns
+from zpala.results.output import writing
 from zpala.runs.trained_models import load_trained
 from zpala.simulators.atari import atari_vector
 from zpala.simulators.create import takes_num_envs
@@ -56,24 +56,7 @@ def record_video(
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> str:
-    """Records a video of the trained agent, and returns one line that describes it.
-
-    Args:
-        run: The directory of a run, a node or a checkpoint.
-        out: The .mp4 or .gif file to write.
-        episodes: Number of episodes to record.
-        checkpoint: "best" or the name of a checkpoint. The default is the newest.
-        seconds: Maximum length of the video. A GIF has at most ``GIF_SECONDS``.
-        seed: Seed of the environment and of sampled actions.
-        stochastic: Whether to sample from the policy instead of taking its most probable action.
-        overrides: Values that replace the run's settings, by dotted name.
-        trust: Whether the code that the run names may be executed, even if this user has not
-            trained it here.
-
-    Raises:
-        ConfigError: The environment can't be rendered, or ``out`` is neither .mp4 nor .gif.
-        RunDirectoryError: The run has no checkpoint, or ``out`` can't be written.
-    """
+    """Records ``episodes`` episodes, or at most ``seconds``, and returns a line about the file."""
     if out.suffix.lower() not in SUFFIXES:
         raise ConfigError(f"--out {out}: give a name that ends with .mp4 or .gif.")
     try:
@@ -111,7 +94,6 @@ def record_video(
         add_score = ScoreOverlay()
 
         def frames() -> Iterator[Frame]:
-            """Plays, and yields frames with the score."""
             nonlocal score, frame_count
             for turn in turns(agent, pool, sampler):
                 returns.extend(
@@ -126,35 +108,21 @@ def record_video(
                     frame_count += 1
                     yield add_score(frame, score)
 
-        partial = out.with_name(f".{secrets.token_hex(4)}-{out.name}")
-        try:
-            out.parent.mkdir(parents=True, exist_ok=True)
-            write(partial, frames(), fps)
-            partial.replace(out)
-        except OSError as error:
-            reason = error.strerror or str(error).partition("\n")[0]
-            raise RunDirectoryError(
-                f"{out}: can't be written ({reason}). Choose another --out."
-            ) from None
-        finally:
-            with suppress(OSError):
-                partial.unlink()
+        with writing(out) as path:
+            write(path, frames(), fps)
     scores = ", ".join(f"{value:g}" for value in returns) or f"{score:g} so far"
     return f"{out}: {frame_count / fps:.0f} s of {config.environment.label}, return {scores}"
 
 
 def _write_gif(path: Path, frames: Iterator[Frame], fps: float) -> None:
-    """Writes ``frames`` to ``path`` as a looping GIF, with ``fps`` limited to 50."""
     from PIL import Image
 
     images = map(Image.fromarray, frames)
-    next(images).save(
-        path, save_all=True, append_images=images, duration=max(20, 1000 / fps), loop=0
-    )
+    frame_ms = max(20, 1000 / fps)  # Browsers show shorter frames for 100 ms.
+    next(images).save(path, save_all=True, append_images=images, duration=frame_ms, loop=0)
 
 
 def _write_mp4(path: Path, frames: Iterator[Frame], fps: float) -> None:
-    """Writes ``frames`` to ``path`` as H.264 video; raises OSError if the file is unreadable."""
     from imageio_ffmpeg import read_frames, write_frames
 
     first = next(frames)
@@ -236,7 +204,7 @@ def _frames_per_second(simulator: Simulator) -> float:
 
 
 def _draw(simulator: Simulator) -> Frame | str | None:
-    """Returns the simulator's frame, None if it has none, or the words for what went wrong."""
+    """Returns the simulator's frame, None if it has none, or a description of the fault."""
     try:
         rendered = simulator.env.render()
         if isinstance(simulator.env, VectorEnv) and isinstance(rendered, tuple | list):
@@ -263,7 +231,6 @@ class ScoreOverlay:
         self._size: tuple[int, int] | None = None  # width and height, without the score
 
     def __call__(self, frame: Frame, score: float) -> Frame:
-        """Returns ``frame`` scaled to the video's size, with ``score`` in a bar below it."""
         from PIL import Image, ImageDraw, ImageFont
 
         image = Image.fromarray(np.ascontiguousarray(frame))

@@ -7,13 +7,13 @@
 
 Each of these folders holds:
 
-    manifest.json           the xxh3 digests of the next six files
+    manifest.json           the format's version, and the xxh3 digests of the next six files
     state.json              counters and episode statistics
     record.toml             the settings and code that the model was trained with, see ``record``
     model.safetensors       the network's parameters by name
     learned.json            the state of wrappers such as NormalizeReward, if any has state
     optimizer.safetensors   the optimiser's state
-    local.safetensors       the algorithm's other state
+    local.safetensors       the algorithm's other state, such as generators and a target network
     replay.safetensors      the replay buffer, in one checkpoint only. It is written last, so it
                             can't take the disk space that the model needs.
     replay.xxh3             the buffer's digest; the buffer is valid once this file exists
@@ -48,11 +48,11 @@ from safetensors.numpy import load_file, save, save_file
 
 from zpala.config.measures import RETURN, Measure, parse_measure
 from zpala.errors import RunDirectoryError
+from zpala.runs.directory import FORMAT_VERSION, check_format
 from zpala.runs.ranking import best_of
 from zpala.system.paths import file_digest, flush_to_disk
 from zpala.version import __version__
 
-FORMAT_VERSION = 2
 FINAL = "final"
 BEST = "best"
 EVALUATION = "evaluation.json"  # the output of ``zpala eval --json``, beside the evaluated model
@@ -68,8 +68,9 @@ _WRAPPER_STATES = "learned.json"
 _OPTIMIZER = "optimizer.safetensors"
 _LOCAL = "local.safetensors"
 _REPLAY = "replay.safetensors"
+_ESSENTIAL = (_STATE, _RECORD, _MODEL)  # Without these files, a checkpoint is useless.
 # A manifest can list these files.
-_VERIFIED = (_STATE, _RECORD, _MODEL, _WRAPPER_STATES, _OPTIMIZER, _LOCAL)
+_VERIFIED = (*_ESSENTIAL, _WRAPPER_STATES, _OPTIMIZER, _LOCAL)
 # Reading a damaged file can raise these errors.
 _UNREADABLE = (
     OSError,
@@ -88,68 +89,56 @@ Tensors = Mapping[str, NDArray[Any]]
 _log = logging.getLogger(__name__)
 
 
+class State(BaseModel, strict=True, frozen=True):
+    """The entries of state.json that commands compute with. Another machine may have written it."""
+
+    class Report(BaseModel, strict=True, frozen=True):
+        time_s: float = 0.0  # training time of the node, across resumes
+
+    class Run(BaseModel, strict=True, frozen=True):
+        nonce: str = ""  # the run's random id
+
+    node: str = ""
+    env_steps: _Count = 0
+    cluster_env_steps: _Count = 0  # It orders checkpoints, because the machines' clocks differ.
+    updates: _Count = 0
+    finish_reason: str = ""
+    task: str | None = None  # see ``Record.task``
+    best_by: str = str(Measure(RETURN))
+    report: Report = Report()
+    run: Run = Run()
+
+
 @dataclass(frozen=True, slots=True)
 class Content:
-    """The data that a checkpoint saves: model, optimiser state, counters and more for resuming.
+    """The data that a checkpoint saves. The module's head describes the file of each field."""
 
-    Attributes:
-        model: The network's parameters by name, as float32.
-        optimizer: The optimiser's state by name, as flat float32 vectors.
-        state: Counters, episode statistics and ``task``, a checksum of the environment's settings
-            and code. It must be serialisable as JSON.
-        local: The algorithm's other state, such as random generators and a target network.
-        replay: The replay buffer, if it is to be written. Reading a checkpoint leaves this empty,
-            see ``verified_replay``.
-        wrapper_states: The state of each environment's wrappers, serialisable as JSON. It is empty
-            if the wrappers have no state.
-        record: The settings, code and versions that the model was trained with, as TOML.
-    """
-
-    model: Tensors
-    optimizer: Tensors
-    state: Mapping[str, Any]
+    model: Tensors  # float32
+    optimizer: Tensors  # flat float32 vectors
+    state: Mapping[str, Any]  # serialisable as JSON, with the entries of ``State`` and more
     local: Tensors = field(default_factory=dict)
-    replay: Tensors = field(default_factory=dict)
-    wrapper_states: Sequence[Any] = ()
-    record: str = ""
+    replay: Tensors = field(default_factory=dict)  # Reading leaves it empty: ``verified_replay``.
+    wrapper_states: Sequence[Any] = ()  # one per environment, serialisable as JSON
+    record: str = ""  # TOML
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint(Content):
-    """A checkpoint that was read from the disk.
+    """A checkpoint that was read from the folder ``path``."""
 
-    Attributes:
-        node: The name of the node that wrote it.
-        path: The folder that it was read from.
-    """
-
-    node: str = ""
     path: Path = Path()
+    summary: State = field(default_factory=State)  # the validated part of ``state``
 
-
-class _State(BaseModel, strict=True):
-    """The entries of state.json that commands compute with. Another machine may have written it."""
-
-    class Report(BaseModel, strict=True):
-        time_s: float = 0.0
-
-    env_steps: _Count = 0
-    cluster_env_steps: _Count = 0
-    updates: _Count = 0
-    finish_reason: str = ""
-    best_by: str = ""
-    report: Report = Report()
-    run: dict[str, Any] = {}
+    @property
+    def node(self) -> str:
+        return self.summary.node
 
 
 class CheckpointFolder:
     """Writes and removes the checkpoints of one node. Only one thread may write at a time.
 
-    Args:
-        path: The node's folder ``checkpoints``, which need not exist yet.
-        node: The node's name, which is stored in each checkpoint.
-        keep_every_s: Besides the newest and the best checkpoints, one is kept per this many seconds
-            of training.
+    Besides the newest and the best checkpoints, it keeps one per ``keep_every_s`` seconds of
+    training. The methods raise OSError.
     """
 
     def __init__(self, path: Path, node: str, keep_every_s: float) -> None:
@@ -164,21 +153,14 @@ class CheckpointFolder:
                 shutil.rmtree(path, ignore_errors=True)
 
     def newest(self) -> Path | None:
-        """Returns the folder of the newest checkpoint, or None if there is none."""
         paths = checkpoint_paths(self._path)
         return paths[-1] if paths else None
 
     def write(self, content: Content, *, final: bool = False) -> Path:
         """Writes one checkpoint, removes those that are no longer needed, and returns its folder.
 
-        Args:
-            final: Whether this is the process's last checkpoint. Its folder is then called "final"
-                instead of a number. If the disk becomes full after the model, the other files are
-                left out and an error is logged.
-
-        Raises:
-            OSError: Nothing was written. Earlier checkpoints remain, but the "final" folder of an
-                earlier process may have been renamed to a number.
+        A process's ``final`` checkpoint keeps its model if the disk becomes full after that. After
+        an error, earlier checkpoints remain, but an earlier "final" may have got a number.
         """
         # ``final`` must be the newest checkpoint, so that of an earlier process gets a number.
         if is_checkpoint(self._path / FINAL):
@@ -198,24 +180,14 @@ class CheckpointFolder:
         return target
 
     def write_model(self, content: Content) -> Path:
-        """Writes a temporary checkpoint of a model that is to be evaluated, and returns its folder.
-
-        The folder is hidden and has no replay buffer. After the evaluation, pass it to
-        ``keep_as_best`` or remove it.
-
-        Raises:
-            OSError: The checkpoint can't be written.
-        """
+        """Writes a hidden checkpoint to evaluate. Pass it to ``keep_as_best`` or remove it."""
         path = self._path / f".{secrets.token_hex(4)}.tmp"
         with _creating(path):
             _write_files(path, content, self._node, allow_partial=False)
         return path
 
     def keep_as_best(self, path: Path) -> None:
-        """Saves the checkpoint ``path`` as the best model, by moving it to the folder "best".
-
-        The previous best model is deleted. May raise OSError.
-        """
+        """Moves the checkpoint ``path`` to the folder "best", in place of the previous one."""
         next_best = self._path / _NEXT_BEST
         if is_checkpoint(next_best):  # the last replacement was interrupted
             _move(next_best, self._path / BEST)
@@ -223,9 +195,9 @@ class CheckpointFolder:
         _move(next_best, self._path / BEST)
 
     def adopt(self, copy: Path, name: str) -> None:
-        """Verifies the folder ``copy`` from another machine, and makes it the checkpoint ``name``.
+        """Makes the folder ``copy`` from another machine the checkpoint ``name``.
 
-        Raises RunDirectoryError if the copy is incomplete or damaged, or OSError.
+        It raises RunDirectoryError if the copy is incomplete or damaged.
         """
         # The files for resuming are missing if the node's disk was full.
         _read(copy, complete=_read_state(copy) is not None)
@@ -235,18 +207,16 @@ class CheckpointFolder:
             _move(copy, self._path / name)
 
     def keep_only(self, names: Collection[str]) -> None:
-        """Deletes all checkpoints but "best" and the folders in ``names``. May raise OSError."""
+        """Deletes all checkpoints but "best" and the folders in ``names``."""
         for path in checkpoint_paths(self._path):
             if path.name not in names:
                 _remove(path)
 
     def _next_name(self) -> str:
-        """Returns the folder name of the next numbered checkpoint, such as "000013"."""
         numbers = [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()]
         return f"{max(numbers, default=0) + 1:06d}"
 
     def _remove_older_replays(self) -> None:
-        """Deletes the replay buffer from all checkpoints but the newest that has one."""
         newest = checkpoint_with_replay(self._path)
         for path in checkpoint_paths(self._path):
             if path != newest:
@@ -260,17 +230,14 @@ class CheckpointFolder:
         training. Nothing is deleted while fewer than ``KEPT`` have all their files.
         """
         paths = checkpoint_paths(self._path)
-        states = {path: _read_state(path) for path in paths}
-        complete = [path for path in paths if states[path] is not None]
-        # The newest checkpoint is kept even if it has only its model.
-        keep = {*complete[-KEPT:], *paths[-1:], checkpoint_with_replay(self._path)}
-        if len(complete) < KEPT:
+        states = _read_states(paths)
+        if len(states) < KEPT:
             return
+        keep = {*list(states)[-KEPT:], paths[-1], checkpoint_with_replay(self._path)}
         previous_interval = -1
-        for path in complete:
+        for path, state in states.items():
             # The intervals are in training time, because the machine's clock may jump.
-            trained_s = float((states[path] or {}).get("report", {}).get("time_s", 0.0))
-            interval = int(trained_s // self._keep_every_s)
+            interval = int(state.report.time_s // self._keep_every_s)
             if interval != previous_interval:
                 previous_interval = interval
                 keep.add(path)
@@ -281,10 +248,9 @@ class CheckpointFolder:
 
 
 def checkpoint_paths(folder: Path) -> list[Path]:
-    """Returns the folders of a node's checkpoints in ``folder``, oldest first.
+    """Returns the numbered checkpoints in ``folder``, oldest first, and then "final".
 
-    These are the numbered folders and then "final", but not "best". Half-written checkpoints are
-    left out. The content is not verified.
+    Half-written checkpoints are left out. The content is not verified.
     """
     numbered = sorted(
         (path for path in folder.glob("[0-9]*") if path.name.isdecimal()),
@@ -304,11 +270,7 @@ def checkpoint_with_replay(folder: Path) -> Path | None:
 
 
 def verified_replay(path: Path) -> Path:
-    """Verifies the checksum of the replay buffer in checkpoint ``path``, and returns its file.
-
-    Raises:
-        RunDirectoryError: The file is damaged or can't be read.
-    """
+    """Returns the file of a checkpoint's replay buffer, or raises RunDirectoryError if damaged."""
     file = path / _REPLAY
     try:
         if file_digest(file).encode() != (path / _REPLAY_DIGEST).read_bytes():
@@ -318,91 +280,62 @@ def verified_replay(path: Path) -> Path:
     return file
 
 
-def newest_state(node: Path) -> dict[str, Any] | None:
-    """Returns the counters and statistics (state.json) of a node's newest checkpoint, or None.
-
-    ``node`` is the node's directory. Checkpoints with missing files are skipped.
-    """
+def newest_state(node: Path) -> State | None:
+    """Returns the state of the newest checkpoint in a node's directory that has all its files."""
     states = map(_read_state, reversed(checkpoint_paths(node / "checkpoints")))
-    return next((state for state in states if state is not None), None)
+    return next(filter(None, states), None)
 
 
 def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None) -> Path | None:
-    """Returns the folder of the checkpoint that scored best in the evaluations during training.
+    """Returns the checkpoint in the directories ``nodes`` whose evaluation scored best, if any.
 
-    Only models with the same environment settings and code as the newest checkpoint count, because
-    other evaluations can't be compared.
-
-    Args:
-        nodes: The directories of the nodes to search.
-        measure: The metric to rank by, and whether lower is better. The default is the setting
-            ``run.best_by`` of the checkpoint with the most environment steps.
-
-    Returns:
-        The folder, or None if no evaluation has this metric.
+    Only models with the task of the newest checkpoint count, because other evaluations can't be
+    compared. The default ``measure`` is that checkpoint's ``run.best_by``.
     """
     folders = [node / "checkpoints" for node in nodes]
     paths = [path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder))]
-    states = {path: state for path in paths if (state := _read_state(path)) is not None}
-    newest = max(
-        states.values(), key=lambda state: int(state.get("cluster_env_steps", 0)), default={}
-    )
-    scores = {
-        path: evaluated_score(path)
+    states = _read_states(paths)
+    newest = max(states.values(), key=lambda state: state.cluster_env_steps, default=State())
+    evaluations = {
+        path: score["outcomes"]
         for path, state in states.items()
-        if state.get("task") == newest.get("task")
+        if state.task == newest.task and (score := evaluated_score(path))
     }
-    if measure is None:
-        measure = parse_measure(newest["best_by"]) if "best_by" in newest else Measure(RETURN)
-    evaluations = {path: score["outcomes"] for path, score in scores.items() if score is not None}
-    return best_of(evaluations, measure)
+    return best_of(evaluations, measure or parse_measure(newest.best_by))
 
 
 def task_of(path: Path) -> str | None:
-    """Returns a checksum of the environment that checkpoint ``path`` was trained on.
-
-    It covers the environment's arguments, wrappers and code, so returns are comparable if the
-    checksums are equal. The result is None if the checkpoint is incomplete or has no checksum.
-    """
-    return (_read_state(path) or {}).get("task")
+    """Returns the ``Record.task`` of checkpoint ``path``, or None if it is incomplete."""
+    return (_read_state(path) or State()).task
 
 
 def cluster_env_steps_of(path: Path) -> int:
     """Returns the env_steps of all nodes at checkpoint ``path``, or 0 if it is incomplete."""
-    return int((_read_state(path) or {}).get("cluster_env_steps", 0))
+    return (_read_state(path) or State()).cluster_env_steps
 
 
 def _best_in(folder: Path) -> Path:
-    """Returns the path of the best model in a node's checkpoints ``folder``. It may not exist.
-
-    It is ``folder/best``, or ``folder/next_best`` while a new best model replaces the old one.
-    """
+    """Returns the path of a node's best model, also while a new one replaces the old one."""
     return folder / (_NEXT_BEST if is_checkpoint(folder / _NEXT_BEST) else BEST)
 
 
 def evaluated_score(path: Path) -> dict[str, Any] | None:
-    """Reads the result of evaluating checkpoint ``path``, or returns None if there is none.
-
-    The result comes from the checkpoint's evaluation.json. It has the fields of ``Score``, such as
-    "mean" (the mean return) and "outcomes" (the return and metrics of each episode).
-    """
+    """Returns the fields of the ``Score`` in a checkpoint's evaluation.json, if it has one."""
     try:
-        score = dict(json.loads((path / EVALUATION).read_text(encoding="utf-8"))["scores"][0])
+        score = dict(_load(path / EVALUATION)["scores"][0])
     except _UNREADABLE:
         return None
     return score if "outcomes" in score else None
 
 
 def is_checkpoint(path: Path) -> bool:
-    """Returns whether ``path`` is the folder of a checkpoint, that is, has a manifest.json."""
     return (path / _MANIFEST).exists()
 
 
 def portable_files(path: Path) -> list[Path]:
-    """Returns the files of checkpoint ``path`` that are copied to other machines.
+    """Returns the files of a checkpoint that go to other machines: all but the replay buffer.
 
-    The replay buffer is left out. manifest.json comes last, because it marks a checkpoint as
-    complete. The list is empty if ``path`` is not a checkpoint.
+    manifest.json comes last, because it marks a checkpoint as complete.
     """
     files = [path / name for name in (*_VERIFIED, EVALUATION, _MANIFEST)]
     # A link in a stranger's run could name any file of the user.
@@ -411,19 +344,12 @@ def portable_files(path: Path) -> list[Path]:
 
 
 def refers_to_best(path: Path) -> bool:
-    """Returns whether ``path`` is ``<run directory>/best``, a shorthand for the run's best model.
-
-    Users may give this path although no such folder exists. If it does exist, the result is False.
-    """
+    """Returns whether ``path`` is RUN/best, which is no folder but names the run's best model."""
     return path.name == BEST and not path.exists() and path.parent.is_dir()
 
 
 def named_folder(path: Path) -> Path:
-    """Normalises a path that the user gave to the folder of a run, node or checkpoint.
-
-    A file becomes its folder, and a folder called "nodes" or "checkpoints" becomes its parent.
-    Other paths stay unchanged.
-    """
+    """Returns the run, node or checkpoint that the user means by a path to it or into it."""
     folder = path.parent if path.is_file() else path
     if folder.name in ("nodes", "checkpoints") and folder.is_dir():
         return folder.parent
@@ -431,14 +357,10 @@ def named_folder(path: Path) -> Path:
 
 
 def result_path(run: Path, name: str) -> Path:
-    """Returns the default path for an output file, such as a video of the model at ``run``.
+    """Returns the default path for the output file ``name`` of the model at ``run``.
 
-    The path depends on what ``run`` is:
-
-    * The directory of a run or node: ``run/<name>``.
-    * A checkpoint: ``<its node's directory>/<checkpoint>-<name>``, because the checkpoint may be
-      removed later.
-    * The shorthand ``<run directory>/best``: ``<run directory>/best-<name>``.
+    The file goes beside a checkpoint, which may be removed later, and not into RUN/best, because
+    such a folder would hide the best model.
     """
     if refers_to_best(run):
         return named_folder(run.parent) / f"{BEST}-{name}"
@@ -451,26 +373,25 @@ def result_path(run: Path, name: str) -> Path:
 
 
 def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
-    """Reads the newest intact checkpoint of a node, or a given checkpoint.
+    """Reads the newest intact checkpoint in a node's ``directory``, or the checkpoint there.
 
-    Args:
-        directory: A node's directory, or the folder of one checkpoint.
-        complete: Whether to also read the optimiser's and the algorithm's state, for resuming.
-
-    Raises:
-        RunDirectoryError: There is no checkpoint, or none can be read.
+    Only with ``complete`` does it read the state of the optimiser and the algorithm, which resuming
+    needs. It raises RunDirectoryError if no checkpoint can be read.
     """
     if is_checkpoint(directory):
         return _read(directory, complete)
-    first_error: RunDirectoryError | None = None
+    errors: list[RunDirectoryError] = []
     for path in reversed(checkpoint_paths(directory / "checkpoints")):
         try:
-            return _read(path, complete)
+            checkpoint = _read(path, complete)
         except RunDirectoryError as error:
-            _log.warning("%s; trying the previous checkpoint", error)
-            first_error = first_error or error
-    if first_error is not None:
-        raise first_error
+            errors.append(error)
+            continue
+        for skipped in errors:
+            _log.warning("%s; trying the previous checkpoint", skipped)
+        return checkpoint
+    if errors:
+        raise errors[0]
     raise RunDirectoryError(
         f"{directory / 'checkpoints'}: no checkpoint yet. "
         "A node saves one every run.checkpoint_interval_s seconds and when it ends. "
@@ -479,58 +400,77 @@ def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
 
 
 def _read(path: Path, complete: bool) -> Checkpoint:
-    """Reads one checkpoint and verifies its digests. Raises RunDirectoryError if that fails.
-
-    With ``complete``, it also reads the optimiser's and the algorithm's state, for resuming.
-    """
+    """Reads one checkpoint and verifies its digests. Raises RunDirectoryError if that fails."""
     file = path / _MANIFEST
-    needed = [_STATE, _RECORD, _MODEL]
+    needed = list(_ESSENTIAL)
     if (path / _WRAPPER_STATES).exists():  # the file may be missing because the disk was full
         needed.append(_WRAPPER_STATES)
     try:
-        manifest = json.loads(file.read_text(encoding="utf-8"))
-        if int(manifest["format_version"]) > FORMAT_VERSION:
-            raise RunDirectoryError(
-                f"{file}: format_version {manifest['format_version']}; "
-                f"this zpala reads up to {FORMAT_VERSION}. Update zpala."
-            )
-        digests: Mapping[str, str] = {
+        manifest = _load(file)
+        check_format(path, manifest["format_version"], _written_by(path))
+        digests = {
             name: digest for name, digest in manifest["files"].items() if complete or name in needed
         }
         if not digests.keys() <= set(_VERIFIED):
             raise RunDirectoryError(f"{file}: it lists other files than a checkpoint has")
-        missing = [name for name in (_STATE, _MODEL) if name not in digests]
+        missing = [name for name in _ESSENTIAL if name not in digests]
         missing += [name for name in digests if not (path / name).exists()]
         if missing:
             raise RunDirectoryError(f"{path}: incomplete: missing {', '.join(missing)}")
-        parts: dict[str, Any] = {}
+        parts = {}
         for name, digest in digests.items():
             file = path / name
             if file_digest(file) != digest:
                 raise RunDirectoryError(f"{file}: damaged: its checksum differs from {_MANIFEST}")
             parts[name] = _load(file)
+        file = path / _STATE
+        summary = State.model_validate_json(file.read_bytes())
     except _UNREADABLE as error:
         raise RunDirectoryError(f"{file}: can't be read ({error})") from None
-    state = parts[_STATE]
     return Checkpoint(
         model=parts[_MODEL],
         optimizer=parts.get(_OPTIMIZER, {}),
-        state=state,
+        state=parts[_STATE],
         local=parts.get(_LOCAL, {}),
         wrapper_states=parts.get(_WRAPPER_STATES, ()),
-        record=parts.get(_RECORD, ""),
-        node=str(state.get("node", path.parent.parent.name)),
+        record=parts[_RECORD],
         path=path,
+        summary=summary,
     )
+
+
+def _read_state(path: Path) -> State | None:
+    """Returns the state of a checkpoint, or None if it can't be read or any file is missing."""
+    with suppress(*_UNREADABLE):
+        if all((path / name).exists() for name in _load(path / _MANIFEST)["files"]):
+            return State.model_validate_json((path / _STATE).read_bytes())
+    return None
+
+
+def _read_states(paths: Iterable[Path]) -> dict[Path, State]:
+    return {path: state for path in paths if (state := _read_state(path))}
+
+
+def _written_by(path: Path) -> object:
+    """Returns the version of zpala that wrote a checkpoint. All formats keep it in this place."""
+    with suppress(*_UNREADABLE):
+        return _load(path / _STATE)["zpala_version"]
+    return "(unknown version)"
+
+
+def _load(file: Path) -> Any:
+    """Reads a file of a checkpoint by its suffix: as NumPy arrays by name, as JSON or as text."""
+    if file.suffix == ".safetensors":
+        return load_file(file)
+    text = file.read_text(encoding="utf-8")
+    return json.loads(text) if file.suffix == ".json" else text
 
 
 @contextmanager
 def _creating(path: Path) -> Iterator[None]:
-    """Gives the ``with`` block an empty folder ``path``, and then marks it as a valid checkpoint.
+    """Gives the block an empty folder ``path``, and afterwards marks it as a valid checkpoint.
 
-    An earlier checkpoint at ``path`` is deleted first. The block must write the files, and their
-    checksums into manifest.unfinished, which is then renamed to manifest.json. If the block raises,
-    the folder is removed.
+    The block must write the files, and their checksums into manifest.unfinished.
     """
     _remove(path)
     try:
@@ -548,10 +488,7 @@ def _creating(path: Path) -> Iterator[None]:
 
 
 def _move(source: Path, target: Path) -> None:
-    """Moves the checkpoint folder ``source`` to ``target``, replacing any checkpoint there.
-
-    ``source`` is removed only when ``target`` is complete, so a crash can't lose it.
-    """
+    """Replaces ``target`` with ``source``, which stays until then, in case of a crash."""
     with _creating(target):
         for file in _files_in(source):
             if file.name == _MANIFEST:
@@ -565,18 +502,14 @@ def _move(source: Path, target: Path) -> None:
 
 
 def _link_or_copy(file: Path, copy: Path) -> None:
-    """Creates ``copy`` as a hard link to ``file``, or as a real copy if linking fails."""
     try:
         os.link(file, copy)
-    except OSError:
+    except OSError:  # a file system without hard links
         shutil.copyfile(file, copy)
 
 
 def _remove(path: Path) -> None:
-    """Deletes the checkpoint folder ``path`` if it exists.
-
-    It is first marked as unfinished, so that a half-deleted checkpoint is never loaded.
-    """
+    """Deletes a checkpoint, which it first marks so that a half-deleted one is never loaded."""
     if is_checkpoint(path):
         os.replace(path / _MANIFEST, path / _UNFINISHED)
     for file in _files_in(path):
@@ -592,10 +525,7 @@ def _is_unfinished(path: Path) -> bool:
 
 
 def _files_in(path: Path) -> list[Path]:
-    """Returns the files of a checkpoint.
-
-    Hidden files are left out: NFS keeps them while a removed file is still open.
-    """
+    """Returns a checkpoint's files, without the hidden ones that NFS keeps for open files."""
     try:
         return [
             file for file in path.iterdir() if not file.name.startswith(".") and not file.is_dir()
@@ -604,25 +534,11 @@ def _files_in(path: Path) -> list[Path]:
         return []
 
 
-def _load(file: Path) -> Any:
-    """Reads a file of a checkpoint by its suffix: as NumPy arrays by name, as JSON or as text."""
-    if file.suffix == ".safetensors":
-        return load_file(file)
-    text = file.read_text(encoding="utf-8")
-    if file.name == _STATE:
-        _State.model_validate_json(text)
-    return json.loads(text) if file.suffix == ".json" else text
-
-
 def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bool) -> None:
-    """Writes ``content`` into a checkpoint's ``folder``, except for the replay buffer.
+    """Writes ``content`` into ``folder``, except for the replay buffer.
 
-    The model comes before the state for resuming, in case the disk becomes full. The checksums go
-    into manifest.unfinished, which the caller renames to make the checkpoint valid.
-
-    Args:
-        node: The name of the node, which is stored in state.json.
-        allow_partial: Whether a write error after the model is only logged instead of raised.
+    The model comes before the state for resuming, in case the disk becomes full. With
+    ``allow_partial``, an error after the model is only logged.
     """
     document = {
         "node": node,
@@ -637,13 +553,13 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
     files = {
         _STATE: f"{{\n{lines}\n}}\n".encode(),
         _RECORD: content.record.encode(),
-        _MODEL: _to_safetensors(content.model),
+        _MODEL: save(_contiguous(content.model)),
     }
     if content.wrapper_states:
         files[_WRAPPER_STATES] = json.dumps(content.wrapper_states).encode()
     files |= {
-        _OPTIMIZER: _to_safetensors(content.optimizer),
-        _LOCAL: _to_safetensors(content.local),
+        _OPTIMIZER: save(_contiguous(content.optimizer)),
+        _LOCAL: save(_contiguous(content.local)),
     }
     digests = {name: xxhash.xxh3_128_hexdigest(data) for name, data in files.items()}
     manifest_text = json.dumps({"format_version": FORMAT_VERSION, "files": digests}, indent=2)
@@ -655,7 +571,7 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
             flush_to_disk(file)
         except OSError as error:
             file.unlink(missing_ok=True)
-            if not allow_partial or name in (_UNFINISHED, _STATE, _RECORD, _MODEL):
+            if not allow_partial or name in (_UNFINISHED, *_ESSENTIAL):
                 raise
             _log.error(
                 "%s can't be written (%s): this checkpoint contains only the model: "
@@ -667,16 +583,13 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
 
 
 def _add_replay(path: Path, replay: Tensors) -> None:
-    """Adds the replay buffer, if there is one, to a checkpoint without copying it in memory.
-
-    If the disk is full, the buffer is left out with a warning.
-    """
+    """Adds the replay buffer without copying it in memory. A full disk causes only a warning."""
     if not replay:
         return
     file = path / _REPLAY
     unfinished = path / f"{_REPLAY_DIGEST}.unfinished"
     try:
-        save_file({name: np.asarray(array, order="C") for name, array in replay.items()}, file)
+        save_file(_contiguous(replay), file)
         flush_to_disk(file)
         unfinished.write_bytes(file_digest(file).encode())
         flush_to_disk(unfinished)
@@ -690,24 +603,10 @@ def _add_replay(path: Path, replay: Tensors) -> None:
 
 
 def _remove_replay(path: Path) -> None:
-    """Removes the replay buffer from a checkpoint. A buffer that can't be removed stays."""
     with suppress(OSError):
         (path / _REPLAY_DIGEST).unlink(missing_ok=True)
         (path / _REPLAY).unlink(missing_ok=True)
 
 
-def _to_safetensors(arrays: Tensors) -> bytes:
-    """Returns the content of a .safetensors file that holds ``arrays``."""
-    return save({name: np.asarray(array, order="C") for name, array in arrays.items()})
-
-
-def _read_state(path: Path) -> dict[str, Any] | None:
-    """Returns the counters and statistics (state.json) of checkpoint ``path``.
-
-    The result is None if they can't be read, or if any file of the checkpoint is missing.
-    """
-    try:
-        names = json.loads((path / _MANIFEST).read_text(encoding="utf-8"))["files"]
-        return _load(path / _STATE) if all((path / name).exists() for name in names) else None
-    except _UNREADABLE:
-        return None
+def _contiguous(arrays: Tensors) -> dict[str, NDArray[Any]]:
+    return {name: np.asarray(array, order="C") for name, array in arrays.items()}

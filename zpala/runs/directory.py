@@ -31,7 +31,6 @@ import re
 import secrets
 import subprocess
 import sys
-import tempfile
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -42,9 +41,9 @@ from pathlib import Path
 
 from zpala.errors import RunDirectoryError
 from zpala.system.paths import flush_to_disk
-from zpala.version import exact_version
+from zpala.version import __version__, exact_version
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 3  # run.json, records and checkpoints carry this number.
 # run.json records only these environment variables, because others may hold secrets.
 RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")
 RUNS = Path("runs")
@@ -72,13 +71,7 @@ class Resume(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeDirectory:
-    """The paths of one node's files in a run. It also records the node's end in run.json.
-
-    Attributes:
-        run: The run's directory.
-        path: The node's directory, ``run/nodes/<name>``.
-        node: The node's name.
-    """
+    """The paths of the files of ``node``, whose directory is ``path``, in the directory ``run``."""
 
     run: Path
     path: Path
@@ -116,13 +109,31 @@ class NodeDirectory:
         self.record(finished=_now(), exit_code=int(exit_code))
 
 
+def check_format(place: Path, format_version: int, written_by: object) -> None:
+    """Raises RunDirectoryError unless this zpala reads the format of the files at ``place``."""
+    if format_version == FORMAT_VERSION:
+        return
+    if format_version < FORMAT_VERSION:
+        age, advice = "an older", "Use that version for it, or start a new run."
+    else:
+        age, advice = "a newer", "Update zpala."
+    raise RunDirectoryError(
+        f"{place}: zpala {written_by} wrote this in {age} format ({format_version}), and zpala "
+        f"{__version__} reads only format {FORMAT_VERSION}. {advice}"
+    )
+
+
+def check_run_format(run: Path) -> None:
+    """Raises RunDirectoryError if the run.json of ``run`` names a format that can't be read."""
+    with suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
+        facts = json.loads((run / "run.json").read_bytes())
+        check_format(run, facts["format_version"], facts["versions"]["zpala"])
+
+
 def reserve_run(run: Path, hosts_text: str) -> None:
-    """Creates the directory ``run``, and writes its list of nodes (hosts.txt) unless it exists.
+    """Creates the directory ``run`` with its hosts.txt, unless that file exists.
 
     If several commands do this at once, even on different machines, only one writes the file.
-
-    Raises:
-        RunDirectoryError: The directory can't be written.
     """
     try:
         run.mkdir(parents=True, exist_ok=True)
@@ -132,7 +143,6 @@ def reserve_run(run: Path, hosts_text: str) -> None:
 
 
 def unwritable(path: Path, error: OSError) -> RunDirectoryError:
-    """Converts ``error`` from writing ``path`` into a RunDirectoryError with advice for users."""
     return RunDirectoryError(
         f"{error.filename or path}: can't write the run directory ({error.strerror}). "
         "Solve this, or start anew with another --run-dir."
@@ -140,36 +150,19 @@ def unwritable(path: Path, error: OSError) -> RunDirectoryError:
 
 
 def create_node_directory(
-    run: Path,
-    node: str,
-    *,
-    config_toml: str,
-    hosts_text: str,
-    command: list[str] | None = None,
-    resume: bool = False,
+    run: Path, node: str, *, config_toml: str, hosts_text: str, resume: bool = False
 ) -> NodeDirectory:
-    """Creates the directory ``run/nodes/<node>``, and locks it until this process ends.
+    """Creates a node's directory, with the run's shared files, and locks it until the process ends.
 
-    It writes the node's config.toml and run.json. It also writes config.toml, hosts.txt and
-    run.json into ``run`` unless they exist, and updates an outdated hosts.txt.
-
-    Args:
-        config_toml: The content of config.toml, the resolved settings.
-        hosts_text: The content of hosts.txt, the list of nodes. It is "" if they meet in ``run``.
-            Nothing is locked then, because the meeting gives each name to one process.
-        command: The command line for run.json. The default is that of this process.
-        resume: Whether to reuse an existing directory. Then logs and metrics continue, and run.json
-            lists the earlier processes.
-
-    Raises:
-        RunDirectoryError: The node's directory exists and ``resume`` is False, is in use, or can't
-            be created.
+    ``hosts_text`` is "" if the nodes meet in ``run``. Nothing is locked then, because the meeting
+    gives each name to one process. Only with ``resume`` may the directory exist; its logs and
+    metrics then continue.
     """
     # Resolve the path now: an environment may change the working directory, and a new run changes
     # runs/latest.
     run = run.resolve()
     path = node_path(run, node)
-    facts: dict[str, object] = {"node": node, "directory": str(path), **process_facts(command)}
+    facts: dict[str, object] = {"node": node, "directory": str(path), **process_facts()}
     try:
         refuse_links(path)
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -182,7 +175,7 @@ def create_node_directory(
         if hosts_text:
             lock(path)
         (path / STOP_REQUEST).unlink(missing_ok=True)
-        write_run_files(run, config_toml=config_toml, hosts_text=hosts_text, command=command)
+        write_run_files(run, config_toml=config_toml, hosts_text=hosts_text)
         # zpala status reads the addresses from the run's hosts.txt. Nodes may be appended during a
         # run, even after this node has read the file, so a longer version is kept.
         before = (run / "hosts.txt").read_text(encoding="utf-8")
@@ -216,10 +209,9 @@ def _log_checkpoints_of_other_nodes(run: Path, node: str) -> None:
 
 
 def refuse_links(node: Path) -> None:
-    """Raises RunDirectoryError if there are symbolic links where a node writes its files.
+    """Raises RunDirectoryError if the node's directory has links where a node writes its files.
 
-    ``node`` is the node's directory. In a run that somebody else has sent, a link could make the
-    node overwrite any file.
+    In a run that somebody else has sent, a link could make the node overwrite any file.
     """
     paths = [
         node.parent,
@@ -238,17 +230,13 @@ def refuse_links(node: Path) -> None:
 
 
 def node_path(run: Path, node: str) -> Path:
-    """Returns the directory of the node called ``node``."""
     return run / "nodes" / directory_name(node)
 
 
 def lock(path: Path) -> int:
     """Locks the directory of a node or run until the returned file descriptor is closed.
 
-    Nothing is locked if the file system has no locks.
-
-    Raises:
-        RunDirectoryError: Another process is running in the directory.
+    It raises RunDirectoryError if another process has the lock.
     """
     descriptor = os.open(path, os.O_RDONLY)
     deadline = time.monotonic() + LOCK_S
@@ -277,11 +265,7 @@ def is_locked(path: Path) -> bool:
 
 
 def _try_lock(descriptor: int, operation: int) -> bool:
-    """Tries to lock a file without waiting. Returns False if somebody else holds the lock.
-
-    ``operation`` is ``fcntl.LOCK_EX`` or ``fcntl.LOCK_SH``. On a file system without locks, the
-    result is True.
-    """
+    """Returns False if somebody else holds the lock, and doesn't wait."""
     try:
         fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -292,11 +276,7 @@ def _try_lock(descriptor: int, operation: int) -> bool:
 
 
 def _earlier_processes(file: Path) -> list[dict[str, object]]:
-    """Returns the history of a node's processes from its run.json ``file``, oldest first.
-
-    Each start or resume has one entry, with start and end time, exit status, host and commit. The
-    list is empty if the file can't be read.
-    """
+    """Returns a summary of each process in a node's run.json, oldest first."""
     try:
         last = json.loads(file.read_text(encoding="utf-8"))
         summary = {
@@ -307,41 +287,22 @@ def _earlier_processes(file: Path) -> list[dict[str, object]]:
         return []
 
 
-def write_run_files(
-    run: Path,
-    *,
-    config_toml: str,
-    hosts_text: str,
-    command: list[str] | None = None,
-    resume: bool = False,
-) -> None:
-    """Creates the directory ``run``, and writes the files that all nodes share unless they exist.
+def write_run_files(run: Path, *, config_toml: str, hosts_text: str, resume: bool = False) -> None:
+    """Writes the missing files that all nodes of ``run`` share, and points runs/latest at it.
 
-    If ``run`` is in a folder "runs", it also points the link ``runs/latest`` at it.
-
-    Args:
-        config_toml: The content of config.toml, the resolved settings.
-        hosts_text: The content of hosts.txt, the list of nodes.
-        command: The command line for run.json. The default is that of this process.
-        resume: Whether to replace an existing config.toml and hosts.txt.
+    With ``resume``, config.toml and hosts.txt are replaced.
     """
     run.mkdir(parents=True, exist_ok=True)
-    if resume:
-        write_atomically(run / "config.toml", config_toml)
-        write_atomically(run / "hosts.txt", hosts_text)
-    _write_once(run / "config.toml", config_toml)
-    _write_once(run / "hosts.txt", hosts_text)
-    _write_once(run / "run.json", json.dumps(process_facts(command), indent=2) + "\n")
+    write = write_atomically if resume else _write_once
+    write(run / "config.toml", config_toml)
+    write(run / "hosts.txt", hosts_text)
+    _write_once(run / "run.json", json.dumps(process_facts(), indent=2) + "\n")
     if run.parent.name == "runs":
         _point_latest(run)
 
 
 def node_directories(run: Path) -> list[Path]:
-    """Returns the directories of the nodes of ``run``, sorted by name.
-
-    Raises:
-        RunDirectoryError: There is none.
-    """
+    """Returns the sorted directories of the nodes of ``run``, or raises if there are none."""
     nodes = sorted(path for path in (run / "nodes").glob("*") if path.is_dir())
     if not nodes:
         raise RunDirectoryError(
@@ -386,7 +347,6 @@ def _write_once(path: Path, text: str) -> None:
 
 
 def _point_latest(run: Path) -> None:
-    """Points the symbolic link ``latest`` beside ``run`` at ``run``. Ignores failures."""
     link = run.parent / "latest"
     with suppress(OSError):  # also if another node has just made the link
         if link.is_symlink() and link.readlink() != Path(run.name):
@@ -394,28 +354,15 @@ def _point_latest(run: Path) -> None:
         link.symlink_to(run.name)
 
 
-def create_folder_of(out: Path) -> None:
-    """Creates the parent folder of the output file ``out``.
-
-    If the system has no writable temporary folder, ``tempfile`` uses this folder from now on.
-    """
-    out.parent.mkdir(parents=True, exist_ok=True)
-    try:
-        tempfile.gettempdir()
-    except FileNotFoundError:  # a container that can't write /tmp
-        tempfile.tempdir = str(out.parent.resolve())
-
-
 def _now() -> str:
-    """Returns the current UTC time in ISO 8601, to the second."""
     return datetime.now(UTC).isoformat(timespec="seconds")  # noqa: TID251
 
 
-def process_facts(command: list[str] | None = None) -> dict[str, object]:
+def process_facts() -> dict[str, object]:
     """Returns this process's command, commit, versions, machine and start time, for run.json."""
     return {
         "format_version": FORMAT_VERSION,
-        "command": _without_secrets(sys.orig_argv if command is None else command),
+        "command": _without_secrets(sys.orig_argv),
         "commit": _commit(),
         "versions": package_versions(),
         "host": platform.node(),
@@ -442,7 +389,6 @@ def package_versions() -> dict[str, str]:
 
 
 def _version(package: str) -> str:
-    """Returns the installed version of ``package``, or "not installed"."""
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
@@ -450,10 +396,7 @@ def _version(package: str) -> str:
 
 
 def _commit() -> str | None:
-    """Returns the git commit that this code runs from, or None outside of a checkout.
-
-    "-dirty" is appended if files have been changed.
-    """
+    """Returns the commit of zpala's checkout, if any, with "-dirty" if files have changed."""
     checkout = Path(__file__).resolve().parents[2]
     if not (checkout / ".git").exists():
         return None

@@ -23,11 +23,9 @@ class NodeFollower:
         self._level = logging.INFO  # the level of the newest message
 
     def take_rows(self) -> list[dict[str, Any]]:
-        """Returns the rows of metrics that are new since the last call."""
         return list(parse_rows(self._metrics.take_lines()))
 
     def take_log_lines(self) -> list[LogLine]:
-        """Returns the lines of log.txt that are new since the last call."""
         lines = []
         for text in self._log.take_lines():
             line = parse_log_line(text, self._level)

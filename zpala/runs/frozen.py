@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-from base64 import b64decode
 from pathlib import Path
 
 from zpala.errors import RunDirectoryError
@@ -35,7 +34,7 @@ def freeze(run: Path, record: Record) -> None:
 
 
 def protect(run: Path) -> None:
-    """Lets only the owner write what decides the code that the nodes of ``run`` execute."""
+    """Lets only the owner write the files that decide which code the nodes of ``run`` execute."""
     for path in _deciding_paths(run):
         path.chmod(stat.S_IMODE(path.stat().st_mode) & ~0o022)
 
@@ -43,10 +42,8 @@ def protect(run: Path) -> None:
 def frozen_variables(run: Path) -> dict[str, str]:
     """Returns the environment variables with which a node runs the frozen code of ``run``.
 
-    Raises:
-        SecurityError: Another user could have written the code or the settings.
-        RunDirectoryError: The run has no record.
-        OSError: A file is missing.
+    It raises SecurityError if another user could have written the code or the settings, and OSError
+    if a file is missing.
     """
     record = _checked_record(run)
     root = str(run / FOLDER)
@@ -61,7 +58,7 @@ def load_frozen_objects() -> None:
     """Makes the run's stored objects, such as lambdas, loadable if this node runs frozen code."""
     if root := os.environ.get(FROZEN_VARIABLE):
         record = _checked_record(Path(root).parent)
-        add_pickles({name: b64decode(pickle) for name, pickle in record.objects.items()})
+        add_pickles(record.pickles())
 
 
 def _checked_record(run: Path) -> Record:

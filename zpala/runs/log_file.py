@@ -20,8 +20,6 @@ _FIRST_LINE = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z (?P<level>\w+) \[.*?\] (?P<t
 
 
 class LogLine(NamedTuple):
-    """One line of a message, with its level, such as ``logging.INFO``."""
-
     level: int
     text: str
 
@@ -50,7 +48,6 @@ class LogFile(logging.FileHandler):
         self._cut_off = False  # whether the file may end in the middle of a line
 
     def format(self, record: logging.LogRecord) -> str:
-        """Formats ``record``, with a leading newline if a failed write may have cut a line."""
         text = super().format(record)
         if self._cut_off:
             self._cut_off = False
@@ -58,14 +55,12 @@ class LogFile(logging.FileHandler):
         return text
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Writes ``record`` to the file. An OSError goes to ``handleError`` and is not raised."""
         try:
             super().emit(record)
         except OSError:  # ``FileHandler`` doesn't catch the errors of opening the file
             self.handleError(record)
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802  # the name is Python's
-        """After an OSError, closes the file and passes ``record`` to the fallback handler."""
         if not isinstance(sys.exception(), OSError):
             super().handleError(record)
             return

@@ -42,37 +42,22 @@ _ENTRY_BYTES_MAX = 100_000
 
 
 class Entry(BaseModel, frozen=True):
-    """What one process of a node tells the others. It has no secret.
-
-    Attributes:
-        start: The number of this process among those of its node, from 1.
-        arrival: The number of processes of all nodes that it found in the folder.
-        key: Its public key. The secret key exists only in its memory.
-        machine: The name of its machine. Nobody connects to it.
-        job: The id of its Slurm job, or "".
-        restarts: The number of times that Slurm had requeued that job.
-        beat: The sign of life: a counter that grows every ``BEAT_S`` seconds.
-        answers: Whether it has started its simulators, and answers on its port.
-        has_met: Whether it has ever been connected to a peer.
-        cluster_env_steps: The env_steps of all nodes at its last update, or 0 before the first.
-        status: Its newest ``Status`` message, in hex digits.
-        exit_code: Its exit status, once it has ended.
-    """
+    """The facts that one process of a node tells the others. None of them is secret."""
 
     rank: int = Field(ge=0, lt=RANKS_MAX)
-    start: int
-    arrival: int
-    key: str = Field(pattern="^[0-9a-f]{64}$")
+    start: int  # the number of this process among those of its node, from 1
+    arrival: int  # the number of processes of all nodes that it found in the folder
+    key: str = Field(pattern="^[0-9a-f]{64}$")  # public; the secret key exists only in its memory
     addresses: tuple[IPvAnyAddress, ...] = Field(min_length=1)
     port: int = Field(ge=1, le=65_535)
-    machine: str
-    job: str = ""
-    restarts: int = 0
-    beat: int = 0
-    answers: bool = False
-    has_met: bool = False
-    cluster_env_steps: int = 0
-    status: str = Field("", pattern="^([0-9a-f]{2})*$")
+    machine: str  # Nobody connects to this name.
+    job: str = ""  # the id of its Slurm job
+    restarts: int = 0  # the number of times that Slurm had requeued that job
+    beat: int = 0  # a counter that grows every ``BEAT_S`` seconds
+    answers: bool = False  # whether it has started its simulators, and answers on its port
+    has_met: bool = False  # whether it has ever been connected to a peer
+    cluster_env_steps: int = 0  # at its last update
+    status: str = Field("", pattern="^([0-9a-f]{2})*$")  # its newest ``Status`` message
     exit_code: int | None = None
 
     @property
@@ -140,7 +125,6 @@ class Meeting:
         return None
 
     def newest(self, rank: int) -> Entry | None:
-        """Returns the entry of a node's newest process, or None if there is none."""
         start = self.listing().starts.get(rank)
         return None if start is None else self.read(rank, start)
 
@@ -205,9 +189,7 @@ def facts_of(run: Path) -> RunFacts | None:
 def open_meeting(run: Path) -> RunFacts:
     """Creates the directory ``run`` and its folder unless they exist, and returns its facts.
 
-    Raises:
-        RunDirectoryError: It can't be written, or belongs to a run with a list of nodes.
-        SecurityError: Another user could write the folder.
+    It raises SecurityError if another user could write the folder.
     """
     deadline = time.monotonic() + VISIBLE_S
     while True:
@@ -273,14 +255,10 @@ def hosts_of(entries: Collection[Entry], size: int) -> tuple[Host, ...]:
 
 
 def started_runs(runs: Sequence[Path], pattern: str) -> tuple[list[Path], list[str]]:
-    """Leaves out runs whose jobs have written no results yet, unless that leaves none.
+    """Returns the distinct ``runs`` that have results, and a message for each of the others.
 
-    Args:
-        runs: Run directories or other paths. Each counts once, also if runs/latest names it again.
-        pattern: A glob for the results in a node's folder.
-
-    Returns:
-        The other paths, and a message for each run that is left out.
+    ``pattern`` is a glob for the results in a node's folder. Only a run whose jobs may still be
+    queued is left out, and only if another run remains.
     """
     runs = list({run.resolve(): run for run in runs}.values())
     waiting = [

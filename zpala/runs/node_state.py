@@ -1,4 +1,4 @@
-"""What the directory of a node says about its process."""
+"""Reads the state of a node's process from the node's directory."""
 
 from __future__ import annotations
 
@@ -11,28 +11,16 @@ from zpala.runs.directory import is_locked
 
 
 class ProcessFacts(BaseModel, frozen=True):
-    """Where and when a node's latest process ran, and how it ended, according to its run.json.
-
-    Attributes:
-        host: The name of the machine that the process was started on.
-        directory: The node's directory at that time. A copy of the run has another one.
-        started: The time of its start, in ISO 8601.
-        answers: Whether it has started its simulators, and begun to answer on its port.
-        run: The id of the run that it trains in, in hex digits, or "" until it knows that.
-        reason: The reason why its training ended, or None until then.
-        exit_code: Its exit status, or None if it still runs or was killed.
-        alive: Whether the process still runs, judged by its lock on the node's directory. The lock
-            of a process on another machine may be invisible.
-    """
+    """The place, start and end of a node's latest process, according to its run.json."""
 
     host: str = ""
-    directory: Path | None = None
-    started: str = ""
-    answers: bool = False
-    run: str = Field("", pattern="^([0-9a-f]{16})?$")
+    directory: Path | None = None  # A copy of the run has another one.
+    started: str = ""  # ISO 8601
+    answers: bool = False  # whether it has started its simulators, and answers on its port
+    run: str = Field("", pattern="^([0-9a-f]{16})?$")  # the run's id, once the process knows it
     reason: EndReason | None = None
-    exit_code: int | None = None
-    alive: bool = False
+    exit_code: int | None = None  # None if it still runs or was killed
+    alive: bool = False  # whether it holds its lock, which may be invisible from another machine
 
 
 def read_process_facts(directory: Path) -> ProcessFacts | None:

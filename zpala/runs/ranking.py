@@ -21,20 +21,13 @@ Outcome = Mapping[str, float]
 
 
 def is_measured(outcomes: Sequence[Outcome], measure: Measure) -> bool:
-    """Returns whether any episode in ``outcomes`` has a value for the metric ``measure``."""
     return any(measure.name in outcome for outcome in outcomes)
 
 
 def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> Path | None:
-    """Returns the path of the model with the best mean of a metric, or None if none has the metric.
+    """Returns the model whose episodes have the best mean of ``measure``, if any has a value.
 
-    A crashed episode gets the worst value of all models' episodes. A model whose fraction of
-    crashed episodes exceeds ``CRASHED_MAX`` loses to any with a smaller fraction. The first of
-    equally good models wins.
-
-    Args:
-        evaluations: For each model's path, the return and metrics of its evaluation episodes.
-        measure: The metric to rank by, and whether lower is better.
+    The first of equally good models wins.
     """
     measured = {
         path: outcomes for path, outcomes in evaluations.items() if is_measured(outcomes, measure)
@@ -54,17 +47,7 @@ def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> 
 def _sort_key(
     outcomes: Sequence[Outcome], measure: Measure, worst: float
 ) -> tuple[float, float, float]:
-    """Returns a key for ranking a model by its evaluation episodes. A higher key is better.
-
-    Args:
-        outcomes: The return and metrics of each episode.
-        measure: The metric to rank by, and whether lower is better.
-        worst: The value that a crashed episode counts as, negated if lower is better.
-
-    Returns:
-        Three criteria, the most important first: few crashes, where all fractions up to
-            ``CRASHED_MAX`` are equal; a good mean of the metric; few crashes, to break ties.
-    """
+    """Ranks by few crashes above ``CRASHED_MAX``, then by the mean, then by few crashes."""
     crashes = [worst for outcome in outcomes if outcome["crashed"]]
     merits = [
         measure.merit(outcome[measure.name])

@@ -1,5 +1,4 @@
-"""The record of a run: its resolved settings, its spaces, the user's code and data, and the
-versions of zpala and other packages. Everything that asks what a run is reads this one manifest.
+"""The record of a run: its settings, spaces, user code, data and package versions.
 
 A node keeps the revisions of its record in ``records/``, and adds one whenever it resumes with a
 change. Every checkpoint contains the revision that it was trained with, so it can be copied without
@@ -13,18 +12,25 @@ import hashlib
 import json
 import logging
 import os
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from collections.abc import Mapping
+from contextlib import suppress
 from importlib.util import decode_source
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel
 
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
-from zpala.runs.directory import package_versions, write_atomically
+from zpala.runs.directory import (
+    FORMAT_VERSION,
+    check_format,
+    package_versions,
+    unwritable,
+    write_atomically,
+)
 from zpala.system.user_code.files import original_path, shipped_path, source_bytes
 from zpala.system.user_code.objects import comparable_name, is_stored_object, pickle_of
 from zpala.system.user_code.sources import checksum, source_files
@@ -35,7 +41,6 @@ if TYPE_CHECKING:
 
 Differences = dict[str, tuple[object, object]]  # name -> (old value, new value)
 
-FORMAT_VERSION = 1
 _RECORDS = "records"  # the folder in a node's directory
 _REVISIONS = f"{_RECORDS}/[0-9]*.toml"
 # The settings whose names begin like these don't affect learning.
@@ -52,12 +57,6 @@ _LOCAL_SETTINGS = (
 # These settings of the environment don't affect the return of a policy.
 _STEPPING_SETTINGS = tuple(
     f"environment.{name}" for name in ("num_envs", "workers", "cores", "timeout_s")
-)
-# Older records lack these settings, so their defaults count as absent.
-_LATER_DEFAULTS = (
-    ("network.log_std_init", 0.0),
-    ("network.state_dependent_std", False),
-    ("algorithm.critic_lr_factor", 1.0),
 )
 
 _log = logging.getLogger(__name__)
@@ -87,46 +86,28 @@ class DataFile(BaseModel, frozen=True):
 
 
 class Record(BaseModel, frozen=True):
-    """The settings, spaces, user code and package versions that a node trains with.
+    """The settings, spaces, user code and package versions that a node trains with."""
 
-    A node saves it in its directory and in every checkpoint. It saves a new revision whenever it
-    resumes with a change.
-
-    Attributes:
-        revision: The revision's number in the node's directory, from 1, or 0 before it is written.
-        task: A checksum of everything that decides the return of a policy: the environment with its
-            arguments, wrappers and code.
-        settings: All settings by dotted name, including those that are None.
-        workers: The number of worker processes that was used, also if the setting is "auto".
-        spaces: The observation and action spaces as text, see ``EnvironmentSpec.spaces``.
-        versions: The versions of Python and of packages. That of zpala has a digest of its code.
-        sources: The user's files that the run imports, by a name that is equal on all machines.
-        objects: The user's functions and objects that can't be imported, such as lambdas, as Base64
-            pickles. The keys are their names in the settings.
-        data: The files of ``--data``, by their paths relative to the working directory.
-    """
-
-    format_version: int = Field(FORMAT_VERSION, le=FORMAT_VERSION)
-    revision: int = 0
-    task: str
-    settings: dict[str, Any]
-    workers: int = 0
-    spaces: dict[str, str]
-    versions: dict[str, str]
-    sources: dict[str, SourceFile]
-    objects: dict[str, str]
-    data: dict[str, DataFile] = {}
+    format_version: int = FORMAT_VERSION
+    revision: int = 0  # its number in the node's directory, from 1, or 0 before it is written
+    task: str  # the ``task_checksum``: returns are comparable if it is equal
+    settings: dict[str, Any]  # by dotted name, including those that are None
+    workers: int = 0  # the number of worker processes, also if the setting is "auto"
+    spaces: dict[str, str]  # see ``EnvironmentSpec.spaces``
+    versions: dict[str, str]  # of Python and packages; that of zpala has a digest of its code
+    sources: dict[str, SourceFile]  # the user's files, by a name that is equal on all machines
+    objects: dict[str, str]  # Base64 pickles, such as of lambdas, by their names in the settings
+    data: dict[str, DataFile] = {}  # by their paths relative to the working directory
 
     def learning(self) -> dict[str, object]:
         """Returns the settings, spaces and checksums of files that affect learning, by name.
 
-        Use it to compare runs. Local settings, such as those of logging, are left out. File paths
-        lose their folders, so that the result is equal on all machines.
+        File paths lose their folders, so that the result is equal on all machines.
         """
         settings = {
             name: _comparable(value)
             for name, value in self.settings.items()
-            if not name.startswith(_LOCAL_SETTINGS) and (name, value) not in _LATER_DEFAULTS
+            if not name.startswith(_LOCAL_SETTINGS)
         }
         return {**settings, **self.spaces, **self.checksums()}
 
@@ -135,10 +116,7 @@ class Record(BaseModel, frozen=True):
         return {name: file.checksum for name, file in (self.data | self.sources).items()}
 
     def differences(self, now: Record) -> Differences:
-        """Returns (old, new) for each setting, space or file that differs in the record ``now``.
-
-        Only entries that affect learning are compared. A missing entry is None.
-        """
+        """Returns (old, new) for each entry of ``learning`` that differs in the record ``now``."""
         return _differences(self.learning(), now.learning())
 
     def edited_files(self) -> list[str]:
@@ -156,16 +134,15 @@ class Record(BaseModel, frozen=True):
             folders.append(Path(*Path(source.path).parts[:-depth]))
         return list(dict.fromkeys(folders))
 
+    def pickles(self) -> dict[str, bytes]:
+        return {name: b64decode(pickle) for name, pickle in self.objects.items()}
+
     def to_toml(self) -> str:
-        """Serialises this record as a TOML document. ``parse_record`` is the inverse."""
         return toml_document(self.model_dump(), multiline_strings=True)
 
 
 def make_record(config: Config, spec: EnvironmentSpec) -> Record:
-    """Collects the settings, spaces, user code and package versions of a run in a ``Record``.
-
-    Call it after importing the user's code. On another machine, it has the launcher's paths.
-    """
+    """Describes a run whose code has been imported. On any machine, it has the launcher's paths."""
     names = config.user_code_names()
     return Record(
         task=task_checksum(config),
@@ -183,51 +160,32 @@ def make_record(config: Config, spec: EnvironmentSpec) -> Record:
 
 
 def parse_record(text: str, place: Path) -> Record:
-    """Parses the TOML ``text`` of a ``Record``: the settings, code and versions of a run.
-
-    Raises:
-        RunDirectoryError: The text is not a record. The message names the path ``place``.
-    """
+    """Parses the TOML of a record, or raises a RunDirectoryError that names ``place``."""
     try:
-        return Record.model_validate(toml_tables(text))
+        tables: Any = toml_tables(text)
+        with suppress(LookupError, TypeError):  # The validation names these faults.
+            check_format(place, tables["format_version"], tables["versions"]["zpala"])
+        return Record.model_validate(tables)
     except (ValueError, RecursionError) as error:
         reason = str(error).partition("\n")[0]
         raise RunDirectoryError(
-            f"{place}: the record of the run is missing, damaged or in a newer format ({reason}). "
-            "Copy the run again, or update zpala."
+            f"{place}: the record of the run is missing or damaged ({reason}). Copy the run again."
         ) from None
 
 
 def read_revisions(node: Path) -> list[Record]:
-    """Returns the history of a node's settings, code and package versions, oldest first.
-
-    ``node`` is the node's directory. It has one ``Record`` for the first start, and one for each
-    resume with a change. May raise RunDirectoryError.
-    """
+    """Returns the records in a node's directory, oldest first."""
     return [_read(file) for file in sorted(node.glob(_REVISIONS))]
 
 
 def newest_record(node: Path) -> Record | None:
-    """Returns the settings, code and package versions that a node last trained with, or None.
-
-    ``node`` is the node's directory. May raise RunDirectoryError.
-    """
+    """Returns the last record in a node's directory, if any. May raise RunDirectoryError."""
     files = sorted(node.glob(_REVISIONS))
     return _read(files[-1]) if files else None
 
 
 def add_revision(node: Path, record: Record) -> Record:
-    """Appends ``record`` (settings, code, versions) to the history in the node directory ``node``.
-
-    It becomes the next numbered file in ``node/records``. Nothing is written if it equals the
-    newest one.
-
-    Returns:
-        The record with its revision number.
-
-    Raises:
-        RunDirectoryError: The record can't be read or written.
-    """
+    """Saves ``record`` in a node's directory if it has changed, and returns it with its number."""
     newest = newest_record(node)
     number = 0 if newest is None else newest.revision
     renumbered = record.model_copy(update={"revision": number})
@@ -239,23 +197,12 @@ def add_revision(node: Path, record: Record) -> Record:
         file.parent.mkdir(exist_ok=True)
         write_atomically(file, added.to_toml())
     except OSError as error:
-        raise RunDirectoryError(
-            f"{file}: can't write the record ({error.strerror}). "
-            "Solve this, or give another --run-dir."
-        ) from None
+        raise unwritable(file, error) from None
     return added
 
 
 def check_observation_parts(trained: Record, now: Record, model: str) -> None:
-    """Raises ConfigError if the keys of a Dict observation differ from those in training.
-
-    The model would mistake one part of the observation for another.
-
-    Args:
-        trained: The settings and spaces that the model was trained with.
-        now: The current settings and spaces.
-        model: The model's name, for the message.
-    """
+    """Raises ConfigError if the model would mistake one part of a Dict observation for another."""
     if trained.spaces.keys() != now.spaces.keys():
         changes = describe_differences(_differences(trained.spaces, now.spaces))
         raise ConfigError(
@@ -265,13 +212,7 @@ def check_observation_parts(trained: Record, now: Record, model: str) -> None:
 
 
 def warn_of_changes(trained: Record, now: Record, model: str) -> None:
-    """Logs warnings for spaces, source files and package versions that changed since training.
-
-    Args:
-        trained: The spaces, code and versions that the model was trained with.
-        now: The current spaces, code and versions.
-        model: The model's name, for the warnings.
-    """
+    """Logs warnings for spaces, source files and package versions that changed since training."""
     if changed := _differences(trained.spaces, now.spaces):
         _log.warning(
             "%s was trained with other spaces, so it may act wrongly: %s",
@@ -301,10 +242,7 @@ def digest(value: object) -> str:
 
 
 def task_checksum(config: Config) -> str:
-    """Returns a checksum of the environment's settings and code, which decide a policy's return.
-
-    It includes wrappers and evaluation arguments, but not the settings of how it is stepped.
-    """
+    """Returns a checksum of the environment's settings and code, which decide a policy's return."""
     settings = {
         name: _comparable(value)
         for name, value in config.values().items()
@@ -316,7 +254,6 @@ def task_checksum(config: Config) -> str:
 
 
 def _source_file(path: Path) -> SourceFile:
-    """Reads a Python file, and returns its path, checksum and text."""
     return SourceFile(
         path=original_path(str(path)),
         checksum=checksum(path),
@@ -332,11 +269,7 @@ def _at_origin(value: object) -> object:
 
 
 def _comparable(value: object) -> object:
-    """Removes from a setting's value what may differ between machines for the same code.
-
-    ``/path/to/file.py:Class(1)`` becomes ``file.py:Class(1)``. The name of a pickled object
-    (``object:...``) loses the hash of its pickle. Lists are converted entry by entry.
-    """
+    """Removes what may differ between machines from a setting: folders, and a pickle's hash."""
     if isinstance(value, list):
         return [_comparable(entry) for entry in value]
     if not isinstance(value, str):
@@ -357,7 +290,6 @@ def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Dif
 
 
 def _read(file: Path) -> Record:
-    """Reads a ``Record`` from a TOML file. Raises RunDirectoryError if that fails."""
     try:
         return parse_record(file.read_text(encoding="utf-8", errors="replace"), file)
     except OSError as error:

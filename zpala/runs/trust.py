@@ -14,7 +14,6 @@ import os
 import shutil
 import sys
 import tempfile
-from base64 import b64decode
 from collections.abc import Mapping
 from importlib.machinery import all_suffixes
 from pathlib import Path
@@ -27,6 +26,7 @@ from zpala.config.source import Source
 from zpala.config.toml_files import file_source
 from zpala.errors import RunDirectoryError
 from zpala.network.topology_files import shipped_topologies
+from zpala.runs.directory import check_run_format
 from zpala.runs.record import Record, digest, newest_record
 from zpala.simulators.instances import EVALUATION_MAX
 from zpala.system.paths import state_folder
@@ -47,11 +47,7 @@ _log = logging.getLogger(__name__)
 
 
 def note_as_trusted(record: Record) -> None:
-    """Remembers that this user trains with the settings and code in ``record``.
-
-    Loading the run later may then execute its code without ``--trust``. Checksums of the settings
-    and code are saved outside the run, in ``$XDG_STATE_HOME/zpala/trusted``. Never raises.
-    """
+    """Remembers that this user trains with the settings and code in ``record``. Never raises."""
     if not _needing_trust(record.settings):
         return
     checksums = {
@@ -78,32 +74,12 @@ def note_as_trusted(record: Record) -> None:
 def settings_for_playing(
     record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool
 ) -> Config:
-    """Returns the saved settings for running a trained model: environment, network, algorithm.
+    """Returns the settings of ``record`` that a trained model needs, with ``overrides``.
 
-    It also makes the run's pickled objects and missing source files loadable. If
-    ``environment.workers`` is "auto", worker processes are used only if training used them.
-
-    Args:
-        record: The settings and code that the model was trained with.
-        place: The path that ``record`` comes from, for messages.
-        overrides: Values that replace the saved settings, by dotted name.
-        trust: Whether the settings may execute code, even if this user has not trained with them on
-            this machine (``--trust``).
-
-    Raises:
-        RunDirectoryError: The settings would execute such unknown code, and ``trust`` is False.
-        ConfigError: The settings are invalid.
+    ``place`` names the run in messages. If ``environment.workers`` is "auto", worker processes are
+    used only if training used them.
     """
-    trusted = trust or _was_trained_here(record.settings, record)
-    settings = {
-        name: value for name, value in record.settings.items() if name.startswith(_PLAYING_SETTINGS)
-    }
-    if trusted:
-        settings = _with_recorded_code(settings, record, place, trust=trust)
-    else:
-        settings = _without_code(settings, overrides, place)
-    if not trust:
-        _refuse_unknown_files(settings, overrides, place)
+    settings = _admitted(record.settings, record, overrides, place, trust, _PLAYING_SETTINGS)
     config = load_config(Source(f"the record of {place}", settings, {}), overrides, {})
     if config.environment.workers == "auto":
         return config.with_workers(EVALUATION_MAX if record.workers else 0)
@@ -113,54 +89,45 @@ def settings_for_playing(
 def settings_for_resuming(
     run: Path, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool
 ) -> Config:
-    """Returns the settings for resuming ``run``: its config.toml with the user's current changes.
-
-    It also makes the run's pickled objects and missing source files loadable, from the copies that
-    the run has saved.
-
-    Args:
-        overrides: Values from the command line that replace the run's settings, by dotted name.
-        environ: The environment variables, whose ``ZPALA_*`` also replace settings.
-        trust: Whether the settings may execute code, even if this user has not trained with them on
-            this machine (``--trust``).
-
-    Raises:
-        RunDirectoryError: The settings would execute such unknown code, and ``trust`` is False.
-        ConfigError: The settings are invalid.
-    """
+    """Returns the config.toml of ``run``, changed by ``overrides`` and ``ZPALA_*`` variables."""
+    check_run_format(run)
     source = file_source(run / "config.toml")
-    settings = dict(source.values)
     # zpala launch --peers keeps a record in the run directory itself. Otherwise any node's record
     # will do, because all nodes have the same code.
     directories = [run, *sorted(run.glob("nodes/*"))]
     record = next(filter(None, map(newest_record, directories)), None)
     given = {**variables_source(environ).values, **overrides}
-    if not trust and not _was_trained_here(settings, record):
-        settings = _without_code(settings, given, run)
-    elif record is not None:
-        settings = _with_recorded_code(settings, record, run, trust=trust)
-    if not trust:
-        _refuse_unknown_files(settings, given, run)
+    settings = _admitted(source.values, record, given, run, trust)
     return load_config(Source(source.name, settings, source.places), overrides, environ)
+
+
+def _admitted(
+    stored: Mapping[str, Any],
+    record: Record | None,
+    given: Mapping[str, object],
+    place: Path,
+    trust: bool,
+    prefixes: tuple[str, ...] = ("",),
+) -> dict[str, Any]:
+    """Returns the ``stored`` settings with these ``prefixes``, and makes their code loadable.
+
+    ``given`` has the settings of the current command. Without ``trust``, it raises
+    RunDirectoryError if the others could execute code that this user has not trained with here.
+    """
+    settings = {name: value for name, value in stored.items() if name.startswith(prefixes)}
+    if not trust and not _was_trained_here(stored, record):
+        settings = _without_code(settings, given, place)
+    elif record is not None:
+        settings = _with_recorded_code(settings, record, place, trust=trust)
+    if not trust:
+        _refuse_unknown_files(settings, given, place)
+    return settings
 
 
 def _without_code(
     settings: Mapping[str, Any], given: Mapping[str, object], place: Path
 ) -> dict[str, Any]:
-    """Drops the settings of a stranger's run that could execute code or use the network.
-
-    Args:
-        settings: The settings that the run has saved.
-        given: The user's own settings for the current command. They must have a replacement for
-            every dropped setting.
-        place: The run's path, for the message.
-
-    Returns:
-        The remaining, harmless settings.
-
-    Raises:
-        RunDirectoryError: ``given`` lacks a replacement.
-    """
+    """Drops the settings that need trust, and raises unless the command has ``given`` its own."""
     replaced = _flattened(given)
     untrusted = _needing_trust(settings)
     listed = [f"{name} = {value!r}" for name, value in untrusted.items() if name not in replaced]
@@ -209,17 +176,13 @@ def _unknown_code(root: Path) -> Path | None:
 
 
 def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
-    """Returns the settings that import code, pass arguments to it or use the network."""
     return {
         name: value for name, value in _flattened(settings).items() if _needs_trust(name, value)
     }
 
 
 def _flattened(settings: Mapping[str, object]) -> dict[str, object]:
-    """Returns ``settings`` with each dict in ``TABLES`` split into one setting per key.
-
-    For example, ``{"environment.args": {"size": 3}}`` becomes ``{"environment.args.size": 3}``.
-    """
+    """Splits each table of arguments into settings such as ``environment.args.size``."""
     entries: dict[str, object] = {}
     for name, value in settings.items():
         if name in TABLES and isinstance(value, Mapping):
@@ -268,20 +231,11 @@ def _has_only_numbers(value: object) -> bool:
 
 
 def _was_trained_here(settings: Mapping[str, Any], record: Record | None) -> bool:
-    """Returns whether this user has trained on this machine with ``settings``, so they are safe.
-
-    Only settings that could run code or use the network are compared, and the pickled objects in
-    ``record``.
-    """
     pickles = [] if record is None else _object_checksums(record)
     return all(map(_is_trusted, [_settings_checksum(settings), *pickles]))
 
 
 def _is_trusted(checksum: str) -> bool:
-    """Returns whether ``checksum`` is of settings or code that this user has trained with here.
-
-    ``note_as_trusted`` saves these checksums when training starts.
-    """
     try:
         return checksum in _noted or (_trusted_folder() / checksum).exists()
     except OSError:
@@ -298,47 +252,31 @@ def _trusted_folder() -> Path:
 
 
 def _settings_checksum(settings: Mapping[str, Any]) -> str:
-    """Returns one checksum of those settings that could run code or use the network."""
     return digest(_needing_trust(settings))
 
 
 def _object_checksums(record: Record) -> list[str]:
-    """Returns a checksum of the name and pickle of each pickled object in ``record``."""
     return [digest(["object", name, pickle]) for name, pickle in record.objects.items()]
 
 
 def _source_checksums(record: Record) -> list[str]:
-    """Returns a checksum of the name and text of each of the user's files in ``record``."""
     return [_source_checksum(name, file.text) for name, file in record.sources.items()]
 
 
 def _source_checksum(name: str, text: str) -> str:
-    """Returns a checksum of a source file's relative name and text."""
     return digest(["source", name, text])
 
 
 def _folder_checksum(folder: Path) -> str:
-    """Returns a checksum of the path of a folder that is searched for code, not of its content."""
+    """Returns a checksum of the folder's path, not of its content."""
     return digest(["folder", str(folder)])
 
 
 def _with_recorded_code(
     settings: Mapping[str, Any], record: Record, place: Path, *, trust: bool
 ) -> dict[str, Any]:
-    """Makes the user's code that a run has saved loadable, and returns settings that refer to it.
-
-    It registers the pickled objects. If source files are missing on this machine, it writes the
-    saved copies to a temporary folder, and puts their paths into the returned settings.
-
-    Args:
-        record: The run's saved source files and pickles.
-        place: The run's path, for messages.
-        trust: Whether to accept copies that this user has not trained with (``--trust``).
-
-    Raises:
-        RunDirectoryError: The copies are needed, but are not accepted or can't be written.
-    """
-    add_pickles({name: b64decode(pickle) for name, pickle in record.objects.items()})
+    """Registers a run's pickled objects, and points the settings at copies of missing files."""
+    add_pickles(record.pickles())
     if all(os.path.exists(shipped_path(file.path)) for file in record.sources.values()):
         return dict(settings)
     if not trust and not all(map(_is_trusted, _source_checksums(record))):
@@ -351,13 +289,7 @@ def _with_recorded_code(
 
 
 def _write_copies(record: Record, place: Path) -> dict[str, Path]:
-    """Writes a run's saved source files to a temporary folder, and appends it to ``sys.path``.
-
-    Warns that the originals are missing. ``place`` is the run's path, for messages.
-
-    Returns:
-        The paths of the copies, keyed by the paths of their originals.
-    """
+    """Writes the recorded files to a new folder on ``sys.path``. The keys are the originals."""
     copies = {}
     try:
         folder = Path(tempfile.mkdtemp(prefix="zpala-sources-")).resolve()
@@ -389,11 +321,7 @@ def _write_copies(record: Record, place: Path) -> dict[str, Path]:
 
 
 def _with_copies(value: object, copies: Mapping[str, Path]) -> object:
-    """Returns a setting's value with the path of a missing source file replaced by its copy's.
-
-    ``value`` is a name such as ``/path/to/file.py:Class(1)``, or a list of such names. ``copies``
-    maps original paths to copies. A matching file in the working directory is preferred to a copy.
-    """
+    """Replaces a missing file in a setting by one in the working directory, or else by its copy."""
     if isinstance(value, list):
         return [_with_copies(entry, copies) for entry in value]
     for original, copy in copies.items():

@@ -55,7 +55,6 @@ class WandbUpload:
             self._warn(TimeoutError(f"no answer for {NETWORK_TIMEOUT_S:g} s"))
 
     def _upload(self) -> None:
-        """Connects to W&B, and keeps sending the metrics that it lacks until ``close``."""
         try:
             run = self._connect()
             if run is None:
@@ -70,10 +69,7 @@ class WandbUpload:
             self._warn(error)
 
     def _connect(self) -> Any:
-        """Starts or continues the node's W&B run, and returns it.
-
-        Tries again while the network is down. Returns None if ``close`` is called meanwhile.
-        """
+        """Starts or continues the W&B run, with retries. After ``close``, it returns None."""
         import wandb
         from wandb.errors import CommError
 
@@ -127,7 +123,6 @@ class WandbUpload:
             yield from parse_rows(file)
 
     def _warn(self, error: Exception) -> None:
-        """Logs a warning that the upload has failed, only for the first error."""
         if not self._warned:
             self._warned = True
             reason = " ".join(str(error).split()) or type(error).__name__
@@ -137,11 +132,9 @@ class WandbUpload:
 
 
 def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, float]]]:
-    """Yields (step, numeric metrics) for rows of metrics, with strictly increasing steps.
+    """Yields (env_steps, metrics) with increasing steps, because W&B ignores all others.
 
-    W&B ignores steps that don't increase. The step is the row's count of environment steps. A row
-    that doesn't exceed the previous step, as after resuming from a crash, is dropped. But if it has
-    evaluation results, these are yielded at the previous step plus 1.
+    Repeated steps, as after a crash, are dropped. Their evaluations get the previous step plus 1.
     """
     step = -1
     for row in rows:

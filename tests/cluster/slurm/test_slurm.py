@@ -115,11 +115,11 @@ def test_a_run_outlives_its_jobs_and_belongs_to_its_owner(cluster: SlurmCluster)
     wait_until(lambda: not cluster.jobs())
 
     # The end of the run cancels the jobs that wait, although nobody watches.
-    budget = 1000 + max(state["cluster_env_steps"] for state in map(newest_state, run.glob("nodes/*")) if state)
+    budget = 1000 + max(state.cluster_env_steps for state in map(newest_state, run.glob("nodes/*")) if state)
     cluster.run(f"zpala launch runs/a --resume -n 4 --total-env-steps {budget} --detach")
     wait_until(lambda: not cluster.jobs())
     assert not (run / "nodes/n3").exists()
-    spent = max(state["cluster_env_steps"] for state in map(newest_state, run.glob("nodes/*")) if state)
+    spent = max(state.cluster_env_steps for state in map(newest_state, run.glob("nodes/*")) if state)
     assert budget <= spent < budget + 500
     assert "finished: budget spent" in cluster.run("zpala launch runs/a --resume")
     assert not cluster.jobs()

@@ -87,6 +87,7 @@ class Helper:
         has_ended = stage is Stage.ENDED or (stage is Stage.IDLE and self._held is not None)
         output, output_size = _tail(self._folder / _OUTPUT, output_size)
         facts = read_process_facts(self._directory)
+        state = newest_state(self._directory)
         return NodeView(
             stage=stage.name,
             exit_code=self._number(_STATUS) if has_ended else None,
@@ -95,7 +96,7 @@ class Helper:
             output=output,
             output_size=output_size,
             files=node_files(self._directory),
-            env_steps=(newest_state(self._directory) or {}).get("env_steps"),
+            env_steps=None if state is None else state.env_steps,
         )
 
     def files(self, folder: str, operation: str, arguments: Sequence[object]) -> object:

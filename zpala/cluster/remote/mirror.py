@@ -37,7 +37,8 @@ class Mirror:
         """
         if view.stage == "TRAINING" or view.env_steps is None:
             return False
-        return bool((newest_state(self.directory) or {}).get("env_steps", 0) > view.env_steps)
+        state = newest_state(self.directory)
+        return state is not None and state.env_steps > view.env_steps
 
     def is_complete(self, view: NodeView) -> bool:
         """Returns whether ``fetch`` has nothing to do. Raises OSError."""
