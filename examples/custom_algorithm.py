@@ -2,9 +2,9 @@
 
     zpala launch -n 2 --algorithm examples/custom_algorithm.py:Reinforce --total-env-steps 200000
 
-``ReinforceSettings`` has the defaults, and the settings that this algorithm adds to those of all algorithms: ``--set
-algorithm.baseline=false``. zpala/rl/learning/algorithm.py describes the methods. Between two updates, nodes average the parameters of the
-network.
+``ReinforceSettings`` has the defaults, and the settings that this algorithm adds to those of all algorithms:
+``--set algorithm.baseline=false``. ``help(zpala.Algorithm)`` describes the methods. Between two updates, nodes average
+the parameters of the network.
 """
 
 from __future__ import annotations
@@ -33,14 +33,13 @@ class ReinforceSettings(AlgorithmSettings):
 
 
 class Reinforce(Algorithm):
-    """Increases the log-probability of every action in proportion to its return, up to the end of the episode or the rollout.
+    """Increases the log-probability of every action in proportion to its return.
 
-    Works with any action space, because the network's ``distribution`` interprets its outputs. The network's value is not used.
+    It works with any action space, because the network's ``distribution`` interprets its outputs. The network's value
+    is not used.
     """
 
-    SUPPORTS_UNEVEN_STEPS = (
-        True  # ``act`` keeps nothing for ``update``, so no slow environment has to hold up the others
-    )
+    SUPPORTS_UNEVEN_STEPS = True  # ``act`` keeps nothing for ``update``, so no environment has to wait for another.
     Settings = ReinforceSettings
     network: ActorCritic
 
@@ -48,25 +47,18 @@ class Reinforce(Algorithm):
         self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: ReinforceSettings, *, seed: int
     ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
-        self.settings = settings
         self.policy = self.network.distribution
-        self.generator = self._streams["generator"] = torch.Generator(self.device).manual_seed(
-            seed
-        )  # checkpoints save its state
+        self.generator = self.add_generator("generator", torch.Generator(self.device).manual_seed(seed))
 
     @torch.no_grad()
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        return self.draw(self.network.policies(rollout.observations[t, start:stop].to(self.device)), self.generator)
-
-    def draw(self, outputs: Tensor, generator: torch.Generator) -> Tensor:
-        noise = torch.empty((len(outputs), *self.policy.noise_shape), device=outputs.device)
-        self.policy.fill(noise, generator)
-        return self.policy.draw(outputs, noise)
+        outputs = self.network.policies(rollout.observations[t, start:stop].to(self.device))
+        return self.policy.choose(outputs, self.generator)
 
     @torch.no_grad()
     def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
-        outputs = self.network.policies(observations.to(self.device)).cpu()
-        return self.policy.mode(outputs) if sampler is None else self.draw(outputs, sampler)
+        outputs = self.network.policies(observations.to(self.device))
+        return self.policy.choose(outputs.cpu(), sampler)
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         weight = rollout.valid / rollout.valid.sum().clamp(min=1)  # resets, crashes and absent agents count 0
@@ -79,14 +71,6 @@ class Reinforce(Algorithm):
             returns -= (returns * weight).sum(1, keepdim=True) / weight.sum(1, keepdim=True).clamp(min=1e-9)
 
         outputs = self.network.policies(rollout.observations[:-1].flatten(0, 1).to(self.device))
-        log_probabilities = self.policy.evaluate(
-            outputs, rollout.actions.flatten(0, 1).to(self.device)
-        ).log_probabilities
-        loss = -torch.dot(log_probabilities, (returns * weight).flatten().to(self.device))
-        self.flat.zero_gradients()
-        loss.backward()  # type: ignore[no-untyped-call]
-        norm = torch.linalg.vector_norm(self.flat.gradients)  # the optimiser clips it to max_grad_norm
-        finite = bool(loss.isfinite() and norm.isfinite())
-        if finite:
-            self.optimizer.step(self.flat.parameters, self.flat.gradients, learning_rate)
-        return Statistics(finite, {"policy_loss": loss.item(), "grad_norm": norm.item()})
+        evaluated = self.policy.evaluate(outputs, rollout.actions.flatten(0, 1).to(self.device))
+        loss = -torch.dot(evaluated.log_probabilities, (returns * weight).flatten().to(self.device))
+        return self.minimize(loss, learning_rate, policy_loss=loss)

@@ -46,7 +46,10 @@ if typing.TYPE_CHECKING:
     from zpala.rl.algorithms.sac import SAC, SACSettings
     from zpala.rl.learning.algorithm import Algorithm, Statistics
     from zpala.rl.learning.hyperparameters import AlgorithmSettings, Schedule
+    from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
     from zpala.rl.learning.optimizers import Optimizer, clip_gradient_norm
+    from zpala.rl.learning.replay_buffer import Transitions
+    from zpala.rl.learning.target_network import TargetNetwork
     from zpala.rl.models.flat_parameters import FlatParameters
     from zpala.rl.models.networks import ActionValues, ActorCritic, Network, TwinCritics
     from zpala.rl.rollout import PerStep, Rollout
@@ -78,10 +81,12 @@ __all__ = [
     "NStepQSettings",
     "Network",
     "NetworkError",
+    "OffPolicy",
     "Optimizer",
     "PPOSettings",
     "PerStep",
     "Policy",
+    "ReplaySettings",
     "Rollout",
     "Run",
     "RunDirectoryError",
@@ -90,8 +95,10 @@ __all__ = [
     "Score",
     "SecurityError",
     "Statistics",
+    "TargetNetwork",
     "TrainOptions",
     "TrainingFailed",
+    "Transitions",
     "TwinCritics",
     "UnsupportedEnvironment",
     "__version__",
@@ -137,7 +144,10 @@ _NAMES_BY_MODULE = {
     "zpala.simulators.loop": ["LoopEnv"],
     "zpala.rl.learning.algorithm": ["Algorithm", "Statistics"],
     "zpala.rl.learning.hyperparameters": ["AlgorithmSettings", "Schedule"],
+    "zpala.rl.learning.off_policy": ["OffPolicy", "ReplaySettings"],
     "zpala.rl.learning.optimizers": ["Optimizer", "clip_gradient_norm"],
+    "zpala.rl.learning.replay_buffer": ["Transitions"],
+    "zpala.rl.learning.target_network": ["TargetNetwork"],
     "zpala.rl.models.flat_parameters": ["FlatParameters"],
     "zpala.rl.models.networks": ["ActionValues", "ActorCritic", "Network", "TwinCritics"],
     "zpala.rl.rollout": ["PerStep", "Rollout"],

@@ -12,7 +12,6 @@ from tests.config.helpers import error_of, write
 from zpala.config.precedence import load_config
 from zpala.config.sections import fields
 from zpala.config.toml_files import preset_names
-from zpala.rl.learning.optimizers import optimizer_settings
 from zpala.rl.models.networks import build_network
 from zpala.simulators.trial import find_format
 
@@ -39,17 +38,16 @@ def test_presets_set_no_field_that_a_run_file_could_not_unset() -> None:
 
 
 def test_gala_and_paac_differ_where_their_optimisers_do() -> None:
-    gala, paac = (optimizer_settings(load_config(None, {"preset": name}, {}).algorithm) for name in ("gala", "paac"))
-    assert (gala.epsilon_inside_root, paac.epsilon_inside_root) == (False, True)
-    assert (gala.initial_square_average, gala.epsilon) == (0.0, 1e-5)
+    gala, paac = (load_config(None, {"preset": name}, {}).algorithm for name in ("gala", "paac"))
+    assert (gala.optimizer, paac.optimizer) == ("rmsprop", "rmsprop_tf")
+    assert gala.optimizer_epsilon == 1e-5
     assert paac.initial_square_average == pytest.approx(1 / 5**2)
-    assert paac.epsilon == pytest.approx(0.1 / 5**2)
+    assert paac.optimizer_epsilon == pytest.approx(0.1 / 5**2)
 
 
 def test_paac_has_the_network_of_its_code() -> None:
     """train.py: --arch is NIPS unless told otherwise; networks.py: 16 filters 8 x 8, 32 filters 4 x 4, 256 units; both heads on them."""
     paac = load_config(None, {"preset": "paac"}, {})
-    n = paac.network
     spec = find_format(paac.environment).spec
-    network = build_network(spec, n.name, n.hidden_sizes, n.activation, False, 1, separate_critic=n.separate_critic)
+    network = build_network(spec, paac.network, seed=1)
     assert network.describe() == "nips_cnn 4-16-32-2592-256 relu, policy 6, value 1"

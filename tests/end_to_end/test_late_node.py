@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from tests.end_to_end.processes import PACED, Process, Processes, column, spread, vector
+from tests.rl.rollouts import network_of
 from tests.simulators.pools import specification
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
-from zpala.rl.models.networks import build_network
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 
@@ -91,7 +91,7 @@ def test_what_it_adopts_are_the_learned_parameters(processes: Processes) -> None
     assert (late.end(), early.end()) == (ExitCode.STOPPED, ExitCode.STOPPED)
     early_end, late_end = map(vector, directories(processes))
     config = load_config(directories(processes)[1] / "config.toml", {}, {})
-    network = build_network(specification(config.environment), "mlp", (16,), "tanh", False, config.run.seed)
+    network = network_of(specification(config.environment), seed=config.run.seed, name="mlp")
     start = np.concatenate(
         [tensor.detach().numpy().ravel().astype(float) for _, tensor in sorted(network.named_parameters())]
     )

@@ -60,7 +60,7 @@ def test_three_nodes_make_the_update_that_one_makes_from_their_batch(
     for name, tensor in {**rollout.tensors(), **rollout.extra}.items():
         tensor.copy_(torch.from_numpy(first[name]))
     alone.flat.parameters.copy_(torch.from_numpy(first["before"]))
-    alone._streams["generator"].manual_seed(SHUFFLING_SEED)
+    alone._generators["generator"].manual_seed(SHUFFLING_SEED)
     zpala.PPO.update(alone, rollout, config.algorithm.lr, 0.0)  # type: ignore[arg-type]
     assert np.abs(first["after"] - first["before"]).max() > 1e-4
     for node in (first, *others):

@@ -5,12 +5,14 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
+import runpy
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TextIO
@@ -27,8 +29,8 @@ from zpala.node import compiler as module
 from zpala.node.compiler import Compiler, build_compiler
 from zpala.rl.algorithms.sac import SAC
 from zpala.rl.learning import tracing
-from zpala.rl.learning.algorithm import Algorithm, Executor, Fixed
-from zpala.rl.learning.tracing import Arguments, Function, Trace
+from zpala.rl.learning.algorithm import Algorithm, Arguments, Executor, Fixed
+from zpala.rl.learning.tracing import Function, Trace
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.system.cgroups import cpu_name
 
@@ -100,7 +102,10 @@ class Collecting(Executor):
 def test_compiled_and_plain_steps_of_every_algorithm_agree(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """One library has all steps, because every library takes long. It stays in the user's cache, so only the first run compiles it."""
+    """One library has all steps, because every library takes long.
+
+    It stays in the user's cache, so only the first run compiles it.
+    """
     monkeypatch.delenv("CXX")
     monkeypatch.setattr(tracing, "OPERATIONS_MAX", 5_000)
     caplog.set_level(logging.INFO)
@@ -146,7 +151,7 @@ def test_compiled_and_plain_steps_of_every_algorithm_agree(
     torch.testing.assert_close(results[1], results[0], rtol=1e-4, atol=1e-6)
 
 
-# ---- the decision ---------------------------------------------------------------------------------------------------------------------
+# ---- the decision
 
 
 def compiler_of(
@@ -176,23 +181,19 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCap
 
 
 @pytest.mark.parametrize(
-    ("elapsed_s", "step_s", "progress", "settings", "compiles"),
+    ("elapsed_s", "step_s", "setting", "compiles"),
     [
-        (40.0, 20.0, 0.1, {}, True),
-        (20.0, 10.0, 1e-6, {}, False),  # only tried
-        (40.0, 20.0, 0.6, {}, False),  # soon over
-        (40.0, 1.0, 1e-6, {}, False),  # a slow simulator
-        (40.0, 20.0, 0.1, {"run.target_return": 1.0}, False),
-        (200.0, 100.0, 0.1, {"run.target_return": 1.0}, True),
-        (1.0, 0.001, 0.9, {"node.compile": True}, True),
+        (40.0, 20.0, "auto", True),
+        (20.0, 10.0, "auto", False),  # only tried
+        (40.0, 1.0, "auto", False),  # a slow simulator
+        (1.0, 0.001, True, True),
     ],
 )
 @pytest.mark.usefixtures("cache")
-def test_a_step_is_compiled_if_that_shortens_the_run(
+def test_a_step_is_compiled_if_it_takes_much_of_a_long_run(
     elapsed_s: float,
     step_s: float,
-    progress: float,
-    settings: dict[str, Any],
+    setting: object,
     compiles: bool,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -200,10 +201,10 @@ def test_a_step_is_compiled_if_that_shortens_the_run(
     monkeypatch.setattr(
         module, "time", SimpleNamespace(perf_counter=iter([0.0, step_s]).__next__, monotonic=time.monotonic)
     )
-    with closing(compiler_of(**settings)) as compiler:
-        compiler.updated(0.0, 100.0)
+    with closing(compiler_of(setting)) as compiler:
+        compiler.updated(100.0)
         compiler.learn(doubled, (torch.ones(2),), {})
-        compiler.updated(progress, 100.0 + elapsed_s)
+        compiler.updated(100.0 + elapsed_s)
     assert ("compiling the step of learning" in caplog.text) is compiles
 
 
@@ -216,11 +217,11 @@ def test_acting_on_batches_of_varying_size_is_not_compiled(cache: Path) -> None:
     with closing(compiler_of(compile=True)) as compiler:
         compiler.acting_batches_vary = True
         compiler.act(doubled, (torch.ones(2),), {})
-        compiler.updated(0.0, 1.0)
+        compiler.updated(1.0)
     assert not cache.exists()
 
 
-# ---- failures -------------------------------------------------------------------------------------------------------------------------
+# ---- failures
 
 
 @pytest.mark.parametrize(
@@ -246,9 +247,42 @@ def test_one_line_says_why_steps_stay_plain(
     with closing(compiler_of(compile=True, **settings)) as compiler:
         for update in range(3):
             assert compiler.learn(function, (torch.ones(2),), {}).tolist() == [2.0, 2.0]
-            compiler.updated(0.0, update + 1.0)
+            compiler.updated(update + 1.0)
     (line,) = caplog.messages
     assert reason in line
+
+
+@pytest.mark.parametrize("name", ["torch.utils._python_dispatch", "_aoti"])
+def test_steps_stay_plain_if_pytorch_lacks_a_private_name_for_tracing_or_loading(
+    name: str, cache: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    inputs = (torch.ones(2),)
+    cache.mkdir()
+    (cache / f"{Trace(doubled, inputs, {}, FlatParameters(nn.Linear(1, 1))).digest(cpu_name())}.so").touch()
+    if name == "_aoti":
+        monkeypatch.delattr(torch._C, name)
+    else:
+        monkeypatch.setitem(sys.modules, name, None)
+        monkeypatch.delitem(sys.modules, tracing.__name__)
+        runpy.run_path(module.__file__)  # Importing the compiler doesn't need the name.
+    with closing(compiler_of(compile=True)) as compiler:
+        for update in range(2):
+            assert compiler.learn(doubled, inputs, {}).tolist() == [2.0, 2.0]
+            compiler.updated(update + 1.0)
+    (line,) = caplog.messages
+    assert "without compiling" in line
+    assert name in line
+
+
+def test_the_compiling_process_reports_that_pytorch_lacks_its_compiler(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = Trace(doubled, (torch.ones(2),), {}, FlatParameters(nn.Linear(1, 1))).program
+    monkeypatch.setitem(sys.modules, "torch._inductor", None)
+    parent, child = Pipe()
+    with parent, child:
+        module._build(child, program, tmp_path / "step.so")
+        assert "torch._inductor" in parent.recv()
 
 
 def test_a_damaged_library_is_removed(cache: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -258,7 +292,7 @@ def test_a_damaged_library_is_removed(cache: Path, caplog: pytest.LogCaptureFixt
     library.write_text("damaged")
     with closing(compiler_of(compile=True)) as compiler:
         compiler.learn(doubled, inputs, {})
-        compiler.updated(0.0, 1.0)
+        compiler.updated(1.0)
         assert compiler.learn(doubled, inputs, {}).tolist() == [2.0, 2.0]
     assert "without compiling" in caplog.text
     assert not library.exists()

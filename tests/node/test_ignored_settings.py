@@ -7,13 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.rl.rollouts import spec
+from tests.rl.rollouts import network_of, spec
 from zpala.config.precedence import load_config
 from zpala.config.toml_files import preset_names
 from zpala.gossip.hosts import parse_hosts
 from zpala.node.ignored_settings import warn_of_ignored_settings
 from zpala.rl.action_spaces import Box
-from zpala.rl.models.networks import build_network
 
 IMAGES = spec((1, 8, 8), "uint8")
 VECTORS = spec()
@@ -27,7 +26,7 @@ def warned_of(
     file.write_text(load_config(None, settings, {}).to_toml())
     config = load_config(file, {}, {})
     environment = IMAGES if images else VECTORS
-    network = build_network(environment, "auto", (4,), "tanh", False, 1)
+    network = network_of(environment, hidden_sizes=(4,))
     caplog.clear()
     warn_of_ignored_settings(config, environment, network, parse_hosts("127.0.0.1:5670\n", "hosts.txt"))
     return [message.split()[0] for message in caplog.messages]
@@ -86,6 +85,6 @@ def test_presets_and_defaults_cause_no_warning(images: bool, tmp_path: Path, cap
 def test_with_images_the_critics_of_sac_use_the_hidden_sizes(caplog: pytest.LogCaptureFixture) -> None:
     config = load_config(None, {"algorithm.name": "sac", "network.hidden_sizes": [8]}, {})
     environment = replace(IMAGES, actions=Box((-1.0,), (1.0,)))
-    network = build_network(environment, "auto", (8,), "relu", False, 1, heads="twin_critics")
+    network = network_of(environment, "twin_critics", hidden_sizes=(8,), activation="relu")
     warn_of_ignored_settings(config, environment, network, parse_hosts("127.0.0.1:5670\n", "hosts.txt"))
     assert not caplog.messages

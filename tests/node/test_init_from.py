@@ -7,17 +7,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.rl.rollouts import spec
+from tests.rl.rollouts import network_of, spec
 from zpala.errors import ConfigError
 from zpala.node.init_from import Weights, were_replaced_by_peer
-from zpala.rl.models.networks import Network, build_network
+from zpala.rl.models.networks import Network
 from zpala.runs.record import Record
 
 RECORD = Record(task="", settings={}, spaces={}, versions={}, sources={}, objects={})
 
 
 def network(inputs: int = 3, actions: int = 2, **options: object) -> Network:
-    return build_network(spec((inputs,), num_actions=actions), "mlp", (4, 4), "tanh", False, 1, **options)  # type: ignore[arg-type]
+    return network_of(spec((inputs,), num_actions=actions), name="mlp", hidden_sizes=(4, 4), **options)  # type: ignore[arg-type]
 
 
 def weights(of: Network) -> Weights:
@@ -36,7 +36,7 @@ def test_an_equal_network_takes_everything() -> None:
 def test_parameters_of_another_start_are_told_from_learned_ones() -> None:
     initial = weights(network()).chosen(network(), ())
     learned = {name: tensor + 0.05 for name, tensor in initial.items()}
-    other = build_network(spec(), "mlp", (4, 4), "tanh", False, 2)
+    other = network_of(spec(), seed=2, name="mlp", hidden_sizes=(4, 4))
     assert not were_replaced_by_peer(learned, initial)
     assert were_replaced_by_peer(dict(other.named_parameters()), initial)
 
@@ -70,7 +70,7 @@ def test_parts_that_do_not_fit_are_named_with_both_shapes_and_the_others_can_be_
 
 def test_equal_shapes_with_another_meaning_must_be_allowed() -> None:
     old = weights(network())
-    other = build_network(spec(), "mlp", (4, 4), "relu", False, 1)
+    other = network_of(spec(), name="mlp", hidden_sizes=(4, 4), activation="relu")
     with pytest.raises(ConfigError, match=r"3-4-4 tanh.*3-4-4 relu"):
         old.chosen(other, ())
     assert old.chosen(other, ["*"]).keys() == old.parameters.keys()

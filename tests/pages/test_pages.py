@@ -17,14 +17,14 @@ from typer.main import get_command
 import zpala
 from tests.pages.markdown import DOCS, MANUAL, PAGES, ROOT, blocks, commands
 from tests.pages.reference import GENERATORS, page
+from tests.rl.rollouts import network_of
 from tests.simulators.pools import environment_spec
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
-from zpala.config.sections import NETWORK_NAMES
 from zpala.config.toml_files import preset_names
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.topology_files import shipped_topologies
-from zpala.rl.models.networks import build_network
+from zpala.rl.models.settings import NETWORK_NAMES
 
 COMMAND = get_command(app)
 
@@ -149,7 +149,7 @@ def test_the_networks_have_the_sizes_that_are_given() -> None:
     spec = environment_spec("pong")
     assert set(rows) == set(NETWORK_NAMES) - {"auto", "mlp"}
     for name, parameters in rows.items():
-        network = build_network(spec, name, (), "relu", False, 1)
+        network = network_of(spec, name=name)
         assert f"{sum(parameter.numel() for parameter in network.parameters()):,}" == parameters
 
 

@@ -18,6 +18,7 @@ from gymnasium.wrappers import NormalizeReward, TimeLimit
 from numpy.typing import NDArray
 from typer.testing import CliRunner
 
+from tests.rl.rollouts import network_of
 from tests.runs.evaluations import evaluation_json
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
@@ -26,7 +27,6 @@ from zpala.errors import ConfigError, EnvironmentFailed, RunDirectoryError
 from zpala.node.init_from import weights
 from zpala.results import evaluate
 from zpala.results.evaluate import MEAN, Agent, Evaluation, PlayOptions, evaluate_runs
-from zpala.rl.models.networks import build_network
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.checkpoints import CheckpointFolder, Content, load_checkpoint
 from zpala.runs.directory import create_node_directory, node_directories
@@ -91,7 +91,7 @@ def evaluated(runs: list[Path], episodes: int, seed: int = 0, **selection: Any) 
 
 def parameters_of(config: Config, seed: int) -> dict[str, NDArray[np.float32]]:
     spec = spec_of(config)
-    network = build_network(spec, "auto", config.network.hidden_sizes, "tanh", False, seed)
+    network = network_of(spec, seed=seed, hidden_sizes=config.network.hidden_sizes)
     return {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
 
 
@@ -290,7 +290,7 @@ def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> 
         overrides: dict[str, object] = {"network.separate_critic": separate, "network.name": "mlp"}
         config = load_config(None, overrides, {})
         spec = spec_of(config)
-        network = build_network(spec, "mlp", config.network.hidden_sizes, "tanh", False, 1, separate_critic=separate)
+        network = network_of(spec, name="mlp", hidden_sizes=config.network.hidden_sizes, separate_critic=separate)
         parameters = {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
         assert any(name.startswith("critic.") for name in parameters) is separate
         save(tmp_path / f"run{separate}", "n0", config, parameters)

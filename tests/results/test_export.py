@@ -92,7 +92,7 @@ def untrained(
 def parameters_of(config: Config) -> dict[str, NDArray[np.float32]]:
     spec = spec_of(config)
     heads = find_algorithm(config.algorithm.name).HEADS
-    network = build_network(spec, channels_last=False, seed=1, heads=heads, **config.network.values())
+    network = build_network(spec, config.network, heads, seed=1)
     found = {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
     found["policy.weight" if "policy.weight" in found else "advantage.weight"] *= 100.0
     if "inputs.normalizer.weight" in found:

@@ -1,6 +1,6 @@
 """Connect four against a random opponent: an environment with action masks that raises at an illegal action.
 
-zpala launch -n 1 --env tests/rl/connect_four.py:make --algorithm ppo --num-envs 16 --num-steps 64 --total-env-steps 1_000_000
+zpala launch -n 1 --env tests/rl/connect_four.py:make --algorithm ppo --num-envs 16 --num-steps 64
 """
 
 from __future__ import annotations

@@ -8,11 +8,13 @@ import gymnasium
 import numpy as np
 from gymnasium import spaces
 
+from tests.rl.rollouts import (
+    network_of,
+    optimizer_of,
+)
 from tests.simulators.pools import started
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.learning.policy_gradient import PolicyGradient
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import build_network
 
 
 class Mark(gymnasium.Env[Any, Any]):
@@ -39,7 +41,10 @@ class Mark(gymnasium.Env[Any, Any]):
 
 
 class Two(Mark):
-    """Half a point for the mark's number, half a point for whether it is the last one. By chance 8 (1/3 + 1/2) / 2 = 3.3."""
+    """Half a point for the mark's number, half a point for whether it is the last one.
+
+    By chance 8 (1/3 + 1/2) / 2 = 3.3.
+    """
 
     action_space = spaces.MultiDiscrete([3, 2])
 
@@ -77,9 +82,7 @@ def agent_for(
     kind: type[PolicyGradient], settings: Any, name: str, **network_options: Any
 ) -> tuple[PolicyGradient, Any]:
     environments = started(f"tests.rl.marks:{name}", 16, seeds=list(range(16)))
-    network = build_network(
-        environments.format.spec, "nips_cnn" if name == "Parts" else "mlp", (32,), "tanh", False, 1, **network_options
-    )
+    config = {"name": "nips_cnn" if name == "Parts" else "mlp", "hidden_sizes": (32,), **network_options}
+    network = network_of(environments.format.spec, **config)
     flat = FlatParameters(network)
-    optimizer = build_optimizer(OptimizerSettings(name="adam"), flat.numel)
-    return kind(network, flat, optimizer, settings, seed=3), environments
+    return kind(network, flat, optimizer_of(flat, "adam"), settings, seed=3), environments

@@ -9,13 +9,15 @@ from gymnasium import spaces
 from pettingzoo import ParallelEnv
 from pettingzoo.utils import BaseParallelWrapper
 
-# One letter for each agent after the reset and after each step. "+": present, ".": absent, "T": terminated, "t": terminated without an
-# observation, "C": truncated, "c": truncated without an observation.
+# One letter for each agent after the reset and after each step. "+": present, ".": absent, "T": terminated, "t":
+# terminated without an observation, "C": truncated, "c": truncated without an observation.
 SCRIPT = {"early": "++T.+C", 7: ".++c..", ("late", 1): "..T++.", "never": "......"}
 
 
 class Scripted(ParallelEnv):  # type: ignore[misc]
-    """Agents come and go as ``script`` says. An observation is (the agent's number, the step), and a reward 10 x number + step.
+    """Agents come and go as ``script`` says.
+
+    An observation is (the agent's number, the step), and a reward 10 x number + step.
 
     Args:
         masks: "info" or "observation": where the mask is. It allows only the action (number + step) % 3.

@@ -1,7 +1,7 @@
 """A CUDA device without a GPU: its tensors say ``cuda:0`` and have their numbers on the CPU.
 
-Operations refuse to mix them with the CPU's, also with its scalars, which CUDA accepts in some operations but a CUDA graph would never read
-again. ``PretendedCuda.waits`` counts the places where the host waits for the device.
+Operations refuse to mix them with the CPU's, also with its scalars, which CUDA accepts in some operations but a CUDA
+graph would never read again. ``PretendedCuda.waits`` counts the places where the host waits for the device.
 """
 
 from __future__ import annotations
@@ -107,7 +107,10 @@ def _changed(tree: Any, change: Callable[[Tensor], Tensor]) -> Any:
 def _waits(
     operation: Any, arguments: Sequence[Any], options: Mapping[str, Any], given: Sequence[Tensor], there: bool
 ) -> bool:
-    """Whether the host waits for the device. ``given``: tensors among the arguments. ``there``: the result is on the device."""
+    """Whether the host waits for the device.
+
+    ``given``: tensors among the arguments. ``there``: the result is on the device.
+    """
     if operation in _COPIES:
         asynchronous = options.get("non_blocking") or (operation is _aten.copy_.default and True in arguments[2:])
         return there != isinstance(given[-1], OnDevice) and not asynchronous

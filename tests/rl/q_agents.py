@@ -2,39 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import Any
 
-from tests.rl.rollouts import spec
-from zpala.rl.learning.algorithm import Algorithm
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
-from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import ActionValues, build_network
-from zpala.rl.spec import EnvironmentSpec
+from tests.rl.rollouts import Agent, agent_of, network_of, spec
+from zpala.rl.models.networks import Network
 
 FOUR = spec(num_actions=4)
 
-Agent = TypeVar("Agent", bound=Algorithm)
+
+def small_network(normalize: bool = False) -> Network:
+    return network_of(FOUR, "action_values", seed=3, normalize_observations=normalize)
 
 
-def small_network(given: EnvironmentSpec = FOUR, *, normalize: bool = False) -> ActionValues:
-    """The same parameters every time."""
-    network = build_network(
-        given, "mlp", (16,), "tanh", False, 3, heads="action_values", normalize_observations=normalize
-    )
-    assert isinstance(network, ActionValues)
-    return network
-
-
-def q_agent(
-    kind: type[Agent],
-    settings: object,
-    network: ActionValues | None = None,
-    *,
-    seed: int = 5,
-    optimizer: str = "rmsprop",
-) -> Agent:
-    """An agent with the same parameters every time."""
-    network = small_network() if network is None else network
-    flat = FlatParameters(network)
-    adam = OptimizerSettings(name="adam" if optimizer == "adam" else "rmsprop")
-    return kind(network, flat, build_optimizer(adam, flat.numel), settings, seed=seed)
+def q_agent(kind: type[Agent], settings: object, optimizer: str = "rmsprop", **config: Any) -> Agent:
+    return agent_of(kind, settings, FOUR, optimizer, seed=3, **config)

@@ -37,9 +37,10 @@ def digest(observation: NDArray[Any]) -> bytes:
 class RecordedEnv(gymnasium.Env[NDArray[Any], np.int64]):
     """Plays ``games`` one after the other, for ever; ``told`` has what happened. Rewards count the steps.
 
-    With ``size`` observations are stacks of four pictures, size x size bytes each, of which the newest shows (number, game, step). What is
-    below it at the beginning, and in the final observation, is another thing in every game: black, the same picture, noise, the end of the
-    game before, the same with one changed byte. Without, they are rows of the three numbers.
+    With ``size`` observations are stacks of four pictures, size x size bytes each, of which the newest shows (number,
+    game, step). What is below it at the beginning, and in the final observation, is another thing in every game: black,
+    the same picture, noise, the end of the game before, the same with one changed byte. Without, they are rows of the
+    three numbers.
     """
 
     action_space = spaces.Discrete(4)

@@ -1,21 +1,24 @@
-"""Rollouts of noise, and agents to act in them, for the tests of the policy-gradient algorithms."""
+"""Rollouts of noise, and agents to act in them."""
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from zpala.rl.action_spaces import Discrete
-from zpala.rl.learning.algorithm import Algorithm
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.learning.algorithm import Algorithm, learn_from
+from zpala.rl.learning.hyperparameters import AlgorithmSettings
+from zpala.rl.learning.optimizers import Optimizer, build_optimizer
 from zpala.rl.models.distributions import Categorical, Evaluated
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import build_network
+from zpala.rl.models.networks import Heads, Network, build_network
+from zpala.rl.models.settings import NetworkConfig
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
+from zpala.simulators.pool import Pool
 
 
 def spec(shape: tuple[int, ...] = (3,), dtype: str = "float32", num_actions: int = 2) -> EnvironmentSpec:
@@ -25,20 +28,37 @@ def spec(shape: tuple[int, ...] = (3,), dtype: str = "float32", num_actions: int
 Agent = TypeVar("Agent", bound=Algorithm)
 
 
+def network_of(
+    given: EnvironmentSpec, heads: Heads = "actor_critic", *, seed: int = 1, channels_last: bool = False, **config: Any
+) -> Network:
+    """Builds a small network. ``config`` has settings of the section ``[network]``."""
+    network = NetworkConfig(**{"hidden_sizes": (16,), **config})
+    return build_network(given, network, heads, seed=seed, channels_last=channels_last)
+
+
+def optimizer_of(flat: FlatParameters, name: str = "rmsprop", **settings: Any) -> Optimizer:
+    return build_optimizer(AlgorithmSettings(num_steps=1, lr=1.0, optimizer=name, **settings), flat)
+
+
 def agent_of(
-    kind: type[Agent], settings: object, given: EnvironmentSpec | None = None, optimizer: str = "rmsprop"
+    kind: type[Agent],
+    settings: object,
+    given: EnvironmentSpec | None = None,
+    optimizer: str = "rmsprop",
+    *,
+    device: torch.device | str = "cpu",
+    **config: Any,
 ) -> Agent:
-    """An agent with a small network, the same parameters every time."""
-    network = build_network(given or spec(), "auto", (16,), "tanh", False, 1)
-    flat = FlatParameters(network)
-    adam = OptimizerSettings(name="adam" if optimizer == "adam" else "rmsprop")
-    return kind(network, flat, build_optimizer(adam, flat.numel), settings, seed=5)
+    """Builds an algorithm with the same parameters every time. ``config`` goes to ``network_of``."""
+    network = network_of(given or spec(), kind.HEADS, **config)
+    flat = FlatParameters(network, device)
+    return kind(network, flat, optimizer_of(flat, optimizer), settings, seed=5)
 
 
 def noisy_rollout(
     agent: Algorithm, steps: int, envs: int, given: EnvironmentSpec | None = None, seed: int = 0
 ) -> Rollout:
-    """A rollout of noise in which ``agent`` has acted: some games terminate, some are truncated, some rows are reset steps."""
+    """Returns a rollout of noise, with episode ends and reset steps, in which ``agent`` has acted."""
     rollout = Rollout(given or spec(), steps, envs, extra=agent.per_step())
     fill_with_noise(rollout, seed)
     act_everywhere(agent, rollout)
@@ -54,10 +74,46 @@ def fill_with_noise(rollout: Rollout, seed: int) -> None:
         tensor.copy_(torch.rand(tensor.shape, generator=generator, dtype=torch.float32) < probability)
 
 
-def act_everywhere(agent: Algorithm, rollout: Rollout, progress: float = 0.0) -> None:
+def act_everywhere(agent: Algorithm, rollout: Rollout, progress: float = 0.0, groups: int = 1) -> None:
     agent.begin(rollout, progress)
     for t in range(rollout.num_steps):
-        rollout.set_actions(t, 0, rollout.num_envs, agent.act(rollout, t, 0, rollout.num_envs))
+        _act(agent, rollout, t, groups)
+
+
+def first_rollout(agent: Algorithm, environments: Pool, steps: int) -> Rollout:
+    """Returns an empty rollout that begins with the pool's observations."""
+    rollout = Rollout(environments.format.spec, steps, environments.num_envs, extra=agent.per_step())
+    rollout.observation(0, 0, rollout.num_envs)[...] = environments.row.next_observation
+    return rollout
+
+
+def play(agent: Algorithm, environments: Pool, rollout: Rollout, progress: float = 0.0, groups: int = 1) -> list[float]:
+    """Fills ``rollout`` with the agent's steps, and returns the returns of the episodes that have ended."""
+    returns = []
+    agent.begin(rollout, progress)
+    for t in range(rollout.num_steps):
+        _act(agent, rollout, t, groups)
+        ended = environments.step(rollout.action(t, 0, rollout.num_envs), rollout.row(t, 0, rollout.num_envs))
+        returns += [episode.return_ for episode in ended]
+    return returns
+
+
+def train(agent: Algorithm, environments: Pool, updates: int, lr: float, steps: int = 8) -> list[float]:
+    """Plays and learns, and returns the returns of all episodes."""
+    rollout = first_rollout(agent, environments, steps)
+    returns = []
+    for update in range(updates):
+        returns += play(agent, environments, rollout, update / updates, groups=2)
+        assert learn_from(agent, rollout, lr, update / updates).finite
+        rollout.carry()
+    assert_views(agent.network, agent.flat)
+    return returns
+
+
+def _act(agent: Algorithm, rollout: Rollout, t: int, groups: int) -> None:
+    size = rollout.num_envs // groups
+    for start in range(0, rollout.num_envs, size):
+        rollout.set_actions(t, start, start + size, agent.act(rollout, t, start, start + size))
 
 
 def assert_views(network: nn.Module, flat: FlatParameters) -> None:

@@ -23,7 +23,10 @@ class Game(NamedTuple):
 
 
 class ScriptedEnv(gymnasium.Env[Observation, np.int64]):
-    """Plays ``games`` one after the other, for ever. Observation: (number, game, step); reward: number + game + step / 8 - action."""
+    """Plays ``games`` one after the other, for ever.
+
+    Observation: (number, game, step); reward: number + game + step / 8 - action.
+    """
 
     observation_space = spaces.Box(-1000.0, 1000.0, (3,), np.float32)
     action_space = spaces.Discrete(2)
@@ -88,7 +91,9 @@ def make_continuous_guess() -> gymnasium.Env[Observation, Any]:
 
 
 class RecallEnv(gymnasium.Env[Observation, np.int64]):
-    """Shows one of two marks at first and nothing afterwards; the last of three actions must be the mark's number for a reward of 1."""
+    """Shows one of two marks at first and nothing afterwards; the last of three actions must be the mark's number for a
+    reward of 1.
+    """
 
     observation_space = spaces.Box(0.0, 1.0, (2,), np.float32)
     action_space = spaces.Discrete(2)

@@ -1,7 +1,8 @@
 """A recorder of operations on the CPU, in place of CUDA graphs.
 
-It is as strict as a CUDA device: work that reads a value, whose shapes depend on one, or that draws random numbers cannot be recorded, and
-Python is not asked again in a replay. And it is as careless with memory: between two replays all that was computed is spoilt.
+It is as strict as a CUDA device: work that reads a value, whose shapes depend on one, or that draws random numbers
+cannot be recorded, and Python is not asked again in a replay. And it is as careless with memory: between two replays
+all that was computed is spoilt.
 """
 
 from __future__ import annotations

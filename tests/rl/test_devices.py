@@ -53,13 +53,15 @@ VARIANTS: dict[str, Case] = {
 
 def known_waits(optimizer_steps: int) -> Counter[str]:
     """Of acting and learning from one rollout, at most."""
-    every_step = ("DQN._learn", "SAC._learn", "Replay.update_priorities")  # is the gradient finite?
+    every_step = ("DQN.learn", "SAC.learn", "Replay.update_priorities")  # is the gradient finite?
     return Counter(
         {
             "Rollout.set_actions": STEPS * len(GROUPS),
             **dict.fromkeys(("A2C.update", "NStepQ.update", "_update_normalizer"), 1),
             "Normalizer.state": 1,  # ``learn`` asks for the local state
-            **dict.fromkeys(("", "learn_from"), 100),  # callers of the example's functions
+            **dict.fromkeys(
+                ("", "learn_from", "Algorithm.minimize", "Algorithm.minimize.<locals>.<dictcomp>"), 100
+            ),  # callers of the example's functions
             **dict.fromkeys(every_step, optimizer_steps + 1),
             "PPO.update": optimizer_steps + 2,  # the explained variance, and a last gradient that exceeds ``target_kl``
         }

@@ -9,46 +9,46 @@ import pytest
 import torch
 import xxhash
 
-from tests.rl.rollouts import assert_views
+from tests.rl.rollouts import (
+    assert_views,
+    first_rollout,
+    optimizer_of,
+    play,
+)
 from tests.sim.cluster import VirtualCluster
 from tests.sim.learner import Learner
 from tests.sim.node import SimulatedNode
 from tests.simulators.pools import started
 from zpala.config.precedence import load_config
 from zpala.rl.learning.algorithm import Algorithm, learn_from
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import ALGORITHMS, build_algorithm
-from zpala.rl.rollout import Rollout
 
 NODES, STEPS, ENVS, UPDATES = 3, 16, 8, 10
 ROUNDING = 2e-5  # of sums of hundreds of float32 deltas
 
 
 class Agent:
-    """One node's algorithm, its environments and its columns. All start from the same parameters; their games and random numbers differ."""
+    """One node's algorithm, its environments and its columns.
+
+    All start from the same parameters; their games and random numbers differ.
+    """
 
     def __init__(self, name: str, rank: int, **overrides: object) -> None:
         config = load_config(None, {"algorithm.name": name, "network.hidden_sizes": [16], **overrides}, {})
         self.environments = started("tests.rl.scripted:GuessEnv", ENVS, seeds=[100 * rank + i for i in range(ENVS)])
         spec = self.environments.format.spec
-        network = build_network(
-            spec, channels_last=False, seed=1, heads=ALGORITHMS[name].HEADS, **config.network.values()
-        )
+        network = build_network(spec, config.network, ALGORITHMS[name].HEADS, seed=1)
         self.flat = FlatParameters(network)
-        optimizer = build_optimizer(OptimizerSettings(name="adam"), self.flat.numel)
+        optimizer = optimizer_of(self.flat, "adam")
         self.algorithm: Algorithm = build_algorithm(config.algorithm, network, self.flat, optimizer, seed=rank)
-        self.rollout = Rollout(spec, STEPS, ENVS, extra=self.algorithm.per_step())
-        self.rollout.observation(0, 0, ENVS)[...] = self.environments.row.next_observation
+        self.rollout = first_rollout(self.algorithm, self.environments, STEPS)
 
     def learn(self) -> None:
         """One turn of the learner's loop, without gossip."""
         rollout = self.rollout
-        self.algorithm.begin(rollout, 0.5)
-        for t in range(STEPS):
-            rollout.set_actions(t, 0, ENVS, self.algorithm.act(rollout, t, 0, ENVS))
-            self.environments.step(rollout.action(t, 0, ENVS), rollout.row(t, 0, ENVS))
+        play(self.algorithm, self.environments, rollout, 0.5)
         assert learn_from(self.algorithm, rollout, 3e-3, 0.5).finite
         rollout.carry()
 
@@ -56,9 +56,7 @@ class Agent:
         """A digest of everything that the algorithm keeps, but for the averaged vector and what is a view of it."""
         found: dict[str, int] = {"optimizer.steps": self.algorithm.optimizer.steps}
         averaged = self.flat.parameters.untyped_storage().data_ptr()
-        seen: dict[
-            int, Any
-        ] = {}  # the objects too: what is made on the way must not leave its number to something else
+        seen: dict[int, Any] = {}  # It keeps the objects, so that no other gets the same id.
 
         def look(value: Any, path: str) -> None:
             if isinstance(value, int | float | bool):  # small ones are one object wherever they stand
@@ -101,7 +99,9 @@ def slots(value: object) -> list[str]:
 
 
 class AgentLearner(Learner):
-    """The simulation's learner with an agent in place of noise: its vector is the agent's, every step of it is booked in the ledger."""
+    """The simulation's learner with an agent in place of noise: its vector is the agent's, every step of it is booked
+    in the ledger.
+    """
 
     def __init__(self, node: SimulatedNode, agent: Agent) -> None:
         super().__init__(node, agent.flat.parameters.numpy(), 0.02, 0.0)

@@ -16,15 +16,20 @@ from numpy.typing import NDArray
 from tests.rl.connect_four import COLUMNS, ROWS, ConnectFour
 from tests.rl.models.test_inputs import PACKED
 from tests.rl.models.test_inputs import rows as rows_of_parts
-from tests.rl.rollouts import spec
+from tests.rl.rollouts import (
+    first_rollout,
+    network_of,
+    optimizer_of,
+    play,
+    spec,
+)
 from tests.simulators.pools import environment_spec, started
 from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.action_spaces import MultiDiscrete
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.exploration import epsilon_greedy_actions
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic, build_network
+from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
 from zpala.rl.observations import unpack
 from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
@@ -66,12 +71,12 @@ def make_locks(mask: Any = None) -> Locks:
 
 
 def agent_for(name: str, given: EnvironmentSpec, **network: Any) -> Algorithm:
-    made = build_network(given, "auto", (16,), "tanh", False, 1, heads=ALGORITHMS[name].HEADS, **network)
+    made = network_of(given, ALGORITHMS[name].HEADS, **network)
     flat = FlatParameters(made)
     values = {"learning_starts": 1, "capacity": 200, "batch_size": 8, "minibatch_size": 16, "epochs": 2}
     kind = ALGORITHMS[name].Settings
     settings = kind(**{field: value for field, value in values.items() if field in kind.model_fields})
-    return build_algorithm(settings, made, flat, build_optimizer(OptimizerSettings(), flat.numel), seed=5)
+    return build_algorithm(settings, made, flat, optimizer_of(flat), seed=5)
 
 
 @pytest.mark.parametrize(
@@ -85,15 +90,15 @@ def agent_for(name: str, given: EnvironmentSpec, **network: Any) -> Algorithm:
     ids=["info", "method", "vector_same_step", "vector_next_step"],
 )
 def test_every_observation_has_its_own_mask(name: str, args: dict[str, Any]) -> None:
-    """A column is legal while its highest place is empty, and all are after the end. The environment raises at an illegal action."""
+    """A column is legal while its highest place is empty, and all are after the end.
+
+    The environment raises at an illegal action.
+    """
     given = environment_spec(name, args=args)
     environments = started(name, ENVS, seeds=[1, 2, 3, 4], args=args)
-    rollout, agent = Rollout(given, 200, ENVS), agent_for("nstep_q", given)
-    rollout.observation(0, 0, ENVS)[...] = environments.row.next_observation
-    agent.begin(rollout, 0.0)  # epsilon is 1
-    for t in range(rollout.num_steps):
-        rollout.set_actions(t, 0, ENVS, agent.act(rollout, t, 0, ENVS))
-        environments.step(rollout.action(t, 0, ENVS), rollout.row(t, 0, ENVS))
+    agent = agent_for("nstep_q", given)
+    rollout = first_rollout(agent, environments, 200)
+    play(agent, environments, rollout)  # epsilon is 1
     environments.close()
     assert given.masked is not None
     arrays = rollout.arrays()
@@ -112,7 +117,7 @@ def test_every_observation_has_its_own_mask(name: str, args: dict[str, Any]) -> 
     ("name", "network"),
     [
         *((name, {}) for name in ALGORITHMS if name != "sac"),
-        ("ppo", {"core": "lstm", "core_size": 8}),
+        ("ppo", {"lstm_size": 8}),
         ("a2c", {"normalize_observations": True}),
     ],
 )
@@ -154,8 +159,8 @@ def masked_rows(given: EnvironmentSpec, masks: torch.Tensor) -> torch.Tensor:
 
 def test_a_policy_is_the_softmax_of_the_legal_actions() -> None:
     given = spec(num_actions=5).with_masks()
-    network = build_network(given, "mlp", (16,), "tanh", False, 1)
-    plain = build_network(given.without_masks(), "mlp", (16,), "tanh", False, 1)
+    network = network_of(given, name="mlp")
+    plain = network_of(given.without_masks(), name="mlp")
     assert isinstance(network, ActorCritic)
     assert isinstance(plain, ActorCritic)
     masks = torch.tensor([[1, 1, 1, 1, 1], [0, 1, 0, 1, 1], [0, 0, 0, 1, 0]])
@@ -181,7 +186,7 @@ def test_observations_of_parts_are_seen_as_without_masks(name: str) -> None:
     parts = unpack(given.masked, stored)
     parts["observation"][...], parts["action_mask"][:, 1] = packed, 1
     outputs, expected = (
-        build_network(each, name, (8,), "tanh", False, 1, normalize_observations=True)(rows)
+        network_of(each, name=name, hidden_sizes=(8,), normalize_observations=True)(rows)
         for each, rows in ((given, torch.from_numpy(stored)), (PACKED, packed))
     )
     assert torch.equal(outputs.values, expected.values)
@@ -194,7 +199,7 @@ def test_targets_take_the_best_legal_value() -> None:
     agent: Any = agent_for("dqn", given)
     masks = torch.tensor([[1, 1, 1, 1, 1], [0, 1, 0, 1, 1], [0, 0, 0, 1, 0], [1, 0, 0, 0, 1]])
     rows = masked_rows(given, masks)
-    plain = build_network(given.without_masks(), "auto", (16,), "tanh", False, 1, heads="action_values")
+    plain = network_of(given.without_masks(), "action_values")
     assert isinstance(plain, ActionValues)
     values = plain(rows[:, :12].view(torch.float32)).tolist()
     expected = [
@@ -206,7 +211,7 @@ def test_targets_take_the_best_legal_value() -> None:
 
 def test_exploration_takes_all_legal_actions_alike() -> None:
     given = spec(num_actions=5).with_masks()
-    network = build_network(given, "mlp", (16,), "tanh", False, 1, heads="action_values")
+    network = network_of(given, "action_values", name="mlp")
     values = network(masked_rows(given, torch.tensor([[0, 1, 1, 0, 1]]))).expand(3000, 5)
     chosen = epsilon_greedy_actions(
         values, (torch.ones(3000, dtype=torch.bool), torch.arange(3000) / 3000), masked=True

@@ -1,4 +1,7 @@
-"""Steps from a peer are checked before they enter a rollout. ``node/test_collectors.py`` checks that they arrive unchanged."""
+"""Steps from a peer are checked before they enter a rollout.
+
+``node/test_collectors.py`` checks that they arrive unchanged.
+"""
 
 from __future__ import annotations
 

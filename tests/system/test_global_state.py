@@ -16,13 +16,11 @@ import pytest
 import torch
 from gymnasium import spaces
 
-from tests.rl.rollouts import act_everywhere, fill_with_noise, spec
+from tests.rl.rollouts import act_everywhere, fill_with_noise, network_of, optimizer_of, spec
 from tests.simulators.pools import started
 from zpala.rl.action_spaces import Box
 from zpala.rl.learning.algorithm import Algorithm, learn_from
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import build_network
 from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
@@ -42,11 +40,9 @@ def doubles() -> Iterator[None]:
 def learnt(name: str, given: EnvironmentSpec, network: dict[str, Any]) -> torch.Tensor:
     """The parameters after three updates on noise."""
     values = {"learning_starts": 1, "capacity": 200, "batch_size": 8} if name in ("dqn", "sac") else {}
-    built = build_network(given, "auto", (16,), "tanh", False, 1, heads=ALGORITHMS[name].HEADS, **network)
+    built = network_of(given, ALGORITHMS[name].HEADS, **network)
     flat = FlatParameters(built)
-    agent: Algorithm = build_algorithm(
-        ALGORITHMS[name].Settings(**values), built, flat, build_optimizer(OptimizerSettings(), flat.numel), seed=5
-    )
+    agent: Algorithm = build_algorithm(ALGORITHMS[name].Settings(**values), built, flat, optimizer_of(flat), seed=5)
     rollout = Rollout(given, 8, 4, extra=agent.per_step())
     for update in range(3):
         first = rollout.observations[-1].clone()
@@ -59,13 +55,11 @@ def learnt(name: str, given: EnvironmentSpec, network: dict[str, Any]) -> torch.
 
 
 @pytest.mark.parametrize("name", sorted(ALGORITHMS))
-@pytest.mark.parametrize(
-    "network", [{"normalize_observations": True}, {"core": "lstm", "core_size": 8}], ids=["normalized", "lstm"]
-)
+@pytest.mark.parametrize("network", [{"normalize_observations": True}, {"lstm_size": 8}], ids=["normalized", "lstm"])
 def test_the_default_dtype_changes_no_bit(name: str, network: dict[str, Any], request: pytest.FixtureRequest) -> None:
-    if "core" in network and ALGORITHMS[name].HEADS == "action_values":
+    if "lstm_size" in network and ALGORITHMS[name].HEADS == "action_values":
         network = {"dueling": True}
-    elif "core" in network and name == "sac":
+    elif "lstm_size" in network and name == "sac":
         network = {}
     given = replace(spec(), actions=Box((-1.0,), (1.0,))) if name == "sac" else spec()
     expected = learnt(name, given, network)

@@ -1,9 +1,9 @@
 """The settings of a run, with their defaults and descriptions.
 
-Each section of the run file has one class, and ``Config`` combines them. Three sections are
+Each section of the run file has one class, and ``Config`` combines them. Four sections are
 declared elsewhere: ``[environment]`` in ``zpala/simulators/settings.py``, ``[gossip]`` in
-``zpala/gossip/settings.py``, and ``[algorithm]`` by the algorithm that it names, in
-``zpala/rl/algorithms/``.
+``zpala/gossip/settings.py``, ``[network]`` in ``zpala/rl/models/settings.py``, and ``[algorithm]``
+by the algorithm that it names, in ``zpala/rl/algorithms/``.
 
 A name contains its unit: ``_s`` means seconds, and ``env_steps`` means decisions of the agent. The
 manual's reference of settings is generated from these classes.
@@ -11,7 +11,6 @@ manual's reference of settings is generated from these classes.
 
 from __future__ import annotations
 
-import difflib
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -32,25 +31,11 @@ from zpala.gossip.hosts import NODE_ENVS_MAX
 from zpala.gossip.messages import METRICS_MAX
 from zpala.gossip.settings import GossipSettings
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
+from zpala.rl.models.settings import NetworkConfig, Patterns
 from zpala.settings_base import Section
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.system.paths import user_path
-from zpala.system.user_code.files import absolute_calls, absolute_file, shipped_path
-
-# The names of the built-in networks, which ``zpala.rl.models.trunks`` defines.
-NETWORK_NAMES = ("auto", "mlp", "nature_cnn", "nips_cnn", "impala_resnet")
-
-
-def _split_names(value: Any) -> Any:
-    """Splits ``"trunk,value"`` or ``["trunk,value"]`` into ``["trunk", "value"]``."""
-    texts = [value] if isinstance(value, str) else value
-    if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
-        return value
-    return [name for text in texts for name in text.replace(",", " ").split()]
-
-
-# Names of a network's parameters or submodules, which may have wildcards: "trunk", "*.bias".
-Patterns = Annotated[tuple[str, ...], BeforeValidator(_split_names)]
+from zpala.system.user_code.files import absolute_calls, shipped_path
 
 
 def _check_metric_name(name: str) -> str:
@@ -257,86 +242,6 @@ class RunConfig(Section):
         return targets
 
 
-class NetworkConfig(Section):
-    """The section ``[network]``: the architecture of the neural network."""
-
-    name: str = Field(
-        "auto",
-        description="auto (nature_cnn for images, mlp for vectors), mlp, nature_cnn, nips_cnn, "
-        "impala_resnet, or your own: path/to/mine.py:Class or module:Class.",
-    )
-    args: dict[str, Any] = Field(
-        default_factory=dict,
-        description="Arguments of your own network; --network-arg key=value sets one.",
-    )
-    separate_critic: bool | Literal["auto"] = Field(
-        "auto",
-        description="Use separate network trunks for policy and value. auto: only for the mlp "
-        "without an LSTM.",
-    )
-    lstm_size: int = Field(
-        0,
-        ge=0,
-        description="Number of units of an LSTM between trunk and heads. Its state resets with "
-        "each episode. 0: no LSTM.",
-    )
-    normalize_observations: bool = Field(
-        False,
-        description="Normalise vector observations with running statistics, which the nodes share.",
-    )
-    squash_actions: bool = Field(
-        False,
-        description="Box actions: use a tanh-squashed Gaussian instead of clipping a Gaussian; "
-        "sac always does.",
-    )
-    log_std_init: float = Field(
-        0.0,
-        ge=-20,
-        le=2,
-        description="Box actions with a2c and ppo: initial logarithm of the standard deviation.",
-    )
-    state_dependent_std: bool = Field(
-        False,
-        description="Box actions: the standard deviation depends on the observation; in sac, it "
-        "always does.",
-    )
-    dueling: bool = Field(
-        False, description="Q-learning: dueling network (state value plus advantages)."
-    )
-    critic_layer_norm: bool = Field(
-        False,
-        description="sac: layer normalisation in the hidden layers of the critics, as in DroQ.",
-    )
-    hidden_sizes: tuple[Annotated[int, Field(ge=1)], ...] = Field(
-        (64, 64), min_length=1, description="Widths of the hidden layers of the mlp."
-    )
-    activation: Literal["tanh", "relu"] = Field(
-        "tanh", description="Activation function of the mlp."
-    )
-    freeze: Patterns = Field(
-        (),
-        description="Parts of the network that training doesn't change, such as trunk or *.bias. "
-        "The part inputs.normalizer holds the statistics of observations.",
-    )
-    initial_weights: Literal["orthogonal", "contrast"] = Field(
-        "orthogonal",
-        description="How the weights are initialised. contrast: zero-mean filters and a ten "
-        "times larger first layer, for nature_cnn and nips_cnn.",
-    )
-
-    @field_validator("name")
-    @classmethod
-    def _check_name(cls, name: str) -> str:
-        """Accepts a built-in network or ``file_or_module:Class``, and makes a path absolute."""
-        return _check_network_name(name)
-
-    def values(self) -> dict[str, Any]:
-        """Returns this section's settings as the keyword arguments of ``build_network``."""
-        values = self.model_dump(exclude={"initial_weights", "lstm_size", "freeze"})
-        core = {"core": "lstm", "core_size": self.lstm_size} if self.lstm_size else {"core": "none"}
-        return {**values, **core, "contrast": self.initial_weights == "contrast"}
-
-
 class NodeConfig(Section):
     """The section ``[node]``: a node's device, limits, address and key."""
 
@@ -349,7 +254,7 @@ class NodeConfig(Section):
     compile: bool | Literal["auto"] = Field(
         "auto",
         description="Compile the steps of acting and learning on the CPU, with shipped "
-        "algorithms and the mlp; needs a C++ compiler. auto: if that shortens the run, and not "
+        "algorithms and the mlp; needs a C++ compiler. auto: after 30 s of training, and not "
         "with run.deterministic.",
     )
     cuda_graphs: bool = Field(
@@ -401,27 +306,6 @@ class NodeConfig(Section):
     )
 
     _expand_home = field_validator("key")(lambda path: None if path is None else user_path(path))
-
-
-def _check_network_name(network: str) -> str:
-    """Checks the name of a network, and returns it. The path of a user's file becomes absolute.
-
-    Raises:
-        ValueError: The name is neither a built-in network nor a class in a file or module.
-    """
-    if network in NETWORK_NAMES:
-        return network
-    module, _, attribute = network.rpartition(":")
-    if not module or not attribute.isidentifier():
-        if network.endswith(".py"):
-            close = [f"{network}:Class"]
-        else:
-            close = difflib.get_close_matches(network.lower(), NETWORK_NAMES, n=1, cutoff=0.5)
-        hint = f' (did you mean "{close[0]}"?)' if close else ""
-        raise ValueError(
-            f"expected {', '.join(NETWORK_NAMES)}, path/to/mine.py:Class or module:Class{hint}"
-        )
-    return absolute_file(network)
 
 
 def _default_algorithm() -> AlgorithmSettings:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 
-from zpala.config.sections import NETWORK_NAMES, Config, NodeConfig
+from zpala.config.sections import Config, NodeConfig
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
@@ -26,9 +26,10 @@ from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, check_functions
-from zpala.rl.learning.optimizers import build_optimizer, optimizer_settings
+from zpala.rl.learning.optimizers import build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network, build_network
+from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.registry import ALGORITHMS, build_algorithm, find_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import torch_seed
@@ -99,9 +100,7 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
     check_functions(config.algorithm)
     network = _build_network(config, spec, device)
     flat = FlatParameters(network, device)
-    optimizer = build_optimizer(
-        optimizer_settings(config.algorithm), flat.numel, device, flat.learning
-    )
+    optimizer = build_optimizer(config.algorithm, flat)
     try:
         algorithm = build_algorithm(
             config.algorithm, network, flat, optimizer, seed=torch_seed(config.run.seed, rank)
@@ -148,16 +147,16 @@ def _uses_cuda_graphs(config: Config) -> bool:
 def _build_network(config: Config, spec: EnvironmentSpec, device: torch.device) -> Network:
     """Builds the algorithm's network on the CPU, with the memory layout for ``device``."""
     algorithm_class = find_algorithm(config.algorithm.name)
-    refuse_combinations(config.algorithm.label, algorithm_class, spec, config.network.values())
+    refuse_combinations(config.algorithm.label, algorithm_class, spec, config.network)
     try:
         with network_lock:
             network = build_network(
                 spec,
+                config.network,
+                algorithm_class.HEADS,
+                seed=config.run.seed,
                 # This is faster on the CPU. The parameters keep their layout.
                 channels_last=device.type == "cpu",
-                seed=config.run.seed,
-                heads=algorithm_class.HEADS,
-                **config.network.values(),
             )
     except ValueError as error:
         raise ConfigError(f"network: {error}") from error

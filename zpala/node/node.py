@@ -539,7 +539,7 @@ class _Node:
             self._attendance.cluster_env_steps = cluster_env_steps
         self._callbacks.updated(episodes, self._share_of_budget(cluster_env_steps))
         if self._compiler is not None:
-            self._compiler.updated(self._share_of_budget(cluster_env_steps), time.monotonic())
+            self._compiler.updated(time.monotonic())
         # The writer thread may have finished a checkpoint since the last update.
         if self._saver.last != self._announced_checkpoint:
             self._announced_checkpoint = self._saver.last

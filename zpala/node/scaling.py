@@ -20,7 +20,6 @@ from zpala.averaging.connection import Connection
 from zpala.config.sections import Config
 from zpala.gossip.step_factor import StepFactor
 from zpala.rl.learning.algorithm import Algorithm
-from zpala.rl.learning.optimizers import optimizer_settings
 from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 
@@ -65,7 +64,7 @@ class StepScaling:
         self, config: Config, algorithm: Algorithm, environment_share: float = 1.0
     ) -> None:
         self._environment_share = environment_share
-        momentum = optimizer_settings(config.algorithm).momentum
+        momentum = algorithm.optimizer.MOMENTUM
         self._factor = StepFactor(momentum) if scales_with_nodes(config) else None
         self._algorithm = algorithm
         trainable = algorithm.flat.parameters[algorithm.flat.trainable_from :]

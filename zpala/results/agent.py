@@ -15,7 +15,7 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.rl.action_spaces import Box
 from zpala.rl.learning.algorithm import Algorithm
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
+from zpala.rl.learning.optimizers import build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import build_algorithm, find_algorithm
@@ -121,13 +121,7 @@ def load_agent(
     heads = find_algorithm(config.algorithm.name).HEADS
     try:
         with network_lock:
-            network = build_network(
-                spec,
-                channels_last=False,
-                seed=config.run.seed,
-                heads=heads,
-                **config.network.values(),
-            )
+            network = build_network(spec, config.network, heads, seed=config.run.seed)
         flat = FlatParameters(network, device)
         flat.load(
             {
@@ -139,7 +133,7 @@ def load_agent(
         raise RunDirectoryError(
             f"the checkpoint does not fit the network of its record: {error}"
         ) from None
-    optimizer = build_optimizer(OptimizerSettings(), flat.numel, device)
+    optimizer = build_optimizer(config.algorithm, flat)
     try:
         return build_algorithm(config.algorithm, network, flat, optimizer, seed=0)
     except ConfigError as error:

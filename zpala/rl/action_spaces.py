@@ -30,7 +30,6 @@ class Discrete:
         return (self.n,)
 
     def describe(self) -> str:
-        """Returns the space as a string for messages, such as "discrete 4"."""
         return f"discrete {self.n}"
 
     def sample(self, rng: np.random.Generator, *size: int) -> Actions:
@@ -47,11 +46,9 @@ class MultiDiscrete:
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """The shape (K,) of one action, where K is the number of simultaneous choices."""
         return (len(self.sizes),)
 
     def describe(self) -> str:
-        """Returns the space as a string for messages, such as "multi_discrete 3,2"."""
         return f"multi_discrete {','.join(map(str, self.sizes))}"
 
     def sample(self, rng: np.random.Generator, *size: int) -> Actions:
@@ -72,11 +69,9 @@ class Box:
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """The shape (D,) of one flattened action."""
         return (len(self.low),)
 
     def describe(self) -> str:
-        """Returns the size and bounds as a string for messages, such as "box 2: -1 to 1"."""
         return f"box {len(self.low)}: {format_numbers(self.low)} to {format_numbers(self.high)}"
 
     def sample(self, rng: np.random.Generator, *size: int) -> Actions:

@@ -6,34 +6,21 @@ vector observations.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from zpala.errors import ConfigError
 from zpala.rl.action_spaces import NO_BOUND, Box, Discrete
 from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.models.settings import NetworkConfig
 from zpala.rl.registry import ALGORITHMS
 from zpala.rl.spec import EnvironmentSpec
 
 
 def refuse_combinations(
-    name: str, algorithm_class: type[Algorithm], spec: EnvironmentSpec, network: Mapping[str, Any]
+    name: str, algorithm_class: type[Algorithm], spec: EnvironmentSpec, network: NetworkConfig
 ) -> None:
-    """Checks that an algorithm supports the environment's actions and the network's settings.
-
-    Args:
-        name: The algorithm's name, for the message.
-        algorithm_class: The class of the algorithm.
-        spec: The description of the environment's observations and actions.
-        network: The keyword arguments for ``build_network``.
-
-    Raises:
-        ConfigError: The combination breaks a rule. The message names the setting, the reason and
-            the alternatives.
-    """
+    """Raises ConfigError if the algorithm ``name`` doesn't support the actions or the network."""
     learns_action_values = algorithm_class.HEADS == "action_values"
     has_twin_critics = algorithm_class.HEADS == "twin_critics"
-    has_lstm = network["core"] != "none"
+    has_lstm = network.lstm_size > 0
     actions = spec.actions.describe()
     has_finite_bounds = (
         isinstance(spec.actions, Box)
@@ -64,30 +51,30 @@ def refuse_combinations(
             "write SUPPORTS_LSTM = True in its class.",
         ),
         (
-            learns_action_values and network["separate_critic"] is True,
+            learns_action_values and network.separate_critic is True,
             f"network.separate_critic: {name} has no critic. Set it to auto.",
         ),
         (
-            has_twin_critics and network["separate_critic"] is False,
+            has_twin_critics and network.separate_critic is False,
             f"network.separate_critic: {name} always has separate critics. Set it to auto.",
         ),
         (
-            not learns_action_values and network["dueling"],
+            not learns_action_values and network.dueling,
             f"network.dueling: {name} doesn't learn action values. "
             f"Set it to false, or use {value_algorithms}.",
         ),
         (
-            not has_twin_critics and network["critic_layer_norm"],
+            not has_twin_critics and network.critic_layer_norm,
             "network.critic_layer_norm: only the critics of sac have layer normalisation, "
             f"and the algorithm is {name}. Set it to false.",
         ),
         (
-            network["squash_actions"] and not isinstance(spec.actions, Box),
+            network.squash_actions and not isinstance(spec.actions, Box),
             "network.squash_actions: it needs Box actions, "
             f"but those of {spec.id} are {actions}. Set it to false.",
         ),
         (
-            network["squash_actions"] and not algorithm_class.SUPPORTS_SQUASHING,
+            network.squash_actions and not algorithm_class.SUPPORTS_SQUASHING,
             f"network.squash_actions: {name} doesn't squash its actions. Set it to false. "
             "If the algorithm acts with distribution.actions(draws) and learns from the draws, "
             "write SUPPORTS_SQUASHING = True in its class.",
@@ -99,9 +86,6 @@ def refuse_combinations(
 
 
 def _algorithms_with(heads: str) -> str:
-    """Returns the built-in algorithms with one kind of network output, such as "a2c or ppo".
-
-    ``heads`` is a value of ``Algorithm.HEADS``, such as "actor_critic" or "action_values".
-    """
+    """Returns the shipped algorithms with these ``Algorithm.HEADS``, such as "a2c or ppo"."""
     *others, last = [name for name, algorithm in ALGORITHMS.items() if heads == algorithm.HEADS]
     return f"{', '.join(others)} or {last}"

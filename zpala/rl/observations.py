@@ -15,7 +15,6 @@ IMAGE_MIN = 8  # The smallest height and width of an image, in pixels.
 
 
 def aligned(nbytes: int) -> int:
-    """Rounds ``nbytes`` up to a multiple of ``ALIGNMENT``."""
     return math.ceil(nbytes / ALIGNMENT) * ALIGNMENT
 
 
@@ -26,28 +25,16 @@ def is_image(shape: Sequence[int]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ObservationPart:
-    """The position and format of one array of a ``Dict`` or ``Tuple`` observation.
+    """One array of a ``Dict`` or ``Tuple`` observation, which is stored as one row of bytes."""
 
-    The rollout stores such an observation as one row of bytes that holds all its arrays.
-
-    Attributes:
-        name: The keys and indices that lead to the array, joined with dots.
-        shape: The shape of the stored array.
-        dtype: The dtype of the stored array, uint8 or float32.
-        offset: The number of bytes in the row before the array.
-        divisor: The number or numbers that the array was divided by to scale it, as a string for
-            messages. It is empty if the array was not scaled.
-    """
-
-    name: str
+    name: str  # the keys and indices that lead to the array, joined with dots
     shape: tuple[int, ...]
-    dtype: np.dtype[Any]
-    offset: int
-    divisor: str = ""
+    dtype: np.dtype[Any]  # uint8 or float32
+    offset: int  # the number of bytes in the row before the array
+    divisor: str = ""  # the numbers by which the array was scaled, if any, for messages
 
     @property
     def nbytes(self) -> int:
-        """The size of this array of one observation in bytes, without padding."""
         return math.prod(self.shape) * self.dtype.itemsize
 
     def describe(self) -> str:
@@ -56,20 +43,13 @@ class ObservationPart:
 
 
 def describe_array(shape: Sequence[int], dtype: np.dtype[Any], divisor: str) -> str:
-    """Formats an array's type for messages, such as "float32[2]" or "float32[2] / 10".
-
-    ``divisor`` is the number that the array was divided by to scale it, or an empty string.
-    """
+    """Formats an array's type for messages, such as "float32[2]" or "float32[2] / 10"."""
     description = f"{dtype}[{','.join(map(str, shape))}]"
     return f"{description} / {divisor}" if divisor else description
 
 
 def unpack(parts: Sequence[ObservationPart], rows: NDArray[np.uint8]) -> dict[str, NDArray[Any]]:
-    """Splits ``Dict`` or ``Tuple`` observations, stored as rows of bytes, into their arrays.
-
-    ``parts`` says where each array lies in ``rows`` u8[..., row_bytes]. The result has a view
-    [..., *shape] of each array, by name.
-    """
+    """Returns a view [..., *shape] of each of the ``parts`` in ``rows`` u8[..., row_bytes]."""
     views = {}
     for part in parts:
         flat = rows[..., part.offset : part.offset + part.nbytes].view(part.dtype)

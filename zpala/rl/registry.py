@@ -35,14 +35,7 @@ ALGORITHMS: Mapping[str, type[Algorithm]] = {
 
 
 def find_algorithm(name: str) -> type[Algorithm]:
-    """Returns the class of the algorithm ``name``.
-
-    Args:
-        name: A key of ``ALGORITHMS``, ``path/to/mine.py:Class`` or ``module:Class``.
-
-    Raises:
-        ConfigError: The class doesn't exist or isn't a complete algorithm, or importing it failed.
-    """
+    """Returns the class of the algorithm ``name``. Raises ConfigError if it is missing or unfit."""
     if name in ALGORITHMS:
         return ALGORITHMS[name]
     module_name, _, attribute = name.rpartition(":")
@@ -98,15 +91,7 @@ def build_algorithm(
     *,
     seed: int,
 ) -> Algorithm:
-    """Creates the RL algorithm, built-in or the user's, that ``settings.name`` selects.
-
-    ``flat`` holds the parameters of ``network`` as one vector. On a GPU, this function also turns
-    off TF32 in cuDNN. For a user's algorithm, it makes ``optimizer`` clip the gradients.
-
-    Raises:
-        ConfigError: ``find_algorithm`` failed, or the constructor of the user's class raised an
-            exception.
-    """
+    """Creates the algorithm ``settings.name``. Raises ConfigError if the user's class fails."""
     algorithm_class = find_algorithm(settings.name)
     if flat.parameters.is_cuda:
         # With TF32, convolutions and LSTMs would round their inputs to 10 bits of mantissa.
@@ -126,5 +111,4 @@ def build_algorithm(
 
 
 def _is_algorithm(value: object) -> bool:
-    """Returns whether ``value`` is a subclass of ``Algorithm``, other than ``Algorithm`` itself."""
     return inspect.isclass(value) and issubclass(value, Algorithm) and value is not Algorithm

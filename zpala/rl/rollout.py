@@ -67,17 +67,12 @@ class Rollout:
     """Stores T steps of N environments, from which an algorithm learns.
 
     Every tensor has a row for each step and a column for each environment. A cell is one step of
-    one environment. All tensors but those in ``extra`` are on the CPU.
-
-    Args:
-        spec: The description of the environment's observations and actions.
-        num_steps: The number of steps, T.
-        num_envs: The number of environments, N.
-        pinned: Whether to use page-locked memory, from which a CUDA device copies asynchronously.
-        extra: The further tensors that the algorithm needs, by name.
-        device: The device of those further tensors.
+    one environment. All tensors but those in ``extra``, which are on ``device``, are on the CPU.
+    With ``pinned``, their memory is page-locked, so that a CUDA device copies it asynchronously.
 
     Attributes:
+        num_steps: The number of steps, T.
+        num_envs: The number of environments, N.
         observations: The observations [T + 1, N, ...]. Action t was chosen from observation t. Row
             T becomes row 0 of the next rollout.
         actions: The actions. Depending on the action space, they are i64[T, N], i64[T, N, K] or
@@ -193,10 +188,7 @@ class Rollout:
         self.actions[t, start:stop].copy_(actions)
 
     def row(self, t: int, start: int, stop: int) -> StepRow:
-        """Returns writable views for the results of step ``t`` of the environments [start, stop).
-
-        The results are the next observation, the reward, the flags and the final observation.
-        """
+        """Returns views for the results of step ``t`` of the environments [start, stop)."""
         arrays = self._arrays
         return StepRow(
             next_observation=arrays["observations"][t + 1, start:stop],

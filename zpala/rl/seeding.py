@@ -21,13 +21,8 @@ _REPLACEMENT = 3
 def environment_seeds(seed: int, node_index: int, count: int, updates: int = 0) -> list[int]:
     """Returns a seed for each of a node's ``count`` environments.
 
-    The seeds are in [0, 2**31), because every simulator accepts an integer of 31 bits.
-
-    Args:
-        seed: The root seed, at least 0.
-        node_index: The node's rank.
-        updates: Number of updates before the environments start. It is above 0 when the node
-            resumes.
+    The seeds are in [0, 2**31), because every simulator accepts an integer of 31 bits. A node that
+    resumes after some ``updates`` gets new ones.
     """
     spawn_key = [_ENVIRONMENTS, node_index, 0]
     if updates:
@@ -47,10 +42,7 @@ def next_seed(seed: int) -> int:
 
 
 def torch_seed(seed: int, node_index: int) -> int:
-    """Derives a node's 63-bit PyTorch seed for sampling actions from the run's ``seed``.
-
-    ``node_index`` is the node's rank, so that each node gets another seed.
-    """
+    """Returns a node's 63-bit seed for the random numbers of its algorithm."""
     sequence = np.random.SeedSequence(seed, spawn_key=(_TORCH, node_index))
     (word,) = sequence.generate_state(1, dtype=np.uint64)
     return int(word) & 0x7FFFFFFFFFFFFFFF

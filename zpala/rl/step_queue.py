@@ -43,29 +43,20 @@ SHARED_SEGMENTS = 4
 
 
 class StepQueue:
-    """Collects the steps of environments with different speeds, and builds rollouts from them.
+    """Collects the steps of environments with different speeds, and fills ``rollout`` with them.
 
-    Fast environments contribute more steps to a rollout than slow ones, so none has to wait. An
-    environment's steps become ready for a rollout in segments of consecutive steps.
-
-    Args:
-        rollout: The rollout to fill. Each of its columns stands for one environment.
-        extra: The further tensors that the algorithm stores for every step, by name.
-        device: The device of those further tensors.
-
-    Attributes:
-        current: A rollout of length 1 with every environment's step in progress. The algorithm
-            chooses actions from it, and the environments write their results into it.
-        versions: The number of updates in the model that chose each of these actions, i64[N].
+    ``extra`` and ``device`` are those of ``rollout``.
     """
 
     def __init__(
         self, rollout: Rollout, extra: Mapping[str, PerStep], device: torch.device
     ) -> None:
         columns = rollout.num_envs
+        # The steps in progress: the algorithm acts on this row, and the environments write into it.
         self.current = Rollout(
             rollout.spec, 1, columns, pinned=device.type == "cuda", extra=extra, device=device
         )
+        # The number of updates in the model that chose each of these actions.
         self.versions = np.zeros(columns, np.int64)
         self._rollout = rollout
         self._extra = extra
@@ -96,7 +87,6 @@ class StepQueue:
         return int(self._admitted.sum())
 
     def is_full(self) -> bool:
-        """Returns whether enough queued steps are ready to fill the whole next rollout."""
         return self.ready_steps == self._cells
 
     def share(self, cells: int, shortest: int, expected: int) -> None:
@@ -151,11 +141,7 @@ class StepQueue:
         self._admit()
 
     def fill_rollout(self) -> None:
-        """Moves the steps that are ready from the queue into the rollout. The queue must be full.
-
-        Steps stay queued if they don't fit, or if their environment has not yet finished enough
-        consecutive steps.
-        """
+        """Moves the steps that are ready into the rollout. The queue must be full."""
         positions, step_numbers, others = self._sorted_positions()
         cells = self._cells_for(self._origins[positions], step_numbers)
         self._copy_to_rollout(positions, cells)
@@ -187,7 +173,6 @@ class StepQueue:
             self._admitted[column] += count
 
     def _reserve(self, capacity: int) -> None:
-        """Makes room for at least ``capacity`` finished steps."""
         if capacity <= len(self._origins):
             return
         smaller = self._finished
@@ -200,14 +185,10 @@ class StepQueue:
     def _cells_for(
         self, origins: NDArray[np.int64], step_numbers: NDArray[np.int64]
     ) -> NDArray[np.int64]:
-        """Returns the flat index t * N + n in the [T, N] rollout at which to store each step.
+        """Returns the flat index t * N + n in the rollout for each result of ``_sorted_positions``.
 
         An environment's first T steps go into its own column. Its further steps fill the free ends
         of slower environments' columns.
-
-        Args:
-            origins: The index of the environment that has made each step, in ascending order.
-            step_numbers: The index of each step among those of its environment.
         """
         num_steps = self._rollout.num_steps
         num_envs = self._rollout.num_envs
@@ -218,10 +199,7 @@ class StepQueue:
         return cells
 
     def _copy_to_rollout(self, positions: NDArray[np.int64], cells: NDArray[np.int64]) -> None:
-        """Copies the steps at the queue indices ``positions`` into the [T, N] rollout.
-
-        ``cells`` has their flat indices t * N + n there. All other entries are marked as invalid.
-        """
+        """Copies the queue's ``positions`` to the rollout's ``cells``. Others become invalid."""
         rollout = self._rollout
         source = torch.from_numpy(positions)
         target = torch.from_numpy(cells)
@@ -242,11 +220,6 @@ class StepQueue:
 
         If an episode doesn't continue in the next row of the same column, its step is marked as
         truncated, so that the return bootstraps there.
-
-        Args:
-            positions: The index of each step in the queue.
-            cells: The index t * N + n of each step in the rollout.
-            step_numbers: The index of each step among those of its environment.
         """
         rollout = self._rollout
         origins = self._origins[positions]
@@ -279,5 +252,4 @@ class StepQueue:
 
 
 def _tensors(rollout: Rollout) -> list[Tensor]:
-    """Returns all tensors of ``rollout``, including the algorithm's ``extra`` ones."""
     return [*rollout.tensors().values(), *rollout.extra.values()]

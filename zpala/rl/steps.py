@@ -30,16 +30,7 @@ REWARD_MAX = 1e15
 
 
 class StepFormat:
-    """Converts between rollouts, records and bytes.
-
-    Args:
-        spec: The description of the environment's observations and actions.
-        extra: The further tensors that the algorithm stores for every step, by name.
-
-    Attributes:
-        dtype: The type of a record. Most fields are named after the tensors of ``Rollout``.
-        step_bytes: The bytes that ``encode`` needs for a step that ends no piece.
-    """
+    """Converts between rollouts, bytes, and records whose fields are a rollout's tensors."""
 
     def __init__(self, spec: EnvironmentSpec, extra: Mapping[str, PerStep]) -> None:
         self._spec = spec
@@ -53,7 +44,7 @@ class StepFormat:
         self._sent = np.dtype(fields)
         self._observation = np.dtype([(NEXT, spec.observation_dtype, spec.observation_shape)])
         self.dtype = np.dtype([*fields, *self._observation.descr])
-        self.step_bytes = self._sent.itemsize
+        self.step_bytes = self._sent.itemsize  # the encoded size of a step that ends no piece
 
     def bytes_max(self, steps: int) -> int:
         """Returns the largest size that ``encode`` can give ``steps`` steps."""
@@ -79,12 +70,7 @@ class StepFormat:
         return len(steps).to_bytes(_COUNT_BYTES, "little") + sent.tobytes() + ends.tobytes()
 
     def decode(self, data: bytes) -> Steps:
-        """Returns the steps that a peer has encoded.
-
-        Raises:
-            ValueError: The size is wrong, a number is not finite, or a reward or an action is not
-                possible.
-        """
+        """Returns the steps that a peer has encoded. Raises ValueError if they are not possible."""
         count = int.from_bytes(data[:_COUNT_BYTES], "little")
         ends_at = _COUNT_BYTES + count * self._sent.itemsize
         if len(data) < ends_at:

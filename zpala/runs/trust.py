@@ -21,11 +21,12 @@ from typing import Any
 
 from zpala.config.options_and_variables import TABLES, table_of, variables_source
 from zpala.config.precedence import load_config
-from zpala.config.sections import NETWORK_NAMES, Config
+from zpala.config.sections import Config
 from zpala.config.source import Source
 from zpala.config.toml_files import file_source
 from zpala.errors import RunDirectoryError
 from zpala.network.topology_files import shipped_topologies
+from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.runs.directory import check_run_format
 from zpala.runs.record import Record, digest, newest_record
 from zpala.simulators.instances import EVALUATION_MAX

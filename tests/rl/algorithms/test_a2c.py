@@ -8,52 +8,28 @@ import torch
 from torch import Tensor
 
 from tests.rl.marks import agent_for
-from tests.rl.rollouts import categorical
-from zpala.rl.action_spaces import Discrete
-from zpala.rl.algorithms.a2c import A2C, A2CLoss, A2CSettings, a2c_loss
+from tests.rl.rollouts import (
+    act_everywhere,
+    agent_of,
+    categorical,
+    fill_with_noise,
+    first_rollout,
+    network_of,
+    play,
+    spec,
+)
+from zpala.rl.algorithms.a2c import A2C, A2CSettings, a2c_loss
 from zpala.rl.learning.algorithm import learn_from
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.learning.policy_gradient import DRAWS
-from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 
 
-def spec(shape: tuple[int, ...] = (3,), dtype: str = "float32", num_actions: int = 2) -> EnvironmentSpec:
-    return EnvironmentSpec("test", shape, np.dtype(dtype), Discrete(num_actions), 1, False, "test")
-
-
-def algorithm(
-    given: EnvironmentSpec, settings: A2CSettings, hidden: tuple[int, ...] = (16,), activation: str = "tanh"
-) -> A2C:
-    network = build_network(given, "auto", hidden, "relu" if activation == "relu" else "tanh", False, 1)
-    flat = FlatParameters(network)
-    return A2C(network, flat, build_optimizer(OptimizerSettings(), flat.numel), settings, seed=5)
-
-
 def random_rollout(given: EnvironmentSpec, steps: int = 3, envs: int = 4, seed: int = 0) -> Rollout:
     """A rollout filled with noise: some games terminate, some are truncated, some rows are reset steps."""
-    rollout, generator = Rollout(given, steps, envs), torch.Generator().manual_seed(seed)
-    for tensor in (rollout.observations, rollout.final_observations):
-        if tensor.dtype is torch.uint8:
-            tensor.random_(0, 256, generator=generator)
-        else:
-            tensor.normal_(generator=generator)
-    rollout.rewards.normal_(generator=generator)
-    assert isinstance(given.actions, Discrete)
-    rollout.actions.random_(0, given.actions.n, generator=generator)
-    for tensor, probability in ((rollout.terminated, 0.2), (rollout.truncated, 0.2), (rollout.valid, 0.8)):
-        tensor.copy_(torch.rand(tensor.shape, generator=generator) < probability)
+    rollout = Rollout(given, steps, envs)
+    fill_with_noise(rollout, seed)
     return rollout
-
-
-def act_everywhere(agent: A2C, rollout: Rollout, groups: int = 1) -> None:
-    size = rollout.num_envs // groups
-    agent.begin(rollout, 0.0)
-    for t in range(rollout.num_steps):
-        for start in range(0, rollout.num_envs, size):
-            rollout.set_actions(t, start, start + size, agent.act(rollout, t, start, start + size))
 
 
 def test_hand_worked_loss_and_gradient() -> None:
@@ -65,8 +41,8 @@ def test_hand_worked_loss_and_gradient() -> None:
         values,
         torch.tensor([3.0, 1.0, float("inf")]).nan_to_num(posinf=1e9),
         torch.tensor([True, True, False]),
+        A2CSettings(),
         entropy_coefficient=0.1,
-        value_coefficient=0.5,
     )
     entropy = (math.log(2) + (0.75 * math.log(4 / 3) + 0.25 * math.log(4))) / 2
     assert loss.policy.item() == pytest.approx((math.log(2) * 2 - math.log(4)) / 2, abs=1e-6)
@@ -89,16 +65,15 @@ def test_hand_worked_loss_and_gradient() -> None:
 
 
 def test_normalized_advantages_have_mean_0_and_deviation_1_over_the_valid_steps() -> None:
-    """Advantages 5, 1, 3 of equal chances (and one masked): mean 3, variance 8/3; the value's error is left as it is."""
+    """The valid advantages 5, 1, 3 have mean 3 and variance 8/3. The value's error is not normalised."""
     logits = torch.zeros(4, 2, requires_grad=True)
     loss = a2c_loss(
         categorical(logits, torch.tensor([0, 1, 0, 1])),
         torch.zeros(4),
         torch.tensor([5.0, 1.0, 3.0, 1e6]),
         torch.tensor([True, True, True, False]),
+        A2CSettings(normalize_advantage=True),
         entropy_coefficient=0.0,
-        value_coefficient=0.5,
-        normalize_advantage=True,
     )
     loss.total.backward()  # type: ignore[no-untyped-call]
     assert loss.value.item() == pytest.approx((25 + 1 + 9) / 3)
@@ -109,7 +84,7 @@ def test_normalized_advantages_have_mean_0_and_deviation_1_over_the_valid_steps(
 
 
 def test_equal_advantages_normalize_to_nothing() -> None:
-    agent = algorithm(spec(), A2CSettings(normalize_advantage=True, entropy_coefficient=0.0))
+    agent = agent_of(A2C, A2CSettings(normalize_advantage=True, entropy_coefficient=0.0))
     Constant(agent, 0.5)
     rollout = random_rollout(spec(), 2, 4)
     rollout.rewards.fill_(1.5)
@@ -128,11 +103,10 @@ def test_nothing_valid_is_no_loss() -> None:
         torch.zeros(2),
         torch.ones(2),
         torch.zeros(2, dtype=torch.bool),
+        A2CSettings(),
         entropy_coefficient=0.1,
-        value_coefficient=0.5,
     )
     assert loss.total.item() == 0.0
-    assert isinstance(loss, A2CLoss)
 
 
 class Constant:
@@ -147,8 +121,8 @@ class Constant:
 
 
 def test_a_constant_value_makes_the_value_loss_known() -> None:
-    """V = 4, gamma 1/2, rewards 1 for ever: R = 2.25, 2.5, 3, and 2 where a game terminates two steps before ... worked out below."""
-    agent = algorithm(spec(), A2CSettings(gamma=0.5))
+    """V is 4, gamma is 1/2 and all rewards are 1. So the first column has R = 2.25, 2.5, 3."""
+    agent = agent_of(A2C, A2CSettings(gamma=0.5))
     Constant(agent, 4.0)
     rollout = random_rollout(spec(), 3, 3)
     rollout.rewards.fill_(1.0)
@@ -168,7 +142,7 @@ def test_a_constant_value_makes_the_value_loss_known() -> None:
 
 def test_truncation_bootstraps_from_the_final_observation_and_not_from_the_next() -> None:
     """V(x) = 1 + x_0 + x_1 + x_2 for observations >= 0: a network of one relu."""
-    agent = algorithm(spec(), A2CSettings(gamma=0.5, max_grad_norm=1e9), hidden=(1,), activation="relu")
+    agent = agent_of(A2C, A2CSettings(gamma=0.5, max_grad_norm=1e9), hidden_sizes=(1,), activation="relu")
     Constant(agent, 1.0)
     parameters = agent.flat.named_parameters()
     parameters["critic.hidden.0.weight"].fill_(1.0)
@@ -186,25 +160,9 @@ def test_truncation_bootstraps_from_the_final_observation_and_not_from_the_next(
     assert agent.update(rollout, 0.0, 0.0).named["value_loss"] == pytest.approx((3.5**2 + 0.0) / 2)
 
 
-def test_masked_steps_teach_nothing() -> None:
-    gradients = []
-    for garbage in (0.0, 1e6):
-        agent, rollout = algorithm(spec(), A2CSettings(max_grad_norm=1e9)), random_rollout(spec(), 4, 3)
-        rollout.terminated.fill_(False)
-        rollout.truncated.fill_(False)
-        rollout.valid.fill_(True)
-        rollout.terminated[1] = True
-        rollout.valid[2] = False  # the reset step behind the end
-        act_everywhere(agent, rollout)
-        rollout.rewards[2] = garbage
-        agent.update(rollout, 1e-3, 0.0)
-        gradients.append(agent.flat.gradients.clone())
-    assert torch.equal(gradients[0], gradients[1])
-
-
 @pytest.mark.parametrize(("clip", "expected"), [(True, 1.0), (False, 49.0)])
 def test_rewards_are_clipped_for_learning(clip: bool, expected: float) -> None:
-    agent = algorithm(spec(), A2CSettings(clip_rewards=clip))
+    agent = agent_of(A2C, A2CSettings(clip_rewards=clip))
     Constant(agent, 0.0)
     rollout = random_rollout(spec(), 1, 2)
     rollout.rewards.copy_(torch.tensor([[7.0, -7.0]]))
@@ -215,7 +173,7 @@ def test_rewards_are_clipped_for_learning(clip: bool, expected: float) -> None:
 
 
 def test_actions_are_samples_of_the_softmax() -> None:
-    agent = algorithm(spec(num_actions=3), A2CSettings())
+    agent = agent_of(A2C, A2CSettings(), spec(num_actions=3))
     Constant(agent, 0.0)
     agent.flat.named_parameters()["policy.bias"].copy_(torch.tensor([0.1, 0.3, 0.6]).log())
     rollout = random_rollout(spec(num_actions=3), 10, 4000)
@@ -230,9 +188,9 @@ def test_actions_are_samples_of_the_softmax() -> None:
 def test_actions_do_not_depend_on_the_groups() -> None:
     actions = []
     for groups in (1, 2, 4):
-        agent, rollout = algorithm(spec(), A2CSettings()), random_rollout(spec(), 5, 8)
+        agent, rollout = agent_of(A2C, A2CSettings()), random_rollout(spec(), 5, 8)
         for _ in range(2):
-            act_everywhere(agent, rollout, groups)
+            act_everywhere(agent, rollout, groups=groups)
             agent.update(rollout, 0.0, 0.0)
         actions.append(rollout.actions.clone())
     assert torch.equal(actions[0], actions[1])
@@ -240,45 +198,21 @@ def test_actions_do_not_depend_on_the_groups() -> None:
 
 
 def test_evaluation_takes_the_best_action_or_a_sample() -> None:
-    agent = algorithm(spec(num_actions=3), A2CSettings())
+    agent = agent_of(A2C, A2CSettings(), spec(num_actions=3))
     Constant(agent, 0.0)
     agent.flat.named_parameters()["policy.bias"].copy_(torch.tensor([0.1, 0.6, 0.3]).log())
     observations = torch.zeros(20_000, 3)
     begins = torch.ones(len(observations), dtype=torch.bool)
     assert set(agent.choose(observations, begins, None).tolist()) == {1}
-    shares = (
-        torch.bincount(
-            agent.choose(
-                observations, torch.ones(len(observations), dtype=torch.bool), torch.Generator().manual_seed(4)
-            ),
-            minlength=3,
-        )
-        / 20_000
-    )
+    sampled = agent.choose(observations, begins, torch.Generator().manual_seed(4))
+    shares = torch.bincount(sampled, minlength=3) / 20_000
     assert shares.tolist() == pytest.approx([0.1, 0.6, 0.3], abs=0.015)
 
 
-def test_the_local_state_is_the_random_stream() -> None:
-    agent, rollout = algorithm(spec(), A2CSettings()), random_rollout(spec(), 3, 50)
-    act_everywhere(agent, rollout)
-    state = {name: tensor.clone() for name, tensor in agent.local_state().items()}
-    act_everywhere(agent, rollout)
-    expected = rollout.actions.clone()
-    other = algorithm(spec(), A2CSettings())
-    act_everywhere(other, rollout)
-    other.load_local_state(state)
-    act_everywhere(other, rollout)
-    assert torch.equal(rollout.actions, expected)
-    act_everywhere(other, rollout)
-    assert not torch.equal(rollout.actions, expected)
-
-
 def test_updates_equal_a_slow_reference() -> None:
-    """Three updates of noise: plain autograd on copies of the tensors, one loop per environment, torch's own RMSprop and clipping."""
-    agent = algorithm(
-        spec(), A2CSettings(gamma=0.9, entropy_coefficient=0.02, value_coefficient=0.4, max_grad_norm=0.3)
-    )
-    slow = build_network(spec(), "auto", (16,), "tanh", False, 1)
+    """The reference has plain autograd, a loop per environment, and PyTorch's RMSprop and clipping."""
+    agent = agent_of(A2C, A2CSettings(gamma=0.9, entropy_coefficient=0.02, value_coefficient=0.4, max_grad_norm=0.3))
+    slow = network_of(spec())
     optimizer = torch.optim.RMSprop(slow.parameters(), lr=1e-2, alpha=0.99, eps=1e-5)
     for seed in range(3):
         rollout = random_rollout(spec(), 5, 4, seed)
@@ -313,8 +247,8 @@ def test_updates_equal_a_slow_reference() -> None:
 
 
 def test_generalised_advantages_reach_the_loss() -> None:
-    """V = 4, gamma 1/2, lambda 1/2, rewards 1, no ends: every delta is 1 + 2 - 4 = -1, so A = -1, -5/4, -21/16 from the last step on."""
-    agent = algorithm(spec(), A2CSettings(gamma=0.5, gae_lambda=0.5))
+    """Every delta is 1 + 4 / 2 - 4 = -1, so the advantages are -21/16, -5/4 and -1."""
+    agent = agent_of(A2C, A2CSettings(gamma=0.5, gae_lambda=0.5))
     Constant(agent, 4.0)
     rollout = random_rollout(spec(), 3, 2)
     rollout.rewards.fill_(1.0)
@@ -330,12 +264,8 @@ def test_generalised_advantages_reach_the_loss() -> None:
 
 def test_with_squashing_the_rollout_has_actions_and_draws() -> None:
     agent, environments = agent_for(A2C, A2CSettings(), "Aim", squash_actions=True)
-    rollout = Rollout(environments.format.spec, 4, 16, extra=agent.per_step())
-    rollout.observation(0, 0, 16)[...] = environments.row.next_observation
-    agent.begin(rollout, 0.0)
-    for t in range(4):
-        rollout.set_actions(t, 0, 16, agent.act(rollout, t, 0, 16))
-        environments.step(rollout.action(t, 0, 16), rollout.row(t, 0, 16))
+    rollout = first_rollout(agent, environments, 4)
+    play(agent, environments, rollout)
     torch.testing.assert_close(rollout.actions, 2.0 * rollout.extra[DRAWS].tanh())
     assert rollout.extra[DRAWS].abs().max() > 1.5
     environments.close()

@@ -6,22 +6,27 @@ import numpy as np
 import pytest
 import torch
 
-from tests.rl.rollouts import assert_views
+from tests.rl.rollouts import (
+    first_rollout,
+    network_of,
+    optimizer_of,
+    play,
+    train,
+)
 from tests.simulators.pools import started
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.rl.learning.algorithm import Algorithm, learn_from
+from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import build_network
 from zpala.rl.registry import ALGORITHMS, build_algorithm
-from zpala.rl.rollout import Rollout
 from zpala.simulators.pool import Pool
 
 NAMES = sorted(ALGORITHMS)
+LR = 3e-3
 
-# Q-learning explores for ever unless told otherwise, and a replay that is larger than a test's few steps teaches nothing.
+# Q-learning explores for ever unless told otherwise, and a replay that is larger than a test's few steps teaches
+# nothing.
 OVERRIDES: dict[str, dict[str, object]] = {
     "nstep_q": {"algorithm.final_epsilons": [0.01], "algorithm.target_update_steps": 10},
     "dqn": {
@@ -52,53 +57,23 @@ def environments_for(name: str, game: str, count: int) -> Pool:
 def build(name: str, environments: Pool, normalize: bool = False, /, **overrides: object) -> Algorithm:
     values: dict[str, object] = {"algorithm.name": name, **OVERRIDES.get(name, {}), **overrides}
     config: Config = load_config(None, values, {})
-    network = build_network(
-        environments.format.spec,
-        "auto",
-        (32,),
-        "tanh",
-        False,
-        1,
-        heads=ALGORITHMS[name].HEADS,
-        normalize_observations=normalize,
-    )
+    heads = ALGORITHMS[name].HEADS
+    network = network_of(environments.format.spec, heads, hidden_sizes=(32,), normalize_observations=normalize)
     flat = FlatParameters(network)
-    optimizer = build_optimizer(OptimizerSettings(name="adam"), flat.numel)
-    return build_algorithm(config.algorithm, network, flat, optimizer, seed=5)
-
-
-def learn(agent: Algorithm, environments: Pool, updates: int, steps: int = 8, lr: float = 3e-3) -> list[float]:
-    """Returns of the games of so many updates."""
-    count = environments.num_envs
-    rollout = Rollout(environments.format.spec, steps, count, extra=agent.per_step())
-    rollout.observation(0, 0, count)[...] = environments.row.next_observation
-    returns = []
-    for update in range(updates):
-        agent.begin(rollout, update / updates)
-        for t in range(steps):
-            for start, stop in ((0, count // 2), (count // 2, count)):
-                rollout.set_actions(t, start, stop, agent.act(rollout, t, start, stop))
-            returns += [
-                game.return_ for game in environments.step(rollout.action(t, 0, count), rollout.row(t, 0, count))
-            ]
-        assert learn_from(agent, rollout, lr, update / updates).finite
-        assert_views(agent.network, agent.flat)
-        rollout.carry()
-    return returns
+    return build_algorithm(config.algorithm, network, flat, optimizer_of(flat, "adam"), seed=5)
 
 
 def test_the_help_names_all_algorithms() -> None:
     assert f"{', '.join(ALGORITHMS)}, or your own" in str(AlgorithmSettings.model_fields["name"].description)
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.slow) if name == "sac" else name for name in NAMES]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NAMES)
 def test_a_guessing_game_is_solved_in_seconds(name: str) -> None:
     """Random play gets 8/3 of 8 points."""
     environments = environments_for(name, GUESS, 8)
     agent = build(name, environments, **{"algorithm.gamma": 0.5})
-    returns = learn(agent, environments, 150)
+    returns = train(agent, environments, 150, LR)
     assert np.mean(returns[:16]) < 4.5
     assert np.mean(returns[-64:]) > 7.5
     observations = torch.eye(3)
@@ -112,7 +87,7 @@ def test_the_weight_of_the_entropy_follows_the_progress(name: str) -> None:
     def learnt(weight: object, updates: int) -> torch.Tensor:
         environments = environments_for(name, GUESS, 4)
         agent = build(name, environments, **{"algorithm.entropy_coefficient": weight})
-        learn(agent, environments, updates)
+        train(agent, environments, updates, LR)
         return agent.flat.parameters
 
     assert torch.equal(learnt([0.0, 0.8], 1), learnt(0.0, 1))
@@ -123,12 +98,8 @@ def test_the_weight_of_the_entropy_follows_the_progress(name: str) -> None:
 def test_a_loss_that_is_not_finite_is_reported_and_not_applied(name: str) -> None:
     environments = environments_for(name, GUESS, 4)
     agent = build(name, environments)
-    rollout = Rollout(environments.format.spec, 4, 4, extra=agent.per_step())
-    rollout.observation(0, 0, 4)[...] = environments.row.next_observation
-    agent.begin(rollout, 0.0)
-    for t in range(4):
-        rollout.set_actions(t, 0, 4, agent.act(rollout, t, 0, 4))
-        environments.step(rollout.action(t, 0, 4), rollout.row(t, 0, 4))
+    rollout = first_rollout(agent, environments, 4)
+    play(agent, environments, rollout)
     rollout.rewards[2, 1] = float("nan")
     before = agent.flat.parameters.clone()
     assert not agent.update(rollout, 1e-3, 0.0).finite
@@ -138,17 +109,13 @@ def test_a_loss_that_is_not_finite_is_reported_and_not_applied(name: str) -> Non
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in ("dqn", "sac")])
 def test_a_rollout_of_reset_steps_alone_changes_nothing(name: str) -> None:
-    """Though the optimiser's momentum would move on with a gradient of 0. (dqn and sac learn from their replay whatever has come.)"""
+    """With a gradient of 0, momentum would still move parameters. DQN and SAC learn from their replay buffer anyway."""
     environments = environments_for(name, VECTOR, 4)
     agent = build(name, environments)
-    rollout = Rollout(environments.format.spec, 9, 4, extra=agent.per_step())
-    rollout.observation(0, 0, 4)[...] = environments.row.next_observation
+    rollout = first_rollout(agent, environments, 9)
     found = []
     for valid in (True, False):
-        agent.begin(rollout, 0.0)
-        for t in range(9):
-            rollout.set_actions(t, 0, 4, agent.act(rollout, t, 0, 4))
-            environments.step(rollout.action(t, 0, 4), rollout.row(t, 0, 4))
+        play(agent, environments, rollout)
         rollout.valid.logical_and_(torch.tensor(valid))
         before = agent.flat.parameters.clone()
         statistics = agent.update(rollout, 1e-2, 0.0)
@@ -165,18 +132,14 @@ def test_a_rollout_of_reset_steps_alone_changes_nothing(name: str) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_reset_steps_teach_nothing(name: str) -> None:
-    """A vector environment that resets in a step of its own: whatever stands in those steps, the parameters become the same."""
+    """The vector environment resets in a step of its own, whose reward must not matter."""
     parameters = []
     for garbage in (0.0, 1e6):
         environments = environments_for(name, VECTOR, 4)
         agent = build(name, environments)
-        rollout = Rollout(environments.format.spec, 9, 4, extra=agent.per_step())
-        rollout.observation(0, 0, 4)[...] = environments.row.next_observation
+        rollout = first_rollout(agent, environments, 9)
         for _ in range(2):
-            agent.begin(rollout, 0.0)
-            for t in range(9):
-                rollout.set_actions(t, 0, 4, agent.act(rollout, t, 0, 4))
-                environments.step(rollout.action(t, 0, 4), rollout.row(t, 0, 4))
+            play(agent, environments, rollout)
             assert (~rollout.valid).sum() >= 8
             rollout.rewards[~rollout.valid] = garbage
             assert agent.update(rollout, 1e-2, 0.0).finite
@@ -187,10 +150,11 @@ def test_reset_steps_teach_nothing(name: str) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_resumed_algorithm_continues_exactly(name: str) -> None:
-    """With running statistics of observations, and a replay buffer in the checkpoint."""
+    """With running statistics of observations, a target network, and a replay buffer in the checkpoint."""
+    early_target = {"algorithm.target_update_steps": 2} if name in ("nstep_q", "dqn") else {}
     environments = environments_for(name, GUESS, 4)
-    first, second = (build(name, environments, True) for _ in range(2))
-    learn(first, environments, 3)
+    first, second = (build(name, environments, True, **early_target) for _ in range(2))
+    train(first, environments, 3, LR)
     first.restarted()
     second.flat.parameters.copy_(first.flat.parameters)
     second.optimizer.steps = first.optimizer.steps
@@ -199,7 +163,7 @@ def test_a_resumed_algorithm_continues_exactly(name: str) -> None:
     second.load_local_state({state: tensor.clone() for state, tensor in first.local_state().items()})
     second.load_replay_state({state: tensor.clone() for state, tensor in first.replay_state().items()})
     for agent in (first, second):
-        learn(agent, environments_for(name, GUESS, 4), 3)
+        train(agent, environments_for(name, GUESS, 4), 3, LR)
     assert torch.equal(first.flat.parameters, second.flat.parameters)
 
 

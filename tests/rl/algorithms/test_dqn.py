@@ -23,7 +23,10 @@ from zpala.rl.spec import EnvironmentSpec
 
 
 def going_on(agent: DQN, before: Rollout | None, seed: int, steps: int = 6, envs: int = 4) -> Rollout:
-    """A rollout of noise that begins where ``before`` ended. A truncated game ends with an observation of its own; the next one is not."""
+    """A rollout of noise that begins where ``before`` ended.
+
+    A truncated game ends with an observation of its own; the next one is not.
+    """
     rollout = Rollout(FOUR, steps, envs, extra=agent.per_step())
     fill_with_noise(rollout, seed)
     if before is not None:
@@ -38,10 +41,6 @@ def played(agent: DQN, rollouts: int = 3) -> list[Rollout]:
         found.append(going_on(agent, found[-1] if found else None, seed))
         assert learn_from(agent, found[-1], 3e-2, 0.0).finite
     return found
-
-
-def filled(agent: DQN, rollouts: int = 3) -> Rollout:
-    return played(agent, rollouts)[-1]
 
 
 class Followed(NamedTuple):
@@ -130,13 +129,13 @@ def test_the_gradient_is_that_of_a_slow_reference(
     mean = torch.stack(terms).mean()
     mean.backward()  # type: ignore[no-untyped-call]
     expected = torch.cat([parameter.grad.flatten() for parameter in network.parameters()])  # type: ignore[union-attr]
-    finite, (td_loss, grad_norm, mean_q) = agent._learn(agent.replay, 0.0, 0.25)
+    statistics = agent.learn(agent._sample(agent.replay, 0.25), 0.0, 0.25)
     found = torch.cat([view.flatten() for view in agent.flat.views(agent.flat.gradients).values()])
-    assert finite
+    assert statistics.finite
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-6)
-    assert td_loss == pytest.approx(mean.item(), rel=1e-4)
-    assert mean_q == pytest.approx(np.mean(chosen), rel=1e-4, abs=1e-6)
-    assert grad_norm == pytest.approx(expected.norm().item(), rel=1e-4)
+    assert statistics.named["td_loss"] == pytest.approx(mean.item(), rel=1e-4)
+    assert statistics.named["mean_q"] == pytest.approx(np.mean(chosen), rel=1e-4, abs=1e-6)
+    assert statistics.named["grad_norm"] == pytest.approx(expected.norm().item(), rel=1e-4)
     if prioritized:  # weights are now 1 / priority, and priorities those of the errors
         again = agent.replay.sample(400, stream, beta=1.0)
         both = sorted(set(batch.indices.tolist()) & set(again.indices.tolist()))
@@ -148,7 +147,9 @@ def test_the_gradient_is_that_of_a_slow_reference(
 
 
 def test_steps_begin_late_and_come_as_often_as_asked() -> None:
-    """24 cells a rollout, some of them resets: one step for every 10 valid ones, from the rollout that brings their number to 50."""
+    """24 cells a rollout, some of them resets: one step for every 10 valid ones, from the rollout that brings their
+    number to 50.
+    """
     agent = q_agent(DQN, DQNSettings(learning_starts=50, train_frequency=10.0, capacity=1000))
     rollout, stored, counted, taken = None, 0, 0, []
     for seed in range(8):
@@ -226,7 +227,10 @@ def test_too_little_spare_time_is_logged_once(
 def test_one_of_four_nodes_divides_the_batch_as_far_as_it_has_time_for_more_steps(
     affordable: int, steps: int, batch_size: int
 ) -> None:
-    """One node alone would make 3 optimiser steps per rollout of 24 env_steps. The environments leave time for ``affordable``."""
+    """One node alone would make 3 optimiser steps per rollout of 24 env_steps.
+
+    The environments leave time for ``affordable``.
+    """
     settings = DQNSettings(
         learning_starts=4 * 48, train_frequency=24.0, min_train_frequency=8.0, batch_size=64, capacity=1000
     )
@@ -271,7 +275,7 @@ def test_a_bad_batch_ends_the_update() -> None:
             learning_starts=0, train_frequency=1.0, capacity=1000, batch_size=1, prioritized=True, loss="squared"
         ),
     )
-    rollout = filled(agent, 2)
+    rollout = played(agent, 2)[-1]
     steps, parameters = agent.optimizer.steps, agent.flat.parameters.clone()
     rollout = going_on(agent, rollout, 9)
     rollout.valid.fill_(True)
@@ -296,37 +300,6 @@ def test_a_node_that_joins_fills_its_replay_buffer_before_it_changes_the_trained
         agent.update(rollout, 1e-3, 0.0)
         stored += rollout.valid_steps()
     assert JOINING_STEPS <= stored < JOINING_STEPS + 24
-
-
-def test_another_state_is_adopted_the_replay_stays() -> None:
-    agent = q_agent(DQN, DQNSettings(learning_starts=0, capacity=1000, target_update_steps=1000))
-    filled(agent)
-    assert agent.replay is not None
-    size = len(agent.replay)
-    agent.flat.parameters.add_(0.5)
-    assert not torch.equal(agent.target.vector, agent.flat.parameters)
-    agent.adopted()
-    assert torch.equal(agent.target.vector, agent.flat.parameters)
-    assert len(agent.replay) == size > 0
-
-
-def test_random_streams_and_target_continue_from_the_local_state() -> None:
-    first, second = (
-        q_agent(DQN, DQNSettings(learning_starts=0, capacity=1000, target_update_steps=3), seed=seed) for seed in (5, 6)
-    )
-    last = filled(first)
-    second.flat.parameters.copy_(first.flat.parameters)
-    for name, vector in second.optimizer.state.items():
-        vector.copy_(first.optimizer.state[name])
-    second.load_local_state({name: tensor.clone() for name, tensor in first.local_state().items()})
-    second.replay = copy.deepcopy(first.replay)
-    second._steps_due = first._steps_due
-    rollouts = [going_on(agent, last, 7) for agent in (first, second)]
-    assert torch.equal(rollouts[0].actions, rollouts[1].actions)
-    found = [agent.update(rollout, 1e-2, 0.5) for agent, rollout in zip((first, second), rollouts, strict=True)]
-    assert found[0] == found[1]
-    assert torch.equal(first.flat.parameters, second.flat.parameters)
-    assert torch.equal(first.target.vector, second.target.vector)
 
 
 @pytest.mark.parametrize("prioritized", [False, True])

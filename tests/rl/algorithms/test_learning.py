@@ -9,17 +9,16 @@ import pytest
 import torch
 
 from tests.rl.marks import agent_for
-from tests.rl.q_agents import q_agent, small_network
-from tests.rl.rollouts import assert_views, spec
+from tests.rl.rollouts import (
+    agent_of,
+    spec,
+    train,
+)
 from tests.simulators.pools import started
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
-from zpala.rl.learning.algorithm import learn_from
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.learning.policy_gradient import PolicyGradient
-from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout
 
 pytestmark = pytest.mark.slow
@@ -30,27 +29,10 @@ KINDS: list[tuple[type[PolicyGradient], Any]] = [
 ]
 
 
-def learn(agent: PolicyGradient, environments: Any, updates: int, lr: float = 5e-3) -> list[float]:
-    rollout = Rollout(environments.format.spec, 8, 16, extra=agent.per_step())
-    rollout.observation(0, 0, 16)[...] = environments.row.next_observation
-    returns: list[float] = []
-    for update in range(updates):
-        agent.begin(rollout, update / updates)
-        for t in range(8):
-            for start, stop in ((0, 8), (8, 16)):
-                rollout.set_actions(t, start, stop, agent.act(rollout, t, start, stop))
-            returns += [game.return_ for game in environments.step(rollout.action(t, 0, 16), rollout.row(t, 0, 16))]
-        assert learn_from(agent, rollout, lr, update / updates).finite
-        assert_views(agent.network, agent.flat)
-        rollout.carry()
-    environments.close()
-    return returns
-
-
 @pytest.mark.parametrize(("kind", "settings"), KINDS)
 def test_several_choices(kind: type[PolicyGradient], settings: Any) -> None:
     agent, environments = agent_for(kind, settings, "Two")
-    returns = learn(agent, environments, 150)
+    returns = train(agent, environments, 150, lr=5e-3)
     assert np.mean(returns[:16]) < 4.5
     assert np.mean(returns[-64:]) > 7.3
     chosen = agent.choose(torch.eye(3), torch.ones(3, dtype=torch.bool), None)
@@ -63,7 +45,7 @@ def test_continuous_actions(kind: type[PolicyGradient], settings: Any, squash: b
     agent, environments = agent_for(
         kind, settings.model_copy(update={"entropy_coefficient": 0.0}), "Aim", squash_actions=squash
     )
-    returns = learn(agent, environments, 250, lr=1e-2)
+    returns = train(agent, environments, 250, lr=1e-2)
     assert np.mean(returns[:16]) < 2.7
     assert np.mean(returns[-64:]) > 5.0
     chosen = agent.choose(torch.eye(3), torch.ones(3, dtype=torch.bool), None)
@@ -75,7 +57,7 @@ def test_observations_of_several_parts() -> None:
         PPO, KINDS[1][1].model_copy(update={"epochs": 8}), "Parts", normalize_observations=True
     )
     assert agent.network.describe() == "normalized nips_cnn+mlp 1-16-32-288-256 relu, 260-32 tanh, policy 3+2, value 1"
-    returns = learn(agent, environments, 50, lr=1e-3)
+    returns = train(agent, environments, 50, lr=1e-3)
     assert np.mean(returns[:16]) < 5.0
     assert np.mean(returns[-64:]) > 7.0
 
@@ -83,29 +65,13 @@ def test_observations_of_several_parts() -> None:
 def test_a_memory_learns_what_a_perceptron_cannot() -> None:
     """The mark is shown once, and asked for two steps later."""
 
-    def score(core: str) -> float:
+    def score(lstm_size: int) -> float:
         environments = started("tests.rl.scripted:RecallEnv", 16, seeds=list(range(16)))
-        network = build_network(
-            environments.format.spec, "mlp", (16,), "tanh", False, 1, core="lstm" if core == "lstm" else "none", core_size=16
-        )  # fmt: skip
-        flat = FlatParameters(network)
-        optimizer = build_optimizer(OptimizerSettings(name="adam"), flat.numel)
-        agent = A2C(network, flat, optimizer, A2CSettings(gamma=0.9), seed=1)
-        rollout = Rollout(environments.format.spec, 6, 16, extra=agent.per_step())
-        rollout.observation(0, 0, 16)[...] = environments.row.next_observation
-        returns: list[float] = []
-        for _ in range(400):
-            agent.begin(rollout, 0.0)
-            for t in range(6):
-                rollout.set_actions(t, 0, 16, agent.act(rollout, t, 0, 16))
-                returns += [game.return_ for game in environments.step(rollout.action(t, 0, 16), rollout.row(t, 0, 16))]
-            agent.update(rollout, 1e-2, 0.0)
-            rollout.carry()
-        environments.close()
-        return float(np.mean(returns[-300:]))
+        agent = agent_of(A2C, A2CSettings(gamma=0.9), environments.format.spec, "adam", lstm_size=lstm_size)
+        return float(np.mean(train(agent, environments, 400, lr=1e-2, steps=6)[-300:]))
 
-    assert score("lstm") > 0.95
-    assert score("none") < 0.65
+    assert score(16) > 0.95
+    assert score(0) < 0.65
 
 
 class _Chain:
@@ -135,7 +101,7 @@ def test_one_step_learning_finds_the_values_of_a_known_game(double: bool) -> Non
         gamma=_Chain.GAMMA, double=double, loss="squared", max_grad_norm=1e9, target_update_steps=5
     )
     given = spec((4,), num_actions=2)
-    agent = q_agent(NStepQ, constants, small_network(given), optimizer="adam")
+    agent = agent_of(NStepQ, constants, given, "adam", seed=3)
     rollout = Rollout(given, 1, 16, extra=agent.per_step())
     rollout.truncated.fill_(False)
     rollout.valid.fill_(True)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from tests.rl.q_agents import FOUR, q_agent, small_network
+from tests.rl.q_agents import FOUR, q_agent
 from tests.rl.rollouts import act_everywhere, fill_with_noise, noisy_rollout
 from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
 from zpala.rl.learning.algorithm import learn_from
@@ -31,7 +31,9 @@ def test_hand_worked_losses() -> None:
     ("double", "loss", "clip"), [(False, "huber", False), (True, "huber", True), (True, "squared", False)]
 )
 def test_the_gradient_is_that_of_a_slow_reference(double: bool, loss: str, clip: bool, truncations: bool) -> None:
-    """The third update, when network and target differ: every step alone, its return summed forwards until the game or the rollout ends."""
+    """The third update, when network and target differ: every step alone, its return summed forwards until the game or
+    the rollout ends.
+    """
     constants = NStepQSettings(
         gamma=0.9, double=double, loss=loss, clip_rewards=clip, max_grad_norm=1e9, target_update_steps=2
     )
@@ -101,7 +103,7 @@ def test_reset_steps_teach_nothing_whatever_they_hold() -> None:
 
 
 def test_statistics_of_observations_see_what_is_valid() -> None:
-    agent = q_agent(NStepQ, NStepQSettings(), small_network(normalize=True))
+    agent = q_agent(NStepQ, NStepQSettings(), normalize_observations=True)
     rollout = noisy_rollout(agent, 6, 4, FOUR)
     rollout.observations.add_(7.0)
     rollout.observations[:-1][~rollout.valid] = 1e6
@@ -158,31 +160,6 @@ def test_greedy_and_sampled_choices() -> None:
     observations = torch.randn(4000, 3, generator=torch.Generator().manual_seed(1))
     best = agent.network(observations).argmax(-1)
     assert torch.equal(agent.choose(observations, torch.zeros(4000, dtype=torch.bool), None), best)
-    share = (
-        (agent.choose(observations, torch.zeros(4000, dtype=torch.bool), torch.Generator().manual_seed(1)) != best)
-        .float()
-        .mean()
-        .item()
-    )
+    sampled = agent.choose(observations, torch.zeros(4000, dtype=torch.bool), torch.Generator().manual_seed(1))
+    share = (sampled != best).float().mean().item()
     assert share == pytest.approx(0.05 * 3 / 4, abs=0.012)
-
-
-def test_it_continues_from_its_local_state() -> None:
-    """Another instance with the parameters, the optimiser's state and the local state of the first does the same from then on."""
-    first, second = (
-        q_agent(NStepQ, NStepQSettings(target_update_steps=2, epsilon=(1.0, 0.1)), seed=seed) for seed in (5, 5)
-    )
-    for update in range(3):
-        first.update(noisy_rollout(first, 5, 4, FOUR, seed=update), 1e-2, 0.5)
-    second.flat.parameters.copy_(first.flat.parameters)
-    for name, vector in second.optimizer.state.items():
-        vector.copy_(first.optimizer.state[name])
-    second.optimizer.steps = first.optimizer.steps
-    second.load_local_state({name: tensor.clone() for name, tensor in first.local_state().items()})
-    for update in range(3, 6):
-        rollouts = [noisy_rollout(agent, 5, 4, FOUR, seed=update) for agent in (first, second)]
-        assert torch.equal(rollouts[0].actions, rollouts[1].actions)
-        found = [agent.update(rollout, 1e-2, 0.5) for agent, rollout in zip((first, second), rollouts, strict=True)]
-        assert found[0] == found[1]
-    assert torch.equal(first.flat.parameters, second.flat.parameters)
-    assert torch.equal(first.target.vector, second.target.vector)

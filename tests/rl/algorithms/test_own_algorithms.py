@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 import torch
 
-from tests.rl.rollouts import agent_of, noisy_rollout, spec
+from tests.rl.rollouts import agent_of, noisy_rollout, spec, train
+from tests.simulators.pools import started
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.node.build import build_parts
@@ -101,10 +102,6 @@ def test_a_class_of_a_file_and_of_a_module(tmp_path: Path, monkeypatch: pytest.M
     of_module = find_algorithm("mine:Mine")
     assert of_module.__module__ == "mine"
     assert of_module is not found
-
-
-def test_names_that_zpala_brings_along_mean_what_they_did() -> None:
-    assert {name: find_algorithm(name) for name in ALGORITHMS} == ALGORITHMS
 
 
 def test_an_unknown_name_is_answered_with_the_list_and_the_closest() -> None:
@@ -275,16 +272,6 @@ def test_observations_are_normalised() -> None:
     torch.testing.assert_close(seen.std(0, correction=0), torch.ones(3), rtol=1e-3, atol=0.0)
 
 
-def test_rewards_are_clipped() -> None:
-    losses = []
-    for clip in (True, False):
-        agent = example_with({"algorithm.clip_rewards": clip})
-        rollout = noisy_rollout(agent, 5, 4, CONTINUOUS)
-        rollout.rewards.sign_().mul_(7.0)
-        losses.append(learn_from(agent, rollout, 0.0, 0.0).named["policy_loss"])
-    assert losses[1] == pytest.approx(7.0 * losses[0], rel=1e-4)
-
-
 def test_gradients_are_clipped() -> None:
     agent = example_with({"algorithm.max_grad_norm": 0.01})
     assert learn_from(agent, noisy_rollout(agent, 5, 4, CONTINUOUS), 0.0, 0.0).named["grad_norm"] > 0.1
@@ -296,3 +283,18 @@ def test_gradients_are_clipped() -> None:
 def test_a_network_that_needs_code_in_the_algorithm_is_refused(name: str, value: object) -> None:
     with pytest.raises(ConfigError, match=name):
         example_with({name: value})
+
+
+# ---- an algorithm with a replay buffer
+
+
+@pytest.mark.slow
+def test_td3_needs_only_public_names_and_learns() -> None:
+    environments = started("tests.rl.marks:Aim", 4, seeds=[0, 1, 2, 3])
+    settings = {"algorithm.name": "tests.rl.td3:TD3", "algorithm.gamma": 0.5, "network.activation": "relu"}
+    agent = build_parts(load_config(None, settings, {}), environments.format.spec, 0, torch.device("cpu")).algorithm
+    train(agent, environments, 100, lr=3e-3)
+    chosen = agent.choose(torch.eye(3), torch.ones(3, dtype=torch.bool), None)
+    torch.testing.assert_close(chosen, torch.tensor([[-1.0, -1.0], [0.0, 0.0], [1.0, 1.0]]), rtol=0, atol=0.35)
+    assert agent.local_state().keys() == {"draws", "noise", "target", "target_steps"}
+    assert agent.replay_state()

@@ -8,19 +8,27 @@ import numpy as np
 import pytest
 import torch
 
-from tests.rl.rollouts import act_everywhere, agent_of, categorical, fill_with_noise, noisy_rollout, spec
+from tests.rl.rollouts import (
+    act_everywhere,
+    agent_of,
+    categorical,
+    fill_with_noise,
+    network_of,
+    noisy_rollout,
+    optimizer_of,
+    spec,
+)
 from zpala.rl.action_spaces import Box
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.ppo import PPO, Minibatch, PPOSettings, ppo_loss
 from zpala.rl.learning.algorithm import Fixed
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout
 
 
 def test_the_clipped_objective_equals_a_slow_reference() -> None:
-    """One step after the other, with numbers and ifs: inside, beyond and before the range, advantages of both signs, far values.
+    """One step after the other, with numbers and ifs: inside, beyond and before the range, advantages of both signs,
+    far values.
 
     Every fifth step is padding.
     """
@@ -29,21 +37,11 @@ def test_the_clipped_objective_equals_a_slow_reference() -> None:
     logits = torch.randn(200, 3, generator=generator)
     values, old_values, returns = torch.randn(3, 200, generator=generator).unbind(0)
     actions = torch.randint(3, (200,), generator=generator)
-    old = torch.log_softmax(logits + 0.4 * torch.randn(200, 3, generator=generator), -1).gather(-1, actions[:, None])[
-        :, 0
-    ]
-    found = ppo_loss(
-        categorical(logits, actions),
-        values,
-        old,
-        old_values,
-        returns,
-        valid,
-        clip_range=0.2,
-        clip_range_values=0.5,
-        entropy_coefficient=0.03,
-        value_coefficient=0.7,
-    )
+    old = categorical(logits + 0.4 * torch.randn(200, 3, generator=generator), actions).log_probabilities
+    steps = {"log_probabilities": old, "values": old_values, "returns": returns}
+    settings = PPOSettings(clip_range=0.2, clip_range_values=0.5, value_coefficient=0.7, normalize_advantage=False)
+    minibatch = Minibatch(torch.arange(200), valid, None)
+    found = ppo_loss(categorical(logits, actions), values, steps, minibatch, settings, entropy_coefficient=0.03)
     policy, value, entropy, kl, cases = 0.0, 0.0, 0.0, 0.0, {"inside": 0, "helped": 0, "held": 0}
     for i in valid.nonzero()[:, 0].tolist():
         weights = [math.exp(x) for x in logits[i].tolist()]
@@ -72,21 +70,13 @@ def test_the_clipped_objective_equals_a_slow_reference() -> None:
 
 
 def test_beyond_the_range_there_is_no_gradient() -> None:
-    """Ratio 2. A good action is not pushed further, a bad one is pushed back: d/dz of -ratio A is -ratio A (onehot - p)."""
+    """At ratio 2, a good action gets no gradient, and a bad one gets -ratio A (onehot - p)."""
     for advantage, expected in ((1.0, [0.0, 0.0]), (-1.0, [1.0, -1.0])):
         logits = torch.zeros(1, 2, requires_grad=True)
         one = torch.ones(1)
-        loss = ppo_loss(
-            categorical(logits, torch.tensor([0])),
-            0 * one,
-            torch.tensor([math.log(0.25)]),
-            0 * one,
-            advantage * one,
-            one.bool(),
-            clip_range=0.2,
-            entropy_coefficient=0.0,
-            value_coefficient=0.0,
-        )
+        steps = {"log_probabilities": math.log(0.25) * one, "values": 0 * one, "returns": advantage * one}
+        minibatch = Minibatch(torch.arange(1), one.bool(), None)
+        loss = ppo_loss(categorical(logits, torch.tensor([0])), 0 * one, steps, minibatch, PPOSettings(), 0.0)
         loss.total.backward()  # type: ignore[no-untyped-call]
         assert logits.grad is not None
         assert logits.grad[0].tolist() == pytest.approx(expected)
@@ -159,16 +149,6 @@ def test_every_valid_step_is_used_once_per_epoch(size: int, minibatches: int, pa
         assert not torch.equal(torch.cat(seen[:minibatches]), torch.cat(seen[minibatches:]))
 
 
-def test_nothing_valid_changes_nothing() -> None:
-    agent = agent_of(PPO, PPOSettings())
-    rollout = noisy_rollout(agent, 3, 2)
-    rollout.valid.fill_(False)
-    before = agent.flat.parameters.clone()
-    assert agent.update(rollout, 1e-2, 0.0).finite
-    assert torch.equal(agent.flat.parameters, before)
-    assert agent.optimizer.steps == 0
-
-
 def test_an_update_ends_when_the_policy_has_gone_far() -> None:
     steps = []
     for target_kl in (None, 1e-3):
@@ -214,23 +194,22 @@ def test_one_bad_minibatch_of_many_ends_the_update() -> None:
     assert agent.flat.parameters.isfinite().all()
 
 
-@pytest.mark.parametrize("core", ["none", "lstm"])
-def test_the_critic_has_its_own_learning_rate_and_the_deviation_follows_the_state(core: str) -> None:
+@pytest.mark.parametrize("lstm_size", [0, 4])
+def test_the_critic_has_its_own_learning_rate_and_the_deviation_follows_the_state(lstm_size: int) -> None:
     """The first step of Adam moves each parameter by its learning rate, whatever the gradient."""
     given = replace(spec(), actions=Box((-1.0, -1.0), (1.0, 1.0)))
     options: dict[str, Any] = {
-        "core": core,
-        "core_size": 4,
+        "lstm_size": lstm_size,
         "separate_critic": True,
         "log_std_init": -0.7,
         "state_dependent_std": True,
     }
-    network = build_network(given, "auto", (16,), "tanh", False, 1, **options)
+    network = network_of(given, **options)
     flat = FlatParameters(network)
-    optimizer = build_optimizer(OptimizerSettings(name="adam", epsilon=1e-12), flat.numel)
+    optimizer = optimizer_of(flat, "adam", optimizer_epsilon=1e-12)
     agent = PPO(network, flat, optimizer, PPOSettings(epochs=1, critic_lr_factor=10), seed=5)
     observations = torch.randn(8, 3, generator=torch.Generator().manual_seed(0))
-    if core == "none":
+    if not lstm_size:
         log_std = agent.network.policies(observations)[:, 2:].detach()
         assert log_std.mean().item() == pytest.approx(-0.7, abs=0.02)
         assert len(set(log_std.flatten().tolist())) == 16

@@ -9,12 +9,11 @@ import torch
 from torch import Tensor, nn
 from torch.distributions import Independent, Normal, TanhTransform, TransformedDistribution
 
-from tests.rl.rollouts import act_everywhere, fill_with_noise
+from tests.rl.rollouts import act_everywhere, fill_with_noise, network_of, optimizer_of
 from zpala.rl.action_spaces import Box
 from zpala.rl.algorithms.sac import SAC, DropoutMasks, SACSettings
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import TwinCritics, build_network
+from zpala.rl.models.networks import TwinCritics
 from zpala.rl.observations import ObservationPart
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
@@ -40,16 +39,12 @@ class Own(nn.Module):
 
 
 def agent_of(seed: int = 5, name: str = "mlp", *, droq: bool = False, optimizer: Any = "adam") -> SAC:
-    network = build_network(SPEC, name, (16, 12), "relu", False, 3, heads="twin_critics", critic_layer_norm=droq)
+    network = network_of(
+        SPEC, "twin_critics", seed=3, name=name, hidden_sizes=(16, 12), activation="relu", critic_layer_norm=droq
+    )
     flat = FlatParameters(network)
     settings = SETTINGS.model_copy(update=DROQ) if droq else SETTINGS
-    return SAC(
-        network,
-        flat,
-        build_optimizer(OptimizerSettings(name=optimizer), flat.numel, "cpu", flat.learning),
-        settings,
-        seed=seed,
-    )
+    return SAC(network, flat, optimizer_of(flat, optimizer), settings, seed=seed)
 
 
 def going_on(agent: SAC, before: Rollout | None, seed: int) -> Rollout:
@@ -155,8 +150,8 @@ def test_the_gradient_is_that_of_a_slow_reference(name: str, variant: str) -> No
         torch.stack([each.squeeze() for each in loss]).mean().backward()  # type: ignore[no-untyped-call]
         expected |= {name: each.grad for name, each in network.named_parameters() if name.startswith(prefixes)}
 
-    finite, numbers = agent._learn(agent.replay, 0.0, 0.0)
-    assert finite
+    statistics = agent.learn(agent._sample(agent.replay, 0.0), 0.0, 0.0)
+    assert statistics.finite
     found = agent.flat.views(agent.flat.gradients)
     assert found.keys() == expected.keys()
     for name, gradient in found.items():
@@ -165,7 +160,7 @@ def test_the_gradient_is_that_of_a_slow_reference(name: str, variant: str) -> No
             continue
         assert torch.allclose(gradient, expected[name], rtol=1e-3, atol=1e-5), name
         assert gradient.any(), name
-    named = dict(zip(SAC.NUMBERS, numbers, strict=False))
+    named = statistics.named
     assert named["critic_loss"] == pytest.approx(np.mean([each[0].item() for each in losses]), rel=1e-3)
     if variant == "droq, critics only":
         assert "actor_loss" not in named
@@ -183,7 +178,7 @@ def test_with_a_delay_policy_and_critics_move_as_with_an_optimiser_each(optimize
     kind = torch.optim.Adam if optimizer == "adam" else torch.optim.RMSprop
     reference = kind(expected.values(), lr=0.01, eps=1e-5)
     for step in range(8):
-        assert agent._learn(agent.replay, 0.01, 0.0)[0]
+        assert agent.learn(agent._sample(agent.replay, 0.0), 0.01, 0.0).finite
         for name, gradient in agent.flat.views(agent.flat.gradients).items():
             expected[name].grad = gradient.clone() if step in (0, 3, 6) or name.startswith("critics") else None
         reference.step()
@@ -260,7 +255,7 @@ def test_critics_see_images_and_actions(parts: bool) -> None:
     given = EnvironmentSpec(
         "test", (8 + 36 * 36,) if parts else (1, 36, 36), image, Box(LOW, HIGH), 1, False, "test", packed
     )
-    network = build_network(given, "auto", (16,), "relu", False, 3, heads="twin_critics")
+    network = network_of(given, "twin_critics", seed=3, activation="relu")
     observation = torch.zeros((3, *given.observation_shape), dtype=torch.uint8)
     observation[:2, ..., 8:] = 200
     values = network(observation, torch.tensor([[0.0, 0.0], [1.0, 0.0], [0.0, 0.0]]))

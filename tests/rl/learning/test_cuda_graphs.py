@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from tests.rl import rollouts
 from tests.rl.rollouts import assert_views, spec
 from tests.rl.tape import TapeRecorder
 from zpala.rl.action_spaces import Box
@@ -21,9 +22,6 @@ from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.algorithms.sac import SAC, SACSettings
 from zpala.rl.learning.algorithm import Algorithm, Executor, Fixed, learn_from
 from zpala.rl.learning.cuda_graphs import SHAPES_MAX, WARM_UP_RUNS, CudaRecorder, Graphs
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
-from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import build_network
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 
@@ -32,100 +30,45 @@ STEPS, ENVS, GROUPS, UPDATES = 4, 6, ((0, 3), (3, 6)), 10
 BOX = EnvironmentSpec("test", (3,), spec().observation_dtype, Box((-1.0, -2.0), (1.0, 2.0)), 1, False, "test")
 IMAGES = spec((4, 36, 36), "uint8", 3)
 A2C_FUNCTIONS = {"PolicyGradient._act", "PolicyGradient._values", "A2C._gradient"}
+PPO_FUNCTIONS = {"PolicyGradient._act", "PolicyGradient._values", "PPO._gae_returns", "PPO._gradient"}
+NSTEP_FUNCTIONS = {"QLearning._act", "NStepQ._bootstrap", "NStepQ._gradient"}
+NSTEP = NStepQSettings(target_update_steps=3)
+FALLING_CLIP = PPOSettings(epochs=3, minibatch_size=8, clip_range=(0.2, 0.0))
+REPLAY: dict[str, Any] = {"capacity": 600, "learning_starts": 30, "batch_size": 8}
 # Class and settings of an algorithm, environment, options of the network, and the functions that graphs record.
 Case = tuple[type[Algorithm], Any, EnvironmentSpec, dict[str, Any], set[str]]
 CASES: dict[str, Case] = {
     "a2c": (A2C, A2CSettings(gae_lambda=0.9), spec(), {}, A2C_FUNCTIONS),
-    "a2c images": (
-        A2C,
-        A2CSettings(clip_rewards=True),
-        IMAGES,
-        {"channels_last": True},
-        A2C_FUNCTIONS,
-    ),
-    "a2c normalized": (
-        A2C,
-        A2CSettings(),
-        spec(),
-        {"normalize_observations": True},
-        A2C_FUNCTIONS,
-    ),
+    "a2c images": (A2C, A2CSettings(clip_rewards=True), IMAGES, {"channels_last": True}, A2C_FUNCTIONS),
+    "a2c normalized": (A2C, A2CSettings(), spec(), {"normalize_observations": True}, A2C_FUNCTIONS),
     "a2c squashed": (A2C, A2CSettings(), BOX, {"squash_actions": True}, A2C_FUNCTIONS),
-    "a2c lstm": (
-        A2C,
-        A2CSettings(),
-        spec(),
-        {"core": "lstm", "core_size": 8},
-        A2C_FUNCTIONS,
-    ),
-    "ppo": (
-        PPO,
-        PPOSettings(epochs=3, minibatch_size=8, clip_range=(0.2, 0.0), gae_lambda=0.95),
-        spec(),
-        {},
-        {"PolicyGradient._act", "PolicyGradient._values", "PPO._gae_returns", "PPO._gradient"},
-    ),
+    "a2c lstm": (A2C, A2CSettings(), spec(), {"lstm_size": 8}, A2C_FUNCTIONS),
+    "a2c resnet": (A2C, A2CSettings(), IMAGES, {"name": "impala_resnet"}, A2C_FUNCTIONS),
+    "ppo": (PPO, FALLING_CLIP, spec(), {}, PPO_FUNCTIONS),
     "ppo squashed": (
         PPO,
         PPOSettings(epochs=3, minibatch_size=8, target_kl=0.002),
         BOX,
         {"squash_actions": True},
-        {"PolicyGradient._act", "PolicyGradient._values", "PPO._gae_returns", "PPO._gradient"},
+        PPO_FUNCTIONS,
     ),
-    "ppo lstm": (
-        PPO,
-        PPOSettings(epochs=2, minibatch_size=8, clip_range=(0.2, 0.0)),
-        spec(),
-        {"core": "lstm", "core_size": 8},
-        {"PolicyGradient._act", "PolicyGradient._values", "PPO._gae_returns", "PPO._lstm_gradient"},
-    ),
-    "nstep_q images": (
-        NStepQ,
-        NStepQSettings(target_update_steps=3),
-        IMAGES,
-        {"channels_last": True, "dueling": True},
-        {"NStepQ._act", "NStepQ._bootstrap", "NStepQ._gradient"},
-    ),
-    "a2c resnet": (
-        A2C,
-        A2CSettings(),
-        IMAGES,
-        {"name": "impala_resnet"},
-        A2C_FUNCTIONS,
-    ),
-    "nstep_q": (
-        NStepQ,
-        NStepQSettings(target_update_steps=3),
-        spec(),
-        {},
-        {"NStepQ._act", "NStepQ._bootstrap", "NStepQ._gradient"},
-    ),
+    "ppo lstm": (PPO, FALLING_CLIP.model_copy(update={"epochs": 2}), spec(), {"lstm_size": 8}, PPO_FUNCTIONS),
+    "nstep_q": (NStepQ, NSTEP, spec(), {}, NSTEP_FUNCTIONS),
+    "nstep_q images": (NStepQ, NSTEP, IMAGES, {"channels_last": True, "dueling": True}, NSTEP_FUNCTIONS),
     "dqn": (
         DQN,
-        DQNSettings(capacity=600, learning_starts=30, batch_size=8, prioritized=True, target_update_steps=5),
+        DQNSettings(**REPLAY, prioritized=True, target_update_steps=5),
         spec(),
         {"dueling": True},
-        {"DQN._act", "DQN._gradient"},
+        {"QLearning._act", "DQN._gradient"},
     ),
-    "sac": (
-        SAC,
-        SACSettings(capacity=600, learning_starts=30, batch_size=8, train_frequency=4.0),
-        BOX,
-        {},
-        {"SAC._act", "SAC._gradient"},
-    ),
+    "sac": (SAC, SACSettings(**REPLAY, train_frequency=4.0), BOX, {}, {"SAC._act", "SAC._gradient"}),
 }
 
 
-def agent_of(case: str | Case, device: torch.device, **changes: Any) -> Algorithm:
-    """The algorithm of a case, or of one of ``CASES``; ``changes`` of its settings."""
+def agent_of(case: str | Case, device: torch.device) -> Algorithm:
     kind, settings, given, network, _ = CASES[case] if isinstance(case, str) else case
-    settings = settings.model_copy(update=changes)
-    options = {"name": "auto", "channels_last": False, **network}
-    made = build_network(given, hidden_sizes=(16,), activation="tanh", seed=1, heads=kind.HEADS, **options)
-    flat = FlatParameters(made, device)
-    optimizer = build_optimizer(OptimizerSettings("adam" if kind is PPO else "rmsprop"), flat.numel, device)
-    return kind(made, flat, optimizer, settings, seed=5)
+    return rollouts.agent_of(kind, settings, given, "adam" if kind is PPO else "rmsprop", device=device, **network)
 
 
 class Slab:
@@ -203,7 +146,7 @@ def test_replaying_equals_computing_on_cuda(case: str) -> None:
 
 @pytest.mark.cuda
 def test_graphs_that_are_no_longer_needed_do_not_spoil_a_recording() -> None:
-    """Freed in the middle of a recording they would. Garbage is looked for all the time here, and there is some: a cycle with a graph."""
+    """Garbage is collected all the time here, and a cycle with an old graph waits for it."""
     recorder, x = CudaRecorder(torch.device("cuda")), torch.ones(8, device="cuda")
     old: list[Any] = [recorder.record(lambda: x * 2.0)]
     old.append(old)

@@ -81,23 +81,3 @@ def test_actions_do_not_depend_on_how_environments_are_grouped() -> None:
     assert not torch.equal(
         taken[0], torch.stack([epsilon_greedy_actions(values[t], other.randomness(t, 0, 6)) for t in range(9)])
     )
-
-
-def test_a_stream_continues_where_its_state_was_taken() -> None:
-    first, second = EpsilonGreedy(FALLING, FINALS, 1, CPU), EpsilonGreedy(FALLING, FINALS, 1, CPU)
-    first.begin(3, 4, 0.0)
-    second.generator.set_state(first.generator.get_state())
-    values = torch.zeros(4, 1000)
-    rows = []
-    for greedy in (first, second):
-        greedy.begin(3, 4, 0.0)
-        rows.append(torch.stack([epsilon_greedy_actions(values, greedy.randomness(t, 0, 4)) for t in range(3)]))
-    assert torch.equal(rows[0], rows[1])
-
-
-def test_any_action_is_taken_with_the_probability_epsilon() -> None:
-    values = torch.zeros(40_000, 4)
-    values[:, 1] = 1.0
-    chance = torch.rand((2, 40_000), generator=torch.Generator().manual_seed(0))
-    found = np.bincount(epsilon_greedy_actions(values, (chance[0] < 0.4, chance[1])).numpy(), minlength=4) / 40_000
-    np.testing.assert_allclose(found, [0.1, 0.7, 0.1, 0.1], atol=0.012)

@@ -136,7 +136,7 @@ class Sum(NamedTuple):
 
 
 def summed(story: list[Told], games: list[Game], kept: int, n_steps: int) -> list[Sum]:
-    """The slow reference, step by step: the last ``kept`` steps of ``story``, whose games' lengths and ends the script says."""
+    """The slow reference: sums the last ``kept`` steps of ``story``, whose episodes are ``games``."""
     ends: dict[int, str] = {}
     length = 0
     for game in itertools.cycle(games):
@@ -168,7 +168,7 @@ def summed(story: list[Told], games: list[Game], kept: int, n_steps: int) -> lis
 def test_transitions_of_several_steps_are_those_of_the_script(
     mode: AutoresetMode, size: int, priority_alpha: float
 ) -> None:
-    """While the ring is wrapped many times; most rollouts are shorter than the longest transitions, and 50 steps are more than it holds."""
+    """The ring wraps many times. Transitions may span several rollouts, and 50 steps exceed the buffer."""
     script = scripts(3, seed=size)
     environments, stories = recorded(script, mode, size)
     player, rows = Player(environments), 13
@@ -205,7 +205,7 @@ def test_transitions_of_several_steps_are_those_of_the_script(
 
 
 def test_what_is_behind_the_end_of_a_transition_does_not_touch_it() -> None:
-    """The next game's rewards and those of overwritten rows are no numbers; with them only their own transitions are none."""
+    """A reward of NaN in the next episode spoils only its own transition."""
     rollout = Rollout(spec(num_actions=4), 6, 1)
     rollout.observations.copy_(torch.arange(7.0)[:, None, None].expand(7, 1, 3))
     rollout.final_observations.fill_(50.0)

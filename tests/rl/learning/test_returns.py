@@ -77,7 +77,8 @@ def test_hand_worked_generalised_advantages() -> None:
     found = lambda_returns(
         rewards, discounts(terminated, truncated, 0.5), values, final_values, torch.full((3,), 8.0), 0.5
     )
-    # delta of the last row: 4 + 4 - 8 = 0. Second: 2 + 4 - 8 = -2; 2 - 8 = -6; 2 + 50 - 8 = 44. First: 1 + 4 - 8 = -3, plus a quarter.
+    # delta of the last row: 4 + 4 - 8 = 0. Second: 2 + 4 - 8 = -2; 2 - 8 = -6; 2 + 50 - 8 = 44. First: 1 + 4 - 8 = -3,
+    # plus a quarter.
     assert (found - values).tolist() == [[-3.5, -4.5, 8.0], [-2.0, -6.0, 44.0], [0.0] * 3]
 
 

@@ -13,7 +13,7 @@ from zpala.rl.models.flat_parameters import FlatParameters
 def test_it_is_the_network_of_the_step_at_which_it_last_followed() -> None:
     network = small_network()
     flat = FlatParameters(network)
-    target = TargetNetwork(network, flat, 3)
+    target = TargetNetwork(network, flat, 3, 1.0)
     observations = torch.randn(7, 3, generator=torch.Generator().manual_seed(1))
     then = copy.deepcopy(network)
     for step in range(1, 11):
@@ -26,6 +26,7 @@ def test_it_is_the_network_of_the_step_at_which_it_last_followed() -> None:
         assert not found.requires_grad
         assert torch.equal(found, network(observations)) == (step % 3 == 0)
         assert_views(network, flat)
+    assert torch.equal(target.run(lambda x: network(x).amax(-1), observations), then(observations).amax(-1))
     target.copy()
     assert torch.equal(target(observations), network(observations))
 
@@ -45,7 +46,7 @@ def test_less_than_a_copy_is_a_moving_average() -> None:
 
 def test_it_sees_observations_normalised_as_the_network_does() -> None:
     network = small_network(normalize=True)
-    target = TargetNetwork(network, FlatParameters(network), 3)
+    target = TargetNetwork(network, FlatParameters(network), 3, 1.0)
     observations = 500.0 + 100.0 * torch.randn(50, 3, generator=torch.Generator().manual_seed(1))
     network.inputs.observe(observations, torch.ones(50, dtype=torch.bool))
     assert torch.equal(target(observations), network(observations))
@@ -54,7 +55,7 @@ def test_it_sees_observations_normalised_as_the_network_does() -> None:
 def test_frozen_parameters_are_the_present_ones_until_they_learn_again() -> None:
     network = small_network()
     flat = FlatParameters(network)
-    target = TargetNetwork(network, flat, 100)
+    target = TargetNetwork(network, flat, 100, 1.0)
     observations = torch.ones(1, 3)
     before = network(observations).detach()
     flat.parameters.mul_(2.0)
@@ -68,7 +69,7 @@ def test_frozen_parameters_are_the_present_ones_until_they_learn_again() -> None
 def test_it_continues_from_its_state() -> None:
     network = small_network()
     flat = FlatParameters(network)
-    first, second = TargetNetwork(network, flat, 3), TargetNetwork(network, flat, 3)
+    first, second = TargetNetwork(network, flat, 3, 1.0), TargetNetwork(network, flat, 3, 1.0)
     flat.parameters.add_(1.0)
     first.count_step()
     first.count_step()

@@ -7,12 +7,15 @@ import pytest
 import torch
 from torch import nn
 
-from tests.rl.rollouts import assert_views
+from tests.rl.rollouts import (
+    assert_views,
+    network_of,
+    optimizer_of,
+)
 from zpala.averaging.flat_vector import ALIGNMENT
 from zpala.rl.action_spaces import Box, Discrete
-from zpala.rl.learning.optimizers import RMSprop
 from zpala.rl.models.flat_parameters import FlatParameters, matching
-from zpala.rl.models.networks import ActorCritic, Heads, build_network
+from zpala.rl.models.networks import ActorCritic, Heads
 from zpala.rl.spec import EnvironmentSpec
 
 
@@ -80,10 +83,13 @@ def test_a_recurrent_layer_on_a_gpu_keeps_its_parameters_in_the_vector() -> None
 
 
 def test_parts_follow_what_is_frozen_and_statistics_are_only_averaged() -> None:
-    network = build_network(
-        EnvironmentSpec("test", (3,), np.dtype("float32"), Discrete(2), 1, False, "test"), "mlp", (4, 4), "tanh", False, 1,
-        normalize_observations=True, separate_critic=False,
-    )  # fmt: skip
+    network = network_of(
+        EnvironmentSpec("test", (3,), np.dtype("float32"), Discrete(2), 1, False, "test"),
+        name="mlp",
+        hidden_sizes=(4, 4),
+        normalize_observations=True,
+        separate_critic=False,
+    )
     flat = FlatParameters(network)
     offsets = {entry.name: entry.offset for entry in flat.entries}
     first, second, third = offsets["trunk.hidden.0.weight"], offsets["trunk.hidden.1.weight"], offsets["policy.weight"]
@@ -100,7 +106,7 @@ def test_parts_follow_what_is_frozen_and_statistics_are_only_averaged() -> None:
 @pytest.mark.parametrize("heads", ["actor_critic", "twin_critics"])
 def test_with_continuous_actions_statistics_do_not_count_as_learnt(heads: Heads) -> None:
     spec = EnvironmentSpec("test", (3,), np.dtype("float32"), Box((-1.0,), (1.0,)), 1, False, "test")
-    network = build_network(spec, "mlp", (4,), "tanh", False, 1, heads=heads, normalize_observations=True)
+    network = network_of(spec, heads, name="mlp", hidden_sizes=(4,), normalize_observations=True)
     flat = FlatParameters(network)
     for name, parameter in network.named_parameters():
         parameter.data.fill_(7.0 if "normalizer" in name else 1.0)
@@ -111,10 +117,10 @@ def test_with_continuous_actions_statistics_do_not_count_as_learnt(heads: Heads)
 @pytest.mark.parametrize("channels_last", [False, True])
 def test_views_survive_training_and_loading(channels_last: bool) -> None:
     images = EnvironmentSpec("test", (4, 44, 44), np.dtype("uint8"), Discrete(6), 1, False, "test")
-    network = build_network(images, "nature_cnn", (), "relu", channels_last, 1)
+    network = network_of(images, channels_last=channels_last, name="nature_cnn")
     assert isinstance(network, ActorCritic)
     flat = FlatParameters(network)
-    optimizer = RMSprop(flat.numel)
+    optimizer = optimizer_of(flat)
     saved = {name: parameter.detach().clone() for name, parameter in network.named_parameters()}
     for _ in range(2):
         flat.zero_gradients()
@@ -174,7 +180,7 @@ def test_a_change_between_forward_and_backward_is_noticed() -> None:
 def test_all_that_a_network_computes_with_lies_on_the_device() -> None:
     """The device "meta" computes nothing: whatever was left behind shows."""
     vector = EnvironmentSpec("test", (3,), np.dtype("float32"), Discrete(2), 1, False, "test")
-    network = build_network(vector, "mlp", (4,), "tanh", False, 1, normalize_observations=True)
+    network = network_of(vector, name="mlp", hidden_sizes=(4,), normalize_observations=True)
     FlatParameters(network, "meta")
     assert {tensor.device.type for tensor in (*network.parameters(), *network.buffers())} == {"meta"}
     assert list(network.buffers())

@@ -5,11 +5,11 @@ import pytest
 import torch
 from numpy.typing import NDArray
 
-from tests.rl.rollouts import assert_views, spec
+from tests.rl.rollouts import assert_views, network_of, spec
 from zpala.gossip.snapshots import delta_into
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import ActorCritic, Inputs, build_network
+from zpala.rl.models.networks import ActorCritic, Inputs
 from zpala.rl.models.normalizer import HORIZON, Normalizer
 from zpala.rl.models.trunks import Combined
 from zpala.rl.observations import ObservationPart
@@ -99,7 +99,7 @@ def test_nodes_that_average_know_the_statistics_of_all() -> None:
     """Five nodes whose sensors differ by up to four deviations, which average in pairs while they learn."""
     nodes = []
     for index in range(5):
-        network = build_network(spec((6,)), "mlp", (8,), "tanh", False, 1, normalize_observations=True)
+        network = network_of(spec((6,)), name="mlp", hidden_sizes=(8,), normalize_observations=True)
         nodes.append((network, FlatParameters(network), readings(20_000, index, float(index))))
         network.inputs.start(nodes[-1][2][:4])
     for _, flat, _ in nodes:
@@ -159,11 +159,11 @@ def test_old_observations_fade() -> None:
 
 
 def test_averaging_two_nodes_merges_their_statistics() -> None:
-    """One node has seen ten times as much as the other; after one exchange both know what one that saw everything would know."""
+    """One node has seen ten times as many observations as the other. One exchange suffices."""
     nodes, both = [], Normalizer(3)
     for index, count in enumerate((5_000, 500)):
         x = data(count, 3 * index)
-        network = build_network(spec((3,)), "mlp", (8,), "tanh", False, 1, normalize_observations=True)
+        network = network_of(spec((3,)), name="mlp", hidden_sizes=(8,), normalize_observations=True)
         flat = FlatParameters(network)
         network.inputs.observe(x, torch.ones(count, dtype=torch.bool))
         both.observe(x, torch.ones(count, dtype=torch.bool))
@@ -182,7 +182,7 @@ def test_averaging_two_nodes_merges_their_statistics() -> None:
 
 
 def test_statistics_have_no_gradient_and_lie_in_the_flat_vector() -> None:
-    network = build_network(spec((3,)), "mlp", (8,), "tanh", False, 1, normalize_observations=True)
+    network = network_of(spec((3,)), name="mlp", hidden_sizes=(8,), normalize_observations=True)
     flat = FlatParameters(network)
     network.inputs.observe(data(100, 1), torch.ones(100, dtype=torch.bool))
     assert_views(network, flat)
@@ -233,9 +233,7 @@ def test_packed_rows_come_apart() -> None:
 @pytest.mark.parametrize("name", ["auto", "mlp", "nature_cnn", "nips_cnn", "impala_resnet"])
 @pytest.mark.parametrize("separate", [False, True])
 def test_every_part_reaches_both_heads(name: str, separate: bool) -> None:
-    network = build_network(
-        PACKED, name, (8,), "tanh", False, 1, separate_critic=separate, normalize_observations=True
-    )  # fmt: skip
+    network = network_of(PACKED, name=name, hidden_sizes=(8,), separate_critic=separate, normalize_observations=True)
     assert isinstance(network, ActorCritic)
     assert isinstance(network.trunk, Combined)
     packed, _ = rows(4)
@@ -251,13 +249,11 @@ def test_every_part_reaches_both_heads(name: str, separate: bool) -> None:
 
 def test_a_packed_row_without_an_image_needs_no_network_for_images() -> None:
     small = EnvironmentSpec("test", (16,), np.dtype("uint8"), Discrete(3), 1, False, "test", PARTS[:1])
-    assert (
-        build_network(small, "auto", (8,), "tanh", False, 1).describe() == "mlp 2 x 2-8 tanh, policy 3, value 1"
-    )  # as for one vector
+    assert network_of(small, hidden_sizes=(8,)).describe() == "mlp 2 x 2-8 tanh, policy 3, value 1"  # as for one vector
     with pytest.raises(ValueError, match=r"nature_cnn needs images of at least 8 x 8 pixels, which test doesn't have"):
-        build_network(small, "nature_cnn", (8,), "tanh", False, 1)
+        network_of(small, name="nature_cnn", hidden_sizes=(8,))
 
 
 def test_images_are_not_normalised() -> None:
     with pytest.raises(ValueError, match=r"normalize_observations works only for vectors, and test has images"):
-        build_network(spec((4, 84, 84), "uint8"), "auto", (8,), "tanh", False, 1, normalize_observations=True)
+        network_of(spec((4, 84, 84), "uint8"), hidden_sizes=(8,), normalize_observations=True)

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
 
-from tests.rl.rollouts import assert_views, spec
+from tests.rl.rollouts import (
+    assert_views,
+    first_rollout,
+    network_of,
+    optimizer_of,
+    play,
+    spec,
+)
 from tests.simulators.pools import started
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
-from zpala.rl.algorithms.ppo import PPO, Minibatch, PPOSettings
+from zpala.rl.algorithms.ppo import PPO, Minibatch, PPOLoss, PPOSettings, ppo_loss
 from zpala.rl.learning.algorithm import Fixed
-from zpala.rl.learning.optimizers import OptimizerSettings, build_optimizer
 from zpala.rl.learning.policy_gradient import STATES, VALUES, PolicyGradient
+from zpala.rl.models.distributions import Evaluated
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.lstm import LSTM
-from zpala.rl.models.networks import ActorCritic, Output, build_network
+from zpala.rl.models.networks import ActorCritic
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 from zpala.simulators.pool import Pool
@@ -31,27 +39,17 @@ KINDS: list[tuple[type[PolicyGradient], object]] = [
 def recurrent(
     kind: type[PolicyGradient], settings: object, given: EnvironmentSpec, separate: bool = False
 ) -> PolicyGradient:
-    network = build_network(given, "mlp", (16,), "tanh", False, 1, core="lstm", core_size=8, separate_critic=separate)
+    network = network_of(given, name="mlp", lstm_size=8, separate_critic=separate)
     with torch.no_grad():
         for parameter in network.parameters():
             parameter.mul_(1.5)  # so that the memory matters
     flat = FlatParameters(network)
-    return kind(network, flat, build_optimizer(OptimizerSettings(), flat.numel), settings, seed=5)
+    return kind(network, flat, optimizer_of(flat), settings, seed=5)
 
 
 def scripted(mode: str) -> Pool:
     """Games of 3 steps that terminate, in four environments."""
     return started("tests.rl.scripted:make_vector", 4, seeds=[0] * 4, args={"mode": mode})
-
-
-def play(agent: PolicyGradient, environments: Pool, rollout: Rollout, groups: int = 1) -> None:
-    """One rollout; some games are cut off, which the simulator does not do."""
-    size = rollout.num_envs // groups
-    agent.begin(rollout, 0.0)
-    for t in range(rollout.num_steps):
-        for start in range(0, rollout.num_envs, size):
-            rollout.set_actions(t, start, start + size, agent.act(rollout, t, start, start + size))
-        environments.step(rollout.action(t, 0, rollout.num_envs), rollout.row(t, 0, rollout.num_envs))
 
 
 def states_before(fresh: Tensor, first: Tensor) -> Tensor:
@@ -77,7 +75,7 @@ def test_it_is_torchs_lstm() -> None:
 
 @pytest.mark.parametrize("beginnings", [0.0, 0.02, 0.2, 1.0])
 def test_a_sequence_equals_its_steps(beginnings: float) -> None:
-    """Outputs and all gradients, however often games begin; and one way of laying out sequences is not always the one taken."""
+    """Outputs and gradients are equal, however often episodes begin."""
     generator = torch.Generator().manual_seed(1)
     core = LSTM(5, 7)
     core.initialise(generator)
@@ -140,17 +138,16 @@ def test_a_new_game_forgets() -> None:
 @pytest.mark.parametrize("separate", [False, True])
 @pytest.mark.parametrize("groups", [1, 2])
 def test_a_rollout_equals_playing_every_game_step_by_step(mode: str, separate: bool, groups: int) -> None:
-    """Three rollouts of 5 steps with games of 3: what acting saw, and what the update sees, is what a fresh memory per game gives."""
+    """Acting and the update both see the state that begins at 0 with every episode."""
     environments = scripted(mode)
     agent = recurrent(PPO, KINDS[1][1], environments.format.spec, separate)
     network = agent.network
-    rollout = Rollout(environments.format.spec, 5, 4, extra=agent.per_step())
-    rollout.observation(0, 0, 4)[...] = environments.row.next_observation
+    rollout = first_rollout(agent, environments, 5)
     states = torch.zeros(4, network.state_size)
     begins = torch.ones(4, dtype=torch.bool)
     resets, games = 0, 0
     for _ in range(3):
-        play(agent, environments, rollout, groups)
+        play(agent, environments, rollout, groups=groups)
         outputs, values = agent._forward(agent._fixed(rollout))
         for t in range(5):
             for n in range(4):
@@ -176,7 +173,7 @@ def test_a_rollout_equals_playing_every_game_step_by_step(mode: str, separate: b
 
 @pytest.mark.parametrize(("kind", "settings"), KINDS)
 def test_values_behind_a_rollout_remember_its_games(kind: type[PolicyGradient], settings: object) -> None:
-    """The final observation of a game that was cut off, and the observation behind the rollout, are seen in the game's own memory."""
+    """Final observations, and those after the rollout, are evaluated with their episode's state."""
     agent = recurrent(kind, settings, spec())
     network = agent.network
     generator = torch.Generator().manual_seed(0)
@@ -218,8 +215,7 @@ def test_the_gradient_reaches_through_the_rollout(kind: type[PolicyGradient], se
     """The weights that carry the memory from step to step get a gradient, of every algorithm."""
     environments = scripted("SameStep")
     agent = recurrent(kind, settings, environments.format.spec)
-    rollout = Rollout(environments.format.spec, 5, 4, extra=agent.per_step())
-    rollout.observation(0, 0, 4)[...] = environments.row.next_observation
+    rollout = first_rollout(agent, environments, 5)
     for _ in range(4):
         play(agent, environments, rollout)
         assert agent.update(rollout, 1e-3, 0.0).finite
@@ -232,22 +228,20 @@ def test_the_gradient_reaches_through_the_rollout(kind: type[PolicyGradient], se
 def test_ppo_learns_from_every_valid_step_once_per_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     environments = scripted("NextStep")
     agent = recurrent(PPO, PPOSettings(epochs=3, minibatch_size=4), environments.format.spec)
-    rollout = Rollout(environments.format.spec, 5, 4, extra=agent.per_step())
-    rollout.observation(0, 0, 4)[...] = environments.row.next_observation
+    rollout = first_rollout(agent, environments, 5)
     play(agent, environments, rollout)
     assert isinstance(agent, PPO)
     valid = rollout.valid.flatten().nonzero().squeeze(-1)
     values = agent._forward(agent._fixed(rollout)).values
     chosen: list[int] = []
-    descent = agent._backward
 
-    def seen(output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:
+    def seen(evaluated: Evaluated, new_values: Tensor, steps: Fixed, minibatch: Minibatch, *others: Any) -> PPOLoss:
         cells = torch.arange(20).view(5, 4)[:, minibatch.indices].flatten()
-        torch.testing.assert_close(output.values, values[cells])  # the learning rate is 0: in every epoch
+        torch.testing.assert_close(new_values, values[cells])  # the learning rate is 0: in every epoch
         chosen.extend(cells[minibatch.valid].tolist())
-        return descent(output, steps, minibatch)
+        return ppo_loss(evaluated, new_values, steps, minibatch, *others)
 
-    monkeypatch.setattr(agent, "_backward", seen)
+    monkeypatch.setattr("zpala.rl.algorithms.ppo.ppo_loss", seen)
     assert agent.update(rollout, 0.0, 0.0).finite
     assert sorted(chosen) == sorted(valid.tolist() * 3)
     assert not rollout.valid.all()
@@ -273,6 +267,6 @@ def test_in_evaluation_a_game_remembers_itself_alone() -> None:
 
 
 def test_a_recurrent_network_describes_its_layers() -> None:
-    network = build_network(spec(), "mlp", (16,), "tanh", False, 1, core="lstm", core_size=8)
+    network = network_of(spec(), name="mlp", lstm_size=8)
     assert isinstance(network, ActorCritic)
     assert network.describe() == "mlp 3-16 tanh, lstm 8, policy 2, value 1"

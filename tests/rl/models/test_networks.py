@@ -7,13 +7,13 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from tests.rl.rollouts import assert_views
+from tests.rl.rollouts import assert_views, network_of
 from tests.simulators.pools import started
-from zpala.config.sections import NETWORK_NAMES
 from zpala.gossip.schema import Schema
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import ActorCritic, Network, build_network
+from zpala.rl.models.networks import ActorCritic, Network
+from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.models.trunks import IMAGE_TRUNKS, MLP, ImpalaResNet, NatureCNN, NipsCNN
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
@@ -43,14 +43,16 @@ def actor_critic(network: Network) -> ActorCritic:
     return network
 
 
-def build(given: EnvironmentSpec, seed: int = 1, channels_last: bool = False, contrast: bool = False) -> ActorCritic:
-    return actor_critic(build_network(given, "auto", (64, 64), "tanh", channels_last, seed, contrast=contrast))
+def build(given: EnvironmentSpec, seed: int = 1, initial_weights: str = "orthogonal") -> ActorCritic:
+    return actor_critic(network_of(given, seed=seed, hidden_sizes=(64, 64), initial_weights=initial_weights))
 
 
 def named(
     name: str, given: EnvironmentSpec = SMALL, *, channels_last: bool = False, separate: bool = False
 ) -> ActorCritic:
-    return actor_critic(build_network(given, name, (64, 64), "tanh", channels_last, 1, separate_critic=separate))
+    return actor_critic(
+        network_of(given, channels_last=channels_last, name=name, hidden_sizes=(64, 64), separate_critic=separate)
+    )
 
 
 def pictures(count: int) -> Tensor:
@@ -93,7 +95,7 @@ def test_initial_weights_are_orthogonal() -> None:
 
 
 def test_contrast_keeps_weights_nearly_orthogonal_and_the_heads_as_they_were() -> None:
-    plain, network = build(IMAGES), build(IMAGES, contrast=True)
+    plain, network = build(IMAGES), build(IMAGES, initial_weights="contrast")
     assert isinstance(network.trunk, NatureCNN)
     for weight, gain in (
         (network.trunk.convolution1.weight / 10, 2.0),
@@ -110,7 +112,7 @@ def test_contrast_keeps_weights_nearly_orthogonal_and_the_heads_as_they_were() -
 @pytest.mark.parametrize("grey", [87, 255])
 def test_with_contrast_an_even_background_excites_no_unit(grey: int, name: str) -> None:
     plain = named(name)
-    network = actor_critic(build_network(SMALL, name, (), "relu", False, 1, contrast=True))
+    network = actor_critic(network_of(SMALL, name=name, initial_weights="contrast"))
     even = torch.full((1, 4, 44, 44), grey, dtype=torch.uint8)
     assert network.trunk(even).abs().max().item() < 1e-4
     assert plain.trunk(even).abs().max().item() >= 1e-3 * grey
@@ -326,7 +328,7 @@ def test_the_run_file_knows_the_networks() -> None:
 
 def test_descriptions_tell_networks_apart() -> None:
     lines = {
-        build_network(VECTORS, "mlp", hidden, activation, False, 0).describe()
+        network_of(VECTORS, seed=0, name="mlp", hidden_sizes=hidden, activation=activation).describe()
         for hidden in ((64,), (64, 64))
         for activation in ("tanh", "relu")
     }
@@ -335,7 +337,7 @@ def test_descriptions_tell_networks_apart() -> None:
 
 def test_auto_gives_only_the_mlp_a_critic_of_its_own() -> None:
     for given, name in KINDS:
-        default = build_network(given, name, (64, 64), "tanh", False, 1)
+        default = network_of(given, name=name, hidden_sizes=(64, 64))
         assert default.describe() == named(name, given, separate=name == "mlp").describe()
 
 
@@ -350,7 +352,7 @@ def test_networks_that_do_not_fit_are_rejected() -> None:
         256,
     )
     with pytest.raises(ValueError, match="initial_weights = contrast works only for nature_cnn and nips_cnn"):
-        build_network(IMAGES, "impala_resnet", (), "relu", False, 0, contrast=True)
+        network_of(IMAGES, seed=0, name="impala_resnet", initial_weights="contrast")
 
 
 @pytest.mark.parametrize("dtype", ["uint8", "float32"])

@@ -13,10 +13,10 @@ import torch
 from gymnasium import spaces
 from torch import Tensor, nn
 
-from tests.rl.rollouts import spec
+from tests.rl.rollouts import network_of, spec
 from zpala.rl.action_spaces import Box
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import ActorCritic, Network, TwinCritics, build_network
+from zpala.rl.models.networks import ActorCritic, Network, TwinCritics
 from zpala.rl.spec import EnvironmentSpec
 from zpala.simulators.observations import Packing
 
@@ -39,7 +39,7 @@ class Wide(nn.Module):
 
 
 def own(given: EnvironmentSpec, name: str = f"{__name__}:Wide", seed: int = 1, **options: Any) -> Network:
-    return build_network(given, name, (64,), "tanh", False, seed, **options)
+    return network_of(given, seed=seed, name=name, hidden_sizes=(64,), **options)
 
 
 @pytest.mark.parametrize("masked", [False, True])
@@ -94,7 +94,7 @@ def test_heads_fit_its_features_and_the_seed_decides_its_weights() -> None:
         outputs = network(torch.zeros(2, 3))
         assert (outputs.policy if isinstance(network, ActorCritic) else outputs).shape == (2, 4)
         assert "test_user_network:Wide(width=7) " in network.describe()
-    recurrent = own(spec(), core="lstm", core_size=8)
+    recurrent = own(spec(), lstm_size=8)
     assert isinstance(recurrent, ActorCritic)
     assert recurrent.step(torch.zeros(2, 3), torch.ones(2, dtype=torch.bool), torch.zeros(2, 16)).policy.shape == (2, 2)
     vectors = [FlatParameters(own(spec(), seed=seed)) for seed in (1, 1, 2)]

@@ -47,7 +47,6 @@ class A2C(PolicyGradient):
     """Advantage actor-critic, which makes one optimiser step per rollout.
 
     Nodes average all parameters. Each node keeps its own optimiser state and random generator.
-    ``Algorithm`` describes the constructor's arguments.
 
     Example:
         ```python
@@ -69,13 +68,7 @@ class A2C(PolicyGradient):
     settings: A2CSettings
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        """Makes one optimiser step from the whole rollout, unless it has no valid step.
-
-        Returns:
-            Whether loss and gradient were finite, and the numbers to log: policy loss, value loss
-                (the mean squared error), entropy, explained variance, and the gradient's norm
-                before clipping.
-        """
+        """Makes one optimiser step from the whole rollout, unless it has no valid step."""
         if not rollout.valid.any():
             return Statistics(True, {})
         batch = self._batch(rollout)
@@ -85,14 +78,7 @@ class A2C(PolicyGradient):
         return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)))
 
     def _gradient(self, batch: Batch, fixed: Fixed) -> Tensor:
-        """Writes the clipped gradient of A2C's loss over the rollout into ``flat.gradients``.
-
-        ``fixed`` has the rollout's observations and any LSTM states, on the device.
-
-        Returns:
-            A vector of total loss, gradient norm, policy loss, value loss, entropy and explained
-                variance.
-        """
+        """Writes the gradient, and returns the loss, the gradient's norm and other statistics."""
         settings = self.settings
         outputs, values = self._forward(fixed)
         evaluated = self.policy.evaluate(outputs, batch.actions.flatten(0, 1))
@@ -105,15 +91,7 @@ class A2C(PolicyGradient):
             settings.gae_lambda,
         ).flatten()
         valid = batch.valid.flatten()
-        loss = a2c_loss(
-            evaluated,
-            values,
-            returns,
-            valid,
-            entropy_coefficient=self._entropy_coefficient,
-            value_coefficient=settings.value_coefficient,
-            normalize_advantage=settings.normalize_advantage,
-        )
+        loss = a2c_loss(evaluated, values, returns, valid, settings, self._entropy_coefficient)
         explained = explained_variance(values.detach(), returns, valid)
         statistics = (loss.policy, loss.value, loss.entropy, explained)
         return backward_and_clip(self.flat, loss.total, self.max_grad_norm, statistics)
@@ -133,40 +111,25 @@ def a2c_loss(
     values: Tensor,
     returns: Tensor,
     valid: Tensor,
-    *,
+    settings: A2CSettings,
     entropy_coefficient: float | Tensor,
-    value_coefficient: float,
-    normalize_advantage: bool = False,
 ) -> A2CLoss:
-    """Computes A2C's loss as a mean over the valid steps.
+    """Computes A2C's loss as a mean over the valid steps, or 0 if there are none.
 
         total = -mean(log pi(a|s) A) + value_coefficient mean((R - V)^2)
                 - entropy_coefficient mean(H(pi(.|s)))
 
-    The advantage is A = R - V. No gradient flows through it into the critic.
-
-    Args:
-        evaluated: The log-probabilities log pi(a|s) and the entropies H(pi(.|s)), f32[B] each. They
-            must be finite at invalid steps, too.
-        values: The critic's values V, f32[B].
-        returns: The returns R, f32[B], without gradients.
-        valid: Which steps count, bool[B].
-        entropy_coefficient: Weight of the entropy bonus.
-        value_coefficient: Weight of the value loss.
-        normalize_advantage: Whether to scale A to mean 0 and standard deviation 1. OpenAI
-            baselines' PPO does that, and it is an option of stable-baselines3's A2C.
-
-    Returns:
-        The loss and its terms. All are 0 if no step is valid.
+    The advantage is A = R - V. No gradient flows through it into the critic. The tensors have the
+    shape [B], and must be finite at invalid steps, too.
     """
     log_probabilities, entropies = evaluated
     weights = mean_weights(valid)
     errors = returns - values
     advantages = errors.detach()
-    if normalize_advantage:
+    if settings.normalize_advantage:
         advantages = normalize_advantages(advantages, weights)
     policy_loss = -torch.dot(log_probabilities, advantages * weights)
     value_loss = torch.dot(errors.square(), weights)
     entropy = torch.dot(entropies, weights)
-    total = policy_loss + value_coefficient * value_loss - entropy_coefficient * entropy
+    total = policy_loss + settings.value_coefficient * value_loss - entropy_coefficient * entropy
     return A2CLoss(total, policy_loss, value_loss, entropy)

@@ -8,10 +8,6 @@ the log-probability of every action and the value of every observation.
 3. For ``epochs`` passes, shuffle the rollout and split it into minibatches.
 4. For each minibatch, make one optimiser step on ``ppo_loss``, with Adam by default.
 
-``executor.run`` calls a function with its inputs on the device, on a GPU as a CUDA graph.
-``executor.learn`` does the same for a function that computes a gradient, and may compile it.
-``executor.hold`` puts a tensor on the device, at an address that a CUDA graph can rely on.
-
 The source is Schulman et al. 2017 (arXiv 1707.06347, equation 7). Details that the paper leaves
 open follow Huang et al. 2022, "The 37 implementation details of proximal policy optimization" (ICLR
 blog track), with these differences:
@@ -51,7 +47,6 @@ from zpala.rl.learning.policy_gradient import (
 )
 from zpala.rl.learning.returns import Batch, discounts, lambda_returns, mean_weights
 from zpala.rl.models.distributions import Evaluated
-from zpala.rl.models.networks import Output
 from zpala.rl.rollout import PerStep, Rollout
 
 # An update stops when the approximate KL divergence exceeds this multiple of ``target_kl``. The
@@ -109,25 +104,19 @@ class Minibatch(NamedTuple):
     """Selects the B steps of the rollout from which one optimiser step learns.
 
     B depends only on the size of the rollout, so that few CUDA graphs have to be recorded.
-
-    Attributes:
-        indices: Indices i64[B] into the flattened rollout. With an LSTM, they are the indices
-            i64[C] of environments whose T steps are all used, and B = T * C.
-        valid: Which steps count, bool[B]. It is false for padding and for steps that only reset.
-        clip_range: The current value of a scheduled clip range, as a f32 scalar. It is None if the
-            setting is a constant.
     """
 
+    # Indices i64[B] into the flattened rollout. With an LSTM, they are the indices i64[C] of
+    # environments whose T steps are all used, and B = T * C.
     indices: Tensor
-    valid: Tensor
-    clip_range: Tensor | None
+    valid: Tensor  # bool[B], false for padding and for steps that only reset
+    clip_range: Tensor | None  # the current value of a schedule, or None for a constant
 
 
 class PPO(PolicyGradient):
     """Proximal policy optimisation, which learns from each rollout in epochs of minibatches.
 
     Nodes average all parameters. Each node keeps its own optimiser state and random generator.
-    ``Algorithm`` describes the constructor's arguments.
 
     Example:
         ```python
@@ -141,10 +130,7 @@ class PPO(PolicyGradient):
     settings: PPOSettings
 
     def per_step(self) -> dict[str, PerStep]:
-        """Returns the shapes of the extra tensors that the rollout must store per step, by name.
-
-        PPO adds the action's log-probability and the critic's value to those of its base class.
-        """
+        """Also declares the action's log-probability and the critic's value."""
         return {**super().per_step(), LOG_PROBABILITIES: PerStep(), VALUES: PerStep()}
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
@@ -169,12 +155,11 @@ class PPO(PolicyGradient):
         fixed[RETURNS] = self.executor.hold(RETURNS, returns)
         fixed[ACTIONS] = self.executor.hold(ACTIONS, batch.actions)
 
-        gradient = self._lstm_gradient if self.network.state_size else self._gradient
         sums = dict.fromkeys(STATISTICS, 0.0)
         num_minibatches = 0
         finite = True
         for minibatch in self._minibatches(rollout, progress):
-            results = self.executor.learn(gradient, minibatch, fixed).tolist()
+            results = self.executor.learn(self._gradient, minibatch, fixed).tolist()
             _, grad_norm, *loss_terms = results
             statistics = dict(zip(STATISTICS, (*loss_terms, grad_norm), strict=True))
             kl = statistics["approx_kl"]
@@ -197,11 +182,7 @@ class PPO(PolicyGradient):
         )
 
     def _gae_returns(self, batch: Batch, fixed: Fixed) -> tuple[Tensor, Tensor]:
-        """Returns GAE's value targets f32[T, N], and how much of their variance old values explain.
-
-        ``fixed`` has the old values, which the critic gave when the actions were chosen. The
-        targets minus the old values are the advantages.
-        """
+        """Returns GAE's value targets f32[T, N], and the variance that the old values explain."""
         old_values = fixed[VALUES]
         returns = lambda_returns(
             batch.rewards,
@@ -233,14 +214,9 @@ class PPO(PolicyGradient):
     def _shuffle_steps(
         self, valid_steps: Tensor, rollout: Rollout
     ) -> Iterator[tuple[Tensor, Tensor]]:
-        """Shuffles the valid steps, and yields one epoch's minibatches as (step indices, mask).
+        """Yields one epoch's minibatches of the ``valid_steps`` i64[V], as (step indices, mask).
 
-        Each is padded to the size that it would have if all steps were valid. The mask is false for
-        the padding.
-
-        Args:
-            valid_steps: Indices i64[V] of the valid steps in the flattened rollout.
-            rollout: The rollout to learn from.
+        Each is padded to the size that it would have if all steps were valid.
         """
         size = math.ceil(rollout.valid.numel() / self._minibatches_per_epoch(rollout))
         order = torch.randperm(len(valid_steps), generator=self._generator, device=self.device)
@@ -257,13 +233,10 @@ class PPO(PolicyGradient):
     def _shuffle_environments(
         self, valid_steps: Tensor, rollout: Rollout
     ) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yields one epoch's minibatches for an LSTM, as (environment indices, valid-step mask).
+        """Yields one epoch's minibatches for an LSTM, as (environment indices, mask).
 
-        Each minibatch has all steps of some randomly chosen environments, so sequences stay whole.
-
-        Args:
-            valid_steps: Which steps of the rollout are valid, bool[T, N].
-            rollout: The rollout to learn from.
+        Each has all steps of some environments, so sequences stay whole. ``valid_steps`` is bool[T,
+        N].
         """
         num_envs = rollout.num_envs
         order = torch.randperm(num_envs, generator=self._generator, device=self.device)
@@ -271,73 +244,24 @@ class PPO(PolicyGradient):
             yield columns, valid_steps[:, columns].flatten()
 
     def _minibatches_per_epoch(self, rollout: Rollout) -> int:
-        """Returns the rollout's size divided by ``minibatch_size``, rounded, and at least 1."""
         return max(1, round(rollout.valid.numel() / self.settings.minibatch_size))
 
     def _gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
-        """Writes a minibatch's gradient into ``flat.gradients``, for a network without LSTM.
-
-        ``fixed`` has the whole rollout's tensors by name, on the device.
-
-        Returns:
-            A vector of total loss, gradient norm, policy loss, value loss, entropy, approximate KL
-                divergence and clip fraction.
-        """
+        """Writes the gradient, and returns the loss, the gradient's norm and the loss's terms."""
         indices = minibatch.indices
-        # ``index_select`` copies whole rows, whereas indexing would copy images byte by byte.
-        output = self.network(fixed[OBSERVATIONS].flatten(0, 1).index_select(0, indices))
-        steps = {name: fixed[name].flatten(0, 1)[indices] for name in LOSS_INPUTS}
-        return self._backward(output, steps, minibatch)
-
-    def _lstm_gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
-        """Writes the gradient on a minibatch of LSTM sequences into ``flat.gradients``.
-
-        ``fixed`` has the whole rollout's tensors by name, on the device.
-
-        Returns:
-            A vector of total loss, gradient norm, policy loss, value loss, entropy, approximate KL
-                divergence and clip fraction.
-        """
-        columns = minibatch.indices
-        output = self.network.unroll(
-            fixed[OBSERVATIONS][:, columns],
-            fixed[BEGINS][:, columns],
-            fixed[STATES_BEFORE][:, columns],
-        )
-        steps = {name: fixed[name][:, columns].flatten(0, 1) for name in LOSS_INPUTS}
-        return self._backward(output, steps, minibatch)
-
-    def _backward(self, output: Output, steps: Fixed, minibatch: Minibatch) -> Tensor:
-        """Computes a minibatch's loss, and writes its clipped gradient into ``flat.gradients``.
-
-        Args:
-            output: The network's output for the minibatch.
-            steps: The minibatch's actions, old log-probabilities, old values and returns, each
-                [B, ...], by name.
-            minibatch: The mask of valid steps, and the clip range.
-
-        Returns:
-            A vector of total loss, gradient norm, policy loss, value loss, entropy, approximate KL
-                divergence and clip fraction.
-        """
-        settings = self.settings
-        clip_range: float | Tensor | None = minibatch.clip_range
-        if clip_range is None:
-            clip_range = value_at(settings.clip_range, 0.0)
+        if self.network.state_size:
+            sequences = (fixed[name][:, indices] for name in (OBSERVATIONS, BEGINS, STATES_BEFORE))
+            output = self.network.unroll(*sequences)
+            steps = {name: fixed[name][:, indices].flatten(0, 1) for name in LOSS_INPUTS}
+        else:
+            # ``index_select`` copies whole rows, whereas indexing would copy images byte by byte.
+            output = self.network(fixed[OBSERVATIONS].flatten(0, 1).index_select(0, indices))
+            steps = {name: fixed[name].flatten(0, 1)[indices] for name in LOSS_INPUTS}
+        evaluated = self.policy.evaluate(output.policy, steps[ACTIONS])
         loss = ppo_loss(
-            self.policy.evaluate(output.policy, steps[ACTIONS]),
-            output.values,
-            steps[LOG_PROBABILITIES],
-            steps[VALUES],
-            steps[RETURNS],
-            minibatch.valid,
-            clip_range=clip_range,
-            clip_range_values=settings.clip_range_values,
-            entropy_coefficient=self._entropy_coefficient,
-            value_coefficient=settings.value_coefficient,
-            normalize_advantage=settings.normalize_advantage,
+            evaluated, output.values, steps, minibatch, self.settings, self._entropy_coefficient
         )
-        return backward_and_clip(self.flat, loss.total, settings.max_grad_norm, loss[1:])
+        return backward_and_clip(self.flat, loss.total, self.settings.max_grad_norm, loss[1:])
 
     def shortest_rollout(self) -> int | None:
         """Returns twice the horizon of the advantages, which is 1 / (1 - gamma lambda)."""
@@ -361,55 +285,42 @@ class PPOLoss(NamedTuple):
 def ppo_loss(
     evaluated: Evaluated,
     values: Tensor,
-    old_log_probabilities: Tensor,
-    old_values: Tensor,
-    returns: Tensor,
-    valid: Tensor,
-    *,
-    clip_range: float | Tensor,
-    clip_range_values: float | None = None,
+    steps: Fixed,
+    minibatch: Minibatch,
+    settings: PPOSettings,
     entropy_coefficient: float | Tensor,
-    value_coefficient: float,
-    normalize_advantage: bool = False,
 ) -> PPOLoss:
     """Computes PPO's loss as a mean over the valid steps of a minibatch.
 
         total = -mean(min(ratio A, clip(ratio) A)) + value_coefficient mean((R - V)^2)
                 - entropy_coefficient mean(H(pi(.|s)))
 
-    Here ratio = pi(a|s) / pi_old(a|s), and the advantage is A = R - V_old. The minibatch has B >= 1
-    steps. Gradients flow only through ``evaluated`` and ``values``.
-
-    Args:
-        evaluated: The log-probabilities log pi(a|s) and the entropies H(pi(.|s)), f32[B] each.
-        values: The critic's current values V, f32[B].
-        old_log_probabilities: The log-probabilities when the actions were chosen, f32[B].
-        old_values: The values V_old when the actions were chosen, f32[B].
-        returns: The returns R, f32[B].
-        valid: Which steps count, bool[B]. The other tensors must be finite at all steps.
-        clip_range: The ratio is clipped to [1 - clip_range, 1 + clip_range].
-        clip_range_values: If given, V is also clipped to within this distance of V_old. The larger
-            of the two squared errors counts.
-        entropy_coefficient: Weight of the entropy bonus.
-        value_coefficient: Weight of the value loss.
-        normalize_advantage: Whether to scale A to mean 0 and standard deviation 1.
+    Here ratio = pi(a|s) / pi_old(a|s), and the advantage is A = R - V_old. ``steps`` has the
+    returns R, and the old log-probabilities and values. The tensors have the shape [B], and must be
+    finite at invalid steps, too. Gradients flow only through ``evaluated`` and ``values``.
     """
     log_probabilities, entropies = evaluated
-    weights = mean_weights(valid)  # torch.dot(x, weights) is the mean of x over the valid steps
+    returns = steps[RETURNS]
+    old_values = steps[VALUES]
+    weights = mean_weights(minibatch.valid)  # torch.dot(x, weights) is the mean over valid steps
     advantages = returns - old_values
-    if normalize_advantage:
+    if settings.normalize_advantage:
         advantages = normalize_advantages(advantages, weights)
 
-    log_ratio = log_probabilities - old_log_probabilities
+    clip_range: Any = minibatch.clip_range
+    if clip_range is None:
+        clip_range = value_at(settings.clip_range, 0.0)
+    log_ratio = log_probabilities - steps[LOG_PROBABILITIES]
     ratio = log_ratio.exp()
-    low: Any = 1.0 - clip_range
-    high: Any = 1.0 + clip_range
+    low = 1.0 - clip_range
+    high = 1.0 + clip_range
     objective = torch.min(ratio * advantages, ratio.clamp(low, high) * advantages)
     policy_loss = -torch.dot(objective, weights)
 
     squared_errors = (returns - values).square()
-    if clip_range_values is not None:
-        change = (values - old_values).clamp(-clip_range_values, clip_range_values)
+    if settings.clip_range_values is not None:
+        limit = settings.clip_range_values
+        change = (values - old_values).clamp(-limit, limit)
         clipped_values = old_values + change
         squared_errors = torch.max(squared_errors, (returns - clipped_values).square())
     value_loss = torch.dot(squared_errors, weights)
@@ -418,5 +329,5 @@ def ppo_loss(
     with torch.no_grad():
         approx_kl = torch.dot(ratio - 1.0 - log_ratio, weights)
         clip_fraction = torch.dot(((ratio - 1.0).abs() > clip_range).float(), weights)
-    total = policy_loss + value_coefficient * value_loss - entropy_coefficient * entropy
+    total = policy_loss + settings.value_coefficient * value_loss - entropy_coefficient * entropy
     return PPOLoss(total, policy_loss, value_loss, entropy, approx_kl, clip_fraction)

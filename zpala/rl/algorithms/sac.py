@@ -2,7 +2,7 @@
 
 The policy maximises the return plus the temperature times its entropy. Every step of an environment
 goes into the replay buffer. After ``learning_starts`` env_steps, the base class ``OffPolicy`` calls
-``SAC._learn`` at least once per ``train_frequency`` env_steps. One such call does this:
+``SAC.learn`` at least once per ``train_frequency`` env_steps. One such call does this:
 
 1. Sample a batch of transitions from the replay buffer.
 2. Compute the losses of the critics, the policy and the temperature.
@@ -26,14 +26,12 @@ from typing import ClassVar, Literal, NamedTuple
 import torch
 from pydantic import Field
 from torch import Tensor
-from torch.func import functional_call
 
-from zpala.rl.learning.algorithm import Fixed
+from zpala.rl.learning.algorithm import Fixed, Statistics
 from zpala.rl.learning.hyperparameters import Schedule
 from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
-from zpala.rl.learning.optimizers import Delay, Optimizer, apply_step, backward_and_clip
-from zpala.rl.learning.replay_buffer import Replay
-from zpala.rl.learning.target_network import TargetNetwork
+from zpala.rl.learning.optimizers import Optimizer, apply_step, backward_and_clip
+from zpala.rl.learning.replay_buffer import Transitions
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Heads, Network, TwinCritics
 from zpala.rl.rollout import Rollout
@@ -90,17 +88,11 @@ class SACSettings(ReplaySettings):
 
 
 class DropoutMasks:
-    """Provides random dropout masks for both critics.
+    """Provides dropout masks, whose elements are 0 or 1 / (1 - rate), for both critics.
 
     On a CPU, drawing every element anew takes half as long as the critics' pass. So a mask is a
     window, at a random offset, of one longer sequence. The sequence is the same in every run, so
     that checkpoints don't need it.
-
-    Args:
-        rate: The probability that an element is 0. The other elements are 1 / (1 - rate).
-        largest_batch: The largest batch size that ``draw`` will get.
-        units: Number of hidden units in one critic.
-        device: The device of the masks.
     """
 
     def __init__(self, rate: float, largest_batch: int, units: int, device: torch.device) -> None:
@@ -112,10 +104,7 @@ class DropoutMasks:
         self._sequence = scales.where(uniform >= rate, 0.0).to(device)
 
     def draw(self, batch_size: int, generator: torch.Generator) -> Tensor:
-        """Returns a random dropout mask f32[2, batch_size, units] for both critics' hidden units.
-
-        The caller must not change it. ``generator`` must be a CPU generator.
-        """
+        """Returns a mask f32[2, batch_size, units], which the caller must not change."""
         shape = (2, batch_size, self._units)
         offset = int(torch.randint(MASK_OFFSETS, (), generator=generator))
         return self._sequence[offset : offset + math.prod(shape)].view(shape)
@@ -144,15 +133,10 @@ class SAC(OffPolicy):
     """Soft actor-critic, which learns continuous actions from a replay buffer.
 
     Nodes average the policy, the critics and the temperature. Each node keeps its own target
-    critics, replay buffer, optimiser state and random generators. ``Algorithm`` describes the
-    constructor's arguments.
+    critics, replay buffer, optimiser state and random generators.
 
     Among the statistics, ``critic_loss`` and ``actor_loss`` are the paper's equations 5 and 9, and
     ``mean_q`` is the mean value of the actions taken.
-
-    Attributes:
-        policy: The distribution over actions, whose parameters are the network's outputs.
-        target: The target network of the two critics.
 
     Example:
         ```python
@@ -171,7 +155,8 @@ class SAC(OffPolicy):
         "network.hidden_sizes": [256, 256],
         "network.activation": "relu",
     }
-    NUMBERS = ("grad_norm", "critic_loss", "mean_q", "actor_loss", "entropy", "temperature")
+    # A step in which the policy doesn't learn has only the first three.
+    STATISTICS = ("grad_norm", "critic_loss", "mean_q", "actor_loss", "entropy", "temperature")
     Settings = SACSettings
     settings: SACSettings
     network: TwinCritics
@@ -188,16 +173,15 @@ class SAC(OffPolicy):
         super().__init__(network, flat, optimizer, settings, seed=seed)
         critics = self.network.critics
         self.policy = self.network.distribution
-        self.target = TargetNetwork(
-            critics, flat, update_steps=1, update_weight=settings.target_update_weight
-        )
-        self._generator = torch.Generator(self.device).manual_seed(seed)
-        self._streams["generator"] = self._generator
+        self.target = self.add_target(critics, update_steps=1, tau=settings.target_update_weight)
+        generator = torch.Generator(self.device).manual_seed(seed)
+        self._generator = self.add_generator("generator", generator)
         # A network that is trained already, as in an evaluation, keeps its temperature.
         if self.network.log_temperature.item() == 0.0:
             self.network.log_temperature.detach().fill_(math.log(settings.initial_temperature))
-        # The critics come last in the flat vector, so the delay applies to all other parameters.
-        optimizer.delay = Delay(flat.span(critics).start, settings.policy_delay)
+        if settings.policy_delay > 1:
+            # The critics come last in the flat vector, so this delays all other parameters.
+            optimizer.add_group(slice(0, flat.span(critics).start), period=settings.policy_delay)
         self._dropout_masks: DropoutMasks | None = None
         if settings.critic_dropout:
             units = sum(critics.mlp.hidden_sizes)
@@ -205,28 +189,16 @@ class SAC(OffPolicy):
                 settings.critic_dropout, settings.batch_size, units, self.device
             )
 
-    # Acting
-
     def begin(self, rollout: Rollout, progress: float) -> None:
-        """Draws the noise with which the next rollout's actions are sampled.
-
-        Drawing it at once makes the actions independent of how the environments are batched.
-        """
-        shape = (rollout.num_steps, rollout.num_envs, *self.policy.noise_shape)
-        self._noise = torch.empty(shape, dtype=torch.float32, device=self.device)
-        self.policy.fill(self._noise, self._generator)
+        """Draws a rollout's noise at once, so that actions don't depend on how they are batched."""
+        self._noise = self.policy.noise(rollout.valid.shape, self._generator, self.device)
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        """Samples the policy's actions for step ``t`` of the environments [start, stop)."""
         with self._acting(rollout, t, start, stop):
             observations = self._observation(rollout, t, start, stop)
             return self.executor.act(self._act, (observations, self._noise[t, start:stop]), {})
 
     def _act(self, inputs: tuple[Tensor, Tensor], fixed: Fixed) -> Tensor:
-        """Samples the policy's actions for ``inputs``, which are (observations, Gaussian noise).
-
-        ``fixed`` is unused.
-        """
         observations, noise = inputs
         return self.policy.actions(self.policy.draw(self.network.policies(observations), noise))
 
@@ -234,44 +206,28 @@ class SAC(OffPolicy):
     def choose(
         self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
     ) -> Tensor:
-        """Returns deterministic actions for evaluation, or samples them with ``sampler``.
-
-        ``begins``, the mask of new episodes, is unused.
-        """
         outputs = self.network.policies(self._to_device(observations))
         return self.policy.choose(outputs.cpu(), sampler)
 
-    # Learning
-
-    def _learn(
-        self, replay: Replay, learning_rate: float, progress: float
-    ) -> tuple[bool, list[float]]:
-        """Makes one optimiser step on a sampled batch, and soft-updates the target critics.
+    def learn(self, batch: Transitions, learning_rate: float, progress: float) -> Statistics:
+        """Makes one optimiser step, and moves the target critics towards the critics.
 
         Policy and temperature learn only in every ``policy_delay``-th step.
-
-        Returns:
-            Whether loss and gradient were finite, and [gradient norm, critic loss, mean Q-value].
-                If the policy has learned, the list continues with its loss, entropy and
-                temperature.
         """
         learns_policy = self.optimizer.steps % self.settings.policy_delay == 0
         gradient = self._gradient if learns_policy else self._critic_gradient
-        results: list[float] = self.executor.learn(gradient, self._step_inputs(replay), {}).tolist()
+        results: list[float] = self.executor.learn(gradient, self._step_inputs(batch), {}).tolist()
         finite = apply_step(results, self.flat, self.optimizer, learning_rate)
         if finite:
-            self.target.count_step()  # moves the target critics towards the critics
-        return finite, results[1:]
+            self.target.count_step()
+        return Statistics(finite, dict(zip(self.STATISTICS, results[1:], strict=False)))
 
-    def _step_inputs(self, replay: Replay) -> StepInputs:
-        """Samples a batch of transitions, and the action noise and dropout masks for its losses."""
-        batch = self._sample_batch(replay)
+    def _step_inputs(self, batch: Transitions) -> StepInputs:
         size = len(batch.rewards)
-        noise = torch.empty((2, size, *self.policy.noise_shape), dtype=torch.float32)
-        self.policy.fill(noise, self._batch_generator)
+        noise = self.policy.noise((2, size), self.batch_generator, "cpu")
         masks: list[Tensor | None] = [None, None, None]
         if self._dropout_masks is not None:
-            masks = [self._dropout_masks.draw(size, self._batch_generator) for _ in range(3)]
+            masks = [self._dropout_masks.draw(size, self.batch_generator) for _ in range(3)]
         return StepInputs(
             batch.observations,
             batch.actions,
@@ -284,17 +240,10 @@ class SAC(OffPolicy):
         )
 
     def _gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
-        """Writes the clipped gradient of critics, policy and temperature into ``flat.gradients``.
-
-        ``fixed`` is unused.
-
-        Returns:
-            A vector of total loss, gradient norm, critic loss, mean Q-value, policy loss, entropy
-                and temperature.
-        """
+        """Writes the gradient of all three losses, and returns their sum and ``STATISTICS``."""
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q = self._critic_loss(inputs, features)
-        actor_loss, entropy = self._actor_loss(inputs, features.detach())
+        actor_loss, entropy = self._actor_loss(inputs, features)
         target_entropy = -inputs.actions.shape[-1]
         temperature_loss = self.network.log_temperature.squeeze() * (entropy - target_entropy)
         statistics = (critic_loss, mean_q, actor_loss, entropy, self._temperature())
@@ -302,23 +251,14 @@ class SAC(OffPolicy):
         return backward_and_clip(self.flat, total, self.settings.max_grad_norm, statistics)
 
     def _critic_gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
-        """Writes the clipped gradient of the critics' loss alone into ``flat.gradients``.
-
-        It serves the optimiser steps in which the policy doesn't learn. ``fixed`` is unused.
-
-        Returns:
-            A vector of total loss, gradient norm, critic loss and mean Q-value.
-        """
+        """Replaces ``_gradient`` in the optimiser steps in which the policy doesn't learn."""
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q = self._critic_loss(inputs, features)
         statistics = (critic_loss, mean_q)
         return backward_and_clip(self.flat, critic_loss, self.settings.max_grad_norm, statistics)
 
     def _critic_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns both critics' summed soft Bellman losses, and the batch's mean Q-value.
-
-        ``features`` are the critics' encoding of ``inputs.observations``.
-        """
+        """Returns both critics' summed soft Bellman losses, and the batch's mean Q-value."""
         with torch.no_grad():
             next_actions, log_probabilities = self._sample_actions(
                 inputs.next_observations, inputs.noise[1]
@@ -334,16 +274,9 @@ class SAC(OffPolicy):
         return loss, q_values.detach().mean()
 
     def _actor_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns the policy's loss and its entropy.
-
-        ``features`` are the critics' encoding of ``inputs.observations``. The gradient passes
-        through the critics to the actions, but not to the critics' parameters.
-        """
+        """Returns the policy's loss and its entropy."""
         actions, log_probabilities = self._sample_actions(inputs.observations, inputs.noise[0])
-        critics = self.network.critics.mlp
-        detached = {name: parameter.detach() for name, parameter in critics.named_parameters()}
-        critic_inputs = (features, actions, inputs.actor_dropout)
-        q_values = functional_call(critics, detached, critic_inputs, tie_weights=False)
+        q_values = self.network.critics.mlp.detached(features, actions, inputs.actor_dropout)
         values = q_values.amin(0) if self.settings.policy_value == "min" else q_values.mean(0)
         loss = (self._temperature() * log_probabilities - values).mean()
         entropy = -log_probabilities.detach().mean()
@@ -356,18 +289,3 @@ class SAC(OffPolicy):
     def _temperature(self) -> Tensor:
         """Returns the current weight of the entropy (alpha), as a scalar without gradient."""
         return self.network.log_temperature.detach().squeeze().exp()
-
-    # The target network when a node joins or resumes
-
-    def adopted(self) -> None:
-        """Resets the target network to the parameters that this node has copied from a peer."""
-        self.target.copy()
-
-    def local_state(self) -> Mapping[str, Tensor]:
-        """Returns the state of target network, random generators and normaliser, to checkpoint."""
-        return {**super().local_state(), **self.target.state()}
-
-    def load_local_state(self, state: Mapping[str, Tensor]) -> None:
-        """Restores the target network, random generators and normaliser from a checkpoint."""
-        super().load_local_state(state)
-        self.target.load_state(state)

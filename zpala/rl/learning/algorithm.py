@@ -41,19 +41,22 @@ from typing import Any, ClassVar, TypeVar, cast
 
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
+from torch import Tensor, nn
 
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
-from zpala.rl.learning.optimizers import Optimizer
+from zpala.rl.learning.optimizers import Optimizer, apply_step
+from zpala.rl.learning.target_network import TargetNetwork
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Heads, Network
 from zpala.rl.rollout import PerStep, Rollout
 from zpala.rl.spec import EnvironmentSpec
 
-Inputs = TypeVar("Inputs", bound=tuple[Tensor | None, ...])
+Arguments = tuple[Tensor | None, ...]
+Inputs = TypeVar("Inputs", bound=Arguments)
 Outputs = TypeVar("Outputs")
 # Tensors by name that stay at the same address on the device between calls; see ``Executor``.
 Fixed = Mapping[str, Tensor]
+Recordable = Callable[[Inputs, Fixed], Outputs]
 
 _NORMALIZER_KEY = "observation_statistics"
 
@@ -93,29 +96,17 @@ class Executor:
 
     Algorithms do everything else outside these functions. Examples are the values of truncated
     episodes, and the optimiser step, which first needs to know that the gradient is finite.
-
-    Attributes:
-        acting_batches_vary: Whether ``act`` gets batches of many different sizes.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self.acting_batches_vary = False
+        self.acting_batches_vary = False  # whether ``act`` gets batches of many different sizes
 
-    def run(
-        self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
-    ) -> Outputs:
-        """Calls ``function(inputs, fixed)`` after moving the inputs to the device.
+    def run(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+        """Returns ``function(inputs, fixed)``, which is valid until the executor is used again.
 
-        Args:
-            function: A function of tensors that a subclass may record and replay. So it must draw
-                no random numbers, and read no tensor's value in Python.
-            inputs: A tuple of tensors on any device. Elements may be None.
-            fixed: Tensors by name that are on the device already, and are not copied. If one
-                changes its address, a CUDA graph is recorded again.
-
-        Returns:
-            The function's result, which is valid until the executor is used again.
+        ``inputs`` may be on any device, or None. The ``fixed`` tensors are on the device already,
+        and are not copied. If one changes its address, a CUDA graph is recorded again.
         """
         moved = [
             None if tensor is None else tensor.to(self._device, non_blocking=True)
@@ -123,32 +114,16 @@ class Executor:
         ]
         return function(same_tuple_type(inputs, moved), fixed)
 
-    def act(
-        self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
-    ) -> Outputs:
-        """Moves ``inputs`` to the device, and returns the actions of ``function(inputs, fixed)``.
-
-        ``fixed`` has tensors that are on the device already. A subclass may compile the function,
-        which must therefore write no tensor.
-        """
+    def act(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+        """Runs a function that chooses actions. It may be compiled, so it must write no tensor."""
         return self.run(function, inputs, fixed)
 
-    def learn(
-        self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
-    ) -> Outputs:
-        """Moves ``inputs`` to the device, and calls ``function(inputs, fixed)`` for a gradient.
-
-        It returns the function's result. ``fixed`` has tensors that are on the device already. A
-        subclass may compile the function, which must therefore write no tensor but the gradient.
-        """
+    def learn(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+        """Runs a function that writes the gradient and, as it may be compiled, no other tensor."""
         return self.run(function, inputs, fixed)
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
-        """Returns ``tensor`` on the device, where recorded functions can read it without a copy.
-
-        The subclass for CUDA graphs reuses one buffer per ``name``, so that the address stays the
-        same. Pass the result to ``run`` in ``fixed``.
-        """
+        """Returns ``tensor`` on the device, at an address that suits the ``fixed`` tensors."""
         return tensor.to(self._device, non_blocking=True)
 
 
@@ -165,6 +140,7 @@ class Algorithm(ABC):
 
     A subclass defines ``act``, ``update`` and ``choose``. The other methods are optional. In the
     shapes, T is the number of steps in a rollout, N the number of environments, and B a batch size.
+    ``progress`` is the fraction of the run that all nodes together have completed, in [0, 1].
 
     Args:
         network: The neural network. Its parameters are views of ``flat``, on the same device.
@@ -192,10 +168,6 @@ class Algorithm(ABC):
         Settings: The class that describes the table ``[algorithm]`` of the run file.
         DEFAULTS: Defaults for settings in other tables, such as ``{"environment.num_envs": 1}``.
         device: The device of the network.
-        executor: Runs the tensor functions of the shipped algorithms. The node may replace it
-            before the first rollout.
-        reuse_activations: Whether learning reuses the activations from acting instead of a second
-            forward pass. The gradients are the same. The node may set it before the first rollout.
         max_grad_norm: The L2 norm to which gradients are clipped, a f32 scalar on the device.
         average: A function that averages the parameters with peers, without waiting. ``update``
             may call it after each of its optimiser steps. It does nothing with a shared batch.
@@ -252,31 +224,62 @@ class Algorithm(ABC):
         self.optimizer = optimizer
         self.settings = settings
         self.device = flat.parameters.device
-        self.executor = Executor(self.device)
+        self.executor = Executor(self.device)  # The node may replace it before the first rollout.
         self.max_grad_norm = torch.full(
             (), settings.max_grad_norm, dtype=torch.float32, device=self.device
         )
         self.average: Callable[[], None] = lambda: None
         self.nodes = 1
+        # The node may let learning reuse the activations from acting. The gradients are the same.
         self.reuse_activations = False
         # On a GPU, ``_observation`` collects its copies here, so that learning needn't copy again.
         self._device_observations: Tensor | None = None
         self._copied_rollout: Rollout | None = None  # the rollout that those copies come from
-        # Checkpoints include the state of every random generator that a subclass adds here.
-        self._streams: dict[str, torch.Generator] = {}
+        self._generators: dict[str, torch.Generator] = {}
+        self._target: TargetNetwork | None = None
+
+    def add_generator(self, name: str, generator: torch.Generator) -> torch.Generator:
+        """Makes checkpoints keep the state of ``generator`` as ``name``, and returns it."""
+        self._generators[name] = generator
+        return generator
+
+    def add_target(self, module: nn.Module, update_steps: int, tau: float = 1.0) -> TargetNetwork:
+        """Creates a target network. Call its ``count_step`` after each optimiser step.
+
+        Checkpoints keep it, and it is reset when this node copies another node's parameters.
+
+        Args:
+            module: The whole network or a submodule.
+            update_steps: Number of optimiser steps between two updates of the target network.
+            tau: The weight of the current parameters in such an update. 1 copies them (Mnih et al.
+                2015), and a smaller value gives a moving average (Lillicrap et al. 2016).
+
+        Raises:
+            ValueError: The algorithm has a target network already.
+        """
+        if self._target is not None:
+            raise ValueError("an algorithm has one target network: add one for the whole network")
+        self._target = TargetNetwork(module, self.flat, update_steps, tau)
+        return self._target
+
+    def minimize(self, loss: Tensor, learning_rate: float, **logged: Tensor) -> Statistics:
+        """Makes one optimiser step on the scalar ``loss``, if it and its gradient are finite.
+
+        The result has the scalars ``logged``, and ``grad_norm``, the norm before clipping.
+        """
+        self.flat.set_gradients(loss)
+        grad_norm = torch.linalg.vector_norm(self.flat.gradients).item()
+        finite = apply_step([loss.item(), grad_norm], self.flat, self.optimizer, learning_rate)
+        named = {name: number.item() for name, number in logged.items()}
+        return Statistics(finite, {**named, "grad_norm": grad_norm})
 
     @classmethod  # noqa: B027 - optional
     def check_memory(
         cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int
     ) -> None:
-        """Checks before a run that the algorithm fits into memory.
+        """Checks before a run that the algorithm fits into this node's ``available_bytes``.
 
-        Args:
-            settings: The algorithm's settings.
-            spec: The description of the environment's observations and actions.
-            num_envs: Number of environments on this node. Every agent of an environment counts as
-                one.
-            available_bytes: The memory that this node may use.
+        In ``num_envs``, every agent of an environment counts as one environment.
 
         Raises:
             ConfigError: The algorithm needs more memory. The message should name the setting and a
@@ -286,9 +289,7 @@ class Algorithm(ABC):
     def per_step(self) -> Mapping[str, PerStep]:
         """Declares extra tensors that the rollout stores for every step, such as log-probabilities.
 
-        Returns:
-            The type and shape of each tensor, by name. ``act`` writes them into ``rollout.extra``,
-                and ``update`` reads them there.
+        ``act`` writes them into ``rollout.extra``, and ``update`` reads them there.
         """
         return {}
 
@@ -303,44 +304,34 @@ class Algorithm(ABC):
     def start(self, rollout: Rollout) -> None:  # noqa: B027 - optional
         """A hook that is called once before a new run's first step, and not when the run resumes.
 
-        Args:
-            rollout: The rollout buffer, with the first observations in row 0.
+        Row 0 of ``rollout.observations`` has the first observations.
         """
 
     def begin(self, rollout: Rollout, progress: float) -> None:  # noqa: B027 - optional
         """A hook that is called before each rollout is collected, for example to draw noise.
 
         The parameters may have changed since the last rollout.
-
-        Args:
-            rollout: The rollout buffer that is about to be filled.
-            progress: The fraction of the run that all nodes together have completed, in [0, 1].
         """
 
-    def adopted(self) -> None:  # noqa: B027 - optional
+    def adopted(self) -> None:
         """A hook that is called after another node's parameters have replaced this node's.
 
-        Override it to refresh copies of the parameters, such as a target network. The optimiser's
-        state was replaced too, if the other node had one.
+        It resets the target network. Extend it to refresh other copies of the parameters. The
+        optimiser's state was replaced too, if the other node had one.
 
         It is called before ``begin`` in three cases: the run starts from another node's parameters,
         this node joins late, or it has diverged. Ordinary averaging doesn't call it.
         """
+        if self._target is not None:
+            self._target.copy()
 
     @abstractmethod
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        """Chooses the training actions of the environments [start, stop) for step ``t``.
+        """Chooses the training actions for ``rollout.observations[t, start:stop]``.
 
         Within a rollout, it is called once for every step of every environment, in ascending order
         of ``t``. Environments may be treated differently by their index, for example in how much
         they explore.
-
-        Args:
-            rollout: The rollout buffer. The observations are
-                ``rollout.observations[t, start:stop]``.
-            t: The step, in [0, T).
-            start: Index of the first environment.
-            stop: Index after the last environment.
 
         Returns:
             The actions [stop - start, ...] on any device. The caller stores them in the rollout.
@@ -352,14 +343,8 @@ class Algorithm(ABC):
         """A hook for making optimiser steps while the node waits for its environments.
 
         It is called only if the class sets ``LEARNS_MEANWHILE``, and never with the setting
-        ``run.deterministic``. By default, it does nothing.
-
-        Args:
-            env_steps: Number of env_steps in the current rollout so far.
-            learning_rate: The current learning rate.
-            progress: The fraction of the run that all nodes together have completed.
-            time_left: Returns the estimated seconds until the environments have stepped, and at
-                most 0 once they have.
+        ``run.deterministic``. ``env_steps`` counts the current rollout so far. ``time_left()``
+        estimates the seconds until the environments have stepped, and is at most 0 once they have.
 
         Returns:
             False if a loss or gradient was not finite.
@@ -370,26 +355,15 @@ class Algorithm(ABC):
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Learns from a full rollout, with any number of optimiser steps.
 
-        An optimiser step whose gradient is not finite must be skipped.
-
-        Args:
-            rollout: The collected steps. Don't learn from those where ``rollout.valid`` is false:
-                they are resets, crashes or absent agents.
-            learning_rate: The learning rate to pass to ``optimizer.step``.
-            progress: The fraction of the run that all nodes together have completed, in [0, 1].
-
-        Returns:
-            Whether all losses and gradients were finite, and the numbers to log.
+        Don't learn from steps where ``rollout.valid`` is false: they are resets, crashes or absent
+        agents. An optimiser step whose gradient is not finite must be skipped, as ``minimize``
+        does.
         """
 
     def last_batch(self, rollout: Rollout) -> Mapping[str, NDArray[Any]]:
         """Returns the data last learned from, which is saved for debugging if a loss is not finite.
 
-        Args:
-            rollout: The newest rollout.
-
-        Returns:
-            Arrays by name. By default, they are copies of the rollout's tensors.
+        By default, these are copies of the newest rollout's tensors.
         """
         return rollout.copies()
 
@@ -397,17 +371,13 @@ class Algorithm(ABC):
     def choose(
         self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
     ) -> Tensor:
-        """Chooses actions during an evaluation.
+        """Returns the actions [B, ...] for an evaluation. All tensors are on the CPU.
 
         Args:
-            observations: The observations [B, ...], on the CPU.
-            begins: Where an episode begins, bool[B] on the CPU. A recurrent network resets its
-                state there.
-            sampler: A CPU generator with which to sample from the policy. None asks for the best
+            observations: The observations [B, ...].
+            begins: Where an episode begins, bool[B]. A recurrent network resets its state there.
+            sampler: A generator with which to sample from the policy. None asks for the best
                 actions.
-
-        Returns:
-            The actions [B, ...], on the CPU.
         """
 
     def scale_max_grad_norm(self, factor: float) -> None:  # noqa: B027 - optional
@@ -426,38 +396,34 @@ class Algorithm(ABC):
     def local_state(self) -> Mapping[str, Tensor]:
         """Returns the algorithm's state besides parameters and optimiser, for a checkpoint.
 
-        Returns:
-            Tensors by name, which may be views. By default, they hold the state of the random
-                generators and the observation normaliser's pending sums. Nodes don't share them.
+        The tensors may be views. By default, they hold the random generators, the target network
+        and the observation normaliser's pending sums. Nodes don't share them.
         """
-        normalizer = self.network.inputs.normalizer
-        streams = {name: stream.get_state() for name, stream in self._streams.items()}
-        if normalizer is None:
-            return streams
-        return {**streams, _NORMALIZER_KEY: normalizer.state()}
+        state = {name: generator.get_state() for name, generator in self._generators.items()}
+        if self.network.inputs.normalizer is not None:
+            state[_NORMALIZER_KEY] = self.network.inputs.normalizer.state()
+        if self._target is not None:
+            state |= self._target.state()
+        return state
 
     def load_local_state(self, state: Mapping[str, Tensor]) -> None:
-        """Restores the random generators and the normaliser from a checkpoint's ``local_state()``.
+        """Restores ``local_state()`` from a checkpoint.
 
         Raises:
             KeyError: An entry is missing, for example because another algorithm saved the state.
             ValueError: An entry doesn't fit this algorithm.
         """
-        for name, stream in self._streams.items():
+        for name, generator in self._generators.items():
             # The state of a GPU's generator doesn't fit a CPU's. Such a generator starts anew.
-            if len(state[name]) == len(stream.get_state()):
-                stream.set_state(state[name])
-        normalizer = self.network.inputs.normalizer
-        if normalizer is not None:
-            normalizer.load_state(state[_NORMALIZER_KEY])
+            if len(state[name]) == len(generator.get_state()):
+                generator.set_state(state[name])
+        if self.network.inputs.normalizer is not None:
+            self.network.inputs.normalizer.load_state(state[_NORMALIZER_KEY])
+        if self._target is not None:
+            self._target.load_state(state)
 
     def replay_state(self) -> Mapping[str, Tensor]:
-        """Returns the replay buffer for a checkpoint.
-
-        Returns:
-            Views of CPU memory, by name. The result is empty if there is no replay buffer, or if
-                the settings exclude it from checkpoints.
-        """
+        """Returns the replay buffer as views of CPU memory, or nothing if checkpoints keep none."""
         return {}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:  # noqa: B027 - optional
@@ -466,16 +432,12 @@ class Algorithm(ABC):
         ``state`` may be empty, or older than the rest of the checkpoint.
         """
 
-    # Helpers for subclasses
+    # Helpers for the shipped algorithms
 
     def _acting(
         self, rollout: Rollout, t: int, start: int, stop: int
     ) -> AbstractContextManager[Any]:
-        """Returns a context without autograd, for choosing the actions of step ``t``.
-
-        With ``reuse_activations``, it also caches the layer outputs for the environments [start,
-        stop), so that ``update`` needn't compute them again.
-        """
+        """Returns a context without autograd, which caches layer outputs for ``_learning``."""
         if not (self.reuse_activations and self.network.activations.possible):
             return torch.inference_mode()
         return self.network.activations.keeping(
@@ -483,10 +445,7 @@ class Algorithm(ABC):
         )
 
     def _learning(self) -> AbstractContextManager[None]:
-        """Returns a context in which a forward pass over the rollout reuses cached layer outputs.
-
-        They were cached while the actions were chosen. Without a cache, the context does nothing.
-        """
+        """Returns a context in which a forward pass over the rollout reuses cached outputs."""
         reuses = self.reuse_activations and self.network.activations.possible
         return self.network.activations.recalling() if reuses else nullcontext()
 
@@ -515,15 +474,11 @@ class Algorithm(ABC):
         return self.executor.hold("observations", rollout.observations[:-1])
 
     def _to_device(self, tensor: Tensor) -> Tensor:
-        """Returns ``tensor`` on the network's device, without waiting for the copy."""
         return tensor.to(self.device, non_blocking=True)
 
 
 def start_run(algorithm: Algorithm, rollout: Rollout) -> None:
-    """Centres the observation normaliser for a new run, and calls ``algorithm.start``.
-
-    Row 0 of ``rollout`` must have the run's first observations.
-    """
+    """Centres the observation normaliser on row 0 of ``rollout``, and calls ``algorithm.start``."""
     algorithm.network.inputs.start(rollout.observations[0].to(algorithm.device))
     algorithm.start(rollout)
 
@@ -531,11 +486,7 @@ def start_run(algorithm: Algorithm, rollout: Rollout) -> None:
 def learn_from(
     algorithm: Algorithm, rollout: Rollout, learning_rate: float, progress: float
 ) -> Statistics:
-    """Calls ``algorithm.update`` on ``rollout``, and returns its statistics.
-
-    Before that, it clips the rewards in place if ``clip_rewards`` is set. Afterwards, it updates
-    the observation normaliser, if there is one and the losses were finite.
-    """
+    """Calls ``algorithm.update``; clips the rewards before, and updates the normaliser after it."""
     if algorithm.settings.clip_rewards:
         rollout.rewards.clamp_(-1.0, 1.0)
     statistics = algorithm.update(rollout, learning_rate, progress)
@@ -545,7 +496,6 @@ def learn_from(
 
 
 def _update_normalizer(algorithm: Algorithm, rollout: Rollout) -> None:
-    """Adds the rollout's valid observations to the statistics that normalise observations."""
     observations = rollout.observations[:-1].flatten(0, 1).to(algorithm.device, non_blocking=True)
     # This blocking copy waits for the one above, too. That is necessary because the actors will
     # soon overwrite the rollout.

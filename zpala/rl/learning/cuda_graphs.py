@@ -25,7 +25,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import Executor, Fixed, Inputs, Outputs, same_tuple_type
+from zpala.rl.learning.algorithm import (
+    Arguments,
+    Executor,
+    Fixed,
+    Inputs,
+    Outputs,
+    Recordable,
+    same_tuple_type,
+)
 
 # A function runs this often before it is recorded. In these runs, CUDA's libraries choose
 # algorithms and allocate workspaces, which isn't possible while recording.
@@ -48,10 +56,7 @@ class CudaRecorder:
         self._pool = torch.cuda.graph_pool_handle()
 
     def warm_up(self, work: Callable[[], Outputs]) -> Outputs:
-        """Runs ``work`` on the recording stream, without recording it, and returns its result.
-
-        CUDA's libraries need such runs to allocate their workspaces before a graph is recorded.
-        """
+        """Runs ``work`` on the recording stream, without recording it."""
         current = torch.cuda.current_stream(self.device)
         self._stream.wait_stream(current)
         with torch.cuda.stream(self._stream):
@@ -60,13 +65,9 @@ class CudaRecorder:
         return outputs
 
     def record(self, work: Callable[[], Outputs]) -> Callable[[], Outputs]:
-        """Records the kernels of ``work`` as a CUDA graph, without running them.
+        """Records ``work`` without running it, or raises RuntimeError.
 
-        Returns:
-            A function that runs the recording. It returns the same tensor objects every time.
-
-        Raises:
-            RuntimeError: ``work`` can't be recorded. It has not run.
+        The result replays the graph, and returns the same tensor objects every time.
         """
         graph = torch.cuda.CUDAGraph()
         current = torch.cuda.current_stream(self.device)
@@ -91,10 +92,7 @@ class CudaRecorder:
 
 @contextmanager
 def _without_garbage_collection() -> Iterator[None]:
-    """Collects garbage before the block, and turns collection off within it.
-
-    Freeing another graph during a recording would make the recording invalid.
-    """
+    """Turns collection off, because freeing another graph would make a recording invalid."""
     gc.collect()
     was_enabled = gc.isenabled()
     gc.disable()
@@ -109,15 +107,8 @@ class Graphs(Executor):
     """Runs an algorithm's forward and backward passes as CUDA graphs, to save kernel launches.
 
     Graphs are cached by function name and input shapes, so every algorithm needs its own instance.
-
-    Args:
-        recorder: Records the graphs on the device.
-        learning: Returns the slices of the flat parameters that are not frozen. When they change,
-            the functions are recorded again.
-
-    Attributes:
-        recorded: Number of recorded graphs, by the name of the function.
-        refused: Names of the functions that can't be recorded.
+    They are recorded again when ``learning()``, the slices of parameters that aren't frozen,
+    changes.
     """
 
     def __init__(
@@ -127,20 +118,12 @@ class Graphs(Executor):
         self._learning = learning
         self._recorder = recorder
         self._recordings: dict[str, dict[_Key, _Recording]] = {}
-        self.recorded: Counter[str] = Counter()
-        self.refused: set[str] = set()
+        self.recorded: Counter[str] = Counter()  # the number of graphs of each function
+        self.refused: set[str] = set()  # functions that can't be recorded
         self._at_shape_limit: set[str] = set()  # functions that have reached ``SHAPES_MAX``
         self._held: dict[str, Tensor] = {}
 
-    def run(
-        self, function: Callable[[Inputs, Fixed], Outputs], inputs: Inputs, fixed: Fixed
-    ) -> Outputs:
-        """Returns ``function(inputs, fixed)`` by replaying its CUDA graph for these shapes.
-
-        ``inputs`` are copied into the graph's buffers, and ``fixed`` is read in place. The first
-        calls warm up and record the graph. A function that can't be recorded runs directly. The
-        next replay may overwrite the result.
-        """
+    def run(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
         name = function.__qualname__
         recording = None
         if name not in self.refused:
@@ -167,27 +150,16 @@ class Graphs(Executor):
         return replay_outputs
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
-        """Copies ``tensor`` into the device buffer called ``name``, and returns that buffer.
-
-        Its address stays the same while shape and dtype do, so that a CUDA graph can read it.
-        """
+        """Copies ``tensor`` into a buffer, which keeps its address while shape and dtype stay."""
         held = self._held.get(name)
         if held is None or held.shape != tensor.shape or held.dtype != tensor.dtype:
             held = self._held[name] = _empty_like(tensor, self._device)
         return held.copy_(tensor, non_blocking=True)
 
     def _get_or_create_recording(
-        self,
-        name: str,
-        function: Callable[[Any, Fixed], Any],
-        inputs: tuple[Tensor | None, ...],
-        fixed: Fixed,
+        self, name: str, function: Recordable[Any, Any], inputs: Arguments, fixed: Fixed
     ) -> _Recording | None:
-        """Returns the buffers and CUDA graph of the function ``name`` for these input shapes.
-
-        A new entry has no graph yet. The result is None if the shapes are new and the function
-        already has ``SHAPES_MAX`` entries.
-        """
+        """Returns the entry for these input shapes, or None if there are too many shapes."""
         shapes = self._recordings.setdefault(name, {})
         key = (*_key(inputs, fixed), *((part.start, part.stop) for part in self._learning()))
         if key not in shapes and len(shapes) < SHAPES_MAX:
@@ -206,11 +178,7 @@ class _Recording:
     """Holds the input buffers and the CUDA graph of one function, for one shape of inputs."""
 
     def __init__(
-        self,
-        function: Callable[[Any, Fixed], Any],
-        inputs: tuple[Tensor | None, ...],
-        fixed: Fixed,
-        device: torch.device,
+        self, function: Recordable[Any, Any], inputs: Arguments, fixed: Fixed, device: torch.device
     ) -> None:
         self._function = function
         self._fixed = dict(fixed)
@@ -221,22 +189,17 @@ class _Recording:
         self.runs = 0
         self.replay: Callable[[], Any] | None = None
 
-    def copy_inputs(self, inputs: tuple[Tensor | None, ...]) -> None:
-        """Copies ``inputs`` into the buffers that the graph reads."""
+    def copy_inputs(self, inputs: Arguments) -> None:
         for buffer, tensor in zip(self._buffers, inputs, strict=True):
             if buffer is not None and tensor is not None:
                 buffer.copy_(tensor, non_blocking=True)
 
     def work(self) -> Any:
-        """Calls the function on the input buffers, without the graph, and returns its result."""
         return self._function(self._inputs, self._fixed)
 
 
-def _key(inputs: tuple[Tensor | None, ...], fixed: Fixed) -> _Key:
-    """Returns the key under which a CUDA graph is cached: the shapes and dtypes of its tensors.
-
-    The graph reads the ``fixed`` tensors in place, so the key also has their addresses.
-    """
+def _key(inputs: Arguments, fixed: Fixed) -> _Key:
+    """Returns a graph's key, which has the addresses of the tensors that it reads in place."""
     return (
         *(None if tensor is None else (tensor.shape, tensor.dtype) for tensor in inputs),
         *(
@@ -247,9 +210,5 @@ def _key(inputs: tuple[Tensor | None, ...], fixed: Fixed) -> _Key:
 
 
 def _empty_like(tensor: Tensor, device: torch.device) -> Tensor:
-    """Allocates an uninitialised tensor like ``tensor`` on ``device``, outside inference mode.
-
-    Autograd can therefore use it later.
-    """
     with torch.inference_mode(False):  # autograd may need the tensor later
         return torch.empty(tensor.shape, dtype=tensor.dtype, device=device)

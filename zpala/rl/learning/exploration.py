@@ -25,18 +25,10 @@ Randomness = tuple[Tensor, Tensor]
 
 
 class EpsilonGreedy:
-    """Decides which actions are random in epsilon-greedy exploration, as epsilon changes.
+    """Decides which actions are random, as ``epsilon`` follows its schedule.
 
-    Args:
-        epsilon: The schedule for all environments.
-        final_epsilons: Values that replace the end of a linear schedule, each for an equal share of
-            the environments. They are ignored if ``epsilon`` is a number or a function.
-        seed: The seed for the random actions, and for assigning the final values.
-        device: The device on which the random numbers are drawn.
-
-    Attributes:
-        generator: The source of the random numbers.
-        mean_epsilon: The mean of epsilon over the environments, in the current rollout.
+    Any ``final_epsilons`` replace the end of a linear schedule, each for an equal share of the
+    environments.
     """
 
     def __init__(
@@ -47,22 +39,21 @@ class EpsilonGreedy:
         self._seed = seed
         self._device = device
         self.generator = torch.Generator(device).manual_seed(seed)
-        self.mean_epsilon = 1.0
+        self.mean_epsilon = 1.0  # the mean over the environments, in the current rollout
         self._final_by_env: list[float] = []
         self._uniform = torch.empty(0)  # f32[2, T, N]
         self._explores = torch.empty(0)  # bool[T, N]
 
     def begin(self, num_steps: int, num_envs: int, progress: float) -> None:
-        """Sets each environment's epsilon, and draws the random numbers for the next rollout.
-
-        ``progress`` is the completed fraction of the run, in [0, 1].
-        """
-        if len(self._final_by_env) != num_envs:
-            self._final_by_env = assign_final_epsilons(self._final_epsilons, num_envs, self._seed)
+        """Sets each environment's epsilon, and draws the random numbers for the next rollout."""
         shape = (2, num_steps, num_envs)
         if self._uniform.shape != shape:
             self._uniform = torch.empty(shape, dtype=torch.float32, device=self._device)
-        if isinstance(self._epsilon, tuple):
+        if self._final_epsilons and isinstance(self._epsilon, tuple):
+            if len(self._final_by_env) != num_envs:
+                self._final_by_env = assign_final_epsilons(
+                    self._final_epsilons, num_envs, self._seed
+                )
             start, _, fraction = schedule_points(self._epsilon)
             epsilons = [value_at((start, end, fraction), progress) for end in self._final_by_env]
         else:
@@ -73,19 +64,7 @@ class EpsilonGreedy:
         self._explores = self._uniform[0] < thresholds.to(self._device, non_blocking=True)
 
     def randomness(self, t: int, start: int, stop: int) -> Randomness:
-        """Returns which environments in [start, stop) act randomly at step ``t`` of the rollout.
-
-        The result is that mask bool[B], and numbers f32[B] in [0, 1) that select the actions.
-        """
         return self._explores[t, start:stop], self._uniform[1, t, start:stop]
-
-
-def final_epsilon(epsilon: Schedule) -> float:
-    """Returns the value at which the schedule ``epsilon`` ends, or 0 if it is a function."""
-    if isinstance(epsilon, str):
-        return 0.0
-    _, end, _ = schedule_points(epsilon)
-    return end
 
 
 def assign_final_epsilons(choices: Sequence[float], num_envs: int, seed: int) -> list[float]:
@@ -104,12 +83,7 @@ def epsilon_greedy_actions(
 ) -> Tensor:
     """Returns actions i64[B]: random ones where ``randomness`` says so, elsewhere the best ones.
 
-    Args:
-        q_values: The Q-values f32[B, A] of all actions.
-        randomness: A mask bool[B] of the random actions, and numbers f32[B] in [0, 1) that select
-            them.
-        masked: Whether the environment forbids some actions. They have the Q-value ``ILLEGAL``, and
-            are never chosen.
+    With ``masked``, actions whose ``q_values`` f32[B, A] are ``ILLEGAL`` are never chosen.
     """
     explores, uniform = randomness
     if masked:
@@ -124,11 +98,7 @@ def epsilon_greedy_actions(
 
 
 def evaluation_actions(q_values: Tensor, sampler: torch.Generator | None, masked: bool) -> Tensor:
-    """Returns the actions i64[B] with the highest ``q_values`` f32[B, A], which are on the CPU.
-
-    With a ``sampler``, 5 % of the actions (``EVALUATION_EPSILON``) are random instead. If
-    ``masked`` is true, these avoid forbidden actions, whose Q-value is ``ILLEGAL``.
-    """
+    """Returns the best actions on the CPU. With a ``sampler``, a few are random instead."""
     if sampler is None:
         return q_values.argmax(dim=-1)
     uniform = torch.rand((2, len(q_values)), generator=sampler, dtype=torch.float32)

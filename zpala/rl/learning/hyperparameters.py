@@ -23,15 +23,7 @@ _log = logging.getLogger(__name__)
 def _check_schedule(
     schedule: float | tuple[float, ...] | str, may_start_at_zero: bool = False
 ) -> float | tuple[float, ...] | str:
-    """Validates and returns a setting that may change during a run, such as the learning rate.
-
-    It is a number, (start, end), (start, end, fraction of the run) or "file.py:function". The
-    file's path is made absolute.
-
-    Raises:
-        ValueError: Its form is wrong or a number is out of range. The first value must exceed 0,
-            or with ``may_start_at_zero`` be at least 0.
-    """
+    """Returns a valid ``Schedule``, with an absolute path if it names a file."""
     forms = "a number, [start, end], [start, end, fraction of the run] or path/to/mine.py:function"
     if isinstance(schedule, str):
         if ":" not in schedule:
@@ -53,7 +45,6 @@ def _check_schedule(
 
 
 def _check_weight(schedule: float | tuple[float, ...] | str) -> float | tuple[float, ...] | str:
-    """Validates and returns a schedule that may start at 0, such as the entropy coefficient."""
     return _check_schedule(schedule, may_start_at_zero=True)
 
 
@@ -73,9 +64,7 @@ Weight = Annotated[float | tuple[float, ...] | str, AfterValidator(_check_weight
 def value_at(schedule: Schedule, progress: float) -> float:
     """Returns the value of ``schedule`` after the fraction ``progress`` of the run.
 
-    Raises:
-        ValueError: The schedule is a function that raised an exception, or that returned something
-            other than a finite number of 0 or more.
+    It raises ValueError if the user's function fails, or returns no finite number of 0 or more.
     """
     if isinstance(schedule, str):
         function = _load_function(schedule)
@@ -100,7 +89,6 @@ def value_at(schedule: Schedule, progress: float) -> float:
 
 @functools.cache
 def _load_function(name: str) -> Any:
-    """Imports and caches the user's schedule function ``name``, such as "mine.py:function"."""
     from zpala.system.user_code.imports import load
 
     return load(name)
@@ -117,11 +105,7 @@ def schedules(settings: AlgorithmSettings) -> dict[str, Schedule]:
 
 
 def check_functions(settings: AlgorithmSettings) -> None:
-    """Checks that the user's schedule functions give finite numbers >= 0, at 101 points of a run.
-
-    Raises:
-        ConfigError: A function has failed. The message names the setting.
-    """
+    """Raises ConfigError if a schedule function of the user fails at one of 101 points of a run."""
     _load_function.cache_clear()  # in a notebook, the user may have corrected the file
     for name, schedule in schedules(settings).items():
         if isinstance(schedule, str):
@@ -211,8 +195,5 @@ class AlgorithmSettings(Section):
 
     @property
     def label(self) -> str:
-        """The algorithm's name without any folder, such as "ppo" or "mine.py:Class".
-
-        Unlike a path, it is the same on all machines.
-        """
+        """The algorithm's name without any folder, which is the same on all machines."""
         return file_label(self.name)

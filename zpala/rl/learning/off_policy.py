@@ -1,4 +1,4 @@
-"""The base class of DQN and SAC: it keeps the replay buffer and decides when to learn."""
+"""The base class of algorithms with a replay buffer, such as DQN and SAC."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 
 
 class ReplaySettings(AlgorithmSettings):
-    """Settings that DQN and SAC share."""
+    """The settings of an ``OffPolicy`` algorithm, which DQN and SAC share."""
 
     capacity: int = Field(
         100_000,
@@ -70,11 +70,7 @@ class ReplaySettings(AlgorithmSettings):
 
     @property
     def densest_frequency(self) -> float:
-        """The fewest environment steps per optimiser step that the settings allow.
-
-        A node learns this often only if it has time left while it waits for its environments. The
-        environment steps of all nodes count.
-        """
+        """The fewest env_steps of all nodes per optimiser step, for a node with spare time."""
         return min(self.train_frequency, self.min_train_frequency)
 
 
@@ -82,7 +78,8 @@ class SpareTime:
     """Chooses a node's batch size from how often it learns while it waits for its environments.
 
     A node that has time for k times the optimiser steps of a single-node run uses 1/k of the batch
-    size. k is at most the number of nodes.
+    size. k is at most the number of live nodes, and is measured every ``SPARE_TIME_WINDOW``
+    env_steps.
     """
 
     def __init__(self, settings: ReplaySettings) -> None:
@@ -94,22 +91,12 @@ class SpareTime:
         self._logged: set[tuple[int, bool]] = set()
 
     def batch_size(self, nodes: int) -> int:
-        """Returns the number of transitions per optimiser step on this node, one of ``nodes``.
-
-        It is ``settings.batch_size`` / k if the node has had time for k times the optimiser steps
-        of a single-node run. k is at most ``nodes``, and batches don't shrink below ``BATCH_MIN``.
-        """
         full_size = self._settings.batch_size
         divided_size = math.ceil(full_size / min(self._speed_up, nodes))
         return max(divided_size, min(BATCH_MIN, full_size))
 
     def count(self, env_steps: int, steps: int, nodes: int) -> None:
-        """Counts one rollout's ``env_steps`` and optimiser ``steps``, to adapt the batch size.
-
-        Every ``SPARE_TIME_WINDOW`` environment steps, their ratio sets the divisor of the batch
-        size: the more optimiser steps, the smaller the batches. The divisor is at most ``nodes``,
-        the number of live nodes.
-        """
+        """Counts one rollout's ``env_steps`` and optimiser ``steps``."""
         self._env_steps += env_steps
         self._steps += steps
         if self._env_steps < SPARE_TIME_WINDOW:
@@ -126,11 +113,7 @@ class SpareTime:
             self._report(ratio, nodes, has_time)
 
     def _report(self, ratio: float, nodes: int, has_time: bool) -> None:
-        """Logs that the node lacks time for the allowed optimiser steps, or how batches are split.
-
-        ``ratio`` is the measured number of optimiser steps per environment step, and ``has_time``
-        says whether it is near the allowed maximum. A single node with enough time logs nothing.
-        """
+        """Logs that ``ratio`` optimiser steps per env_step are few, or how batches are split."""
         allowed = nodes / self._settings.densest_frequency
         if not has_time:
             _log.info(
@@ -153,28 +136,32 @@ class SpareTime:
 
 
 class OffPolicy(Algorithm):
-    """The base class of DQN and SAC, which fills a replay buffer and decides when to learn.
+    """The base class of algorithms that learn from a replay buffer, such as DQN, SAC or your TD3.
 
-    A subclass defines ``_learn``, which makes one optimiser step. This class calls it at least once
-    per ``train_frequency`` env_steps, if possible while the environments step. If there is time
-    left, more steps follow, up to one per ``min_train_frequency`` env_steps. With slow
-    environments, SAC then needs fewer env_steps (Chen et al. 2021, arXiv 2101.05982).
+    A subclass defines ``act``, ``choose``, and ``learn``, which makes one optimiser step. This
+    class fills the replay buffer and keeps it in checkpoints. It calls ``learn`` at least once per
+    ``train_frequency`` env_steps, if possible while the environments step. If there is time left,
+    more steps follow, up to one per ``min_train_frequency`` env_steps. With slow environments, SAC
+    then needs fewer env_steps (Chen et al. 2021, arXiv 2101.05982).
 
     With N nodes, each has 1/N of the run's env_steps. As far as there is time, a node makes N times
     as many optimiser steps per env_step, each with 1/N of the batch. So the average of the nodes
-    makes the same steps as a single node, N times sooner.
+    makes the same steps as a single node, N times sooner. A node averages after every optimiser
+    step, and waits for a lagging peer only between two rollouts.
 
     A node that resumes without a saved replay buffer fills a new one first. A node that joins a run
-    collects ``JOINING_STEPS`` of its own, or ``learning_starts`` if that is more.
+    first collects 1,000 env_steps, or ``learning_starts`` if that is more.
 
     Attributes:
-        NUMBERS: Names of the statistics that ``_learn`` returns. A step may leave out the last
-            ones.
+        STATISTICS: The names of the numbers that ``learn`` returns, in their order. It is optional,
+            and lets a resumed run log their last means before its first optimiser step.
+        batch_generator: The CPU generator that samples the batches. ``learn`` may use it, too.
         replay: The replay buffer. It is None until the first update, because evaluation needs none.
     """
 
     LEARNS_MEANWHILE = True
-    NUMBERS: ClassVar[tuple[str, ...]]
+    STATISTICS: ClassVar[tuple[str, ...]] = ()
+    Settings = ReplaySettings
 
     def __init__(
         self,
@@ -188,8 +175,8 @@ class OffPolicy(Algorithm):
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.replay: Replay | None = None
         # Batches are sampled independently of exploration, and always with a CPU generator.
-        self._batch_generator = torch.Generator().manual_seed(seed ^ 0x5265706C6179)
-        self._streams["draws"] = self._batch_generator
+        generator = torch.Generator().manual_seed(seed ^ 0x5265706C6179)
+        self.batch_generator = self.add_generator("draws", generator)
         self._last_batch: Transitions | None = None
         # A replay buffer from a checkpoint waits here until the first rollout.
         self._saved_replay: Mapping[str, Tensor] = {}
@@ -209,17 +196,18 @@ class OffPolicy(Algorithm):
         # How many optimiser steps have computed each statistic since the last ``update``.
         self._counts: Counter[str] = Counter()
 
+    @abstractmethod
+    def learn(self, batch: Transitions, learning_rate: float, progress: float) -> Statistics:
+        """Makes one optimiser step on a batch from the replay buffer, which is on the CPU.
+
+        The numbers of the result may differ from step to step. Each is logged as its mean.
+        """
+
     @classmethod
     def check_memory(
         cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int
     ) -> None:
-        """Checks that the full replay buffer fits into memory, because it is allocated at once.
-
-        In ``num_envs``, every agent of a multi-agent environment counts as one environment.
-
-        Raises:
-            ConfigError: The capacity needs too much memory, or is less than one rollout.
-        """
+        """Raises ConfigError if the replay buffer exceeds the memory, or is less than a rollout."""
         # The settings can't check this themselves, because ``num_envs`` depends on the agents.
         rollout_size = settings.num_steps * num_envs
         if settings.capacity < rollout_size:
@@ -242,15 +230,7 @@ class OffPolicy(Algorithm):
     def learn_meanwhile(
         self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]
     ) -> bool:
-        """Learns from the replay buffer while the environments are busy with a step.
-
-        It first makes the optimiser steps that ``train_frequency`` requires for the ``env_steps``
-        collected in this rollout. More follow, up to the limit of ``min_train_frequency``, while
-        they fit into ``time_left()``, the seconds until the environments finish.
-
-        Returns:
-            False if a loss or gradient was not finite.
-        """
+        """Makes the optimiser steps that are due, and further ones that fit into the time left."""
         if self.replay is None or not self._can_learn(self.replay):
             return True
         settings = self.settings
@@ -267,9 +247,6 @@ class OffPolicy(Algorithm):
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Adds the rollout to the replay buffer, and makes the optimiser steps that are still due.
-
-        One step is due per ``train_frequency`` environment steps, once the run has collected
-        ``learning_starts`` of them.
 
         Returns:
             The means of the statistics over the optimiser steps since the last update. Without a
@@ -313,10 +290,7 @@ class OffPolicy(Algorithm):
             self.replay.interrupt()
 
     def replay_state(self) -> Mapping[str, Tensor]:
-        """Returns the replay buffer, step counters and mean losses as tensors for a checkpoint.
-
-        The result is empty if there is no buffer yet, or if the setting ``keep_replay`` is off.
-        """
+        """Returns the replay buffer with step counters and mean losses, if checkpoints keep it."""
         if self.replay is None or not self.settings.keep_replay:
             return {}
         progress = torch.tensor(
@@ -328,28 +302,14 @@ class OffPolicy(Algorithm):
         """Keeps a checkpoint's replay buffer ``state`` until the first ``update`` restores it."""
         self._saved_replay = state
 
-    # Methods that subclasses define or call
+    def _sample(self, replay: Replay, progress: float) -> Transitions:
+        size = self._spare_time.batch_size(self.nodes)
+        options = self._sampling_options(progress)
+        return replay.sample(size, self.batch_generator, gamma=self.settings.gamma, **options)
 
-    @abstractmethod
-    def _learn(
-        self, replay: Replay, learning_rate: float, progress: float
-    ) -> tuple[bool, list[float]]:
-        """Samples one batch from ``replay``, and makes one optimiser step on it.
-
-        Returns:
-            Whether the loss and the gradient were finite, and the statistics to log, in the order
-                of the names in ``NUMBERS``.
-        """
-
-    def _sample_batch(self, replay: Replay, **options: Any) -> Transitions:
-        """Samples a batch of transitions. ``options`` are passed to ``Replay.sample``."""
-        self._last_batch = replay.sample(
-            self._spare_time.batch_size(self.nodes),
-            self._batch_generator,
-            gamma=self.settings.gamma,
-            **options,
-        )
-        return self._last_batch
+    def _sampling_options(self, progress: float) -> dict[str, Any]:
+        """Returns further arguments for ``Replay.sample``."""
+        return {}
 
     @staticmethod
     def _priority_alpha(settings: Any) -> float:
@@ -357,28 +317,24 @@ class OffPolicy(Algorithm):
         return 0.0
 
     def _can_learn(self, replay: Replay) -> bool:
-        """Returns whether ``learning_starts`` steps have been collected and ``replay`` has data."""
         return self._has_started and len(replay) > 0
 
     def _step_once(self, replay: Replay, learning_rate: float, progress: float) -> bool:
-        """Makes one optimiser step, records its duration and statistics, and averages with peers.
-
-        Returns:
-            False if the loss or the gradient was not finite.
-        """
+        """Makes one optimiser step and averages with peers. Returns whether it was finite."""
         start_s = time.perf_counter()
-        finite, numbers = self._learn(replay, learning_rate, progress)
+        self._last_batch = self._sample(replay, progress)
+        statistics = self.learn(self._last_batch, learning_rate, progress)
         duration_s = time.perf_counter() - start_s
         weight = 0.1 if self._step_s else 1.0
         self._step_s += (duration_s - self._step_s) * weight
         self._steps_made += 1
-        for name, number in zip(self.NUMBERS, numbers, strict=False):
+        for name, number in statistics.named.items():
             self._counts[name] += 1
             mean = self._means.get(name, number)
             self._means[name] = mean + (number - mean) / self._counts[name]
-        if finite:
+        if statistics.finite:
             self.average()
-        return finite
+        return statistics.finite
 
     def _get_or_create_replay(self, rollout: Rollout) -> Replay:
         """Returns the replay buffer. The first call creates it, and restores a saved one."""
@@ -395,7 +351,7 @@ class OffPolicy(Algorithm):
             if saved:
                 self.replay.load_state(saved)
                 env_steps, self._steps_due, *means = saved["progress"].tolist()
-                self._means = dict(zip(self.NUMBERS, means, strict=False))
+                self._means = dict(zip(self.STATISTICS, means, strict=False))
                 self._env_steps = int(env_steps)
             elif self.nodes > 1 and self.optimizer.steps:
                 self._joining_steps = max(JOINING_STEPS, self.settings.learning_starts)

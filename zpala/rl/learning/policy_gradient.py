@@ -8,6 +8,7 @@ step of the sequence.
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -17,7 +18,7 @@ from torch import Tensor
 from zpala.rl.learning.algorithm import Algorithm, Fixed
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, Weight, value_at
 from zpala.rl.learning.optimizers import Optimizer
-from zpala.rl.learning.returns import Batch, truncated_values
+from zpala.rl.learning.returns import Batch, ValueInputs, batch_of
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActorCritic, Network, Output
 from zpala.rl.rollout import PerStep, Rollout
@@ -78,13 +79,7 @@ class ActInputs(NamedTuple):
 
 
 class PolicyGradient(Algorithm):
-    """The base class of A2C and PPO, which samples actions from an actor-critic network.
-
-    Subclasses define ``update``.
-
-    Attributes:
-        policy: The distribution over actions, whose parameters are the network's outputs.
-    """
+    """The base class of A2C and PPO, which samples actions from an actor-critic network."""
 
     SUPPORTS_LSTM = True
     SUPPORTS_SQUASHING = True
@@ -104,21 +99,16 @@ class PolicyGradient(Algorithm):
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.policy = self.network.distribution
         if settings.critic_lr_factor != 1.0:
-            spans = map(flat.span, self.network.critic_modules())
-            optimizer.lr_factors = [(span, settings.critic_lr_factor) for span in spans]
+            for module in self.network.critic_modules():
+                optimizer.add_group(flat.span(module), lr_factor=settings.critic_lr_factor)
         self._entropy_coefficient = torch.zeros((), dtype=torch.float32, device=self.device)
-        self._generator = torch.Generator(self.device).manual_seed(seed)
-        self._streams["generator"] = self._generator
-        self._stored_names: tuple[str, ...] = ()  # the results of ``_act`` that the rollout stores
+        generator = torch.Generator(self.device).manual_seed(seed)
+        self._generator = self.add_generator("generator", generator)
         self._noise = torch.empty(0)
         self._evaluation_state: Tensor | None = None  # f32[B, S], the LSTM's state in ``choose``
 
     def per_step(self) -> dict[str, PerStep]:
-        """Returns the shapes of the extra tensors that the rollout must store per step, by name.
-
-        They are an LSTM's states before and after the step, and a squashed policy's sample before
-        tanh. Other networks need none.
-        """
+        """Declares an LSTM's states, and a squashed policy's samples before tanh."""
         tensors = {}
         if self.network.state_size:
             tensors[STATES] = PerStep(shape=(self.network.state_size,))
@@ -128,25 +118,12 @@ class PolicyGradient(Algorithm):
         return tensors
 
     def begin(self, rollout: Rollout, progress: float) -> None:
-        """Draws the noise for the next rollout's actions, and sets the entropy coefficient.
-
-        Drawing it at once makes the actions independent of how the environments are batched.
-        ``progress`` is the completed fraction of the run.
-        """
-        shape = (rollout.num_steps, rollout.num_envs, *self.policy.noise_shape)
-        if self._noise.shape != shape:
-            available = (STATES, DRAWS, LOG_PROBABILITIES, VALUES)
-            self._stored_names = tuple(name for name in self.per_step() if name in available)
-            self._noise = torch.empty(shape, dtype=torch.float32, device=self.device)
-        self.policy.fill(self._noise, self._generator)
+        """Draws a rollout's noise at once, so that actions don't depend on how they are batched."""
+        self._noise = self.policy.noise(rollout.valid.shape, self._generator, self.device)
         self._entropy_coefficient.fill_(value_at(self.settings.entropy_coefficient, progress))
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
-        """Samples and returns the actions of the environments [start, stop) for step ``t``.
-
-        Data that learning needs, such as LSTM states or log-probabilities, is written to
-        ``rollout.extra``.
-        """
+        """Samples actions, and writes the data that learning needs into ``rollout.extra``."""
         cells = t, slice(start, stop)
         with self._acting(rollout, t, start, stop):
             begins = state = None
@@ -169,10 +146,7 @@ class PolicyGradient(Algorithm):
     def choose(
         self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
     ) -> Tensor:
-        """Returns the most probable actions for evaluation, or samples them with ``sampler``.
-
-        An LSTM's state is kept between calls, and reset where ``begins`` marks a new episode.
-        """
+        """Returns the most probable actions or samples. An LSTM's state lasts between calls."""
         observations = self._to_device(observations)
         if not self.network.state_size:
             return self.policy.choose(self.network.policies(observations).cpu(), sampler)
@@ -184,15 +158,15 @@ class PolicyGradient(Algorithm):
         return self.policy.choose(step.policy.cpu(), sampler)
 
     def scale_max_grad_norm(self, factor: float) -> None:
-        """Sets the norm to which gradients are clipped to ``factor * settings.max_grad_norm``."""
         self.max_grad_norm.fill_(factor * self.settings.max_grad_norm)
 
-    def _act(self, inputs: ActInputs, fixed: Fixed) -> tuple[Tensor, ...]:
-        """Runs the network, and samples an action for each environment.
+    @cached_property
+    def _stored_names(self) -> list[str]:
+        available = (STATES, DRAWS, LOG_PROBABILITIES, VALUES)
+        return [name for name in self.per_step() if name in available]
 
-        Returns the actions, then the extra tensors that the rollout stores, such as values and
-        log-probabilities. ``fixed`` is unused.
-        """
+    def _act(self, inputs: ActInputs, fixed: Fixed) -> tuple[Tensor, ...]:
+        """Returns sampled actions, and then the tensors of ``_stored_names``."""
         results: dict[str, Tensor] = {}
         if inputs.begins is not None and inputs.state is not None:
             outputs, results[VALUES], results[STATES] = self.network.step(
@@ -209,37 +183,17 @@ class PolicyGradient(Algorithm):
         return self.policy.actions(draws), *(results[name] for name in self._stored_names)
 
     def _batch(self, rollout: Rollout) -> Batch:
-        """Returns the rollout's actions, rewards and episode ends, with values to bootstrap from.
-
-        These are the critic's current values of the rollout's last observations, and of the final
-        observations of truncated episodes.
-        """
-        actions = rollout.extra[DRAWS] if self.policy.latent else rollout.actions
-        steps = actions, rollout.rewards, rollout.terminated, rollout.truncated, rollout.valid
-        states = None
+        states = last_states = None
         if self.network.state_size:
+            states = rollout.extra[STATES]
             # Where an episode has ended, the bootstrap value is not used.
             ended = self._to_device(_ends_sequence(rollout, -1))
-            states = torch.where(ended.unsqueeze(-1), 0.0, rollout.extra[STATES][-1])
-        if not rollout.truncated.any():
-            inputs = (rollout.observations[-1], states)
-            return Batch(*steps, None, self.executor.run(self._values, inputs, {}))
-
-        def values(observations: Tensor, truncated_cells: tuple[Tensor, ...]) -> Tensor:
-            """Returns the values after the last step, then at each truncation."""
-            all_states = None
-            if states is not None:
-                all_states = torch.cat([states, rollout.extra[STATES][truncated_cells]])
-            return self._values((observations, all_states), {})
-
-        return Batch(*steps, *truncated_values(rollout, self.device, values))
+            last_states = torch.where(ended.unsqueeze(-1), 0.0, states[-1])
+        batch = batch_of(rollout, self, self._values, states, last_states)
+        return batch._replace(actions=rollout.extra[DRAWS]) if self.policy.latent else batch
 
     @torch.no_grad()
-    def _values(self, inputs: tuple[Tensor, Tensor | None], fixed: Fixed) -> Tensor:
-        """Returns the critic's values f32[B] for ``inputs``: observations, and LSTM states or None.
-
-        ``fixed`` is unused.
-        """
+    def _values(self, inputs: ValueInputs, fixed: Fixed) -> Tensor:
         observations, states = inputs
         if states is None:
             return self.network.values(observations)
@@ -247,11 +201,7 @@ class PolicyGradient(Algorithm):
         return self.network.step(observations, begins, states).values
 
     def _fixed(self, rollout: Rollout) -> Fixed:
-        """Returns the rollout's observations and ``extra`` tensors on the device, by name.
-
-        With an LSTM, it adds a mask of the steps where the state was reset. The tensors keep their
-        addresses between updates, so that a CUDA graph can read them in place.
-        """
+        """Returns the rollout's observations, ``extra`` tensors and ``BEGINS`` on the device."""
         fixed = {OBSERVATIONS: self._rollout_observations(rollout), **rollout.extra}
         if self.network.state_size:
             begins = _ends_sequence(rollout, slice(None)).roll(1, dims=0)
@@ -259,10 +209,7 @@ class PolicyGradient(Algorithm):
         return fixed
 
     def _forward(self, fixed: Fixed) -> Output:
-        """Runs the network on the whole rollout, whose tensors ``fixed`` has by name on the device.
-
-        Returns the parameters f32[T * N, P] of the action distributions, and the values f32[T * N].
-        """
+        """Runs the network on all T * N steps of the result of ``_fixed``."""
         observations = fixed[OBSERVATIONS]
         with self._learning():
             if not self.network.state_size:
@@ -271,20 +218,15 @@ class PolicyGradient(Algorithm):
 
 
 def _ends_sequence(rollout: Rollout, t: int | slice) -> Tensor:
-    """Returns a mask of the environments whose LSTM state is reset after step ``t``.
-
-    That happens where the episode has ended or the step is invalid.
-    """
+    """Returns a mask of the environments whose LSTM state is reset after step ``t``."""
     return rollout.terminated[t] | rollout.truncated[t] | ~rollout.valid[t]
 
 
 def normalize_advantages(advantages: Tensor, weights: Tensor) -> Tensor:
     """Returns (A - mean(A)) / (std(A) + 1e-8), with the population standard deviation.
 
-    Args:
-        advantages: The advantages A, f32[B]. A single advantage is returned unchanged, because it
-            would become 0.
-        weights: The weights f32[B] in mean and deviation: 1/n for each of n valid steps, else 0.
+    ``weights`` come from ``mean_weights``. A single advantage is returned unchanged, because it
+    would become 0.
     """
     if len(advantages) == 1:
         return advantages
@@ -293,14 +235,13 @@ def normalize_advantages(advantages: Tensor, weights: Tensor) -> Tensor:
 
 
 def explained_variance(values: Tensor, returns: Tensor, valid: Tensor) -> Tensor:
-    """Returns 1 - Var(returns - values) / Var(returns) over the valid steps, as a f32 scalar.
+    """Returns 1 - Var(returns - values) / Var(returns) over the valid steps.
 
-    The result is nan if all returns are equal. All arguments have the same shape.
+    The result is nan if all returns are equal.
     """
     count = valid.sum().clamp(min=1)
 
     def variance(x: Tensor) -> Tensor:
-        """Returns the population variance of ``x`` over the valid steps."""
         mean = torch.where(valid, x, 0.0).sum() / count
         return torch.where(valid, (x - mean).square(), 0.0).sum() / count
 

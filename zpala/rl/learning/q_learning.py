@@ -1,14 +1,20 @@
-"""The settings and the loss that DQN and n-step Q-learning share."""
+"""The settings, the acting and the loss that DQN and n-step Q-learning share."""
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Any, ClassVar, Literal
 
 import torch
 from pydantic import Field, field_validator
 from torch import Tensor
 
+from zpala.rl.learning.algorithm import Algorithm, Fixed
+from zpala.rl.learning.exploration import EpsilonGreedy, epsilon_greedy_actions, evaluation_actions
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, Schedule, Weight, schedule_points
+from zpala.rl.learning.optimizers import Optimizer
+from zpala.rl.models.flat_parameters import FlatParameters
+from zpala.rl.models.networks import ActionValues, Heads, Network
+from zpala.rl.rollout import Rollout
 
 LossName = Literal["huber", "squared"]
 
@@ -40,22 +46,71 @@ class QLearningSettings(AlgorithmSettings):
     @field_validator("epsilon")
     @classmethod
     def _check_epsilon(cls, epsilon: Schedule) -> Schedule:
-        """Rejects a schedule of epsilon that starts or ends above 1."""
         if not isinstance(epsilon, str) and max(schedule_points(epsilon)[:2]) > 1.0:
             raise ValueError("a probability is at most 1")
         return epsilon
 
 
-def q_loss(q_values: Tensor, targets: Tensor, weights: Tensor, loss: LossName) -> Tensor:
-    """Returns the weighted sum of the Huber or squared losses of Q-values, as a f32 scalar.
+class QLearning(Algorithm):
+    """The base class of DQN and n-step Q-learning: epsilon-greedy actions, and a target network."""
 
-    Args:
-        q_values: The values f32[B] of the actions that were taken.
-        targets: The targets f32[B], without gradients. They must be finite where the weight is 0,
-            too.
-        weights: The weight f32[B] of each error.
-        loss: "squared" is d^2 / 2 for an error d. "huber" is the same up to |d| = 1, and |d| - 1/2
-            beyond.
+    HEADS: ClassVar[Heads] = "action_values"
+    SUPPORTS_UNEVEN_STEPS = True
+    network: ActionValues
+
+    def __init__(
+        self,
+        network: Network,
+        flat: FlatParameters,
+        optimizer: Optimizer,
+        settings: Any,
+        *,
+        seed: int,
+    ) -> None:
+        super().__init__(network, flat, optimizer, settings, seed=seed)
+        self.target = self.add_target(network, settings.target_update_steps)
+        final_epsilons = getattr(settings, "final_epsilons", ())  # DQN has no such setting.
+        self.exploration = EpsilonGreedy(settings.epsilon, final_epsilons, seed, self.device)
+        self.add_generator("exploration", self.exploration.generator)
+        self._has_action_masks = network.inputs.masked is not None
+
+    def begin(self, rollout: Rollout, progress: float) -> None:
+        self.exploration.begin(rollout.num_steps, rollout.num_envs, progress)
+
+    def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
+        with self._acting(rollout, t, start, stop):
+            observations = self._observation(rollout, t, start, stop)
+            explores, uniform = self.exploration.randomness(t, start, stop)
+            return self.executor.act(self._act, (observations, explores, uniform), {})
+
+    @torch.inference_mode()
+    def choose(
+        self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
+    ) -> Tensor:
+        """Returns the greedy actions for evaluation. With ``sampler``, 5 % of them are random."""
+        q_values = self.network(observations.to(self.device)).cpu()
+        return evaluation_actions(q_values, sampler, self._has_action_masks)
+
+    def _act(self, inputs: tuple[Tensor, Tensor, Tensor], fixed: Fixed) -> Tensor:
+        observations, explores, uniform = inputs
+        q_values = self.network(observations)
+        return epsilon_greedy_actions(q_values, (explores, uniform), self._has_action_masks)
+
+    @torch.no_grad()
+    def _best_values(self, observations: Tensor) -> Tensor:
+        """Returns the target network's Q-value f32[B] of the best action for each observation."""
+        target_q_values = self.target(observations)
+        if not self.settings.double:
+            return target_q_values.amax(dim=-1)
+        # In double Q-learning, the online network selects the action.
+        best_actions = self.network(observations).argmax(dim=-1, keepdim=True)
+        return target_q_values.gather(-1, best_actions).squeeze(-1)
+
+
+def q_loss(q_values: Tensor, targets: Tensor, weights: Tensor, loss: LossName) -> Tensor:
+    """Returns the weighted sum of the Huber or squared losses of Q-values f32[B].
+
+    ``targets`` have no gradient, and an error with the weight 0 doesn't count.
     """
     errors = (targets - q_values).where(weights != 0.0, 0.0)
     losses = 0.5 * errors.square()

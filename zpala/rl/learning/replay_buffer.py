@@ -56,8 +56,7 @@ _SMALLEST_ERROR = 1e-6  # lets a transition with the error 0 be sampled again
 class Transitions(NamedTuple):
     """A batch of B transitions on the CPU, copied from the replay buffer.
 
-    Each transition spans k >= 1 steps. If the buffer is ``pinned``, the batch is page-locked, so
-    that a CUDA device can copy it asynchronously.
+    Each transition spans k >= 1 steps; k is 1 except with DQN's ``n_steps``.
 
     Attributes:
         observations: The observations [B, ...] before the first step.
@@ -68,8 +67,8 @@ class Transitions(NamedTuple):
         terminated: Whether the last step terminated the episode, bool[B].
         discounts: The factors gamma^k for the values of the next observations, f32[B].
         weights: The importance sampling weights f32[B], in (0, 1]. Uniform sampling gives 1.
-        indices: The serial numbers i64[B] of the transitions, for ``Replay.update_priorities``. The
-            t-th stored step of environment n has the number t * num_envs + n.
+        indices: The serial numbers i64[B] of the transitions. The t-th stored step of environment n
+            has the number t * num_envs + n.
     """
 
     observations: Tensor
@@ -81,24 +80,20 @@ class Transitions(NamedTuple):
     weights: Tensor
     indices: Tensor
 
+    def to(self, device: torch.device) -> Transitions:
+        """Returns the batch on ``device``."""
+        return Transitions(*(tensor.to(device, non_blocking=True) for tensor in self))
+
 
 class Replay:
-    """A replay buffer that keeps the last ``capacity`` environment steps, and samples transitions.
+    """Keeps the last ``capacity`` env_steps, rounded down to whole rows, and samples transitions.
 
-    Only one thread may use it. All memory is allocated at the start.
+    All memory is allocated at the start. With ``pinned``, batches are in page-locked memory, so
+    that a CUDA device can copy them asynchronously. The buffer itself is too large for that.
 
-    Args:
-        spec: The description of the environment's observations and actions.
-        capacity: Number of env_steps to keep, including steps that only reset. It is rounded down
-            to a multiple of ``num_envs``.
-        num_envs: Number of environments in a rollout.
-        priority_alpha: 0 samples uniformly. A larger value samples in proportion to the priority
-            (|error| + 1e-6)^alpha (Schaul et al. 2016, arXiv 1511.05952, section 3.3). A new
-            transition gets the largest priority so far.
-        pinned: Whether batches are in page-locked memory. The buffer itself is too large for that.
-
-    Attributes:
-        largest_weight: The number by which the importance weights of the last batch were divided.
+    A ``priority_alpha`` above 0 samples in proportion to the priority (|error| + 1e-6)^alpha
+    (Schaul et al. 2016, arXiv 1511.05952, section 3.3). A new transition gets the largest priority
+    so far.
     """
 
     def __init__(
@@ -124,7 +119,8 @@ class Replay:
         # A stack lists the numbers of an observation's frames, oldest first.
         self._stacks = np.full((*cells, layout.stack), 0, dtype=np.int64)
         self._next_stacks = np.full((*cells, layout.stack), 0, dtype=np.int64)
-        self._actions = np.full((*cells, *spec.actions.shape), 0, dtype=_action_dtype(spec))
+        action_dtype = torch.empty(0, dtype=spec.actions.dtype).numpy().dtype
+        self._actions = np.full((*cells, *spec.actions.shape), 0, dtype=action_dtype)
         self._rewards = np.full(cells, 0.0, dtype=np.float32)
         self._terminated = np.full(cells, False)
         # Whether the environment's next step belongs to another episode.
@@ -135,7 +131,6 @@ class Replay:
         self._following = np.full(cells, -1, dtype=np.int64)
         self._priorities = Priorities(self.capacity) if priority_alpha else None
         self._largest_priority = 1.0  # new transitions get this priority
-        self.largest_weight = 1.0
         # The number of frames written so far. Frame n is at the index n % frames, until frame n +
         # frames overwrites it.
         self._frame_count = 0
@@ -200,16 +195,9 @@ class Replay:
         n_steps: int = 1,
         gamma: float = 1.0,
     ) -> Transitions:
-        """Samples transitions with replacement. The buffer must have at least one.
+        """Samples transitions of up to ``n_steps`` steps with replacement, from at least one.
 
-        Args:
-            batch_size: Number of transitions to sample.
-            generator: A CPU generator.
-            beta: The exponent of the importance weights of prioritised replay. A weight is (size *
-                P(i))^-beta, divided by the largest weight in the batch.
-            n_steps: Number of steps in a transition. It has fewer at the end of an episode and at
-                the newest step.
-            gamma: The discount per step.
+        ``beta`` is the exponent of prioritised replay's importance weights.
         """
         if self._priorities is None:
             cells = self._draw_uniformly(batch_size, generator)
@@ -231,13 +219,9 @@ class Replay:
         )
 
     def update_priorities(self, indices: Tensor, errors: Tensor) -> None:
-        """Sets the sampling priorities of transitions from their temporal-difference errors.
+        """Sets the priorities of a batch's ``indices`` from finite temporal-difference ``errors``.
 
         It ignores transitions that were removed, and does nothing with uniform sampling.
-
-        Args:
-            indices: The ``indices`` i64[B] of a sampled batch.
-            errors: The finite temporal-difference errors [B], of any sign and on any device.
         """
         if self._priorities is None:
             return
@@ -249,10 +233,7 @@ class Replay:
         self._largest_priority = max(self._largest_priority, float(priorities.max(initial=0.0)))
 
     def interrupt(self) -> None:
-        """Marks each environment's newest step as the end of its episode, after a restart.
-
-        No n-step transition then continues into the steps that are added later.
-        """
+        """Ends the episodes after a restart, so that no transition continues into later steps."""
         self._ended |= self._following < 0
         self._head = None
 
@@ -294,10 +275,7 @@ class Replay:
         self.interrupt()
 
     def _load_frames(self, ring: NDArray[Any]) -> None:
-        """Copies the newest observation frames from a checkpoint's ``ring`` buffer into this one.
-
-        The two may differ in length. Every frame keeps its serial number, by which steps find it.
-        """
+        """Copies the newest frames from a saved ``ring`` of any length, with their numbers."""
         first = self._frame_count - min(len(ring), self._layout.frames)
         frames_per_piece = max(1, _COPIED_BYTES // self._layout.frame_bytes)
         for start in range(first, self._frame_count, frames_per_piece):
@@ -305,11 +283,7 @@ class Replay:
             self._frames[numbers % self._layout.frames] = ring[numbers % len(ring)]
 
     def _fit_saved_steps(self, saved: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-        """Converts a checkpoint's arrays to this buffer's capacity and number of environments.
-
-        The result has the newest valid steps that fit, oldest first, as arrays [rows, num_envs,
-        ...] by name.
-        """
+        """Returns the newest valid steps of a checkpoint that fit, as arrays [rows, N, ...]."""
         _, oldest, newest, _ = saved["counters"]
         rows, num_envs, _ = saved["layout"]
         steps = {name: saved[name].reshape(-1, *saved[name].shape[2:]) for name in _PER_STEP}
@@ -340,21 +314,14 @@ class Replay:
     # Writing
 
     def _as_frames(self, observations: NDArray[Any]) -> NDArray[Any]:
-        """Views observations [T, N, ...] as [T, N, C, W], to copy and compare their frames quickly.
-
-        C is the size of Atari's frame stack, and otherwise 1. A frame's bytes become W integers.
-        """
+        """Views observations [T, N, ...] as [T, N, C, W], to copy and compare frames quickly."""
         words = observations.view(np.uint8).reshape(
             *observations.shape[:2], self._layout.stack, self._layout.frame_bytes
         )
         return words.view(self._layout.word)
 
     def _store_first_observations(self, first: NDArray[Any]) -> NDArray[np.int64]:
-        """Stores a rollout's ``first`` observations, and returns their frames' serial numbers.
-
-        An observation with which the previous rollout ended is not stored again. The result is
-        i64[N, C], for N environments and C stacked frames.
-        """
+        """Returns the stacks i64[N, C] of a rollout's ``first`` observations; stores new ones."""
         if self._head is None:
             return np.stack([self._store_whole(first[n]) for n in range(self.num_envs)])
         stacks = self._head.copy()
@@ -364,12 +331,9 @@ class Replay:
         return stacks
 
     def _link(self, predecessors: NDArray[np.int64], first: int) -> None:
-        """Links each environment's previous step to its new one, so that n-step returns can follow.
+        """Links each new step to its predecessor, so that n-step returns can follow.
 
-        Args:
-            predecessors: For each new step, the serial number of its environment's previous step
-                minus ``first``, i64[T * N].
-            first: The serial number of the first new step.
+        ``first`` is the serial number of the first new step, and ``predecessors`` count from it.
         """
         following = self._following.reshape(-1)
         numbers = first + np.arange(len(predecessors))
@@ -382,17 +346,10 @@ class Replay:
     def _store_next(
         self, stacks: NDArray[np.int64], before: NDArray[Any], after: NDArray[Any]
     ) -> NDArray[np.int64]:
-        """Stores the next observations of n environments, without repeating stacked frames.
+        """Stores the observations [n, C, W] ``after`` a step, and returns their stacks i64[n, C].
 
-        If an observation is the previous one shifted by a frame, only its newest frame is stored.
-
-        Args:
-            stacks: The serial numbers i64[n, C] under which the frames of ``before`` are stored.
-            before: The observations [n, C, W] before a step, each with C frames.
-            after: The observations [n, C, W] after that step.
-
-        Returns:
-            The serial numbers i64[n, C] of the frames of ``after``.
+        ``stacks`` belong to the observations ``before`` the step. Where an observation is only
+        shifted by a frame, only its newest frame is stored.
         """
         new_stacks = np.empty_like(stacks)
         is_shifted = (after[:, :-1] == before[:, 1:]).all(axis=(1, 2))
@@ -406,20 +363,14 @@ class Replay:
         return new_stacks
 
     def _store_whole(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Stores all C stacked ``frames`` of one observation; returns their serial numbers i64[C].
-
-        Consecutive frames that are equal are stored once.
-        """
+        """Stores an observation's frames, equal neighbours once, and returns its stack i64[C]."""
         is_new = np.ones(len(frames), dtype=np.bool_)
         is_new[1:] = (frames[1:] != frames[:-1]).any(axis=1)
         numbers: NDArray[np.int64] = self._store_frames(frames[is_new])[np.cumsum(is_new) - 1]
         return numbers
 
     def _store_frames(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Appends k observation ``frames`` to the ring buffer; returns their serial numbers i64[k].
-
-        Old steps whose frames are overwritten are removed from the replay buffer.
-        """
+        """Appends ``frames`` and returns their numbers. Steps that lose a frame are removed."""
         numbers = np.arange(self._frame_count, self._frame_count + len(frames))
         self._frames[numbers % self._layout.frames] = frames
         self._frame_count += len(frames)
@@ -432,24 +383,17 @@ class Replay:
         return numbers
 
     def _drop_oldest(self) -> None:
-        """Removes the oldest step of every environment from the buffer."""
         self._size -= int(np.count_nonzero(self._valid[self._oldest % self._layout.rows]))
         self._oldest += 1
 
     # Reading
 
     def _cells(self, first_row: int, last_row: int) -> NDArray[np.int64]:
-        """Returns the indices in the flattened buffer of all steps in rows [first_row, last_row).
-
-        Row r has the r-th step that each environment has added. The indices wrap around.
-        """
+        """Returns the indices in the flattened buffer of the rows [first_row, last_row)."""
         return np.arange(first_row * self.num_envs, last_row * self.num_envs) % self.capacity
 
     def _draw_uniformly(self, count: int, generator: torch.Generator) -> NDArray[np.int64]:
-        """Samples ``count`` steps with replacement; returns their indices in the flattened buffer.
-
-        Invalid steps, such as those that only reset an environment, are never drawn.
-        """
+        """Returns the cells of ``count`` valid steps, drawn with replacement."""
         first = self._oldest * self.num_envs
         num_cells = (self._newest - self._oldest) * self.num_envs
         drawn = np.empty(0, dtype=np.int64)
@@ -462,14 +406,7 @@ class Replay:
     def _sum_rewards(
         self, cells: NDArray[np.int64], n_steps: int, gamma: float
     ) -> tuple[NDArray[np.float32], NDArray[np.int64], NDArray[np.float64]]:
-        """Sums the discounted rewards of the n-step transitions that begin at the steps ``cells``.
-
-        ``cells`` are indices in the flattened buffer. A transition has fewer than ``n_steps`` steps
-        if its episode or the stored data ends.
-
-        Returns:
-            For each transition, the sum, the index of its last step, and its number of steps.
-        """
+        """Returns the discounted sum, last cell and length of the transitions from ``cells`` on."""
         ended = self._ended.reshape(-1)
         valid = self._valid.reshape(-1)
         rewards = self._rewards.reshape(-1)
@@ -492,23 +429,14 @@ class Replay:
         return sums.astype(np.float32), last, steps
 
     def _importance_weights(self, cells: NDArray[np.int64], beta: float) -> NDArray[np.float32]:
-        """Returns prioritised replay's importance weights for the steps at the indices ``cells``.
-
-        A weight is (buffer size * sampling probability)^-beta, divided by the largest in the batch,
-        which is kept in ``largest_weight``. Uniform sampling gives 1.
-        """
+        """Returns (size * sampling probability)^-beta, divided by the largest in the batch."""
         if self._priorities is None:
             return np.ones(len(cells), dtype=np.float32)
         weights = (self._size * self._priorities.get(cells) / self._priorities.total) ** -beta
-        self.largest_weight = float(weights.max())
-        return np.asarray(weights / self.largest_weight, dtype=np.float32)
+        return np.asarray(weights / weights.max(), dtype=np.float32)
 
     def _observations(self, stacks: NDArray[np.int64], cells: NDArray[np.int64]) -> Tensor:
-        """Assembles observations [B, ...] from stored frames, for the steps at indices ``cells``.
-
-        ``stacks`` lists, for every step in the buffer, the serial numbers of the frames to use:
-        those of its observation, or those of its next observation.
-        """
+        """Assembles the observations [B, ...] of ``stacks`` at ``cells`` from their frames."""
         positions = stacks.reshape(self.capacity, -1)[cells] % self._layout.frames
         batch = torch.empty((len(cells), *self._shape), dtype=self._dtype, pin_memory=self._pinned)
         out = self._as_frames(batch.numpy()[np.newaxis])[0]
@@ -517,7 +445,6 @@ class Replay:
         return batch
 
     def _as_tensor(self, values: NDArray[Any]) -> Tensor:
-        """Converts ``values`` to a tensor, in page-locked memory if the buffer is ``pinned``."""
         tensor = torch.from_numpy(values)
         return tensor.pin_memory() if self._pinned else tensor
 
@@ -525,28 +452,18 @@ class Replay:
 def bytes_needed(
     spec: EnvironmentSpec, capacity: int, num_envs: int, *, priority_alpha: float = 0.0
 ) -> int:
-    """Returns the bytes of memory that a replay buffer of ``capacity`` steps allocates.
-
-    A ``priority_alpha`` above 0 adds the memory for prioritised sampling.
-    """
+    """Returns the bytes of memory that a ``Replay`` with these arguments allocates."""
     layout = _layout(spec, capacity, num_envs)
     cells = layout.rows * num_envs
     stack_bytes = 2 * 8 * layout.stack  # ``stacks`` and ``next_stacks``
-    action_bytes = math.prod(spec.actions.shape) * _action_dtype(spec).itemsize
+    action_bytes = math.prod(spec.actions.shape) * spec.actions.dtype.itemsize
     other_bytes = 4 + 1 + 1 + 1 + 8  # reward, terminated, ended, valid and following
     cell_bytes = stack_bytes + action_bytes + other_bytes
     priority_bytes = tree_bytes(cells) if priority_alpha else 0
     return layout.frames * layout.frame_bytes + cells * cell_bytes + priority_bytes
 
 
-def _action_dtype(spec: EnvironmentSpec) -> np.dtype[Any]:
-    """Returns the NumPy type in which the environment's actions are stored."""
-    return torch.empty(0, dtype=spec.actions.dtype).numpy().dtype
-
-
 class _Layout(NamedTuple):
-    """The sizes of a replay buffer's arrays: how many steps and observation frames they hold."""
-
     rows: int  # number of steps that are stored per environment
     frames: int  # number of frames that the ring holds
     stack: int  # number of frames in one observation
@@ -555,10 +472,7 @@ class _Layout(NamedTuple):
 
 
 def _layout(spec: EnvironmentSpec, capacity: int, num_envs: int) -> _Layout:
-    """Computes how many steps and observation frames a replay buffer's arrays must hold.
-
-    There is room for one frame per step, and spare room for the extra frames of new episodes.
-    """
+    """Returns sizes with room for one frame per step, and for the extra frames of new episodes."""
     rows = capacity // num_envs
     stack = spec.observation_shape[0] if spec.atari else 1
     frame_size = math.prod(spec.observation_shape) // stack

@@ -9,20 +9,19 @@ Arrays are f32[T, N]: time first, environments second. The value after step t of
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from zpala.rl.learning.algorithm import Algorithm, Recordable
 from zpala.rl.rollout import Rollout
+
+ValueInputs = tuple[Tensor, Tensor | None]  # observations [B, ...], and LSTM states or None
 
 
 class Batch(NamedTuple):
-    """A rollout's actions, rewards and episode ends, with the values that returns bootstrap from.
-
-    The observations are passed separately. T is the number of steps, and N that of environments.
-    """
+    """A rollout's actions, rewards and episode ends, and the values to bootstrap from."""
 
     actions: Tensor  # [T, N, ...]; a squashed policy stores them before the tanh
     rewards: Tensor  # f32[T, N]
@@ -34,10 +33,7 @@ class Batch(NamedTuple):
 
 
 class Discounts(NamedTuple):
-    """Two discount factors f32[T, N] for computing a rollout's returns, each in [0, gamma].
-
-    ``through`` applies while the episode continues, and ``final`` where it was truncated.
-    """
+    """Two discount factors f32[T, N] for computing a rollout's returns, each in [0, gamma]."""
 
     through: Tensor  # multiplies the return of the next step; 0 where the episode ended
     final: Tensor  # multiplies the final observation's value; 0 unless the episode was truncated
@@ -53,16 +49,6 @@ def mean_weights(valid: Tensor) -> Tensor:
 
 
 def discounts(terminated: Tensor, truncated: Tensor, gamma: float) -> Discounts:
-    """Returns two discounts for every step: for the next step's return, and for a truncation.
-
-    ``through`` is gamma where the episode continues. ``final`` is gamma where it was truncated but
-    didn't terminate, and multiplies the final observation's value. Elsewhere both are 0.
-
-    Args:
-        terminated: Where an episode has terminated, bool[T, N].
-        truncated: Where an episode was truncated, bool[T, N].
-        gamma: The discount per step, in [0, 1].
-    """
     ended = terminated | truncated
     return Discounts(
         through=gamma * (~ended).float(), final=gamma * (truncated & ~terminated).float()
@@ -72,22 +58,14 @@ def discounts(terminated: Tensor, truncated: Tensor, gamma: float) -> Discounts:
 def n_step_returns(
     rewards: Tensor, discount: Discounts, final_values: Tensor | None, bootstrap_values: Tensor
 ) -> Tensor:
-    """Computes the discounted return of every step, bootstrapping at the end of the rollout.
+    """Computes the discounted return f32[T, N] of every step, without gradients.
 
         R_t = r_t + through_t R_{t+1} + final_t V(final observation of t)
         R_T = V(observation T)
 
-    The source is Mnih et al. 2016 (arXiv 1602.01783, algorithm S3).
-
-    Args:
-        rewards: The rewards r, f32[T, N].
-        discount: The result of ``discounts``.
-        final_values: The value of the final observation where an episode was truncated, and any
-            finite number elsewhere, f32[T, N]. It is None if no episode was truncated.
-        bootstrap_values: The values of the observations after the last step, f32[N].
-
-    Returns:
-        The returns R, f32[T, N], without gradients.
+    The source is Mnih et al. 2016 (arXiv 1602.01783, algorithm S3). ``final_values`` f32[T, N] must
+    be finite everywhere, or None if no episode was truncated. ``bootstrap_values`` f32[N] are
+    V(observation T).
     """
     with torch.no_grad():
         if final_values is None:
@@ -122,17 +100,7 @@ def lambda_returns(
         delta_t = r_t + through_t V_{t+1} + final_t V(final observation of t) - V_t
 
     lambda = 1 gives the n-step returns, and lambda = 0 gives one-step targets.
-
-    Args:
-        rewards: The rewards r, f32[T, N].
-        discount: The result of ``discounts``.
-        values: The values V_t, f32[T, N]. No gradient flows through them.
-        final_values: The values of final observations, as for ``n_step_returns``.
-        bootstrap_values: The values V_T of the observations after the last step, f32[N].
-        gae_lambda: The factor lambda, in [0, 1].
-
-    Returns:
-        The returns R, f32[T, N], without gradients.
+    ``values`` are V_t, f32[T, N]. The other tensors and the result are as for ``n_step_returns``.
     """
     if gae_lambda == 1.0:
         return n_step_returns(rewards, discount, final_values, bootstrap_values)
@@ -147,27 +115,32 @@ def lambda_returns(
         )
 
 
-@torch.no_grad()
-def truncated_values(
-    rollout: Rollout, device: torch.device, values: Callable[[Tensor, tuple[Tensor, ...]], Tensor]
-) -> tuple[Tensor, Tensor]:
-    """Computes the values that a rollout's returns bootstrap from, if episodes were truncated.
+def batch_of(
+    rollout: Rollout,
+    algorithm: Algorithm,
+    values: Recordable[ValueInputs, Tensor],
+    states: Tensor | None = None,
+    last_states: Tensor | None = None,
+) -> Batch:
+    """Returns the rollout as a ``Batch``, with the ``values`` of its last and final observations.
 
-    Args:
-        rollout: A rollout of T steps and N environments, in which K episodes were truncated.
-        device: The device of the network.
-        values: Returns the values f32[N + K] of a batch of observations: those after the last step,
-            then the K final ones. Its second argument is the indices (t, n) of the final ones.
-
-    Returns:
-        The values f32[T, N] of the truncated episodes' final observations, with 0 at other steps,
-            and the values f32[N] of the observations after the last step.
+    A recurrent network passes its ``states`` after each step, f32[T, N, S], and the ``last_states``
+    f32[N, S] for the last observations. ``values`` must not compute gradients.
     """
+    steps = rollout.actions, rollout.rewards, rollout.terminated, rollout.truncated, rollout.valid
+    if not rollout.truncated.any():
+        inputs = (rollout.observations[-1], last_states)
+        return Batch(*steps, None, algorithm.executor.run(values, inputs, {}))
+
     # The cells are found on the CPU, because their number determines a shape.
+    device = algorithm.device
     cells = rollout.truncated.nonzero(as_tuple=True)
     device_cells = tuple(index.to(device, non_blocking=True) for index in cells)
     observations = torch.cat([rollout.observations[-1], rollout.final_observations[cells]])
-    all_values = values(observations.to(device, non_blocking=True), device_cells)
+    all_states = None
+    if states is not None and last_states is not None:
+        all_states = torch.cat([last_states, states[device_cells]])
+    all_values = values((observations.to(device, non_blocking=True), all_states), {})
     final_values = torch.zeros(rollout.rewards.shape, dtype=torch.float32, device=device)
     final_values[device_cells] = all_values[rollout.num_envs :]
-    return final_values, all_values[: rollout.num_envs]
+    return Batch(*steps, final_values, all_values[: rollout.num_envs])

@@ -10,16 +10,11 @@ from numpy.typing import NDArray
 
 
 def tree_bytes(size: int) -> int:
-    """Returns the bytes of memory that a sum tree for ``size`` priorities needs."""
     return 2 * _leaf_count(size) * np.dtype(np.float64).itemsize
 
 
 class Priorities:
-    """A sum tree for prioritised replay, which samples indices in proportion to their priorities.
-
-    Each of the ``size`` indices, called slots, starts with the priority 0. A slot with the priority
-    0 is never drawn.
-    """
+    """Samples from ``size`` slots in proportion to their priorities, which start at 0."""
 
     def __init__(self, size: int) -> None:
         self._leaves = _leaf_count(size)
@@ -28,11 +23,9 @@ class Priorities:
 
     @property
     def total(self) -> float:
-        """The sum of all priorities."""
         return float(self._sums[1])
 
     def get(self, slots: NDArray[np.int64]) -> NDArray[np.float64]:
-        """Returns the priorities at the indices ``slots``."""
         priorities: NDArray[np.float64] = self._sums[self._leaves + slots]
         return priorities
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import torch
 from torch import Tensor, nn
@@ -11,48 +11,53 @@ from torch.func import functional_call
 from zpala.rl.models.flat_parameters import FlatParameters
 
 
+class _Caller(nn.Module):
+    """Makes any method of ``network`` a ``forward``, which alone ``functional_call`` can run."""
+
+    def __init__(self, network: nn.Module) -> None:
+        super().__init__()
+        self.network = network
+
+    def forward(self, method: Callable[..., Tensor], *inputs: object) -> Tensor:
+        return method(*inputs)
+
+
 class TargetNetwork:
-    """A target network for Q-learning, which runs ``network`` with a lagging copy of its weights.
+    """Runs a network with a lagging copy of its parameters. ``Algorithm.add_target`` creates it.
 
     Each node has its own copy. Frozen parameters and the statistics that normalise observations
     always have their current values.
-
-    Args:
-        network: The whole network or a submodule.
-        flat: The vector that holds the parameters of ``network``.
-        update_steps: Number of optimiser steps between two updates of the target network.
-        update_weight: The soft-update factor tau. 1 copies the parameters (Mnih et al. 2015), and a
-            smaller value gives a moving average (Lillicrap et al. 2016).
 
     Attributes:
         vector: The target network's parameters, in one flat vector.
     """
 
     def __init__(
-        self,
-        network: nn.Module,
-        flat: FlatParameters,
-        update_steps: int,
-        update_weight: float = 1.0,
+        self, network: nn.Module, flat: FlatParameters, update_steps: int, update_weight: float
     ) -> None:
-        self._network = network
+        self._caller = _Caller(network)
         self._online_vector = flat.parameters[flat.span(network)]
-        self._online_parameters = dict(network.named_parameters())
+        self._online_parameters = dict(self._caller.named_parameters())
         self._update_steps = update_steps
         self._update_weight = update_weight
         self.vector = self._online_vector.detach().clone()
-        self._views = flat.views_of(network, self.vector)
+        self._views = flat.views_of(self._caller, self.vector)
         self._steps_since_update = 0
 
-    @torch.no_grad()
     def __call__(self, *inputs: object) -> Tensor:
         """Returns the target network's output for ``inputs``, without gradients."""
+        return self.run(self._caller.network, *inputs)
+
+    @torch.no_grad()
+    def run(self, method: Callable[..., Tensor], *inputs: object) -> Tensor:
+        """Calls another ``method`` of the network, such as ``network.policies``, likewise."""
         parameters = {
             name: self._views[name] if online.requires_grad else online
             for name, online in self._online_parameters.items()
         }
-        values: Tensor = functional_call(self._network, parameters, inputs, tie_weights=False)
-        return values
+        arguments = (method, *inputs)
+        outputs: Tensor = functional_call(self._caller, parameters, arguments, tie_weights=False)
+        return outputs
 
     def count_step(self) -> None:
         """Counts one optimiser step, and updates the target network every ``update_steps``."""
@@ -70,9 +75,6 @@ class TargetNetwork:
         return {"target": self.vector, "target_steps": torch.tensor(self._steps_since_update)}
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
-        """Restores the target parameters and the steps since their update from a checkpoint.
-
-        Other entries of ``state`` are ignored.
-        """
+        """Restores the result of ``state()``, and ignores other entries."""
         self.vector.copy_(state["target"])
         self._steps_since_update = int(state["target_steps"])

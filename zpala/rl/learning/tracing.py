@@ -6,6 +6,9 @@ compiles them ahead of time, usually in another process.
 The library has no tensors of its own. The parameters and all other tensors that the function reads
 are its arguments, so it fits every node and run with the same shapes. A call of the library runs no
 Python between the operations. With a small network, that Python takes most of the time.
+
+This module needs private names of PyTorch. So ``node/compiler.py`` imports and calls it only where
+any exception leads back to plain steps.
 """
 
 from __future__ import annotations
@@ -19,10 +22,10 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
+from torch.fx.node import map_aggregate
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from zpala.rl.learning.algorithm import Fixed, same_tuple_type
+from zpala.rl.learning.algorithm import Arguments, Fixed, same_tuple_type
 from zpala.rl.models.flat_parameters import FlatParameters
 
 # A loop over a long rollout has more operations than this, and would take many minutes to compile.
@@ -37,7 +40,6 @@ _OPTIONS = {
     "aot_inductor.precompile_headers": False,
 }
 
-Arguments = tuple[Tensor | None, ...]
 Function = Callable[[Any, Fixed], Any]
 
 
@@ -50,28 +52,17 @@ class Layout(NamedTuple):
 
 
 class Program(NamedTuple):
-    """A function's recorded tensor operations as an FX graph, ready to be pickled and compiled.
-
-    ``layouts`` has the shape, strides and dtype of each argument of the graph.
-    """
+    """A function's recorded operations and its arguments' layouts, ready to be pickled."""
 
     graph: torch.fx.GraphModule
     layouts: tuple[Layout, ...]
 
 
 class Trace:
-    """Calls ``function(inputs, fixed)`` once on the CPU, and records its operations to compile.
+    """Calls ``function(inputs, fixed)`` once on the CPU, and records its operations.
 
-    Args:
-        function: The function to record. It must return a tensor or a tuple of tensors.
-        inputs: An example of its first argument, a tuple of tensors.
-        fixed: An example of its second argument, tensors by name.
-        flat: The network's parameters. The function may set their gradient, but must write no other
-            tensor.
-
-    Attributes:
-        program: The recorded operations. Their arguments are ``inputs``, ``fixed`` and all other
-            tensors that the function has used.
+    The function must return a tensor or a tuple of tensors, and write no tensor but the gradient of
+    ``flat``.
 
     Raises:
         ValueError: The function reads the value of a tensor, draws random numbers, or has more than
@@ -96,11 +87,7 @@ class Trace:
         ]
 
     def digest(self, processor: str) -> str:
-        """Returns the hash that names this function's compiled library in the cache on disk.
-
-        It covers the recorded operations, the arguments' shapes, the compiler's options, PyTorch's
-        version, and the CPU, whose model name is ``processor``.
-        """
+        """Returns the hash that names the library for the CPU model ``processor`` in the cache."""
         instructions = torch.backends.cpu.get_cpu_capability()
         description = repr(
             (
@@ -115,26 +102,15 @@ class Trace:
         return hashlib.sha256(description.encode()).hexdigest()[:32]
 
     def load(self, library: Path) -> Function:
-        """Loads the compiled shared ``library``, and returns a replacement for the traced function.
-
-        The replacement works only for arguments of the traced shapes.
-
-        Raises:
-            RuntimeError: The library can't be loaded.
-        """
+        """Returns the compiled function, for arguments of the traced shapes only."""
         # PyTorch's public loader would import the compiler.
         runner = torch._C._aoti.AOTIModelContainerRunnerCpu(str(library), 1)  # noqa: SLF001
         return self.bind(runner.run)
 
     def bind(self, run: Callable[[list[Tensor]], Sequence[Tensor]]) -> Function:
-        """Wraps the compiled code ``run`` so that it can be called like the traced function.
-
-        ``run`` takes one list of tensors and returns a sequence. The wrapper fills that list with
-        its own arguments, then with the other tensors that the function uses, such as parameters.
-        """
+        """Wraps the compiled code ``run``, which takes one list, to look like the function."""
 
         def function(inputs: Arguments, fixed: Fixed) -> Any:
-            """Calls ``run`` with the given tensors and the others that the traced function used."""
             outputs = run(_flatten_arguments(inputs, fixed) + self._captured)
             return tuple(outputs) if self._returns_tuple else outputs[0]
 
@@ -142,13 +118,7 @@ class Trace:
 
 
 def build_library(program: Program, path: Path) -> None:
-    """Compiles recorded tensor operations for this CPU into the shared library ``path``.
-
-    The file appears only when it is complete.
-
-    Raises:
-        Exception: There is no C++ compiler, or PyTorch can't compile an operation.
-    """
+    """Compiles ``program`` for this CPU. The file ``path`` appears only when it is complete."""
     from torch._inductor import aot_compile
 
     examples = tuple(
@@ -160,15 +130,10 @@ def build_library(program: Program, path: Path) -> None:
 
 
 def _flatten_arguments(inputs: Arguments, fixed: Fixed) -> list[Tensor]:
-    """Flattens a traced function's two arguments into the list that its compiled code takes.
-
-    The list has the tensors of ``inputs`` without None, then those of ``fixed``, all contiguous.
-    """
     return [tensor.contiguous() for tensor in (*inputs, *fixed.values()) if tensor is not None]
 
 
 def _copy(tensor: Tensor) -> Tensor:
-    """Returns a contiguous copy of ``tensor`` that autograd may use, even in inference mode."""
     with torch.inference_mode(False):  # autograd may need the copy
         return tensor.clone(memory_format=torch.contiguous_format)
 
@@ -194,24 +159,21 @@ class _Recorder(TorchDispatchMode):
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         """Returns False, so that PyTorch doesn't import its slow-loading compiler for this mode."""
-        return False  # otherwise PyTorch imports Dynamo
+        return False
 
     def __torch_dispatch__(
         self, operation: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        """Runs one tensor operation, adds it to the graph, and returns its result.
-
-        Raises:
-            ValueError: It reads a tensor's value or draws random numbers, or the graph is too long.
-        """
         if not _UNTRACEABLE.isdisjoint(operation.tags):
             raise ValueError(f"{operation} reads the value of a tensor or draws random numbers")
         if len(self._graph.nodes) > OPERATIONS_MAX:
             raise ValueError(f"a step has more than {OPERATIONS_MAX:,} operations")
-        result = operation(*args, **(kwargs or {}))
-        node = self._graph.call_function(
-            operation, *pytree.tree_map_only(Tensor, self._node_of, (args, kwargs))
+        kwargs = kwargs or {}
+        result = operation(*args, **kwargs)
+        arguments = map_aggregate(
+            (args, kwargs), lambda item: self._node_of(item) if isinstance(item, Tensor) else item
         )
+        node = self._graph.call_function(operation, *arguments)
         if isinstance(result, Tensor):
             self._nodes[result] = node
         elif result is not None:
@@ -220,10 +182,7 @@ class _Recorder(TorchDispatchMode):
         return result
 
     def program(self, outputs: Sequence[Tensor]) -> Program:
-        """Ends the recording, and returns the graph with its arguments' shapes, strides and dtypes.
-
-        ``outputs`` are the tensors that the graph will return.
-        """
+        """Ends the recording, and returns a graph that returns ``outputs``."""
         self._graph.output([self._node_of(tensor) for tensor in outputs])
         layouts = tuple(
             Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for tensor in self.arguments

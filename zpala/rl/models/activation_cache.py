@@ -21,27 +21,16 @@ from torch.autograd.function import once_differentiable
 
 
 class Scaling(nn.Module):
-    """Converts images [B, channels, height, width] to float32, and scales bytes to [0, 1].
-
-    With ``channels_last``, the result has that memory layout. It can be cached while actions are
-    chosen, and reused in learning.
-    """
+    """Converts images [B, channels, height, width] to float32, and scales bytes to [0, 1]."""
 
     activations: Activations | None = None
-
-    def __init__(self, channels_last: bool) -> None:
-        super().__init__()
-        self._channels_last = channels_last
+    channels_last = False  # whether the result has that memory layout
 
     def forward(self, images: Tensor) -> Tensor:
-        """Returns ``images`` as float32, with bytes scaled to [0, 1].
-
-        If the cache is on, acting stores the result, and learning gets it back without computing.
-        """
         cache = self.activations
         if cache is not None and cache.mode == "recall":
             return cache.recall(self)
-        if self._channels_last:  # Changing the layout is faster before the conversion to float.
+        if self.channels_last:  # Changing the layout is faster before the conversion to float.
             images = torch.stack(images.unbind(1), dim=-1).permute(0, 3, 1, 2)
         if cache is None or cache.mode == "off":
             x = images.to(torch.float32)
@@ -58,10 +47,6 @@ class _Layer(nn.Module):
     bias: Any
 
     def forward(self, x: Tensor) -> Tensor:
-        """Returns the layer's output for ``x``, from the cache if its mode is "recall" (learning).
-
-        Otherwise the output is computed. In the mode "keep" (acting), it is also cached.
-        """
         cache = self.activations
         if cache is not None and cache.mode == "recall":
             y: Tensor = _Recalled.apply(x, self.weight, self.bias, self, cache)  # type: ignore[no-untyped-call]
@@ -75,13 +60,7 @@ class _Layer(nn.Module):
     def gradients(
         self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
     ) -> tuple[Tensor | None, Tensor, Tensor]:
-        """Runs the layer's backward pass; returns the gradients of input, weight and bias.
-
-        Args:
-            gradient: The gradient of the layer's outputs.
-            x: The layer's input.
-            x_needs_gradient: Whether ``x`` needs a gradient. If not, the first result is None.
-        """
+        """Returns the gradients of input ``x``, weight and bias from the outputs' ``gradient``."""
 
 
 class Convolution(_Layer, nn.Conv2d):
@@ -90,7 +69,6 @@ class Convolution(_Layer, nn.Conv2d):
     def gradients(
         self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
     ) -> tuple[Tensor | None, Tensor, Tensor]:
-        """Backpropagates ``gradient`` to the input ``x`` (if needed), the weight and the bias."""
         geometry = (self.stride, self.padding, self.dilation, False, (0, 0), self.groups)
         gradients: tuple[Tensor | None, Tensor, Tensor] = torch.ops.aten.convolution_backward(
             gradient, x, self.weight, [len(self.weight)], *geometry, (x_needs_gradient, True, True)
@@ -104,7 +82,6 @@ class Linear(_Layer, nn.Linear):
     def gradients(
         self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
     ) -> tuple[Tensor | None, Tensor, Tensor]:
-        """Backpropagates ``gradient`` to the input ``x`` (if needed), the weight and the bias."""
         x_gradient = gradient @ self.weight if x_needs_gradient else None
         weight_gradient = gradient.t() @ x
         bias_gradient = gradient.sum(0)
@@ -112,21 +89,14 @@ class Linear(_Layer, nn.Linear):
 
 
 class Activations:
-    """Caches an image encoder's layer outputs during acting, to spare learning a forward pass.
-
-    It covers the ``Scaling``, ``Convolution`` and ``Linear`` layers of the encoder ``trunk``.
-
-    Attributes:
-        possible: Whether the trunk has such layers. Other layers are too cheap to gain from a
-            cache.
-        mode: Whether the layers ignore the cache ("off"), write it ("keep") or read it ("recall").
-    """
+    """The cache of the ``Scaling``, ``Convolution`` and ``Linear`` layers of a ``trunk``."""
 
     def __init__(self, trunk: nn.Module) -> None:
         layers = [layer for layer in trunk.modules() if isinstance(layer, Scaling | _Layer)]
         for layer in layers:
             layer.activations = self
-        self.possible = bool(layers)
+        self.possible = bool(layers)  # Other layers are too cheap to gain from a cache.
+        # The layers ignore the cache, write it while acting, or read it while learning.
         self.mode: Literal["off", "keep", "recall"] = "off"
         self._kept: dict[int, Tensor] = {}  # The outputs for all samples, by the layer's ``id``.
         self._first = 0
@@ -136,9 +106,7 @@ class Activations:
     def keeping(self, first: int, samples: int) -> Iterator[None]:
         """Caches the layer outputs of a forward pass within the block, and disables gradients.
 
-        Args:
-            first: The position of the batch's first observation in the flattened rollout.
-            samples: The number of observations in the whole rollout, steps times environments.
+        The batch begins at the position ``first`` among the rollout's ``samples``.
         """
         self.mode = "keep"
         self._first = first
@@ -151,10 +119,7 @@ class Activations:
 
     @contextmanager
     def recalling(self) -> Iterator[None]:
-        """Within the block, layers return the outputs that they cached while actions were chosen.
-
-        The forward pass must cover the whole rollout in order. Gradients still work.
-        """
+        """Lets a forward pass over the whole rollout, in order, use the cached outputs."""
         self.mode = "recall"
         try:
             yield
@@ -162,11 +127,7 @@ class Activations:
             self.mode = "off"
 
     def rows(self, layer: nn.Module, like: Tensor, dtype: torch.dtype) -> Tensor:
-        """Returns the slice of the cache into which ``layer`` writes the current batch's outputs.
-
-        The slice has the shape and the memory layout of ``like``. The first call allocates the
-        layer's cache for the whole rollout.
-        """
+        """Returns the cache's slice for the current batch, with shape and layout of ``like``."""
         kept = self._kept.get(id(layer))
         if kept is None or len(kept) != self._samples:
             is_channels_last = like.is_contiguous(memory_format=torch.channels_last)
@@ -181,7 +142,6 @@ class Activations:
         return kept[self._first : self._first + len(like)]
 
     def recall(self, layer: nn.Module) -> Tensor:
-        """Returns the outputs that ``layer`` has cached during acting, for the whole rollout."""
         return self._kept[id(layer)].detach()
 
 
@@ -192,7 +152,6 @@ class _Recalled(torch.autograd.Function):
     def forward(
         ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, layer: _Layer, cache: Activations
     ) -> Tensor:
-        """Returns the cached outputs of ``layer``, and saves its input ``x`` for ``backward``."""
         ctx.save_for_backward(x)
         ctx.layer = layer
         return cache.recall(layer)
@@ -200,6 +159,5 @@ class _Recalled(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        """Returns the gradients of the layer's input, weight and bias, as if it had been run."""
         gradients = ctx.layer.gradients(gradient, *ctx.saved_tensors, ctx.needs_input_grad[0])
         return (*gradients, None, None)

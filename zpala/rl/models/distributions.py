@@ -27,10 +27,7 @@ from zpala.rl.action_spaces import NO_BOUND, ActionSpace, Box, Discrete, MultiDi
 
 
 class Evaluated(NamedTuple):
-    """The log-probabilities of B sampled actions, and the entropies of their distributions.
-
-    Both are f32[B], and are differentiable if the policy's outputs are.
-    """
+    """The log-probabilities f32[B] of draws, and the entropies f32[B] of their distributions."""
 
     log_probabilities: Tensor
     entropies: Tensor
@@ -40,65 +37,50 @@ class Distribution(ABC):
     """The base class of action distributions, whose parameters are the policy network's outputs.
 
     A draw is a sample of the distribution. It is the action itself, unless ``latent`` is True.
-
-    Attributes:
-        outputs: The number P of outputs that the policy head must have.
-        noise_shape: The shape of the noise that ``draw`` needs for one action.
-        latent: Whether draws differ from actions. ``actions`` converts them, and ``evaluate``
-            always takes draws.
     """
 
-    outputs: int
-    noise_shape: tuple[int, ...]
+    outputs: int  # the number P of outputs that the policy head must have
+    noise_shape: tuple[int, ...]  # the shape of the noise for one draw
     latent = False
 
     @abstractmethod
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
         """Fills ``noise`` f32[..., *noise_shape] with the random numbers for sampling actions."""
 
+    def noise(
+        self, size: Sequence[int], generator: torch.Generator, device: torch.device | str
+    ) -> Tensor:
+        """Returns the random numbers f32[*size, *noise_shape] for ``draw``."""
+        noise = torch.empty((*size, *self.noise_shape), dtype=torch.float32, device=device)
+        self.fill(noise, generator)
+        return noise
+
     @abstractmethod
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
-        """Samples [B, ...] from the distributions that the policy's ``outputs`` f32[B, P] describe.
-
-        All randomness is in ``noise``, which comes from ``fill``. A squashed policy's samples still
-        need the method ``actions`` to become actions.
-        """
+        """Returns draws [B, ...] for the policy's ``outputs``. All randomness is in ``noise``."""
 
     @abstractmethod
     def mode(self, outputs: Tensor) -> Tensor:
-        """Returns the most probable sample [B, ...] for each row of the policy's ``outputs``."""
+        """Returns the most probable draws [B, ...] for the policy's ``outputs``."""
 
     @abstractmethod
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
-        """Returns the log-probabilities of the samples ``draws``, and the entropies.
-
-        ``outputs`` come from the policy head. For a Box, the results are log-densities.
-        """
+        """Returns the log-probabilities or log-densities of ``draws``, and the entropies."""
 
     def actions(self, draws: Tensor) -> Tensor:
-        """Converts the distribution's samples ``draws`` to actions for the environment.
-
-        By default, it returns them unchanged. A squashed Gaussian applies tanh and scales them.
-        """
+        """Converts ``draws`` to actions for the environment."""
         return draws
 
     def choose(self, outputs: Tensor, sampler: torch.Generator | None) -> Tensor:
-        """Samples actions [B, ...] with ``sampler``, or returns the most probable ones for None.
-
-        ``outputs`` f32[B, P] are the policy's logits or Gaussian parameters, on the CPU.
-        """
+        """Samples actions [B, ...] with ``sampler``, or returns the most probable ones for None."""
         if sampler is None:
             return self.actions(self.mode(outputs))
-        noise = torch.empty((len(outputs), *self.noise_shape), dtype=torch.float32)
-        self.fill(noise, sampler)
+        noise = self.noise((len(outputs),), sampler, outputs.device)
         return self.actions(self.draw(outputs, noise))
 
     @abstractmethod
     def describe(self) -> str:
-        """Returns the distribution's type and size as a string, such as "gaussian 6".
-
-        Nodes can only average their parameters if these strings are equal.
-        """
+        """Returns the type and size, such as "gaussian 6", which must be equal on all nodes."""
 
 
 class Categorical(Distribution):
@@ -109,7 +91,6 @@ class Categorical(Distribution):
         self.noise_shape = (n,)
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
-        """Fills ``noise`` with Gumbel noise, which is added to the logits to sample actions."""
         # The argmax of logits plus Gumbel noise is a sample of their softmax. Gumbel noise is the
         # negative logarithm of exponential noise.
         noise.exponential_(generator=generator)
@@ -117,21 +98,17 @@ class Categorical(Distribution):
         noise.log_().neg_()
 
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
-        """Samples actions i64[B] as the argmax of the logits ``outputs`` plus Gumbel ``noise``."""
         return torch.argmax(outputs + noise, dim=-1)
 
     def mode(self, outputs: Tensor) -> Tensor:
-        """Returns the actions i64[B] with the largest logits in ``outputs``."""
         return outputs.argmax(dim=-1)
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
-        """Returns log-probabilities of the actions ``draws``, and entropies, from logits."""
         log_policy = torch.log_softmax(outputs, dim=-1)
         chosen = log_policy.gather(-1, draws.unsqueeze(-1)).squeeze(-1)
         return Evaluated(chosen, -(log_policy.exp() * log_policy).sum(-1))
 
     def describe(self) -> str:
-        """Returns the number of actions as a string."""
         return str(self.outputs)
 
 
@@ -145,23 +122,16 @@ class MultiCategorical(Distribution):
         self.noise_shape = (self.outputs,)
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
-        """Fills ``noise`` with Gumbel noise, which is added to the logits to sample actions."""
         self._parts[0].fill(noise, generator)  # All choices need the same type of noise.
 
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
-        """Samples actions i64[B, K] from the logits ``outputs`` with Gumbel ``noise``."""
         return self.mode(outputs + noise)
 
     def mode(self, outputs: Tensor) -> Tensor:
-        """Returns the most probable actions i64[B, K] for the concatenated logits ``outputs``."""
         logits = torch.split(outputs, self._sizes, dim=-1)
         return torch.stack([part.argmax(dim=-1) for part in logits], dim=-1)
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
-        """Returns the log-probabilities of the actions ``draws`` i64[B, K], and the entropies.
-
-        ``outputs`` are the concatenated logits. Both results are sums over the K components.
-        """
         logits = torch.split(outputs, self._sizes, dim=-1)
         parts = [
             part.evaluate(part_logits, draw)
@@ -173,31 +143,26 @@ class MultiCategorical(Distribution):
         )
 
     def describe(self) -> str:
-        """Returns the number of options in each component of an action, such as "3+2"."""
         return "+".join(map(str, self._sizes))
 
 
 class Interval:
-    """Rescales actions linearly between -1 .. 1 and the range ``middle`` +- ``half``.
-
-    ``middle`` and ``half`` are f32[D]. They are copied to the device of the arguments when needed.
-    """
+    """Rescales actions linearly between -1 .. 1 and ``middle`` +- ``half``, on any device."""
 
     def __init__(self, middle: Tensor, half: Tensor) -> None:
         self._by_device = {middle.device: (middle, half)}
 
     def stretched(self, units: Tensor) -> Tensor:
-        """Rescales ``units`` from -1 .. 1 to the action range: middle + half width * x."""
+        """Rescales from -1 .. 1 to the action range."""
         middle, half = self._on(units.device)
         return torch.addcmul(middle, half, units)
 
     def in_units(self, numbers: Tensor) -> Tensor:
-        """Rescales ``numbers`` from the action range to -1 .. 1: (x - middle) / half width."""
+        """Rescales from the action range to -1 .. 1."""
         middle, half = self._on(numbers.device)
         return (numbers - middle) / half
 
     def _on(self, device: torch.device) -> tuple[Tensor, Tensor]:
-        """Returns the interval's middle and half width on ``device``, and caches these copies."""
         if device not in self._by_device:
             middle, half = next(iter(self._by_device.values()))
             self._by_device[device] = middle.to(device), half.to(device)
@@ -226,10 +191,8 @@ def unusual_interval(low: Sequence[float], high: Sequence[float]) -> Interval | 
 class Gaussian(Distribution):
     """D independent Gaussians. Samples may leave the action space; the environment clips them.
 
-    Args:
-        dimensions: The number D of action dimensions.
-        interval: The interval that draws are scaled to, or None for no scaling. Means, standard
-            deviations and densities refer to the unscaled draws.
+    With an ``interval``, draws are scaled to it. Means, standard deviations and densities refer to
+    the unscaled draws.
     """
 
     def __init__(self, dimensions: int, interval: Interval | None = None) -> None:
@@ -239,33 +202,18 @@ class Gaussian(Distribution):
         self.noise_shape = (dimensions,)
 
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
-        """Fills ``noise`` with standard normal numbers, from which ``draw`` samples actions."""
         noise.normal_(generator=generator)
 
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
-        """Returns the samples mean + std * ``noise`` f32[B, D], rescaled to any ``interval``.
-
-        ``outputs`` has D means, then D log standard deviations. The constructor's ``interval`` is
-        the action range that -1 .. 1 stands for.
-        """
         mean, log_std = outputs.chunk(2, dim=-1)
         drawn = torch.addcmul(mean, log_std.exp(), noise)
         return drawn if self._interval is None else self._interval.stretched(drawn)
 
     def mode(self, outputs: Tensor) -> Tensor:
-        """Returns the most probable actions f32[B, D]: the means in the first half of ``outputs``.
-
-        If the constructor got an ``interval``, they are rescaled from -1 .. 1 to that range.
-        """
         mean = outputs[..., : self._dimensions]
         return mean if self._interval is None else self._interval.stretched(mean)
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
-        """Returns the log-densities of the actions ``draws``, and the entropies, both f32[B].
-
-        ``outputs`` has the means, then the log standard deviations. If actions are rescaled to the
-        action range, both results refer to the Gaussian before that rescaling.
-        """
         mean, log_std = outputs.chunk(2, dim=-1)
         if self._interval is not None:
             draws = self._interval.in_units(draws)
@@ -275,7 +223,6 @@ class Gaussian(Distribution):
         return Evaluated(log_probabilities, entropies)
 
     def describe(self) -> str:
-        """Returns "gaussian D" for D action dimensions, or "scaled gaussian D" with rescaling."""
         if self._interval is None:
             return f"gaussian {self._dimensions}"
         return f"scaled gaussian {self._dimensions}"
@@ -298,9 +245,6 @@ class SquashedGaussian(Gaussian):
     - tanh(u)^2) at the draw. The estimate and its gradient are unbiased, because the draw is
     treated as a function of mean and standard deviation. (The simpler estimate, -log p of a fixed
     draw, would have no gradient on average.)
-
-    Raises:
-        ValueError: The space has infinite bounds.
     """
 
     latent = True
@@ -316,7 +260,6 @@ class SquashedGaussian(Gaussian):
         self.bounds = Interval(ends.mean(0), ((ends[1] - ends[0]) / 2.0).clamp(min=1e-30))
 
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
-        """Returns log-densities and estimated entropies for ``draws``, the samples before tanh."""
         gaussian = super().evaluate(outputs, draws)
         mean, log_std = outputs.chunk(2, dim=-1)
         noise = ((draws - mean) * torch.exp(-log_std)).detach()
@@ -326,41 +269,25 @@ class SquashedGaussian(Gaussian):
         return Evaluated(log_probabilities, entropies)
 
     def sample_in_units(self, outputs: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
-        """Samples actions f32[B, D] in -1 .. 1, and returns them with their log-densities f32[B].
-
-        An action is tanh(mean + std * ``noise``), where ``outputs`` has the means, then the log
-        standard deviations. Gradients pass through it (the reparameterisation trick).
-        """
+        """Returns actions f32[B, D] in -1 .. 1 and their log-densities, both with gradients."""
         draws = self.draw(outputs, noise)
         log_std = outputs[..., self._dimensions :]
         gaussian_log_density = self._log_density(noise, log_std)
         return draws.tanh(), gaussian_log_density - _log_tanh_derivative(draws)
 
     def actions(self, draws: Tensor) -> Tensor:
-        """Applies tanh to the Gaussian samples ``draws``, and scales them to [low, high]."""
         return self.bounds.stretched(draws.tanh())
 
     def describe(self) -> str:
-        """Returns "squashed gaussian D" for D action dimensions."""
         return f"squashed {super().describe()}"
 
 
 def _log_tanh_derivative(draws: Tensor) -> Tensor:
-    """Returns tanh's correction to a log-density: log(1 - tanh(u)^2), summed over the last axis.
-
-    ``draws`` are the Gaussian samples u. The equal form 2 (log 2 - u - softplus(-2 u)) stays exact
-    where tanh rounds to 1.
-    """
+    """Returns the sum of log(1 - tanh(u)^2), in a form that stays exact where tanh rounds to 1."""
     return 2.0 * (math.log(2.0) - draws - functional.softplus(-2.0 * draws)).sum(-1)
 
 
 def distribution_for(space: ActionSpace, *, squash: bool = False) -> Distribution:
-    """Returns the policy's distribution for an action space: categorical or Gaussian.
-
-    Args:
-        space: The action space.
-        squash: Whether tanh keeps continuous actions within their bounds. Other spaces ignore it.
-    """
     match space:
         case Discrete(n):
             return Categorical(n)

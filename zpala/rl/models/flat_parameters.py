@@ -20,18 +20,11 @@ from zpala.rl.models.normalizer import STATISTICS
 
 
 def matching(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
-    """Returns the parameter names that match at least one glob pattern.
+    """Returns the parameter ``names`` that match a glob, or whose module does, such as "trunk".
 
     The observation normaliser's statistics are returned only if all of them match, because they
-    only work together. So "*.weight" doesn't select the normaliser's ``weight``.
-
-    Args:
-        names: The names of all parameters.
-        patterns: Globs for the name of a parameter, or of a module that contains it, such as
-            "trunk".
-
-    Raises:
-        ValueError: A pattern matches nothing. The message lists the names.
+    only work together. So "*.weight" doesn't select the normaliser's ``weight``. A pattern that
+    matches nothing raises ValueError.
     """
     selected: set[str] = set()
     for pattern in patterns:
@@ -122,11 +115,7 @@ class FlatParameters(FlatVector):
         return dict(self._parameter_views)
 
     def span(self, module: nn.Module) -> slice:
-        """Returns the slice of the flat vectors that holds the parameters of ``module``.
-
-        Args:
-            module: The network or one of its submodules.
-        """
+        """Returns the slice of the flat vectors that holds a submodule, or the whole network."""
         wanted = set(module.parameters())
         entries = [
             entry
@@ -136,15 +125,7 @@ class FlatParameters(FlatVector):
         return slice(entries[0].offset, entries[-1].stop)
 
     def views_of(self, module: nn.Module, vector: Tensor) -> dict[str, Tensor]:
-        """Splits ``vector`` into views with the shapes of the parameters of ``module``.
-
-        Args:
-            module: The network or one of its submodules.
-            vector: A vector with the layout of ``parameters[span(module)]``.
-
-        Returns:
-            The views, by the names that the parameters have within ``module``.
-        """
+        """Splits a ``vector`` like ``parameters[span(module)]`` into views, by parameter name."""
         start = self.span(module).start
         entries = dict(zip(self._module_parameters, self.entries, strict=True))
         views = {}
@@ -158,10 +139,7 @@ class FlatParameters(FlatVector):
         return self._slices_of([parameter.requires_grad for parameter in self._module_parameters])
 
     def averaged(self) -> list[slice]:
-        """Returns the slices of the flat vector that are averaged with other nodes.
-
-        They hold the trainable parameters and the observation normaliser's statistics.
-        """
+        """Returns the slices that nodes average: trainable parameters and running statistics."""
         is_averaged = [
             parameter.requires_grad or entry.name.startswith(STATISTICS)
             for parameter, entry in zip(self._module_parameters, self.entries, strict=True)
@@ -169,10 +147,7 @@ class FlatParameters(FlatVector):
         return self._slices_of(is_averaged)
 
     def _slices_of(self, chosen: list[bool]) -> list[slice]:
-        """Returns the flat vector's slices for the parameters whose flag in ``chosen`` is True.
-
-        The slices include padding, and adjacent ones are merged.
-        """
+        """Returns the slices of the ``chosen`` parameters with padding, and merges neighbours."""
         if all(chosen):
             return [slice(0, self.numel)]
         parts: list[slice] = []
@@ -185,10 +160,7 @@ class FlatParameters(FlatVector):
 
     @torch.no_grad()
     def load(self, tensors: dict[str, Tensor]) -> None:
-        """Copies ``tensors`` into the network's parameters.
-
-        Args:
-            tensors: A value for every parameter, by name.
+        """Copies ``tensors``, which has every parameter by name, into the network.
 
         Raises:
             ValueError: A name is missing or unknown, or a shape differs. No parameter was changed.
@@ -218,12 +190,9 @@ class FlatParameters(FlatVector):
             self._traced = False
 
     def set_gradients(self, loss: Tensor) -> None:
-        """Overwrites ``gradients`` with the gradient of ``loss``.
+        """Overwrites ``gradients`` with the gradient of the f32 scalar ``loss``.
 
         The gradient is 0 for frozen and unused parameters.
-
-        Args:
-            loss: A float32 scalar that was computed from the network's parameters.
         """
         if not loss.requires_grad:  # All parameters of this loss are frozen.
             self.zero_gradients()

@@ -12,12 +12,8 @@ PADDING_FACTOR_MAX = 4
 class LSTM(nn.Module):
     """An LSTM (Hochreiter & Schmidhuber 1997) whose state is reset where an episode begins.
 
-    Initial weights are orthogonal. Initial biases are 0, but 1 for the forget gate (Jozefowicz et
-    al. 2015, section 3.2).
-
-    Args:
-        inputs: The width of the input.
-        size: The number of units. The state is the hidden vector followed by the cell vector.
+    The state is the hidden vector followed by the cell vector. Initial weights are orthogonal.
+    Initial biases are 0, but 1 for the forget gate (Jozefowicz et al. 2015, section 3.2).
     """
 
     def __init__(self, inputs: int, size: int) -> None:
@@ -27,36 +23,18 @@ class LSTM(nn.Module):
         self.cell = nn.LSTMCell(inputs, size, dtype=torch.float32)
 
     def step(self, x: Tensor, fresh: Tensor, state: Tensor) -> Tensor:
-        """Advances the LSTM by one step for N environments.
-
-        Args:
-            x: f32[N, inputs], the input.
-            fresh: bool[N], True where an episode begins. The previous state then counts as 0.
-            state: f32[N, 2 * size], the previous state.
-
-        Returns:
-            The new state, f32[N, 2 * size]. Its first half is the output.
-        """
+        """Returns the next state f32[N, 2 * size]. Where ``fresh``, the old state counts as 0."""
         hidden, cell = torch.where(fresh.unsqueeze(-1), 0.0, state).chunk(2, dim=-1)
         return torch.cat(self.cell(x, (hidden, cell)), dim=-1)
 
     def forward(self, x: Tensor, begins: Tensor, states: Tensor) -> Tensor:
-        """Runs the LSTM over T steps of N environments, and returns its outputs.
+        """Returns the outputs f32[T, N, size] for ``x`` f32[T, N, inputs].
 
-        It uses PyTorch's kernel for whole sequences. Each environment's steps are cut into
-        sequences at ``begins``, and padded to the longest. If the padding would add too many steps,
-        the outputs are computed step by step instead. On CUDA they always are, because cuDNN's
-        kernel uses TF32, and the outputs in learning would differ from those in acting.
-
-        Args:
-            x: f32[T, N, inputs], the inputs.
-            begins: bool[T, N], True where a sequence begins, with its state from ``states``. A
-                sequence always begins in row 0.
-            states: f32[T, N, 2 * size], the state before each step. It is only read where a
-                sequence begins.
-
-        Returns:
-            The outputs, f32[T, N, size].
+        A sequence begins in row 0 and where ``begins`` bool[T, N] is true, with its state from
+        ``states`` f32[T, N, 2 * size]. The sequences are padded to the longest, for PyTorch's
+        kernel. If the padding would add too many steps, the outputs are computed step by step
+        instead. On CUDA they always are, because cuDNN's kernel uses TF32, and the outputs in
+        learning would differ from those in acting.
         """
         if x.is_cuda:
             return self._step_by_step(x, begins, states)
@@ -90,10 +68,6 @@ class LSTM(nn.Module):
         return outputs[position, sequence].view(envs, steps, self.size).transpose(0, 1)
 
     def _step_by_step(self, x: Tensor, begins: Tensor, states: Tensor) -> Tensor:
-        """Runs the LSTM over ``x`` f32[T, N, inputs] in a Python loop; returns f32[T, N, size].
-
-        In row 0 and where ``begins`` bool[T, N] is true, the state is taken from ``states``.
-        """
         outputs = []
         state = states[0]
         rows = zip(x.unbind(0), begins.unbind(0), states.unbind(0), strict=True)
@@ -105,7 +79,6 @@ class LSTM(nn.Module):
 
     @torch.no_grad()
     def initialise(self, generator: torch.Generator) -> None:
-        """Sets random orthogonal weights for each gate, and biases of 0 (1 for the forget gate)."""
         for weight in (self.cell.weight_ih, self.cell.weight_hh):
             for gate in weight.chunk(4):
                 nn.init.orthogonal_(gate, generator=generator)

@@ -13,23 +13,23 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, cast
+from collections.abc import Collection, Iterator, Sequence
+from typing import Literal, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
 
 from zpala.rl.action_spaces import Box, Discrete
-from zpala.rl.models.activation_cache import Activations
+from zpala.rl.models.activation_cache import Activations, Scaling
 from zpala.rl.models.critics import Critics, TwinMLP
 from zpala.rl.models.distributions import Distribution, Gaussian, SquashedGaussian, distribution_for
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.lstm import LSTM
 from zpala.rl.models.normalizer import STATISTICS, Normalizer
+from zpala.rl.models.settings import NETWORK_NAMES, NetworkConfig
 from zpala.rl.models.trunks import (
     IMAGE_TRUNKS,
     MLP,
-    Activation,
     Combined,
     ImageTrunk,
     Trunk,
@@ -46,7 +46,6 @@ from zpala.rl.spec import EnvironmentSpec, MaskedRow
 # it by 0.
 ILLEGAL = -1e30
 
-Core = Literal["none", "lstm"]
 Heads = Literal["actor_critic", "action_values", "twin_critics"]
 # The limits of a log standard deviation that the network outputs, from the code of Haarnoja et al.
 # 2018.
@@ -62,13 +61,8 @@ Prepared = Tensor | tuple[Tensor, ...]
 class Inputs(nn.Module):
     """Preprocesses observations: removes action masks, unpacks Dicts, and normalises vectors.
 
-    Args:
-        parts: The entries of a Dict or Tuple observation, which the rollout packs into one row of
-            bytes. It is empty if an observation is one array.
-        images: The names of the entries that stay images. All others are concatenated to one
-            vector, with bytes scaled to [0, 1].
-        normalizer: The normaliser for that vector, or None.
-        masked: The positions of observation and action mask in a row, or None without masks.
+    The ``parts`` of a Dict or Tuple that are not named in ``images`` are concatenated to one
+    vector, with bytes scaled to [0, 1].
     """
 
     def __init__(
@@ -86,7 +80,6 @@ class Inputs(nn.Module):
         self.normalizer = normalizer
 
     def forward(self, observation: Tensor) -> Prepared:
-        """Removes action masks, normalises vectors, and splits a Dict into (vector, *images)."""
         observation = self._without_masks(observation)
         if not self._packed and self.normalizer is None:
             return observation
@@ -96,39 +89,23 @@ class Inputs(nn.Module):
         return (vector, *images) if self._packed else vector
 
     def start(self, observation: Tensor) -> None:
-        """Centres the observation normaliser, if there is one, on a run's first observations.
-
-        Their median is subtracted from all later observations, to keep float32 sums precise.
-        """
+        """Centres the normaliser, if there is one, on a run's first observations."""
         if self.normalizer is not None:
             self.normalizer.start(self._split(self._without_masks(observation))[0])
 
     def observe(self, observation: Tensor, valid: Tensor) -> None:
-        """Updates the normaliser's running mean and variance, if there is a normaliser.
-
-        Only the observations [B, ...] where ``valid`` bool[B] is true count.
-        """
+        """Adds the observations [B, ...] where ``valid`` bool[B] is true to any normaliser."""
         if self.normalizer is not None:
             self.normalizer.observe(self._split(self._without_masks(observation))[0], valid)
 
     def legal(self, outputs: Tensor, observation: Tensor) -> Tensor:
-        """Returns ``outputs`` with -1e30 (``ILLEGAL``) for actions that the action masks forbid.
-
-        Args:
-            outputs: f32[B, A], a logit or a value for each action.
-            observation: The observations [B, ...], with their action masks if there are any.
-        """
+        """Returns logits or values f32[B, A] with ``ILLEGAL`` where a mask forbids the action."""
         if self.masked is None:
             return outputs
         mask = part_of(observation, self.masked.mask)
         return torch.where(mask != 0, outputs, ILLEGAL)
 
-    def describe(self) -> str:
-        """Returns "normalized " if observations are normalised, else "", to prefix a summary."""
-        return "" if self.normalizer is None else "normalized "
-
     def _without_masks(self, observation: Tensor) -> Tensor:
-        """Returns the observations without their action masks."""
         if self.masked is None:
             return observation
         part = self.masked.observation
@@ -174,11 +151,8 @@ class Network(nn.Module, ABC):
     def freeze(self, patterns: Sequence[str]) -> None:
         """Stops training the parameters that match ``patterns``.
 
-        If the patterns match the observation normaliser, its statistics stop changing too.
-
-        Args:
-            patterns: Globs for the name of a parameter, or of a module that contains it, such as
-                "trunk".
+        A pattern is a glob for the name of a parameter, or of a module that contains it, such as
+        "trunk". If the patterns match the observation normaliser, its statistics stop changing too.
 
         Raises:
             ValueError: A pattern matches nothing, or no trainable parameter is left.
@@ -217,6 +191,10 @@ class Network(nn.Module, ABC):
             elif isinstance(module, LSTM | TwinMLP):
                 module.initialise(generator)
 
+    def _describe_trunk(self, count: str = "") -> str:
+        normalized = "" if self.inputs.normalizer is None else "normalized "
+        return f"{normalized}{self.trunk.name} {count}{self.trunk.describe_layers()}"
+
 
 class Output(NamedTuple):
     """An actor-critic's outputs for B observations: action distribution parameters and values."""
@@ -239,15 +217,6 @@ class ActorCritic(Network):
     The heads share one feature extractor (trunk) or have one each. An LSTM can follow each trunk.
     Then call ``step`` or ``unroll`` instead of ``forward``, ``policies`` and ``values``.
 
-    Args:
-        inputs: The module that converts observations to the input of the trunks.
-        trunk: The trunk of the policy.
-        distribution: The distribution over actions that the policy head describes.
-        critic: The trunk of the value head, or None to share the policy's trunk.
-        core_size: The number of LSTM units after each trunk, or 0 for no LSTM.
-        log_std_init: The initial logarithm of a Gaussian's standard deviations.
-        state_dependent_std: Whether a further head adds to these logarithms.
-
     Attributes:
         distribution: The object that turns policy outputs into actions and log-probabilities.
         state_size: The number S of floats in one environment's LSTM state, or 0 without an LSTM.
@@ -263,14 +232,12 @@ class ActorCritic(Network):
         self,
         inputs: Inputs,
         trunk: Trunk,
+        critic: Trunk | None,
         distribution: Distribution,
-        *,
-        critic: Trunk | None = None,
-        core_size: int = 0,
-        log_std_init: float = 0.0,
-        state_dependent_std: bool = False,
+        config: NetworkConfig,
     ) -> None:
         super().__init__(inputs, trunk)
+        core_size = config.lstm_size
         self.core = LSTM(trunk.size, core_size) if core_size else None
         self.critic = critic
         self.critic_core = None
@@ -282,9 +249,9 @@ class ActorCritic(Network):
         if isinstance(distribution, Gaussian):
             dimensions = distribution.outputs // 2
             self.policy = linear(width, dimensions)  # This head outputs only the means.
-            initial = torch.full((dimensions,), log_std_init, dtype=torch.float32)
+            initial = torch.full((dimensions,), config.log_std_init, dtype=torch.float32)
             self.log_std = nn.Parameter(initial)
-            if state_dependent_std:
+            if config.state_dependent_std:
                 self.log_std_head = linear(width, dimensions)
         else:
             self.policy = linear(width, distribution.outputs)
@@ -361,26 +328,18 @@ class ActorCritic(Network):
 
     def describe(self) -> str:
         """Returns the architecture, such as "mlp 2 x 4-64-64 tanh, policy 2, value 1"."""
-        twice = "" if self.critic is None else "2 x "
+        trunk = self._describe_trunk("" if self.critic is None else "2 x ")
         core = f", lstm {self.core.size}" if self.core is not None else ""
-        trunk = f"{self.inputs.describe()}{self.trunk.name} {twice}{self.trunk.describe_layers()}"
         std = "" if self.log_std_head is None else " with state-dependent std"
         return f"{trunk}{core}, policy {self.distribution.describe()}{std}, value 1"
 
     def _cores_with_inputs(self, state: Tensor) -> Iterator[tuple[LSTM, Trunk, Tensor]]:
-        """Returns (LSTM, its feature extractor, its part of ``state``) for each of the LSTMs.
-
-        The policy's comes first. A second follows if the critic has its own.
-        """
+        """Returns each LSTM with its trunk and its part of ``state``, the policy's first."""
         trunks = [self.trunk] if self.critic is None else [self.trunk, self.critic]
         return zip(self._cores, trunks, state.chunk(len(self._cores), dim=-1), strict=True)
 
     def _policy(self, features: Tensor, observation: Tensor) -> Tensor:
-        """Returns the action distribution's parameters f32[B, P] for the policy's ``features``.
-
-        They are a Gaussian's means and log standard deviations, or logits. Actions that a mask in
-        ``observation`` forbids get the logit ``ILLEGAL``.
-        """
+        """Returns masked logits, or a Gaussian's means and log standard deviations, f32[B, P]."""
         outputs: Tensor = self.policy(features)
         if self.log_std is None:
             return self.inputs.legal(outputs, observation)
@@ -393,12 +352,8 @@ class ActorCritic(Network):
 class ActionValues(Network):
     """A Q-network, which outputs one value for every discrete action.
 
-    Args:
-        inputs: The module that converts observations to the input of the trunk.
-        trunk: The module that computes features.
-        num_actions: The number A of actions.
-        dueling: Whether to compute value + advantage - mean advantage from separate heads (Wang et
-            al. 2016, arXiv 1511.06581, equation 9).
+    With ``dueling``, it computes value + advantage - mean advantage from separate heads (Wang et
+    al. 2016, arXiv 1511.06581, equation 9).
 
     Example:
         ```python
@@ -406,9 +361,7 @@ class ActionValues(Network):
         ```
     """
 
-    def __init__(
-        self, inputs: Inputs, trunk: Trunk, num_actions: int, *, dueling: bool = False
-    ) -> None:
+    def __init__(self, inputs: Inputs, trunk: Trunk, num_actions: int, dueling: bool) -> None:
         super().__init__(inputs, trunk)
         self.advantage = linear(trunk.size, num_actions)
         self.value = linear(trunk.size, 1) if dueling else None
@@ -424,8 +377,7 @@ class ActionValues(Network):
     def describe(self) -> str:
         """Returns the architecture, such as "mlp 4-64-64 tanh, dueling values 2"."""
         dueling = "" if self.value is None else "dueling "
-        trunk = f"{self.inputs.describe()}{self.trunk.name} {self.trunk.describe_layers()}"
-        return f"{trunk}, {dueling}values {self.advantage.out_features}"
+        return f"{self._describe_trunk()}, {dueling}values {self.advantage.out_features}"
 
 
 class TwinCritics(Network):
@@ -433,13 +385,10 @@ class TwinCritics(Network):
 
     The policy and the critics share no layers (Haarnoja et al. 2018, arXiv 1812.05905).
 
-    Args:
-        inputs: The module that converts observations to the input of the trunks.
-        trunk: The trunk of the policy.
-        critics: The two critics.
-        distribution: The distribution over actions that the policy head describes.
-
     Attributes:
+        distribution: The object that turns policy outputs into actions. Its ``bounds.in_units``
+            scales the environment's actions to -1 .. 1, and ``bounds.stretched`` scales them back.
+        critics: The module of both critics. It comes last in the flat vector.
         log_temperature: f32[1], the logarithm of the entropy's weight. It is a parameter, so it is
             averaged and saved like the others.
 
@@ -461,14 +410,17 @@ class TwinCritics(Network):
         self.log_temperature = nn.Parameter(torch.zeros(1, dtype=torch.float32))
 
     def forward(self, observation: Tensor, actions: Tensor) -> Tensor:
-        """Returns both critics' Q-values f32[2, B].
-
-        Args:
-            observation: The observations [B, ...].
-            actions: f32[B, D], the actions scaled to -1 .. 1.
-        """
+        """Returns both critics' Q-values f32[2, B] for ``actions`` f32[B, D] in -1 .. 1."""
         values: Tensor = self.critics(self.critic_inputs(observation), actions)
         return values
+
+    def values_for_policy(self, observation: Tensor, actions: Tensor) -> Tensor:
+        """Returns the result of ``forward``, with a gradient that reaches only ``actions``.
+
+        A loss of these values trains the policy that has chosen the actions, and not the critics.
+        """
+        features = self.critics.features(self.critic_inputs(observation))
+        return self.critics.mlp.detached(features, actions)
 
     def critic_inputs(self, observation: Tensor) -> tuple[Tensor, ...]:
         """Preprocesses observations [B, ...] into the tuple (vector, *images) that critics take.
@@ -491,150 +443,123 @@ class TwinCritics(Network):
     def describe(self) -> str:
         """Returns the layer sizes of the policy and of the critics in one line."""
         policy = self.distribution.describe()
-        trunk = f"{self.inputs.describe()}{self.trunk.name} {self.trunk.describe_layers()}"
-        return f"{trunk}, policy {policy}, 2 critics {self.critics.describe_layers()}"
+        critics = self.critics.describe_layers()
+        return f"{self._describe_trunk()}, policy {policy}, 2 critics {critics}"
 
 
 # PyTorch's layers draw weights from the global generator, whose state must not change here.
 @torch.random.fork_rng(devices=[])
 def build_network(
     spec: EnvironmentSpec,
-    name: str,
-    hidden_sizes: Sequence[int],
-    activation: Activation,
-    channels_last: bool,
-    seed: int,
-    *,
-    args: Mapping[str, Any] | None = None,
+    config: NetworkConfig,
     heads: Heads = "actor_critic",
-    contrast: bool = False,
-    separate_critic: bool | Literal["auto"] = "auto",
-    core: Core = "none",
-    core_size: int = 128,
-    normalize_observations: bool = False,
-    squash_actions: bool = False,
-    log_std_init: float = 0.0,
-    state_dependent_std: bool = False,
-    dueling: bool = False,
-    critic_layer_norm: bool = False,
+    *,
+    seed: int,
+    channels_last: bool = False,
 ) -> Network:
     """Builds the network for an environment on the CPU, and initialises it from ``seed``.
 
-    Args:
-        spec: The description of the environment's observations and actions.
-        name: The name of the trunk. "auto" means nature_cnn for images and mlp otherwise. A name
-            with a colon is a user's network; see ``UserTrunk``.
-        hidden_sizes: The widths of an MLP's hidden layers.
-        activation: The activation function of an MLP.
-        channels_last: Whether image trunks use the channels-last memory layout.
-        seed: The seed of the initial weights.
-        args: Keyword arguments for a user's network.
-        heads: The type of network: ``ActorCritic``, ``ActionValues`` or ``TwinCritics``.
-        contrast: Whether image trunks start with the weights that ``Convolutions`` describes.
-        separate_critic: Whether an ``ActorCritic`` has a separate trunk for the value. "auto" means
-            only for an MLP without LSTM. In a shared trunk for small observations, the value's
-            gradient, which is large while returns grow, disturbs the policy's features.
-        core: "lstm" gives an ``ActorCritic`` an LSTM between trunk and heads.
-        core_size: The number of units of that LSTM.
-        normalize_observations: Whether to normalise vectors to mean 0 and standard deviation 1; see
-            ``Normalizer``.
-        squash_actions: Whether an ``ActorCritic`` uses a ``SquashedGaussian`` for Box actions.
-        log_std_init: See ``ActorCritic``.
-        state_dependent_std: See ``ActorCritic``.
-        dueling: Whether ``ActionValues`` has separate heads for value and advantage.
-        critic_layer_norm: Whether the critics of ``TwinCritics`` use layer normalisation.
+    With ``channels_last``, the activations of images have that memory layout. Parameters stay
+    contiguous, and results are equal up to rounding.
 
     Raises:
         ValueError: The network does not fit the observations, the actions or the initial weights.
     """
-    masked = spec.masked
-    spec = spec.without_masks()
-    is_user_network = ":" in name
-    if args and not is_user_network:
-        raise ValueError(
-            f"{name} has no arguments; network.args are for a network of your own, "
-            "path/to/mine.py:Class"
-        )
-    images = [part for part in spec.parts if image_trunk(name, part.shape) is not None]
-    if (
-        name not in ("auto", "mlp")
-        and not is_user_network
-        and not images
-        and image_trunk(name, spec.observation_shape) is None
-    ):
-        smallest = IMAGE_TRUNKS[name].SIZE_MIN
-        raise ValueError(
-            f"{name} needs images of at least {smallest} x {smallest} pixels, "
-            f"which {spec.id} doesn't have. Use mlp for vectors."
-        )
-
-    def trunk_for_array(shape: Sequence[int]) -> Trunk:
-        """Creates the image trunk for an array of ``shape`` if it fits, and an MLP otherwise."""
-        trunk_class = image_trunk(name, shape)
-        if trunk_class is None:
-            return MLP(shape, hidden_sizes, activation)
-        return trunk_class(shape, channels_last=channels_last, contrast=contrast)
-
-    def new_trunk() -> Trunk:
-        """Creates a trunk for the whole observation, from the user's module or built-in layers."""
-        if is_user_network:
-            return UserTrunk(name, args or {}, spec)
-        if not spec.parts:
-            return trunk_for_array(spec.observation_shape)
-        image_trunks = {part.name: trunk_for_array(part.shape) for part in images}
-        return Combined(spec.parts, image_trunks, hidden_sizes, activation)
-
     torch.default_generator.manual_seed(seed)  # A user's network keeps the weights that it draws.
-    trunk = new_trunk()
-    normalizer = None
-    if normalize_observations:
-        vectors = [part.shape for part in spec.parts if part not in images]
-        if is_user_network and (spec.parts or len(spec.observation_shape) > 1):
+    builder = _Builder(spec, config)
+    trunk = builder.trunk()
+    inputs = builder.inputs()
+    network: Network
+    if heads == "action_values":
+        network = ActionValues(inputs, trunk, cast(Discrete, spec.actions).n, config.dueling)
+    elif heads == "twin_critics":
+        box = cast(Box, spec.actions)
+        critics = builder.critics(len(box.low))
+        network = TwinCritics(inputs, trunk, critics, SquashedGaussian(box.low, box.high))
+    else:
+        separate_critic = config.separate_critic
+        if separate_critic == "auto":
+            # In a shared trunk for small observations, the value's gradient, which is large while
+            # returns grow, disturbs the policy's features.
+            separate_critic = trunk.name == MLP.name and not config.lstm_size
+        critic = builder.trunk() if separate_critic else None
+        distribution = distribution_for(spec.actions, squash=config.squash_actions)
+        network = ActorCritic(inputs, trunk, critic, distribution, config)
+    for layer in network.modules():
+        if isinstance(layer, Scaling):
+            layer.channels_last = channels_last
+    network.initialise(seed)
+    return network
+
+
+class _Builder:
+    """Divides an observation into images and one vector, and creates the modules that read them."""
+
+    def __init__(self, spec: EnvironmentSpec, config: NetworkConfig) -> None:
+        self._masked = spec.masked
+        self._spec = spec.without_masks()
+        self._config = config
+        self._is_user_network = config.name not in NETWORK_NAMES
+        shapes = {part.name: part.shape for part in spec.parts}
+        self._images = {}  # the class of the trunk and the shape, by the name of the part
+        self._vector_size = 0
+        for name, shape in (shapes or {"": self._spec.observation_shape}).items():
+            if trunk_class := image_trunk(config.name, shape):
+                self._images[name] = trunk_class, shape
+            else:
+                self._vector_size += math.prod(shape)
+
+        if config.args and not self._is_user_network:
+            raise ValueError(
+                f"{config.name} has no arguments; network.args are for a network of your own, "
+                "path/to/mine.py:Class"
+            )
+        if config.name != "auto" and config.name in IMAGE_TRUNKS and not self._images:
+            smallest = IMAGE_TRUNKS[config.name].SIZE_MIN
+            raise ValueError(
+                f"{config.name} needs images of at least {smallest} x {smallest} pixels, "
+                f"which {spec.id} doesn't have. Use mlp for vectors."
+            )
+
+    def inputs(self) -> Inputs:
+        # A user's trunk unpacks the parts itself.
+        parts = () if self._is_user_network else self._spec.parts
+        normalizer = self._normalizer() if self._config.normalize_observations else None
+        return Inputs(parts, self._images, normalizer, self._masked)
+
+    def trunk(self) -> Trunk:
+        """Creates a trunk for the whole observation."""
+        if self._is_user_network:
+            return UserTrunk(self._config.name, self._config.args, self._spec)
+        images = self._image_trunks()
+        if self._spec.parts:
+            return Combined(self._vector_size, images, self._config)
+        return images[0] if images else MLP(self._vector_size, self._config)
+
+    def critics(self, action_size: int) -> Critics:
+        if self._is_user_network:
+            trunks = [[self.trunk()] for _ in range(2)]
+            vector_size = 0
+        else:
+            trunks = [self._image_trunks() for _ in range(2)]
+            vector_size = self._vector_size
+        features = vector_size + sum(trunk.size for trunk in trunks[0])
+        return Critics(trunks, TwinMLP(features + action_size, self._config))
+
+    def _image_trunks(self) -> list[Trunk]:
+        contrast = self._config.initial_weights == "contrast"
+        return [trunk_class(shape, contrast) for trunk_class, shape in self._images.values()]
+
+    def _normalizer(self) -> Normalizer:
+        spec = self._spec
+        if self._is_user_network and (spec.parts or len(spec.observation_shape) > 1):
             raise ValueError(
                 "normalize_observations works only for single vectors if the network is your own. "
-                f"Normalise in {name}"
+                f"Normalise in {self._config.name}"
             )
-        if is_user_network or isinstance(trunk, MLP):
-            vectors = [spec.observation_shape]
-        if not vectors:
+        if not self._vector_size:
             raise ValueError(
                 f"normalize_observations works only for vectors, and {spec.id} has images. "
                 "Set it to false or try contrast"
             )
-        normalizer = Normalizer(sum(math.prod(shape) for shape in vectors))
-    parts = () if is_user_network else spec.parts  # A user's trunk unpacks the parts itself.
-    inputs = Inputs(parts, [part.name for part in images], normalizer, masked)
-
-    network: Network
-    if heads == "action_values":
-        network = ActionValues(inputs, trunk, cast(Discrete, spec.actions).n, dueling=dueling)
-    elif heads == "twin_critics":
-        box = cast(Box, spec.actions)
-        if is_user_network:
-            critic_trunks = [[new_trunk()] for _ in range(2)]
-            vector_size = 0
-        else:
-            shapes = [part.shape for part in spec.parts] or [spec.observation_shape]
-            image_shapes = [shape for shape in shapes if image_trunk(name, shape) is not None]
-            critic_trunks = [[trunk_for_array(shape) for shape in image_shapes] for _ in range(2)]
-            vector_size = sum(math.prod(shape) for shape in shapes if shape not in image_shapes)
-        features = vector_size + sum(image.size for image in critic_trunks[0])
-        mlp = TwinMLP(features + len(box.low), hidden_sizes, activation, critic_layer_norm)
-        critics = Critics(critic_trunks, mlp)
-        network = TwinCritics(inputs, trunk, critics, SquashedGaussian(box.low, box.high))
-    else:
-        if separate_critic == "auto":
-            separate_critic = trunk.name == MLP.name and core == "none"
-        distribution = distribution_for(spec.actions, squash=squash_actions)
-        critic = new_trunk() if separate_critic else None
-        network = ActorCritic(
-            inputs,
-            trunk,
-            distribution,
-            critic=critic,
-            core_size=core_size if core == "lstm" else 0,
-            log_std_init=log_std_init,
-            state_dependent_std=state_dependent_std,
-        )
-    network.initialise(seed)
-    return network
+        return Normalizer(self._vector_size)

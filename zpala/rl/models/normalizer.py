@@ -44,18 +44,12 @@ class Normalizer(nn.Module):
     The sums of one small rollout would be lost in rounding. So observations are first collected in
     float64. They are added to the parameters when their number reaches a hundredth of all earlier
     ones, or ``COLLECTED_MAX``.
-
-    Args:
-        size: The number D of elements in an observation.
-
-    Attributes:
-        fixed: Whether the statistics are frozen, so that ``observe`` does nothing.
     """
 
     def __init__(self, size: int) -> None:
         super().__init__()
         self.size = size
-        self.fixed = False
+        self.fixed = False  # whether the statistics are frozen
         self.origin = nn.Parameter(torch.zeros(size, dtype=torch.float32), requires_grad=False)
         self.weight = nn.Parameter(torch.zeros(1, dtype=torch.float32), requires_grad=False)
         self.total = nn.Parameter(torch.zeros(size, dtype=torch.float32), requires_grad=False)
@@ -68,17 +62,16 @@ class Normalizer(nn.Module):
         self._added_count = 0  # The number of observations that are already in the parameters.
 
     def forward(self, x: Tensor) -> Tensor:
-        """Returns the normalised and clipped observations f32[B, D]."""
         mean, scale = self.statistics()
         limit = torch.full_like(self.weight, CLIP).where(self.weight > 0.0, 1.0)
         # This order of the subtractions has the smallest rounding error.
         return ((x - self.origin - mean) * scale).clamp(-limit, limit)
 
     def statistics(self) -> tuple[Tensor, Tensor]:
-        """Returns the observations' running mean minus ``origin``, and 1 / std, each f32[D].
+        """Returns the running mean minus ``origin``, and 1 / std, each f32[D].
 
-        ``origin`` is a constant offset that keeps float32 precise. Before the first observation,
-        the results are 0 and 1. The second is 0 for elements that never vary.
+        Before the first observation, they are 0 and 1. The second is 0 for elements that never
+        vary.
         """
         seen = self.weight > 0.0
         weight = torch.where(seen, self.weight, 1.0)
@@ -92,18 +85,12 @@ class Normalizer(nn.Module):
 
     @torch.no_grad()
     def start(self, x: Tensor) -> None:
-        """Sets ``origin`` to the median of a run's first observations ``x`` f32[B, D].
-
-        It is subtracted from all later observations, so that their sums stay precise in float32.
-        """
+        """Sets ``origin`` to the median of a run's first observations ``x`` f32[B, D]."""
         self.origin.copy_(x.median(0).values)
 
     @torch.no_grad()
     def observe(self, x: Tensor, valid: Tensor) -> None:
-        """Adds the observations ``x`` f32[B, D] where ``valid`` to the running mean and variance.
-
-        Small batches are collected first, and take effect later. Frozen statistics don't change.
-        """
+        """Adds the observations ``x`` f32[B, D] where ``valid`` to the statistics, now or later."""
         if self.fixed:
             return
         x = torch.where(valid.unsqueeze(-1), x.double() - self.origin.double(), 0.0)
@@ -124,18 +111,11 @@ class Normalizer(nn.Module):
         self._collected_count = 0
 
     def state(self) -> Tensor:
-        """Returns the observation sums that aren't in the running statistics yet, to checkpoint.
-
-        The result f64[3 + 2 D] ends with the numbers of merged and of pending observations.
-        """
+        """Returns the sums that aren't in the parameters yet, and the counts, as f64[3 + 2 D]."""
         counts = torch.tensor([self._added_count, self._collected_count], dtype=torch.float64)
         return torch.cat([self._collected.cpu(), counts])
 
     def load_state(self, state: Tensor) -> None:
-        """Restores the observation sums that hadn't reached the running statistics at a checkpoint.
-
-        ``state`` comes from the method ``state``, and also has the counts of observations.
-        """
         self._collected.copy_(state[:-2])
         self._added_count = int(state[-2])
         self._collected_count = int(state[-1])

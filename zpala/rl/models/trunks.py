@@ -7,20 +7,19 @@ Initial weights are orthogonal with the gain sqrt 2, and biases are 0. A trunk c
 from __future__ import annotations
 
 import itertools
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
 from zpala.rl.models.activation_cache import Convolution, Linear, Scaling
+from zpala.rl.models.settings import NetworkConfig
 from zpala.rl.observations import IMAGE_MIN, ObservationPart, is_image
 
-Activation = Literal["tanh", "relu"]
 ACTIVATIONS = {"tanh": torch.tanh_, "relu": torch.relu_}  # The in-place versions are faster.
 
 # The factor on the first layer's initial weights with ``contrast``. It lies between two values of 1
@@ -39,11 +38,7 @@ def as_numbers(x: Tensor) -> Tensor:
 
 
 def part_of(rows: Tensor | Mapping[str, Tensor], part: ObservationPart) -> Tensor:
-    """Extracts one entry from a batch of Dict, Tuple or masked observations, as [B, size].
-
-    ``rows`` is either u8[B, row_bytes], with each observation's entries packed into one row of
-    bytes, or maps their names to tensors. ``part`` has the entry's name, byte offset and dtype.
-    """
+    """Returns one entry [B, size] of observations that are rows of bytes, or tensors by name."""
     if isinstance(rows, Mapping):
         return rows[part.name].flatten(1)
     part_bytes = rows[:, part.offset : part.offset + part.nbytes]
@@ -51,15 +46,10 @@ def part_of(rows: Tensor | Mapping[str, Tensor], part: ObservationPart) -> Tenso
 
 
 class Trunk(nn.Module, ABC):
-    """The base class of feature extractors, the layers between observations and a network's heads.
+    """The base class of feature extractors, the layers between observations and heads."""
 
-    Attributes:
-        name: The trunk's name, as in the setting ``network.name``.
-        size: The number of features.
-    """
-
-    name: str
-    size: int
+    name: str  # as in the setting ``network.name``
+    size: int  # the number of features
 
     @abstractmethod
     def forward(self, observation: Any) -> Tensor:
@@ -74,88 +64,61 @@ class Trunk(nn.Module, ABC):
 
 
 class MLP(Trunk):
-    """Fully connected layers on the flattened observation. Bytes are scaled to [0, 1].
-
-    Args:
-        observation_shape: The shape of one observation.
-        hidden_sizes: The widths of the hidden layers. There must be at least one.
-        activation: The name of the activation function.
-    """
+    """Fully connected layers on the flattened observation. Bytes are scaled to [0, 1]."""
 
     name = "mlp"
 
-    def __init__(
-        self, observation_shape: Sequence[int], hidden_sizes: Sequence[int], activation: Activation
-    ) -> None:
+    def __init__(self, inputs: int, config: NetworkConfig) -> None:
         super().__init__()
-        self.size = hidden_sizes[-1]
-        self._activation_name = activation
-        self._activation = ACTIVATIONS[activation]
-        self._sizes = [math.prod(observation_shape), *hidden_sizes]
+        self.size = config.hidden_sizes[-1]
+        self._activation_name = config.activation
+        self._activation = ACTIVATIONS[config.activation]
+        self._sizes = [inputs, *config.hidden_sizes]
         self.hidden = nn.ModuleList(linear(a, b) for a, b in itertools.pairwise(self._sizes))
 
     def forward(self, observation: Tensor) -> Tensor:
-        """Returns the last hidden layer's activations f32[B, size] for observations [B, ...]."""
         x = as_numbers(observation.flatten(1))
         for layer in self.hidden:
             x = self._activation(layer(x))
         return x
 
     def describe_layers(self) -> str:
-        """Returns the layer sizes, input first, and the activation, such as "4-64-64 tanh"."""
         return f"{'-'.join(map(str, self._sizes))} {self._activation_name}"
 
 
 class ImageTrunk(Trunk):
-    """The base class of feature extractors for images of the shape (channels, height, width).
+    """The base class of trunks for images of the shape (channels, height, width)."""
 
-    Args:
-        channels_last: Whether activations use the channels-last memory layout. Parameters stay
-            contiguous, and results are equal up to rounding.
+    SIZE_MIN: ClassVar[int] = IMAGE_MIN  # the smallest height and width, in pixels
+    hidden: Linear
+    _channels: list[int]  # those of the image, then those of each convolution or stage
 
-    Attributes:
-        SIZE_MIN: The smallest height and width that the trunk accepts, in pixels.
-    """
-
-    SIZE_MIN: ClassVar[int] = IMAGE_MIN
-
-    def __init__(self, channels_last: bool) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.scaled = Scaling(channels_last)
+        self.scaled = Scaling()
+
+    def describe_layers(self) -> str:
+        """Returns the channels, then the linear layer's sizes, such as "4-16-32-2592-256 relu"."""
+        return f"{'-'.join(map(str, self._channels))}-{self.hidden.in_features}-{self.size} relu"
 
 
 class Convolutions(ImageTrunk):
-    """A feature extractor of convolutions without padding and one linear layer, all with ReLU.
+    """A trunk of convolutions without padding and one linear layer, all with ReLU.
 
     Frames of a game differ in few pixels; the other pixels only add noise to the policy's gradient.
     With ``contrast``, the weights of every hidden unit start with mean 0, so that a uniform
     background gives 0, and the first layer's weights are ten times larger (``CONTRAST``). This
     replaces standardising the pixels, which would need statistics that all nodes share. Learning
     rates published for RMSprop don't apply to these weights.
-
-    Args:
-        observation_shape: The shape (channels, height, width) of one image.
-        channels_last: Whether activations use the channels-last memory layout.
-        contrast: Whether to use the initial weights described above instead of orthogonal ones.
-
-    Attributes:
-        CONVOLUTIONS: The (channels, kernel size, stride) of each convolution.
-        UNITS: The width of the linear layer.
     """
 
-    CONVOLUTIONS: ClassVar[tuple[tuple[int, int, int], ...]]
-    UNITS: ClassVar[int]
+    CONVOLUTIONS: ClassVar[tuple[tuple[int, int, int], ...]]  # (channels, kernel size, stride)
+    UNITS: ClassVar[int]  # the width of the linear layer
     convolution1: Convolution
     convolution2: Convolution  # The network for the smallest images has only one convolution.
 
-    def __init__(
-        self,
-        observation_shape: Sequence[int],
-        *,
-        channels_last: bool = False,
-        contrast: bool = False,
-    ) -> None:
-        super().__init__(channels_last)
+    def __init__(self, observation_shape: Sequence[int], contrast: bool) -> None:
+        super().__init__()
         self.contrast = contrast
         channels, height, width = observation_shape
         convolutions, self.size = self.layout(min(height, width))
@@ -171,14 +134,10 @@ class Convolutions(ImageTrunk):
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        """Returns each convolution's (channels, kernel size, stride), and the linear layer's width.
-
-        Subclasses may adapt them to ``side``, the length of the image's shorter side in pixels.
-        """
+        """Returns ``CONVOLUTIONS`` and ``UNITS`` for images with this shorter ``side``."""
         return cls.CONVOLUTIONS, cls.UNITS
 
     def forward(self, observation: Tensor) -> Tensor:
-        """Returns features f32[B, size] for images [B, channels, height, width]."""
         x = self.scaled(observation)
         for convolution in self._convolutions[:-1]:
             x = functional.relu(convolution(x), inplace=True)
@@ -186,19 +145,11 @@ class Convolutions(ImageTrunk):
         return functional.relu(self.hidden(x), inplace=True)
 
     def adjust_initial_weights(self) -> None:
-        """Shifts each unit's weights to mean 0, and multiplies those of the first layer by 10.
-
-        A uniform background then gives 0. It does nothing unless the option ``contrast`` is on.
-        """
         if self.contrast:
             layers: list[nn.Conv2d | nn.Linear] = [*self._convolutions, self.hidden]
             for layer in layers:
                 layer.weight -= layer.weight.mean(tuple(range(1, layer.weight.dim())), keepdim=True)
             self.convolution1.weight *= CONTRAST
-
-    def describe_layers(self) -> str:
-        """Returns the channels, then the linear layer's sizes, such as "4-16-32-2592-256 relu"."""
-        return f"{'-'.join(map(str, self._channels))}-{self.hidden.in_features}-{self.size} relu"
 
 
 class NatureCNN(Convolutions):
@@ -216,11 +167,6 @@ class NatureCNN(Convolutions):
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        """Returns each convolution's (channels, kernel size, stride), and the linear layer's width.
-
-        Images whose shorter ``side`` is below 36 pixels get smaller kernels. Below 20 pixels, they
-        get a single convolution.
-        """
         if side >= 36:
             return cls.CONVOLUTIONS, cls.UNITS
         if side >= 20:
@@ -249,7 +195,6 @@ class Block(nn.Module):
         self.convolution2 = _convolution(channels, channels, 3, 1, padding=1)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Returns x + conv(relu(conv(relu(x)))), which has the shape of ``x``."""
         y: Tensor = self.convolution2(functional.relu(self.convolution1(functional.relu(x))))
         return x + y
 
@@ -267,7 +212,6 @@ class Stage(nn.Module):
         self.block2 = Block(outputs)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Applies convolution, max pooling and two residual blocks. Height and width are halved."""
         x = functional.max_pool2d(self.convolution(x), kernel_size=3, stride=2, padding=1)
         y: Tensor = self.block2(self.block1(x))
         return y
@@ -289,19 +233,13 @@ class ImpalaResNet(ImageTrunk):
     size = 256
     CHANNELS = (16, 32, 32)
 
-    def __init__(
-        self,
-        observation_shape: Sequence[int],
-        *,
-        channels_last: bool = False,
-        contrast: bool = False,
-    ) -> None:
+    def __init__(self, observation_shape: Sequence[int], contrast: bool) -> None:
         if contrast:
             raise ValueError(
                 "initial_weights = contrast works only for nature_cnn and nips_cnn: "
                 "padded convolutions see an edge in every image"
             )
-        super().__init__(channels_last)
+        super().__init__()
         channels, height, width = observation_shape
         self._channels = [channels, *self.CHANNELS]
         self.stages = nn.ModuleList(Stage(a, b) for a, b in itertools.pairwise(self._channels))
@@ -310,7 +248,6 @@ class ImpalaResNet(ImageTrunk):
         self.hidden = Linear(self._channels[-1] * height * width, self.size, dtype=torch.float32)
 
     def adjust_initial_weights(self) -> None:
-        """Scales down some convolutions, so that residual blocks don't double the variance."""
         stages = [module for module in self.stages if isinstance(module, Stage)]
         blocks = [block for stage in stages for block in (stage.block1, stage.block2)]
         for stage in stages:
@@ -319,54 +256,29 @@ class ImpalaResNet(ImageTrunk):
             block.convolution2.weight *= len(blocks) ** -0.5
 
     def forward(self, observation: Tensor) -> Tensor:
-        """Returns features f32[B, 256] for images [B, channels, height, width]."""
         x = self.scaled(observation)
         for stage in self.stages:
             x = stage(x)
         return functional.relu(self.hidden(functional.relu(x).flatten(1)))
 
-    def describe_layers(self) -> str:
-        """Returns the channels, then the linear layer's sizes, as in "4-16-32-32-3872-256 relu"."""
-        return f"{'-'.join(map(str, self._channels))}-{self.hidden.in_features}-{self.size} relu"
-
 
 class Combined(Trunk):
-    """A feature extractor for Dict or Tuple observations: a CNN per image, then one MLP.
+    """A trunk for the tuple (vector, *images): one MLP gets the vector and all images' features."""
 
-    Its input is the tuple (vector, *images). The MLP gets the vector and all images' features.
-
-    Args:
-        parts: All parts of an observation.
-        images: The trunk for every image by the name of its part, in the order of the parts.
-        hidden_sizes: The widths of the MLP's hidden layers.
-        activation: The name of the MLP's activation function.
-    """
-
-    def __init__(
-        self,
-        parts: Sequence[ObservationPart],
-        images: Mapping[str, Trunk],
-        hidden_sizes: Sequence[int],
-        activation: Activation,
-    ) -> None:
+    def __init__(self, vector_size: int, images: Sequence[Trunk], config: NetworkConfig) -> None:
         super().__init__()
-        self.images = nn.ModuleList(images.values())
-        self._parts = [part for part in parts if part.name not in images]
-        vector_size = sum(math.prod(part.shape) for part in self._parts)
-        image_features = sum(trunk.size for trunk in images.values())
-        self.together = MLP((vector_size + image_features,), hidden_sizes, activation)
+        self.images = nn.ModuleList(images)
+        self.together = MLP(vector_size + sum(trunk.size for trunk in images), config)
         self.size = self.together.size
-        self.name = "+".join([*(trunk.name for trunk in images.values()), "mlp"])
+        self.name = "+".join([*(trunk.name for trunk in images), "mlp"])
 
     def forward(self, observation: Any) -> Tensor:
-        """Returns features f32[B, size] for the tuple (vector, *images)."""
         vector, *images = observation
         features = [trunk(image) for trunk, image in zip(self.images, images, strict=True)]
         together: Tensor = self.together(torch.cat([vector, *features], dim=-1))
         return together
 
     def describe_layers(self) -> str:
-        """Returns the layer sizes of each image's CNN and then of the MLP, separated by commas."""
         images = [trunk.describe_layers() for trunk in self.images if isinstance(trunk, Trunk)]
         return ", ".join([*images, self.together.describe_layers()])
 
@@ -380,10 +292,7 @@ IMAGE_TRUNKS: Mapping[str, type[NatureCNN | NipsCNN | ImpalaResNet]] = {
 
 
 def image_trunk(name: str, shape: Sequence[int]) -> type[NatureCNN | NipsCNN | ImpalaResNet] | None:
-    """Returns the CNN class called ``name``, such as "nature_cnn", for observations of ``shape``.
-
-    The result is None if ``name`` is no CNN, or if ``shape`` is no image or too small for it.
-    """
+    """Returns the CNN class ``name``, or None if there is none or ``shape`` doesn't fit it."""
     trunk_class = IMAGE_TRUNKS.get(name)
     if trunk_class is None or not is_image(shape) or min(shape[1:]) < trunk_class.SIZE_MIN:
         return None

@@ -33,17 +33,9 @@ _BATCH = 3  # The number of random observations with which a module is checked.
 
 
 class UserTrunk(Trunk):
-    """Wraps the user's ``nn.Module`` as the feature extractor to which zpala adds the heads.
+    """Creates the user's module ``name`` as a trunk, for a ``spec`` without action masks.
 
-    The constructor creates the module, and tests it on random observations.
-
-    Args:
-        name: The module's class, as ``path/to/mine.py:Net`` or ``module:Net``.
-        args: Keyword arguments for the module's constructor.
-        spec: The description of the environment, without action masks.
-
-    Raises:
-        ConfigError: The module can't be found, created or used. The message gives the reason.
+    It raises ConfigError if the module can't be found or created, or fails a test.
     """
 
     def __init__(self, name: str, args: Mapping[str, Any], spec: EnvironmentSpec) -> None:
@@ -73,10 +65,6 @@ class UserTrunk(Trunk):
         self.size = self._check(shape if spec.parts else {"": shape})
 
     def forward(self, observation: Tensor) -> Tensor:
-        """Returns the features f32[B, size] that the user's module computes from observations.
-
-        It first splits Dict observations into their entries, and scales bytes to [0, 1].
-        """
         if not self._parts:
             return self._features({"": as_numbers(observation)})
         parts = {
@@ -86,39 +74,25 @@ class UserTrunk(Trunk):
         return self._features(parts)
 
     def describe_layers(self) -> str:
-        """Returns only the number of features as a string, because the layers are the user's."""
         return str(self.size)
 
     def _features(self, observations: dict[str, Tensor]) -> Tensor:
-        """Calls the user's module on a batch, and returns its features f32[B, size].
-
-        The module gets all of ``observations`` for a Dict space, and otherwise the single tensor
-        ``observations[""]``.
-        """
+        """Calls the user's module. An observation that is no Dict has the key ""."""
         features: Tensor = self.module(observations if self._parts else observations[""])
         return features
 
     @torch.enable_grad()
     def _check(self, shapes: Mapping[str, tuple[int, ...]]) -> int:
-        """Tests the user's module on random observations, and returns its number of features.
-
-        ``shapes`` has the shape of each entry of a Dict observation, or one shape under the key "".
-
-        Raises:
-            ConfigError: zpala can't train the module. For example, it changes its input, returns no
-                f32[B, n], has buffers, is random, or blocks gradients.
-        """
+        """Tests the user's module on random observations, and returns its number of features."""
         batch = {
             name: torch.rand((_BATCH, *shape), dtype=torch.float32)
             for name, shape in shapes.items()
         }
 
         def refuse(text: str, cause: Exception | None = None) -> NoReturn:
-            """Raises a ConfigError with the network's name and ``text``."""
             raise ConfigError(f"{self.name}: {text}") from cause
 
         def forward_rows(first: int, end: int) -> Tensor:
-            """Returns the features of rows ``first`` to ``end - 1`` of the random batch."""
             try:
                 return self._features({name: tensor[first:end] for name, tensor in batch.items()})
             except Exception as error:

@@ -1,0 +1,60 @@
+"""TD3 (Fujimoto et al. 2018, arXiv 1802.09477) as a user would write it, with the public names only."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from zpala import OffPolicy, ReplaySettings, Rollout, Schedule, Statistics, Transitions, TwinCritics
+
+POLICY_DELAY = 2
+
+
+class TD3(OffPolicy):
+    class Settings(ReplaySettings):
+        num_steps: int = 8
+        lr: Schedule = 1e-3
+        capacity: int = 10_000
+        learning_starts: int = 100
+
+    HEADS = "twin_critics"
+    network: TwinCritics
+
+    def __init__(self, *arguments: Any, seed: int) -> None:
+        super().__init__(*arguments, seed=seed)
+        self.bounds = self.network.distribution.bounds
+        self.generator = self.add_generator("noise", torch.Generator().manual_seed(seed))
+        self.target = self.add_target(self.network, update_steps=POLICY_DELAY, tau=0.05)
+        for module in (self.network.trunk, self.network.policy):
+            self.optimizer.add_group(self.flat.span(module), period=POLICY_DELAY)
+
+    def actor(self, observations: Tensor) -> Tensor:
+        """Returns actions in -1 .. 1."""
+        return self.network.distribution.mode(self.network.policies(observations)).tanh()
+
+    def with_noise(self, actions: Tensor, deviation: float) -> Tensor:
+        noise = deviation * torch.randn(actions.shape, generator=self.generator)
+        return (actions + noise.clamp(-0.5, 0.5).to(self.device)).clamp(-1.0, 1.0)
+
+    @torch.no_grad()
+    def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
+        actions = self.actor(rollout.observations[t, start:stop].to(self.device))
+        return self.bounds.stretched(self.with_noise(actions, 0.3))
+
+    @torch.no_grad()
+    def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
+        return self.bounds.stretched(self.actor(observations.to(self.device))).cpu()
+
+    def learn(self, batch: Transitions, learning_rate: float, progress: float) -> Statistics:
+        batch = batch.to(self.device)
+        next_actions = self.with_noise(self.target.run(self.actor, batch.next_observations), 0.2)
+        next_values = self.target(batch.next_observations, next_actions).amin(0)
+        targets = batch.rewards + batch.discounts * ~batch.terminated * next_values
+        q_values = self.network(batch.observations, self.bounds.in_units(batch.actions))
+        critic_loss = (q_values - targets).square().mean()
+        actor_loss = -self.network.values_for_policy(batch.observations, self.actor(batch.observations))[0].mean()
+        statistics = self.minimize(critic_loss + actor_loss, learning_rate, critic_loss=critic_loss)
+        self.target.count_step()
+        return statistics
