@@ -95,9 +95,12 @@ def test_a_long_rollout_is_measured_by_a_few_steps(step_s: float, steps: int) ->
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("user_code")
-def test_a_real_node_is_measured() -> None:
-    result = CliRunner().invoke(cli.app, ["bench", "--num-envs", "4", "--device", "cpu", "--json"])
+def test_a_real_node_is_measured_without_evaluations_or_checkpoints(user_code: Path) -> None:
+    # An evaluation would fail, because CartPole has no such argument.
+    evaluations = ["--eval-every", "10", "--eval-arg", "unknown=1"]
+    checkpoints = ["--set", "run.checkpoint_interval_s=0.01", "--callback", f"{user_code}:NoCheckpoint"]
+    options = ["--num-envs", "4", "--device", "cpu", "--json"]
+    result = CliRunner().invoke(cli.app, ["bench", *options, *evaluations, *checkpoints])
     assert result.exit_code == 0, result.stderr
     document = json.loads(result.stdout)
     assert (document["environment"], document["num_envs"]) == ("CartPole-v1", 4)
@@ -119,15 +122,6 @@ def test_the_report_of_a_slow_simulator_says_that_learning_is_left_out(
     assert result.exit_code == 0, result.stderr
     assert "Learning was not measured: the steps of one update take 0:" in result.stdout
     assert "Limited by environment" in result.stdout
-
-
-@pytest.mark.slow
-def test_nothing_is_evaluated_or_saved(user_code: Path) -> None:
-    # An evaluation would fail, because CartPole has no such argument.
-    evaluations = ["--eval-every", "10", "--eval-arg", "unknown=1"]
-    checkpoints = ["--set", "run.checkpoint_interval_s=0.01", "--callback", f"{user_code}:NoCheckpoint"]
-    result = CliRunner().invoke(cli.app, ["bench", *evaluations, *checkpoints])
-    assert result.exit_code == 0, result.stderr
 
 
 @pytest.mark.slow

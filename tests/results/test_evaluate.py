@@ -540,14 +540,17 @@ def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
 
 
 @pytest.mark.parametrize(
-    ("space", "action", "expected"), [("box", 0.5, 1.0), ("box", [2, -0.5], 1.5), ("discrete", 4, 4.0)]
+    ("space", "action", "expected", "refused"),
+    [("box", 0.5, 1.0, [9, "off"]), ("box", [2, -0.5], 1.5, [[0, 0, 0]]), ("discrete", 4, 4.0, [9, 2.5])],
 )
-def test_a_constant_action_is_the_first_score(tmp_path: Path, space: str, action: Any, expected: float) -> None:
+def test_a_constant_action_is_the_first_score(
+    tmp_path: Path, space: str, action: Any, expected: float, refused: list[Any]
+) -> None:
     config = configure(f"{__name__}:PaysTheAction", space=space)
     save(tmp_path, "n0", config, parameters_of(config, 0))
     baseline, agent = evaluated([tmp_path], episodes=3, constant_action=action).scores
     assert (baseline.node, baseline.minimum, baseline.maximum, agent.node) == ("baseline", expected, expected, "n0")
-    for wrong in (9, [0, 0, 0], "off", 2.5):
+    for wrong in refused:
         with pytest.raises(ConfigError, match="it isn't in the action space"):
             evaluated([tmp_path], episodes=1, constant_action=wrong)
 

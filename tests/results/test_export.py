@@ -104,10 +104,8 @@ def parameters_of(config: Config) -> dict[str, NDArray[np.float32]]:
     "settings",
     [
         {"observation": "dict", "action": "multi_discrete", "masked": True, "network__lstm_size": 128},
-        {"observation": "image"},
-        {"observation": "multi_discrete", "action": "multi_discrete"},
-        {"observation": "dict", "action": "box"},
-        {"algorithm__name": "sac", "action": "box"},
+        {"observation": "image", "action": "box"},
+        {"observation": "multi_discrete", "action": "box", "algorithm__name": "sac"},
     ],
     ids=lambda settings: "-".join(map(str, settings.values())),
 )

@@ -23,6 +23,7 @@ are never partial.
 from __future__ import annotations
 
 import fcntl
+import functools
 import json
 import logging
 import os
@@ -388,6 +389,7 @@ def package_versions() -> dict[str, str]:
     }
 
 
+@functools.cache
 def _version(package: str) -> str:
     try:
         return metadata.version(package)
@@ -395,6 +397,7 @@ def _version(package: str) -> str:
         return "not installed"
 
 
+@functools.cache
 def _commit() -> str | None:
     """Returns the commit of zpala's checkout, if any, with "-dirty" if files have changed."""
     checkout = Path(__file__).resolve().parents[2]
