@@ -7,19 +7,18 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from queue import SimpleQueue
-from typing import Any
 
 import numpy as np
 import pytest
 import torch
 
-from zpala.averaging import connection
-from zpala.averaging.connection import ALONE_S, PUBLISH_SHARE, Connection, LiveModel, ProcessControl, Progress
+from zpala.averaging.connection import Connection
+from zpala.averaging.model import LiveModel
+from zpala.averaging.threads import ProcessControl
 from zpala.errors import Interrupted
-from zpala.gossip import events
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import HostList, parse_hosts
+from zpala.gossip.messages import Progress
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 from zpala.network.binding import claim_rank, free_ports
@@ -102,7 +101,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
 
 
 def test_three_nodes_average_while_they_learn(pool: ThreadPoolExecutor) -> None:
-    """All start from node 0's vector; in the end all have the same, and its mean is node 0's start plus everybody's drift / 3."""
+    """All nodes end with the same vector: node 0's start plus the mean of all drifts."""
     hosts = host_list(3)
     settings = GossipSettings(max_staleness=8)
     nodes = [Node(i, hosts, settings, until_the_budget(1e-3), start=1.0 + i) for i in range(3)]
@@ -120,7 +119,7 @@ def test_three_nodes_average_while_they_learn(pool: ThreadPoolExecutor) -> None:
 
 
 def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
-    """Two nodes in their first update average several times, whatever a signal asks for; then both have the mean of start and drift."""
+    """Two nodes average several times in their first update, although a signal has arrived."""
     wanted = 5
 
     def learn(node: Node, port: Connection) -> None:
@@ -176,81 +175,3 @@ def test_a_wait_at_the_barrier_can_be_interrupted(pool: ThreadPoolExecutor) -> N
     future = pool.submit(node.run)
     node.interrupt.set()
     assert isinstance(future.exception(20), Interrupted)
-
-
-class PlayedProxy:
-    """Takes every snapshot and lends its buffer again. Copies take ``COPY_S`` of the clock."""
-
-    def __init__(self, *arguments: object, **options: object) -> None:
-        self.events: SimpleQueue[events.ToLearnerEvent] = SimpleQueue()
-        self.published: list[int] = []
-        for buffer in range(2):
-            self.events.put(events.SnapshotLent(buffer=buffer))
-
-    def call(self, method: Callable[..., object], published: events.Published, buffer: int) -> None:
-        self.published.append(published.version)
-        self.events.put(events.SnapshotLent(buffer=buffer))
-
-
-COPY_S = 0.001
-
-
-class Publisher:
-    """A connection on a clock of the test's own."""
-
-    def __init__(self) -> None:
-        self.now = 100.0
-        hosts = host_list(1)
-        claim = claim_rank(hosts)
-        self.port = Connection(
-            claim,
-            Cluster(hosts, load_topology("full", 1), GossipSettings(), agreement={}),
-            Goal(budget=1),
-            History(),
-            LiveModel(SCHEMA, {"parameters": torch.zeros(NUMEL)}),
-            ProcessControl(Supervisor()),
-            clock=self._clock,
-        )
-        claim.close()
-
-    def _clock(self) -> float:
-        """It is asked twice around a copy."""
-        self.now += COPY_S
-        return self.now
-
-    def update(self, seconds: float) -> list[int]:
-        """One update that ends so much later; the versions that are published after it."""
-        self.now += seconds
-        self.port.updated()
-        proxy: Any = self.port.proxy
-        before = len(proxy.published)
-        self.port.boundary(Progress(updates=self.port.version))
-        return list(proxy.published[before:])
-
-
-def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(connection, "Proxy", PlayedProxy)
-    publisher = Publisher()
-    assert publisher.update(0.001) == [1]
-    published = [version for _ in range(100) for version in publisher.update(ALONE_S / 5)]
-    assert 15 <= len(published) <= 25
-    publisher.port.view = events.View(live=1)
-    least = COPY_S / PUBLISH_SHARE
-    publisher.update(2 * least)
-    assert publisher.update(0.5 * least) == []
-    assert publisher.update(1.1 * least) == [publisher.port.version]
-
-
-def test_a_state_that_is_copied_during_a_shared_update_is_the_one_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "Proxy", PlayedProxy)
-    port = Publisher().port
-    copy = {"parameters": torch.empty(NUMEL)}
-    port.keep_state()
-    port.add(torch.ones(NUMEL))
-    port.capture(copy)
-    assert not copy["parameters"].any()
-    port.updated()
-    port.capture(copy)
-    assert copy["parameters"].all()

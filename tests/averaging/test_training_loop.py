@@ -21,11 +21,19 @@ from torch.nn.utils import prune
 import zpala
 from tests.end_to_end.processes import ZPALA, Processes
 from zpala.averaging.flat_model import FlatModel
+from zpala.averaging.optimizer_state import OptimizerStates
+from zpala.averaging.training_loop import TrainingLoopModel
 from zpala.errors import NetworkError
 from zpala.network.binding import free_ports
 
 WEIGHTS = torch.tensor([[2.0, -3.0]])
 STEPS = 1_500
+
+
+def write_hosts(folder: Path, count: int) -> Path:
+    hosts = folder / "hosts.txt"
+    hosts.write_text("".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(free_ports(count))), encoding="utf-8")
+    return hosts
 
 
 class Model(nn.Module):
@@ -45,8 +53,7 @@ def test_processes_learn_what_only_others_have_seen(tmp_path: Path) -> None:
 
     Process 1 has made a step before, as after loading a checkpoint: all begin with its model.
     """
-    hosts = tmp_path / "hosts.txt"
-    hosts.write_text("".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(free_ports(3))), encoding="utf-8")
+    hosts = write_hosts(tmp_path, 3)
     half, joined = threading.Event(), threading.Event()
     loaded = torch.full((1, 2), 0.5)
 
@@ -91,8 +98,7 @@ def test_processes_learn_what_only_others_have_seen(tmp_path: Path) -> None:
 
 
 def test_models_that_cannot_be_averaged_are_rejected(tmp_path: Path) -> None:
-    hosts = tmp_path / "hosts.txt"
-    hosts.write_text(f"127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
+    hosts = write_hosts(tmp_path, 1)
     with pytest.raises(TypeError, match=r"weight is torch.bfloat16, but only float32 can be averaged"):
         zpala.Gossip(nn.Linear(2, 1, dtype=torch.bfloat16), peers=hosts)
     with pytest.raises(zpala.ConfigError, match="max_stalenes"):
@@ -180,22 +186,20 @@ def test_only_running_statistics_do_not_count_for_distances() -> None:
     assert FlatModel(nn.Sequential(*model, nn.BatchNorm1d(2))).trainable_from == 32  # mean and variance
 
 
-def test_variances_stay_positive(tmp_path: Path) -> None:
-    """Batch norm without this limit: a rare feature's variance is large for a few steps, and falls before the difference arrives."""
-    hosts = tmp_path / "hosts.txt"
-    hosts.write_text(f"127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
+def test_variances_stay_positive() -> None:
+    """The variance of a rare feature is large for a few steps, and falls before the delta arrives."""
     norm = nn.BatchNorm1d(2)
-    with zpala.Gossip(norm, peers=hosts) as gossip:
-        gossip._connection.add(torch.full_like(gossip._model.parameters, -3.0))
-    assert (norm.running_mean.tolist(), norm.running_var.tolist()) == ([-3.0, -3.0], [0.5, 0.5])  # type: ignore[union-attr]
+    flat = FlatModel(norm)
+    TrainingLoopModel(flat, OptimizerStates([], flat)).add(torch.full_like(flat.parameters, -3.0))
+    assert norm.get_buffer("running_mean").tolist() == [-3.0, -3.0]
+    assert norm.get_buffer("running_var").tolist() == [0.5, 0.5]
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64], ids=str)
 def test_buffers_of_any_dtype_are_averaged_where_they_are_finite(
     dtype: torch.dtype, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    hosts = tmp_path / "hosts.txt"
-    hosts.write_text("".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(free_ports(2))), encoding="utf-8")
+    hosts = write_hosts(tmp_path, 2)
     models = [nn.Linear(2, 2), nn.Linear(2, 2)]
     both = threading.Barrier(2, timeout=40)
     deadline = time.monotonic() + 20.0
@@ -228,8 +232,7 @@ def test_buffers_of_any_dtype_are_averaged_where_they_are_finite(
 
 
 def test_fused_optimizers_continue_with_a_channels_last_model(tmp_path: Path) -> None:
-    hosts = tmp_path / "hosts.txt"
-    hosts.write_text(f"127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
+    hosts = write_hosts(tmp_path, 1)
     torch.manual_seed(1)
     start, images = nn.Conv2d(2, 3, 3), torch.randn(2, 2, 3, 3)
     weights = []
@@ -250,8 +253,7 @@ def test_fused_optimizers_continue_with_a_channels_last_model(tmp_path: Path) ->
 def test_processes_with_equal_seeds_and_data_are_a_warning(
     tmp_path: Path, equal: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    hosts = tmp_path / "hosts.txt"
-    hosts.write_text("".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(free_ports(2))), encoding="utf-8")
+    hosts = write_hosts(tmp_path, 2)
     both = threading.Barrier(2, timeout=40)
 
     def train(rank: int) -> None:
@@ -302,8 +304,7 @@ def test_ranks_before_the_model_differ_and_a_program_without_close_leaves_in_ord
 
 
 def test_the_port_of_a_lost_object_is_free_and_a_second_object_names_the_first(tmp_path: Path) -> None:
-    hosts = tmp_path / "hosts.txt"
-    hosts.write_text(f"127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
+    hosts = write_hosts(tmp_path, 1)
     gossip = zpala.Gossip(nn.Linear(2, 1), peers=hosts)
     with pytest.raises(NetworkError, match="has an open Gossip object"):
         zpala.Gossip(nn.Linear(2, 1), peers=hosts)
@@ -312,11 +313,10 @@ def test_the_port_of_a_lost_object_is_free_and_a_second_object_names_the_first(t
 
 
 def test_steps_of_several_threads_add_a_difference_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    hosts = tmp_path / "hosts.txt"
-    hosts.write_text(f"127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
+    hosts = write_hosts(tmp_path, 1)
     alone = threading.Lock()
 
-    def boundary(progress: object) -> None:
+    def boundary(progress: object, hold_back: bool) -> None:
         assert alone.acquire(blocking=False)
         time.sleep(0.01)
         alone.release()
@@ -330,8 +330,7 @@ def test_steps_of_several_threads_add_a_difference_once(tmp_path: Path, monkeypa
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_neither_the_port_nor_memory_stays_in_use_after_the_block(tmp_path: Path) -> None:
     """A worker of a DataLoader continues."""
-    hosts = tmp_path / "hosts.txt"
-    hosts.write_text(f"127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
+    hosts = write_hosts(tmp_path, 1)
     context = multiprocessing.get_context("fork")
     running = context.Event()
 
@@ -348,7 +347,7 @@ def test_neither_the_port_nor_memory_stays_in_use_after_the_block(tmp_path: Path
                 zpala.Gossip(model, peers=hosts) as gossip,
             ):  # a default that fits no buffer of the network
                 gossip.step()
-                copy_of_model = weakref.ref(gossip._connection._buffers[0])
+                copy_of_model = weakref.ref(gossip._connection._handover._buffers[0])
                 if worker.pid is None:
                     worker.start()
                     assert running.wait(30)
@@ -372,7 +371,7 @@ class Tied(nn.Module):
 
 
 def test_no_process_waits_for_a_paused_one_and_a_late_one_copies_everything(tmp_path: Path) -> None:
-    """Process 0 pauses, as for an evaluation, while process 1 trains. Then process 2 is added to the file and copies model and momentum."""
+    """Process 0 pauses while process 1 trains. Then process 2 is added to the file, and copies model and momentum."""
     hosts = tmp_path / "hosts.txt"
     lines = [f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(free_ports(3))]
     hosts.write_text("".join(lines[:2]), encoding="utf-8")

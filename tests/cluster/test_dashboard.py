@@ -21,7 +21,7 @@ from zpala.cluster.dashboard import WatchedRun
 from zpala.cluster.reconciler import Sighting, Stage
 from zpala.cluster.status import NodeReport
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.messages import Condition, Status
+from zpala.gossip.messages import Condition, EpisodeMeans, Progress, Status
 from zpala.network.binding import free_ports
 from zpala.node import prometheus
 from zpala.results.curves import RunCurves, curve
@@ -86,7 +86,10 @@ def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.Mo
     run = WatchedRun(tmp_path / "hosts.txt", None, tmp_path)
     run._read()
     returns = []
-    for condition in (Condition(phase="running"), Condition(phase="running", return_mean=25.0, return_count=50)):
+    for condition in (
+        Condition(phase="running"),
+        Condition(phase="running", progress=Progress(episodes=EpisodeMeans(25.0, 50))),
+    ):
         status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=())
         monkeypatch.setattr(
             run._nodes, "reports", lambda status=status: [NodeReport(HOST, Sighting(Stage.TRAINING, status=status))]

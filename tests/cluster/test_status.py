@@ -24,7 +24,7 @@ from zpala.cluster.status import NodeReport, Nodes, as_text, compared
 from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.messages import Condition, PeerStatus, Query, Status
+from zpala.gossip.messages import Condition, PeerStatus, Progress, Query, Status
 from zpala.network.binding import free_ports
 from zpala.network.keys import new_key
 from zpala.runs.directory import create_node_directory
@@ -96,7 +96,7 @@ def test_nodes_that_differ_from_most_others() -> None:
     def status(rank: int, network: str = "mlp", run: int = 1) -> Sighting:
         peers = (PeerStatus(rank=0, liveness="alive", averaged=rank != 4),)
         agreement = {"network": network}
-        condition = Condition(phase="running", updates=10)
+        condition = Condition(phase="running", progress=Progress(updates=10))
         sent = Status(
             node="", rank=rank, run_id=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers
         )

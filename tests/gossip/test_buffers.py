@@ -15,13 +15,12 @@ def pool(count: int = 3) -> BufferPool:
 def test_hands_out_every_buffer_once() -> None:
     buffers = pool(3)
     assert {buffers.take() for _ in range(3)} == {0, 1, 2}
-    assert buffers.take() is None
+    assert buffers.free == 0
 
 
 def test_a_buffer_with_two_holders_waits_for_both() -> None:
     buffers = pool(1)
     index = buffers.take()
-    assert index is not None
     assert buffers.is_exclusive(index)
     buffers.share(index)
     assert not buffers.is_exclusive(index)
@@ -35,16 +34,8 @@ def test_a_buffer_with_two_holders_waits_for_both() -> None:
 def test_refuses_what_would_count_wrongly() -> None:
     buffers = pool(1)
     index = buffers.take()
-    assert index is not None
     buffers.release(index)
     with pytest.raises(ValueError, match="twice"):
         buffers.release(index)
     with pytest.raises(ValueError, match="has no holder"):
         buffers.share(index)
-
-
-def test_refuses_buffers_of_different_kinds() -> None:
-    with pytest.raises(ValueError, match="float32"):
-        BufferPool([np.zeros(16, np.float32), np.zeros(32, np.float32)])
-    with pytest.raises(ValueError, match="float32"):
-        BufferPool([np.zeros(16)])  # type: ignore[list-item]

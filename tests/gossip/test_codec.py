@@ -22,15 +22,9 @@ FUZZ = settings(
 )
 U64_MAX = 2**64 - 1
 
-CONDITION = m.Condition(
-    phase="running",
-    updates=12,
-    version=4711,
-    env_steps=23456,
-    return_mean=-20.5,
-    return_count=100,
-    finish_reason="budget",
-)
+PROGRESS = m.Progress(12, 23456, m.EpisodeMeans(-20.5, 100))
+CONDITION = m.Condition(phase="running", version=4711, progress=PROGRESS, finish_reason="budget")
+MOST_EPISODES = m.EpisodeMeans(0.1, 100, m.METRICS_MAX * (m.MetricMean(0.1, 100),), crashes=100)
 XID = m.ExchangeId(rank=3, incarnation=1_700_000_000_000_000_000, number=77)
 DIGEST = (m.ProcessEntry(0, 1_700_000_000_000_000_000, 1000, 0, "running"), m.ProcessEntry(65535, U64_MAX, U64_MAX))
 RUN_ID = b"\x00\x01\x02\x03\xfc\xfd\xfe\xff"
@@ -113,16 +107,7 @@ def test_every_message_has_a_sample() -> None:
 
 
 def test_hand_worked_frame() -> None:
-    frame = (
-        b"ZPA1"
-        + bytes([10, 4, 0x83, 0xA7])
-        + b"session"
-        + bytes([5, 0xA8])
-        + b"state_id"
-        + bytes([0, 0xA4])
-        + b"part"
-        + bytes([1])
-    )
+    frame = b"ZPA1\x0b\x04\x83" + b"\xa7session\x05" + b"\xa8state_id\x00" + b"\xa4part\x01"
     assert encode(m.StateRequest(session=5, part=1)) == frame
     assert decode_up(frame) == m.StateRequest(session=5, part=1)
 
@@ -139,8 +124,8 @@ def test_numpy_numbers_become_plain_ones() -> None:
         (b"ZPA2\x01\x07", "magic"),
         (b"GET / ", "magic"),
         (b"ZPA1\x01\x07", "version"),
-        (b"ZPA1\x0a\x3f", "type"),
-        (b"ZPA1\x0a", "limit"),
+        (b"ZPA1\x0b\x3f", "type"),
+        (b"ZPA1\x0b", "limit"),
     ],
 )
 def test_frames_of_others(start: bytes, code: str) -> None:
@@ -158,8 +143,8 @@ def test_frame_length_limit(message: m.Message, limit: int) -> None:
 
 
 def test_the_longest_heartbeat_can_be_sent() -> None:
-    condition = dataclasses.replace(CONDITION, metrics=m.METRICS_MAX * (m.MetricMean(0.1, 100),), crashes=100)
-    entry = m.ProcessEntry(65535, U64_MAX, 2**40, m.AGE_UNKNOWN, "finished", 2**40, condition.episodes)
+    condition = dataclasses.replace(CONDITION, progress=m.Progress(2**40, 2**50, MOST_EPISODES))
+    entry = m.ProcessEntry(65535, U64_MAX, 2**40, m.AGE_UNKNOWN, "finished", 2**40, MOST_EPISODES)
     decision = m.Decision(U64_MAX, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
     assert encode(
         m.Heartbeat(session=U64_MAX, run_id=bytes(8), condition=condition, processes=64 * (entry,), decision=decision)
@@ -179,31 +164,25 @@ def changed(number: int, **changes: Any) -> m.Message:
     return dataclasses.replace(SAMPLES[number], **changes)
 
 
+def hello_with(**changes: Any) -> m.Message:
+    progress = m.Progress(episodes=MOST_EPISODES._replace(**changes))
+    return changed(HELLO, condition=m.Condition(phase="running", progress=progress))
+
+
 HELLO, HEARTBEAT, OFFER, REJECT, DONE, STATE = 0, 1, 2, 5, 7, 9
 # (field as named in the error, message at the limit, message beyond it)
 EDGES: list[tuple[str, m.Message, m.Message]] = [
     ("Done.session", changed(DONE, session=U64_MAX), changed(DONE, session=-1)),
     ("Done.xid.0", changed(DONE, xid=m.ExchangeId(65535, 0, 0)), changed(DONE, xid=m.ExchangeId(65536, 0, 0))),
     ("Hello.node", changed(HELLO, node="x" * TEXT_MAX_BYTES), changed(HELLO, node="x" * (TEXT_MAX_BYTES + 1))),
-    ("Hello.nonce", changed(HELLO, run_id=bytes(8)), changed(HELLO, run_id=bytes(9))),
+    ("Hello.run_id", changed(HELLO, run_id=bytes(8)), changed(HELLO, run_id=bytes(9))),
     ("Hello.agreement", changed(HELLO, agreement={"k" * 32: ""}), changed(HELLO, agreement={"k" * 33: ""})),
+    ("Hello.condition.progress.2.0", hello_with(return_mean=-1.7e308), hello_with(return_mean=math.nan)),
+    ("Hello.condition.progress.2.2", hello_with(), hello_with(metrics=(m.METRICS_MAX + 1) * (m.MetricMean(),))),
     (
-        "Hello.condition.return_mean",
-        changed(HELLO, condition=dataclasses.replace(CONDITION, return_mean=-1.7e308)),
-        changed(HELLO, condition=dataclasses.replace(CONDITION, return_mean=math.nan)),
-    ),
-    (
-        "Hello.condition.metrics",
-        changed(
-            HELLO,
-            condition=dataclasses.replace(CONDITION, metrics=m.METRICS_MAX * (m.MetricMean(0.1, 100),), crashes=100),
-        ),
-        changed(HELLO, condition=dataclasses.replace(CONDITION, metrics=17 * (m.MetricMean(0.1, 100),))),
-    ),
-    (
-        "Hello.condition.metrics.0.0",
-        changed(HELLO, condition=dataclasses.replace(CONDITION, metrics=(m.MetricMean(-1.7e308, 1),))),
-        changed(HELLO, condition=dataclasses.replace(CONDITION, metrics=(m.MetricMean(math.inf, 1),))),
+        "Hello.condition.progress.2.2.0.0",
+        hello_with(metrics=(m.MetricMean(-1.7e308, 1),)),
+        hello_with(metrics=(m.MetricMean(math.inf, 1),)),
     ),
     ("Offer.version", changed(OFFER, version=0), changed(OFFER, version=-1)),
     ("Heartbeat", changed(HEARTBEAT, processes=64 * DIGEST[:1]), changed(HEARTBEAT, processes=65 * DIGEST[:1])),
@@ -217,10 +196,8 @@ def test_limits_of_fields(field: str, inside: m.Message, beyond: m.Message) -> N
     assert decode(inside, encode(inside)) == inside
     with pytest.raises(ValueError, match=type(beyond).__name__):
         encode(beyond)
-    # A stranger's encoder makes these fields. The run id has another name on the wire.
-    fields = {"nonce" if name == "run_id" else name: value for name, value in dataclasses.asdict(beyond).items()}
     with pytest.raises(ProtocolError, match=field):
-        decode(beyond, with_fields(inside, fields))
+        decode(beyond, with_fields(inside, dataclasses.asdict(beyond)))  # as from a stranger's encoder
 
 
 # --- garbage --------------------------------------------------------------------------------------------------------

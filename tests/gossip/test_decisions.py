@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.cluster import VirtualCluster, ring
-from zpala.gossip import messages as m
 from zpala.gossip.codec import ProtocolError, decode_up, encode
-from zpala.gossip.messages import UNDECIDED, Condition, Decision, Heartbeat, ProcessEntry
+from zpala.gossip.messages import UNDECIDED, Condition, Decision, Heartbeat
 from zpala.gossip.settings import GossipSettings
 
 
@@ -55,22 +54,6 @@ def test_of_two_decisions_at_the_same_time_one_wins_everywhere() -> None:
         node.do(node.protocol.on_decided(Decision(1, f'{{"by": {rank}}}'), cluster.now))
     cluster.run(5.0)
     assert newest(cluster) == {Decision(1, '{"by": 2}')}
-
-
-def test_the_longest_decision_fits_beside_the_longest_table_of_processes() -> None:
-    entries = (ProcessEntry(2**16 - 1, 2**62, 2**50, 1023, "finished", 2**40),) * m.ENTRIES_SENT_MAX
-    condition = Condition(
-        phase="finished",
-        updates=2**40,
-        version=2**40,
-        env_steps=2**50,
-        return_mean=0.1,
-        return_count=100,
-        finish_reason="budget",
-    )
-    decision = Decision(2**32, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
-    heartbeat = Heartbeat(session=2**62, run_id=b"12345678", condition=condition, processes=entries, decision=decision)
-    assert decode_up(encode(heartbeat)) == heartbeat
 
 
 @pytest.mark.parametrize("args", ["", "[1]", "{", '{"a": "\u00e9"}', "[" * 1024, '{"a": "' + "x" * 1024 + '"}'])

@@ -21,7 +21,7 @@ def distance(a: Any, b: Any) -> float:
 
 
 def apart(seed: int, *, size: int = 4, **options: Any) -> VirtualCluster:
-    """A cluster whose two halves were separated until their drift had brought them too far from each other; not yet healed."""
+    """Returns a partitioned cluster whose two halves have drifted too far apart to average."""
     cluster = VirtualCluster(size, seed, periods=options.pop("periods", 0.05), **options)
     assert cluster.run(20.0, cluster.all_started)
     cluster.run(2.0)
@@ -49,9 +49,8 @@ def progress(cluster: VirtualCluster, seconds: float) -> list[int]:
     return [node.learner.updates - before[node.rank] for node in cluster.live()]
 
 
-@pytest.mark.parametrize("seed", [1])
-def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_learns(seed: int) -> None:
-    cluster = apart(seed, periods=[0.04, 0.04, 0.06, 0.06])
+def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_learns() -> None:
+    cluster = apart(1, periods=[0.04, 0.04, 0.06, 0.06])
     ahead = cluster.nodes[0].learner.vector.copy()
     versions = [node.learner.version for node in cluster.nodes]
     assert min(versions[:2]) > max(versions[2:]) + 20
@@ -62,7 +61,7 @@ def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_lear
         node.learner.slot[:] = 7.0 if node.rank < 2 else 8.0
     cluster.network.heal()
     behind = cluster.nodes[2:]
-    assert cluster.run(20.0, lambda: len(cluster.adoptions) >= adopted + 2), f"seed {seed}"
+    assert cluster.run(20.0, lambda: len(cluster.adoptions) >= adopted + 2)
     cluster.run(3.0)
     assert [node.fatal for node in cluster.nodes] == [None] * 4
     assert sorted({rank for _, rank in cluster.adoptions[adopted:]}) == [2, 3]
@@ -84,7 +83,7 @@ def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_lear
     before = [node.protocol.metrics()["applied"] for node in behind]
     cluster.run(3.0)
     assert all(node.protocol.metrics()["applied"] > count + 5 for node, count in zip(behind, before, strict=True))
-    assert max(node.learner.longest_wait_s for node in cluster.nodes) < 1.5, f"seed {seed}"
+    assert max(node.learner.longest_wait_s for node in cluster.nodes) < 1.5
     assert cluster.forced == []
     assert cluster.problems() == []
 
@@ -94,7 +93,7 @@ def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_lear
     [(2, 0), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((2, 1), (2, 2), (4, 3), (4, 4), (6, 5)))],
 )
 def test_it_ends_in_one_state_for_any_difference_in_updates(size: int, seed: int) -> None:
-    """The versions of the halves lie between each other, so that either may give way, and the links break all the time."""
+    """The versions of the halves overlap, so either may give way. Connections break all the time."""
     cluster = apart(seed, size=size)
     cluster.network.heal()
     cluster.network.reset = 0.01
@@ -156,7 +155,6 @@ def test_deltas_that_wait_are_dropped_and_the_buffers_come_back() -> None:
         if type(event).__name__ == "AdoptState":
             for _ in range(2):
                 buffer = node.exchanges._pool.take()
-                assert buffer is not None
                 node.buffers[buffer][:] = 1e6
                 sequence = node.protocol._shadow.queue(buffer)
                 deltas.append(sequence)

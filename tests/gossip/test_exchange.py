@@ -1,4 +1,4 @@
-"""Exchanges between simulated nodes: both add their half, or neither does, unless a connection ends in the last moment."""
+"""In an exchange, both nodes add their half or neither does, unless a connection ends in the last moment."""
 
 from __future__ import annotations
 
@@ -188,7 +188,7 @@ def test_a_short_pause_does_not_shorten_the_wait_for_the_confirmation() -> None:
     finish(cluster)
 
 
-# ---- many exchanges under faults --------------------------------------------------------------------------------------------------------
+# ---- many exchanges under faults -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -229,7 +229,7 @@ def test_every_neighbour_is_chosen_about_as_often() -> None:
         assert max(asked.values()) < 1.5 * min(asked.values())
 
 
-# ---- bad data ---------------------------------------------------------------------------------------------------------------------------
+# ---- bad data --------------------------------------------------------------------------------------------------------
 
 
 def flip(content: Any) -> None:

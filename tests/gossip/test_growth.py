@@ -13,7 +13,7 @@ from tests.sim.node import SimulatedNode
 from zpala.gossip.events import Dial, Hangup, Log, SendUp
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.membership import Phase
-from zpala.gossip.messages import Condition, Hello, Reject, Welcome
+from zpala.gossip.messages import Condition, Hello, Progress, Reject, Welcome
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
 
@@ -88,10 +88,9 @@ def shown_unknown(node: SimulatedNode) -> bool:
     return node.learner.view.unknown
 
 
-@pytest.mark.parametrize("seed", [1])
 @pytest.mark.parametrize("order", ["first", "last"])
-def test_new_lines_come_in_while_the_copies_change_one_after_the_other(seed: int, order: str) -> None:
-    cluster = running(3, seed)
+def test_new_lines_come_in_while_the_copies_change_one_after_the_other(order: str) -> None:
+    cluster = running(3, 1)
     run_id = cluster.nodes[0].protocol.run_id
     sessions = [(m.rank, m.session_in, m.session_out) for m in cluster.nodes[0].protocol._node.members]
     new = cluster.append(2)
@@ -147,10 +146,9 @@ def test_totals_and_staleness_limits_continue() -> None:
     assert cluster.problems() == []
 
 
-@pytest.mark.parametrize("seed", [1])
-def test_a_crash_in_between_and_a_restart_with_either_copy(seed: int) -> None:
+def test_a_crash_in_between_and_a_restart_with_either_copy() -> None:
     """One node dies with the old copy and comes back with the new one, another the other way round."""
-    cluster = running(4, seed)
+    cluster = running(4, 1)
     old = cluster.hosts, cluster.topology, list(cluster.agreements)
     (rank,) = cluster.append()
     cluster.read([0, 3])
@@ -175,7 +173,7 @@ def test_a_crash_in_between_and_a_restart_with_either_copy(seed: int) -> None:
 
 
 def test_new_lines_never_remove_an_edge() -> None:
-    """A ring of four grows to five: nodes 3 and 0 go on averaging, also after one of them has restarted with the new list."""
+    """A ring of four grows to five. Nodes 3 and 0 keep averaging, also after a restart with the new list."""
     cluster = running(4, graph=ring)
     (rank,) = cluster.append()
     cluster.restart(rank)
@@ -208,7 +206,7 @@ def test_a_new_node_that_no_peer_knows_waits_beyond_all_timeouts_and_starts_no_r
     assert node.protocol.run_id == cluster.nodes[0].protocol.run_id
 
 
-# ---- one node -----------------------------------------------------------------------------------------------------------------------
+# ---- one node --------------------------------------------------------------------------------------------------------
 
 
 def agreement(hosts: HostList, graph: str, lines: int | None = None) -> dict[str, str]:
@@ -220,7 +218,7 @@ def protocol_of(size: int, **options: Any) -> Any:
     return make(size, hosts=hosts, agreement=agreement(hosts, full(size).digest()), **options)
 
 
-RUNNING = Condition(phase="running", updates=5)
+RUNNING = Condition(phase="running", progress=Progress(updates=5))
 
 
 def test_a_shorter_list_with_other_nodes_is_rejected_with_both_values() -> None:

@@ -135,7 +135,7 @@ def test_the_rate_is_steady_when_an_update_takes_a_minute() -> None:
 
 
 def test_a_chain_of_nodes_never_makes_news_younger() -> None:
-    """Rank 0 says something once; it is passed on from 1 to 2 to ... with random pauses, each with a clock of its own."""
+    """Nodes with different clocks pass one report of rank 0 on, from 1 to 2 and so on, with random pauses."""
     rng = random.Random(3)
     now, entry = 100.0, told(0, 0)
     for rank in range(1, 20):

@@ -104,7 +104,7 @@ def test_the_address_matters_only_without_name_and_key(rank: str, matters: bool)
     assert (here.discontinued(there, "x") is not None) is matters
 
 
-# ---- while a run lives ----------------------------------------------------------------------------------------------------------------
+# ---- while a run lives -----------------------------------------------------------------------------------------------
 
 THREE = "a 10.0.0.1:1\nb 10.0.0.2:1\nc 10.0.0.3:1\n"
 

@@ -89,7 +89,7 @@ def test_an_impostor_is_logged_once_with_both_names() -> None:
 
 
 def test_a_session_is_of_no_use_to_another_key() -> None:
-    """Routing ids come back after a reconnect: even on the very link of a session, another key's messages are nobody's."""
+    """A routing id can return after a reconnect, so even a session's own link needs the right key."""
     protocol = keyed()
     (welcome,) = of_type(protocol.on_up(b"x", hello(1), 0.1, KEYS[1]), Welcome)
     before = state(protocol)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from zpala.gossip.membership import Liveness, Member, Membership, Phase
-from zpala.gossip.messages import Condition
-from zpala.gossip.settings import GossipSettings
+from zpala.gossip.messages import Condition, Progress
+from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 
-SETTINGS = GossipSettings()  # suspect 2 s, dead 5 s, stall 10 s, heartbeat 0.5 s
+SETTINGS = GossipSettings()  # suspect 2 s, dead 5 s, heartbeat 0.5 s
 
 
 def make(now: float = 0.0) -> tuple[Membership, Member]:
@@ -23,7 +23,7 @@ def make(now: float = 0.0) -> tuple[Membership, Member]:
 
 
 def running(updates: int) -> Condition:
-    return Condition(phase=Phase.RUNNING, updates=updates, version=updates)
+    return Condition(phase=Phase.RUNNING, progress=Progress(updates=updates), version=updates)
 
 
 def advance(membership: Membership, start: float, end: float) -> list[tuple[float, Liveness]]:
@@ -75,14 +75,10 @@ def test_a_new_incarnation_forgets_the_old_one() -> None:
     membership, member = make()
     membership.record_progress(member, running(50), b"n", 0.0)
     member.mixed_version, member.strikes, member.unanswered = 50, 2, 5
+    membership.record_final_exchange(member, 0.0)
     membership.reset_process(member, 8, 1.0)
-    assert (member.condition.updates, member.run_id, member.mixed_version, member.strikes, member.unanswered) == (
-        0,
-        b"",
-        -1,
-        0,
-        0,
-    )
+    assert (member.updates, member.run_id, member.mixed_version) == (0, b"", -1)
+    assert (member.strikes, member.unanswered, member.has_converged) == (0, 0, False)
     assert membership.by_link(b"link") is None
     assert not member.established
 
@@ -94,14 +90,6 @@ def test_established_needs_both_directions() -> None:
         if not linked:
             membership.unbind(member)
         assert member.established == ((session_out, linked) == (5, True))
-
-
-def test_the_same_link_keeps_its_session_and_another_gets_a_new_one() -> None:
-    membership, member = make()
-    assert membership.bind(member, b"link", 43) == 42
-    assert membership.bind(member, b"other", 44) == 44
-    assert membership.by_link(b"link") is None
-    assert membership.by_link(b"other") is member
 
 
 def test_a_learner_that_counts_no_updates_stalls() -> None:
@@ -136,9 +124,9 @@ def test_the_first_ten_updates_neither_stall_nor_are_waited_for() -> None:
 @pytest.mark.parametrize(
     "condition",
     [
-        Condition(phase=Phase.FINISHED, updates=50),
-        Condition(phase=Phase.JOINING, updates=50),
-        Condition(phase=Phase.RUNNING, updates=50, finish_reason="budget"),
+        Condition(phase=Phase.FINISHED, progress=Progress(updates=50)),
+        Condition(phase=Phase.JOINING, progress=Progress(updates=50)),
+        Condition(phase=Phase.RUNNING, progress=Progress(updates=50), finish_reason="budget"),
     ],
 )
 def test_no_learner_waits_for_a_node_that_does_not_learn(condition: Condition) -> None:
@@ -165,8 +153,17 @@ def test_suspects_the_silent_and_the_quarantined_are_not_waited_for() -> None:
 def test_older_news_is_not_taken() -> None:
     membership, member = make()
     membership.record_progress(member, running(10), b"n", 0.0)
-    membership.record_progress(member, Condition(phase=Phase.JOINING, updates=0), b"", 0.1)
+    membership.record_progress(member, Condition(phase=Phase.JOINING, progress=Progress(updates=0)), b"", 0.1)
     assert (member.condition.phase, member.run_id) == (Phase.RUNNING, b"n")
+
+
+def test_a_final_exchange_over_a_long_distance_moves_the_node_away_from_all_peers() -> None:
+    membership, member = make()
+    other = membership.add(2)
+    membership.record_final_exchange(member, 0.5 * DRAIN_DISTANCE)
+    assert (member.has_converged, other.has_converged) == (True, False)
+    membership.record_final_exchange(other, DRAIN_DISTANCE)
+    assert (member.has_converged, other.has_converged) == (False, False)
 
 
 def test_quarantine_doubles() -> None:

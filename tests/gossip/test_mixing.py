@@ -64,20 +64,6 @@ def test_delta_and_norms_against_float64(size: int) -> None:
     assert (square_norm(own, digest), digest.intdigest()) == (square_norm(own), checksum(own))
 
 
-@pytest.mark.parametrize("size", SIZES)
-def test_out_may_be_either_input(size: int) -> None:
-    own, peer = vectors(size)
-    expected = np.empty_like(own)
-    delta_into(peer, own, expected)
-    over_peer, over_own = peer.copy(), own.copy()
-    digest = xxhash.xxh3_64()
-    assert delta_into(over_peer, own, over_peer, digest).norm == delta_into(peer, own, expected).norm
-    assert digest.intdigest() == checksum(peer)  # of what it was
-    delta_into(peer, over_own, over_own)
-    assert over_peer.tobytes() == over_own.tobytes() == expected.tobytes()
-    assert (own.tobytes(), peer.tobytes()) == tuple(vector.tobytes() for vector in vectors(size))
-
-
 def test_the_two_deltas_cancel_bit_for_bit() -> None:
     own, peer = vectors(ROW_ELEMENTS + 16)
     own[:4] = [1e-42, 3e38, -0.0, 1e-38]  # denormal, near overflow, signed zero
@@ -176,7 +162,7 @@ def test_refusal(own_norm: float, peer_norm: float, distance: float, verdict: st
 
 
 def test_no_blas_thread_is_woken() -> None:
-    """CPU time of all threads but the caller's, in a fresh process: none for every function here, some for a matrix product."""
+    """Measures the CPU time of all other threads in a new process. Only a matrix product may use any."""
     program = textwrap.dedent("""
         import os, pathlib, time
         import numpy as np

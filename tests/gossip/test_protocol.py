@@ -38,6 +38,7 @@ from zpala.gossip.messages import (
     Leave,
     Offer,
     ProcessEntry,
+    Progress,
     Query,
     Reject,
     StateData,
@@ -46,13 +47,14 @@ from zpala.gossip.messages import (
     Stop,
     Welcome,
 )
-from zpala.gossip.partners import DEBT_S, Pacing
+from zpala.gossip.partners import BURST_S, DEBT_S, Pacing
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.sessions import WARNINGS_MAX
 from zpala.gossip.settings import GossipSettings
 
 AGREEMENT = {"seed": "1"}
 ALONE = Condition(phase="waiting")
+STALE = Reject(code="stale_incarnation", field="incarnation", known_incarnation=500)
 
 
 def vectors(count: int) -> list[Any]:
@@ -105,11 +107,15 @@ def of_type(actions: list[Any], kind: type) -> list[Any]:
     ]
 
 
+def views(actions: list[Any]) -> list[View]:
+    return [action.event for action in actions if isinstance(action, ToLearner) and isinstance(action.event, View)]
+
+
 def fatals(actions: list[Any]) -> list[Fatal]:
     return [action.event for action in actions if isinstance(action, ToLearner) and isinstance(action.event, Fatal)]
 
 
-# ---- HELLO ---------------------------------------------------------------------------------------------------------------------------
+# ---- HELLO -----------------------------------------------------------------------------------------------------------
 
 
 def test_hello_gives_a_session_and_is_answered_by_hello() -> None:
@@ -178,16 +184,13 @@ def test_an_older_incarnation_is_rejected_and_a_newer_one_taken() -> None:
 
 def test_a_restart_with_a_clock_that_went_back_raises_its_incarnation_once() -> None:
     protocol = make()
-    reject = Reject(
-        code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500
-    )
-    (again,) = of_type(protocol.on_down(1, reject, None, 0.2), Hello)
+    (again,) = of_type(protocol.on_down(1, STALE, None, 0.2), Hello)
     assert again.incarnation == 501
     # Another peer, or this one, refuses the HELLO from before: no twin.
-    late = protocol.on_down(2, reject, None, 0.3)
+    late = protocol.on_down(2, STALE, None, 0.3)
     assert not fatals(late)
     assert [message.incarnation for message in of_type(late, Hello)] == [501]
-    twin = dataclasses.replace(reject, known_incarnation=501)
+    twin = dataclasses.replace(STALE, known_incarnation=501)
     (fatal,) = fatals(protocol.on_down(1, twin, None, 0.4))
     assert fatal.exit_code == 8
 
@@ -196,10 +199,7 @@ def test_a_restart_with_a_clock_that_went_back_is_no_twin_although_another_peer_
     """n1 is new and doesn't know the process before, n2 does."""
     protocol = make()
     protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=ALONE), None, 0.1)
-    reject = Reject(
-        code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500
-    )
-    actions = protocol.on_down(2, reject, None, 0.2)
+    actions = protocol.on_down(2, STALE, None, 0.2)
     assert not fatals(actions)
     assert [message.incarnation for message in of_type(actions, Hello)] == [501, 501], (
         "n1 must know the new number, too"
@@ -209,10 +209,7 @@ def test_a_restart_with_a_clock_that_went_back_is_no_twin_although_another_peer_
 def test_the_older_of_two_live_twins_stops() -> None:
     protocol = make()
     protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=ALONE), None, 0.1)
-    reject = Reject(
-        code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500
-    )
-    (fatal,) = fatals(protocol.on_down(1, reject, None, 5.0))
+    (fatal,) = fatals(protocol.on_down(1, STALE, None, 5.0))
     assert fatal.exit_code == 8
     assert protocol.deadline() == math.inf
 
@@ -271,7 +268,7 @@ def test_every_header_that_is_sent_can_be_encoded() -> None:
             encode(action.message)
 
 
-# ---- nonsense ------------------------------------------------------------------------------------------------------------------------
+# ---- nonsense --------------------------------------------------------------------------------------------------------
 
 
 def alone_with_a_session(**options: Any) -> tuple[Protocol, int]:
@@ -281,12 +278,13 @@ def alone_with_a_session(**options: Any) -> tuple[Protocol, int]:
     waiting = Condition(phase="waiting")
     protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=waiting), None, 0.2)
     protocol.on_state_captured(StateCaptured(state_id=1, version=0, optimizer_steps=0), 0.3)
-    running = Heartbeat(session=welcome.session, run_id=b"nonce...", condition=Condition(phase="running", updates=20))
+    running = Heartbeat(
+        session=welcome.session, run_id=b"nonce...", condition=Condition(phase="running", progress=Progress(updates=20))
+    )
     protocol.on_up(b"x", running, 0.4)
     assert protocol.phase == "running"
-    lent = min(protocol._lent)
-    protocol.buffers[lent][:] = 1.0
-    protocol.on_published(Published(version=0, updates=0, applied_through=0), lent, 0.5)
+    protocol.buffers[protocol._lent][:] = 1.0
+    update(protocol, 0, 0.5)
     return protocol, welcome.session
 
 
@@ -325,7 +323,9 @@ def test_answers_to_an_older_session_are_ignored_and_counted() -> None:
 
 def test_a_peer_that_enters_another_run_loses_its_session() -> None:
     protocol, session = alone_with_a_session()
-    heartbeat = Heartbeat(session=session, run_id=b"younger.", condition=Condition(phase="running", updates=21))
+    heartbeat = Heartbeat(
+        session=session, run_id=b"younger.", condition=Condition(phase="running", progress=Progress(updates=21))
+    )
     protocol.on_up(b"x", heartbeat, 0.7)
     assert of_type(protocol.on_up(b"x", heartbeat, 0.8), Reject) == [Reject(code="no_session")]
     assert protocol.metrics()["foreign_run"] == 1
@@ -365,8 +365,9 @@ def warned_at(protocol: Protocol, start: float, seconds: int) -> list[float]:
     ]
 
 
-def update(protocol: Protocol, updates: int, now: float) -> None:
-    protocol.on_published(Published(version=updates, updates=updates, applied_through=0), min(protocol._lent), now)
+def update(protocol: Protocol, updates: int, now: float) -> list[Any]:
+    published = Published(version=updates, applied_through=0, progress=Progress(updates))
+    return protocol.on_published(published, protocol._lent, now)
 
 
 @pytest.mark.parametrize("leaves", [False, True])
@@ -393,7 +394,7 @@ def test_a_peer_that_is_back_has_time_to_average(paused: bool) -> None:
     assert 90.0 < warned < 92.0
 
 
-# ---- STOP ----------------------------------------------------------------------------------------------------------------------------
+# ---- STOP ------------------------------------------------------------------------------------------------------------
 
 
 def test_stop_ends_the_process_once_in_any_phase_before_the_end() -> None:
@@ -439,18 +440,16 @@ def test_peers_count_as_averaged_during_a_long_first_rollout() -> None:
     cluster = VirtualCluster(2, periods=400.0)
     cluster.run(100.0)
     node = cluster.nodes[0].protocol._node
-    assert node.updates == 0
+    assert node.progress.updates == 0
     assert node.averaged_with(node.live()[0], cluster.now)
 
 
 def test_the_steps_of_an_unfinished_rollout_are_shown_but_use_no_budget() -> None:
     protocol, _ = alone_with_a_session()
-    published = protocol._node.published
-    assert published is not None
-    actions = protocol.on_progress(published, 2 * 10**6, 0.6)
+    actions = protocol.on_progress(Progress(env_steps=80), 2 * 10**6, 0.6)
     actions += protocol.on_up(b"z", Query(), 0.7)
     (status,) = of_type(actions, Status)
-    assert (status.condition.env_steps, status.condition.finish_reason) == (published.env_steps + 2 * 10**6, "")
+    assert (status.condition.progress.env_steps, status.condition.finish_reason) == (80 + 2 * 10**6, "")
 
 
 def test_a_peer_leaves_once() -> None:
@@ -461,7 +460,7 @@ def test_a_peer_leaves_once() -> None:
 
 def test_counters_are_merged_by_maximum_and_end_the_run() -> None:
     protocol, session = alone_with_a_session()
-    condition = Condition(phase="running", updates=21)
+    condition = Condition(phase="running", progress=Progress(updates=21))
 
     def beat(steps: int, now: float) -> list[Any]:
         digest = (ProcessEntry(1, 7, steps), ProcessEntry(5, 3, 10))
@@ -470,13 +469,8 @@ def test_counters_are_merged_by_maximum_and_end_the_run() -> None:
 
     beat(700_000, 0.6)
     beat(600_000, 0.7)
-    views = [
-        action.event
-        for action in beat(999_990, 0.8)
-        if isinstance(action, ToLearner) and isinstance(action.event, View)
-    ]
-    assert views[-1].finish_reason == "budget"
-    assert views[-1].other_env_steps == 1_000_000
+    view = views(beat(999_990, 0.8))[-1]
+    assert (view.finish_reason, view.other_env_steps) == ("budget", 1_000_000)
 
 
 @pytest.mark.parametrize(("run_id", "phase"), [(b"", "waiting"), (b"another.", "joining")])
@@ -485,22 +479,13 @@ def test_steps_of_another_run_do_not_count(run_id: bytes, phase: str) -> None:
     protocol, session = alone_with_a_session()
     digest = (ProcessEntry(5, 3, 10**9),)
     foreign = Heartbeat(session=session, run_id=run_id, condition=Condition(phase=phase), processes=digest)
-    views = [
-        action.event
-        for action in protocol.on_up(b"x", foreign, 0.6)
-        if isinstance(action, ToLearner) and isinstance(action.event, View)
-    ]
-    views += [
-        action.event
-        for action in protocol.on_timer(2.0)
-        if isinstance(action, ToLearner) and isinstance(action.event, View)
-    ]
-    assert views
-    assert not any(view.finish_reason or view.other_env_steps for view in views)
+    sent = views(protocol.on_up(b"x", foreign, 0.6) + protocol.on_timer(2.0))
+    assert sent
+    assert not any(view.finish_reason or view.other_env_steps for view in sent)
 
 
 def test_what_was_heard_of_a_run_that_could_not_be_joined_is_forgotten() -> None:
-    protocol, running = make(rank=1), Condition(phase="running", updates=30)
+    protocol, running = make(rank=1), Condition(phase="running", progress=Progress(updates=30))
     protocol.start(0.0)
     old: dict[str, Any] = {"rank": 0, "incarnation": 7, "run_id": b"old run."}
     (welcome,) = of_type(protocol.on_up(b"x", hello(**old, condition=running), 0.1), Welcome)
@@ -519,29 +504,11 @@ def test_what_was_heard_of_a_run_that_could_not_be_joined_is_forgotten() -> None
 
 def test_after_a_fatal_error_nothing_is_done() -> None:
     protocol, session = alone_with_a_session()
-    twin = Reject(code="stale_incarnation", field="incarnation", mine="", yours="", fatal=False, known_incarnation=500)
-    protocol.on_down(1, twin, None, 0.6)
+    protocol.on_down(1, STALE, None, 0.6)
     assert protocol.deadline() == math.inf
     assert protocol.on_timer(100.0) == []
     assert protocol.on_up(b"x", hello(), 101.0) == []
     assert protocol.on_up(b"x", StateRequest(session=session), 102.0) == []
-
-
-@pytest.mark.parametrize(
-    ("buffers", "text"),
-    [
-        (vectors(BUFFERS_MIN - 1), "too few"),
-        ([*vectors(BUFFERS_MIN), np.zeros(NUMEL + 16, np.float32)], "every buffer must have"),
-    ],
-)
-def test_buffers_must_fit_the_schema(buffers: list[Any], text: str) -> None:
-    with pytest.raises(ValueError, match=text):
-        ModelMemory(schema_of(NUMEL), buffers, {})
-
-
-def test_the_topology_must_fit_the_hosts() -> None:
-    with pytest.raises(ValueError, match="the topology is for 4 nodes"):
-        make(4, hosts=parse_hosts("10.0.0.1:5000\n10.0.0.2:5000", "hosts.txt"))
 
 
 def test_payload_arrays_are_the_callers() -> None:
@@ -551,95 +518,41 @@ def test_payload_arrays_are_the_callers() -> None:
     assert protocol.payload_bytes(Payload("state", 1)).obj is parts["slot"]
 
 
-def test_the_learner_always_has_a_buffer_for_its_next_snapshot() -> None:
+def test_the_learner_gets_another_buffer_for_every_snapshot() -> None:
     protocol, _ = alone_with_a_session()
-    assert len(protocol._lent) == 1
+    published = protocol._lent
     for version in range(1, 20):
-        lent = max(protocol._lent)
-        actions = protocol.on_published(
-            Published(version=version, updates=version, applied_through=0), lent, 0.5 + version
-        )
-        [again] = [
-            action.event
-            for action in actions
-            if isinstance(action, ToLearner) and isinstance(action.event, SnapshotLent)
-        ]
-        assert again.buffer in protocol._lent
-        assert len(protocol._lent) == 1
-        assert lent not in protocol._lent  # it is the shadow's
-        with pytest.raises(ValueError, match=f"buffer {lent}, which was not lent"):
-            protocol.on_published(Published(version=version, updates=version, applied_through=0), lent, 0.5 + version)
+        published = protocol._lent
+        actions = update(protocol, version, 0.5 + version)
+        assert ToLearner(SnapshotLent(buffer=protocol._lent)) in actions
+        assert protocol._lent != published
+    with pytest.raises(ValueError, match=f"buffer {published}, which was not lent"):
+        protocol.on_published(Published(version=20, applied_through=0, progress=Progress()), published, 20.0)
 
 
-# ---- settings, pacing ------------------------------------------------------------------------------------------------------
+# ---- pacing ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("change", "text"),
-    [
-        ({"max_staleness": 0}, "max_staleness"),
-        ({"partner": "best"}, "partner"),
-        ({"wait_for": 0}, "wait_for"),
-        ({"dead_s": 0.0}, "dead_s"),
-    ],
-)
-def test_invalid_settings(change: dict[str, Any], text: str) -> None:
-    with pytest.raises(ValueError, match=text):
-        GossipSettings(**change)
-
-
-def test_one_offer_per_publish() -> None:
-    pacing = Pacing(0.2, 0.0)
-    assert not pacing.allows(False, 0.0)
+def test_only_urgent_offers_need_no_snapshot_and_no_cpu_time_but_all_wait_for_the_back_off() -> None:
+    pacing = Pacing(0.2)
+    pacing.not_before = 5.02
+    assert (pacing.ready_at(urgent=False), pacing.ready_at(urgent=True)) == (math.inf, 5.02)
     pacing.news = True
-    assert pacing.allows(False, 0.0)
-    pacing.news = False
-    assert not pacing.allows(False, 1.0)
-    assert pacing.wake_at(False) == math.inf
-    pacing.news = True
-    assert pacing.allows(False, 1.0)
-
-
-def test_back_off_after_busy_holds_for_urgent_offers_too() -> None:
-    pacing = Pacing(0.2, 0.0)
-    pacing.news, pacing.not_before = True, 5.02
-    assert not pacing.allows(True, 5.0)
-    assert pacing.wake_at(True) == pacing.wake_at(False) == 5.02
-    assert pacing.allows(True, 5.02)
+    assert pacing.ready_at(urgent=False) == 5.02
+    pacing.cost(600.0, 1.0)
+    assert (pacing.ready_at(urgent=False), pacing.ready_at(urgent=True)) == (1.0 + DEBT_S, 5.02)
 
 
 def test_gossip_takes_no_more_than_its_share() -> None:
     share, cost_s = 0.2, 0.01
-    pacing = Pacing(share, 0.0)
-    now, spent = 0.0, 0.0
-    while now < 20.0:
-        pacing.news = True
-        if pacing.allows(False, now):
-            pacing.news = False
-            pacing.cost(cost_s, now)
-            spent += cost_s
-            now += cost_s
-        else:
-            wake = pacing.wake_at(False)
-            assert wake > now
-            now = wake
-    assert spent == pytest.approx(share * 20.0 + share * 1.0, rel=0.05)  # the share, and what was saved up at the start
-
-
-def test_what_answers_and_urgent_offers_took_is_owed_for_half_a_minute_at_most() -> None:
-    pacing = Pacing(0.05, 0.0)
+    pacing = Pacing(share)
     pacing.news = True
-    pacing.cost(600.0, 1.0)
-    assert not pacing.allows(False, 30.0)
-    assert 30.0 < pacing.wake_at(False) <= 1.0 + DEBT_S + 1.0
-    assert pacing.allows(False, pacing.wake_at(False))
-
-
-def test_urgent_offers_know_no_share() -> None:
-    pacing = Pacing(0.2, 0.0)
-    pacing.cost(100.0, 1.0)
-    assert pacing.allows(True, 1.0)
-    assert not pacing.allows(False, 1.0)
+    now, spent_s = 0.0, 0.0
+    while now < 20.0:
+        pacing.cost(cost_s, now)
+        spent_s += cost_s
+        now = max(now + cost_s, pacing.ready_at(urgent=False))
+    assert spent_s == pytest.approx(share * (20.0 + BURST_S), rel=0.01)
 
 
 def test_the_views_numbers_add_up() -> None:

@@ -70,7 +70,7 @@ def test_a_resumed_node_joins_its_own_run_and_no_other() -> None:
 
 
 def test_a_node_does_not_join_a_run_that_it_has_finished() -> None:
-    """One node was killed before the end of the last run, and continues it. The others would begin a new run with its old parameters."""
+    """One node was killed before the end of the last run and continues it, while the others begin a new run."""
 
     class Repeated(Protocol):
         def __init__(self, identity: Identity, history: History, **arguments: Any) -> None:

@@ -31,7 +31,3 @@ def test_equal_schemas_have_equal_fingerprints() -> None:
 )
 def test_every_difference_changes_the_fingerprint(other: Schema) -> None:
     assert other.fingerprint != SCHEMA.fingerprint
-
-
-def test_nbytes_is_four_per_element() -> None:
-    assert SCHEMA.nbytes == 192

@@ -22,7 +22,6 @@ def publish(shadow: Shadow, snapshot: Vector, version: int, applied_through: int
     """Through a buffer that is free, as the one that the learner was lent."""
     pool = shadow._pool
     buffer = pool.take()
-    assert buffer is not None
     pool[buffer][:] = snapshot
     shadow.publish(buffer, version, applied_through)
 
@@ -42,7 +41,6 @@ def frozen(shadow: Shadow) -> float:
 
 def queue(shadow: Shadow, pool: BufferPool, value: float) -> int:
     index = pool.take()
-    assert index is not None
     pool[index][:] = value
     return shadow.queue(index)
 
@@ -90,7 +88,6 @@ def test_what_is_frozen_is_the_very_buffer_that_was_published() -> None:
     shadow, pool = make()
     for version in range(3):
         buffer = pool.take()
-        assert buffer is not None
         shadow.publish(buffer, version, 0)
         assert shadow.freeze() == buffer
         pool.release(buffer)
@@ -160,7 +157,6 @@ def factor_per_round(exchanges: int, *, shadow: bool, nodes: int = 64, rounds: i
                 for node, own, peer in ((a, 0, 1), (b, 1, 0)):
                     _, state, pool, deltas = nodes_state[node]
                     index = pool.take()
-                    assert index is not None
                     delta_into(snapshots[peer], snapshots[own], pool[index])
                     state.queue(index)
                     deltas.append(index)

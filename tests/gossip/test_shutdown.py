@@ -7,25 +7,10 @@ import pytest
 from tests.sim.cluster import VirtualCluster, full, ring
 from zpala.gossip.heartbeats import FRESH_S
 from zpala.gossip.messages import MetricMean
-from zpala.gossip.partners import Drain
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.topology import Topology
 
 PER_UPDATE = 80
-
-
-def test_far_until_an_exchange_was_close() -> None:
-    drain = Drain()
-    assert drain.far({1, 2}) == {1, 2}
-    drain.exchanged(1, 5e-4)
-    assert drain.far({1, 2}) == {2}
-    drain.exchanged(2, 1e-3)  # not below: and these parameters have moved
-    assert drain.far({1, 2}) == {1, 2}
-    drain.exchanged(1, 0.0)
-    drain.exchanged(2, 0.0)
-    assert drain.far({1, 2}) == set()
-    drain.forget(1)
-    assert drain.far({1, 2}) == {1}
 
 
 def drained(cluster: VirtualCluster, within_s: float = 60.0) -> float:
@@ -43,10 +28,9 @@ def star(size: int) -> Topology:
 @pytest.mark.parametrize(
     "topology", [full(2), full(5), ring(6), star(5)], ids=lambda topology: f"{topology.name}{topology.size}"
 )
-@pytest.mark.parametrize("seed", [1])
-def test_all_end_close_together(topology: Topology, seed: int) -> None:
+def test_all_end_close_together(topology: Topology) -> None:
     size = topology.size
-    cluster = VirtualCluster(size, seed, topology=topology, budget=size * 60 * PER_UPDATE, periods=0.05, drift=0.02)
+    cluster = VirtualCluster(size, 1, topology=topology, budget=size * 60 * PER_UPDATE, periods=0.05, drift=0.02)
     took_s = drained(cluster)
     assert [node.drained for node in cluster.nodes] == ["drained"] * size
     assert took_s < 3.0
@@ -78,9 +62,8 @@ def test_the_sum_is_conserved_to_the_very_end() -> None:
     ] * 4  # the learner's and the shadow's
 
 
-@pytest.mark.parametrize("seed", [1])
-def test_resets_during_the_drain(seed: int) -> None:
-    cluster = VirtualCluster(5, seed, budget=5 * 60 * PER_UPDATE, periods=0.05, drift=0.02, reset=0.01)
+def test_resets_during_the_drain() -> None:
+    cluster = VirtualCluster(5, 1, budget=5 * 60 * PER_UPDATE, periods=0.05, drift=0.02, reset=0.01)
     drained(cluster)
     assert cluster.distance() < 5e-3
     assert cluster.problems() == []

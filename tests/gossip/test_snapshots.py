@@ -17,14 +17,12 @@ def compared(mine: Vector, theirs: Vector | bytes | None, trainable_from: int) -
     pool = BufferPool([np.zeros(32, dtype=np.float32) for _ in range(3)])
     shadow = Shadow(pool)
     published = pool.take()
-    assert published is not None
     pool[published][:] = mine
     shadow.publish(published, 1, 0)
     snapshots = Snapshots(Schema(ENTRIES, 32, trainable_from), pool, shadow)
     own = snapshots.freeze()
     assert own.finite
     delta = pool.take()
-    assert delta is not None
     payload = None if theirs is None else memoryview(bytes(theirs))  # read-only, as libzmq's memory
     distance, refusal = snapshots.compare(own, payload, xxhash.xxh3_64_intdigest(payload or b""), delta)
     return refusal, distance, pool[delta]

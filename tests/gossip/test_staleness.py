@@ -95,7 +95,7 @@ def test_two_closed_nodes_always_have_news_for_each_other(staleness: int) -> Non
     assert pairs_closed > 500
 
 
-# ---- in a cluster --------------------------------------------------------------------------------------------------------------------
+# ---- in a cluster ----------------------------------------------------------------------------------------------------
 
 
 def run(cluster: VirtualCluster, seconds: float) -> VirtualCluster:
@@ -190,7 +190,7 @@ def test_a_peer_that_answers_busy_for_ever_is_waited_for_no_longer_than_the_limi
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = run(VirtualCluster(2, 9, periods=0.05), 3.0)
-    monkeypatch.setattr(cluster.nodes[0].protocol, "_refusal", lambda member, now: "busy")
+    monkeypatch.setattr(cluster.nodes[0].exchanges, "_refusal", lambda member, now: "busy")
     cluster.nodes[0].exchanges.__class__ = type("Silent", (type(cluster.nodes[0].exchanges),), {"can_start": False})
     cluster.run(20.0)
     assert 1 <= len(cluster.forced) <= 8

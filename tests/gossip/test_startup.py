@@ -13,7 +13,7 @@ from tests.sim.cluster import VirtualCluster, ring
 from tests.sim.node import SimulatedNode
 from zpala.gossip.events import StateCaptured
 from zpala.gossip.membership import Phase
-from zpala.gossip.messages import Condition, Welcome
+from zpala.gossip.messages import Condition, Progress, Welcome
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.startup import LiveNode, leads, run_to_join
 
@@ -49,7 +49,7 @@ def test_one_node_starts_the_run() -> None:
     assert not leads(0, 0, [LiveNode(1, JOINING, A)])  # a run has begun somewhere
 
 
-# ---- in a cluster ----------------------------------------------------------------------------------------------------------------------
+# ---- in a cluster ----------------------------------------------------------------------------------------------------
 
 
 def when_running(node: SimulatedNode) -> float:
@@ -123,9 +123,8 @@ def test_alone_in_the_list_starts_at_once() -> None:
     assert cluster.nodes[0].learner.state == "learning"
 
 
-@pytest.mark.parametrize("seed", [1])
-def test_resets_only_delay_the_start(seed: int) -> None:
-    cluster = VirtualCluster(5, seed, reset=0.05)
+def test_resets_only_delay_the_start() -> None:
+    cluster = VirtualCluster(5, 1, reset=0.05)
     assert cluster.run(30.0, cluster.all_started)
     cluster.run(1.0)
     one_run(cluster)
@@ -150,7 +149,7 @@ def test_a_cluster_of_sixteen_starts_within_a_second() -> None:
     one_run(cluster)
 
 
-# ---- who does not belong -----------------------------------------------------------------------------------------------------------------
+# ---- who does not belong ---------------------------------------------------------------------------------------------
 
 
 def test_two_waiting_nodes_that_disagree_both_stop_and_name_field_and_values() -> None:
@@ -206,7 +205,9 @@ def test_a_young_run_does_not_join_one_that_began_long_ago(older_s: int, joins: 
     protocol.on_state_captured(StateCaptured(state_id=1, version=0, optimizer_steps=0), 60.1)
     assert protocol.phase is RUNNING
     other = (began - older_s).to_bytes(4) + b"them"
-    protocol.on_up(b"x", hello(run_id=other, condition=Condition(phase="running", updates=500)), 61.0)
+    protocol.on_up(
+        b"x", hello(run_id=other, condition=Condition(phase="running", progress=Progress(updates=500))), 61.0
+    )
     assert (protocol.run_id == other) is joins
 
 

@@ -208,10 +208,9 @@ def test_a_state_of_another_run_is_rejected() -> None:
     assert cluster.nodes[1].protocol.metrics()["adoption_rejected"] >= 1
 
 
-@pytest.mark.parametrize("seed", [1])
 @pytest.mark.parametrize("reset", [0.02, 0.1])
-def test_resets_only_delay_it(seed: int, reset: float) -> None:
-    cluster = running(3, late=1, seed=seed, settings=GossipSettings(wait_for=3))
+def test_resets_only_delay_it(reset: float) -> None:
+    cluster = running(3, late=1, seed=1, settings=GossipSettings(wait_for=3))
     cluster.network.reset = reset
     joined(cluster, 3, within_s=60.0)
     late = cluster.nodes[3]

@@ -14,6 +14,7 @@ from tests.network.conftest import LIMIT_S
 from zpala.gossip import events
 from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.hosts import Host, HostList, parse_hosts
+from zpala.gossip.messages import Progress
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
@@ -96,7 +97,7 @@ class PlayedLearner:
         self._buffers[buffer][:] = self.model
         self._published_through = self._version
         published = events.Published(
-            version=self._version, updates=self._version, applied_through=self._applied_through
+            version=self._version, applied_through=self._applied_through, progress=Progress(updates=self._version)
         )
         self.proxy.call(self.protocol.on_published, published, buffer)
 

@@ -48,7 +48,7 @@ def raw_node(pair: Pair, server: RawServer) -> RawNode:
 def join(node: RawNode) -> None:
     """A session each way with node 0, as a running member of its run."""
     node.run_id = node.hello().run_id
-    node.condition = m.Condition(phase="running", updates=1, version=1)
+    node.condition = m.Condition(phase="running", version=1, progress=m.Progress(updates=1))
     node.serve(0)
     node.heartbeat()
 

@@ -14,7 +14,9 @@ import torch
 
 from tests.node.recording import Call, Recorder
 from tests.simulators.pools import specification, started
-from zpala.averaging.connection import Connection, LiveModel, ProcessControl
+from zpala.averaging.connection import Connection
+from zpala.averaging.model import LiveModel
+from zpala.averaging.threads import ProcessControl
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import Interrupted

@@ -82,13 +82,15 @@ def summary(outcomes: Sequence[Outcome], seconds: float) -> str:
         faults.update(outcome.faults)
         counts.update(outcome.counts)
     halves = [half for outcome in outcomes for half in outcome.halves]
+    virtual_s = sum(outcome.seconds for outcome in outcomes)
     failed = sum(bool(outcome.violations) for outcome in outcomes)
     return "\n".join(
         [
-            f"{len(outcomes)} seeds, {sum(outcome.seconds for outcome in outcomes):,.0f} virtual seconds in {seconds:.0f} s",
+            f"{len(outcomes)} seeds, {virtual_s:,.0f} virtual seconds in {seconds:.0f} s",
             "faults: " + (", ".join(f"{name} {count:,}" for name, count in faults.items() if count) or "none"),
             "counts: " + ", ".join(f"{name} {count:,}" for name, count in counts.items()),
-            f"halves added by one side: {len(halves):,}; they move the mean by {_quantiles(halves)} of an update of all nodes",
+            f"halves added by one side: {len(halves):,}; "
+            f"they move the mean by {_quantiles(halves)} of an update of all nodes",
             f"longest wait for a peer: {max(outcome.longest_wait_s for outcome in outcomes):.1f} s",
             f"{failed} seeds with violations",
         ]

@@ -12,7 +12,7 @@ EPOCH_S = 1000.0  # not 0, which would hide code that takes 0 for "now"
 
 
 class Owner(Protocol):
-    """The process that a call belongs to. Calls of a dead process are dropped, and those of a paused process wait in its backlog."""
+    """The process of a call. A dead process drops its calls, and a paused one keeps them in its backlog."""
 
     alive: bool
     paused: bool
@@ -35,7 +35,7 @@ class Clock:
         heapq.heappush(self._queue, (self.now + delay_s, next(self._order), what, owner, arguments))
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
-        """Advances the clock by ``seconds``. Checks ``until`` after every call, and returns True as soon as it is true."""
+        """Advances the clock by ``seconds``; returns True as soon as ``until`` is true after a call."""
         end, queue = self.now + seconds, self._queue
         while queue and queue[0][0] <= end:
             self.now, _, what, owner, arguments = heapq.heappop(queue)

@@ -144,7 +144,7 @@ class VirtualCluster:
         noise[-1] = 0.0
         return noise
 
-    # ---- time -------------------------------------------------------------------------------------------------------------------------
+    # ---- time --------------------------------------------------------------------------------------------------------
 
     @property
     def now(self) -> float:
@@ -160,7 +160,7 @@ class VirtualCluster:
         """Advances the clock, and returns True if ``until`` became true."""
         return self.clock.run(seconds, until)
 
-    # ---- faults -----------------------------------------------------------------------------------------------------------------------
+    # ---- faults ------------------------------------------------------------------------------------------------------
 
     def kill(self, rank: int) -> None:
         node = self.nodes[rank]
@@ -193,7 +193,7 @@ class VirtualCluster:
             if node.alive:
                 call()
 
-    # ---- nodes ------------------------------------------------------------------------------------------------------------------------
+    # ---- nodes -------------------------------------------------------------------------------------------------------
 
     def live(self) -> list[SimulatedNode]:
         return [node for node in self.nodes if node.alive]
@@ -205,7 +205,7 @@ class VirtualCluster:
     def all_started(self) -> bool:
         return all(node.learner.state != "waiting" for node in self.live())
 
-    # ---- checks -----------------------------------------------------------------------------------------------------------------------
+    # ---- checks ------------------------------------------------------------------------------------------------------
 
     def total(self) -> Any:
         """Sum over the learning nodes of parameters and queued deltas, float64."""
@@ -255,7 +255,7 @@ class VirtualCluster:
         return self.violations + [f"{name}: {count}" for name, count in counters.items() if count]
 
     def quiesce(self, seconds: float = 30.0) -> None:
-        """Stops faults, new exchanges and updates, then runs until open exchanges have ended and learners have applied all deltas."""
+        """Stops faults, new exchanges and updates, and runs until the learners have applied all deltas."""
         self.network.reset = 0.0
         self.network.heal()
         self.network.drop = lambda source, target, message: False

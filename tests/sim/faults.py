@@ -1,7 +1,7 @@
 """Classes of faults for simulated runs. The seed determines each fault, which ends after a while.
 
-A fault is a function of the cluster and a random generator. It schedules its own end and returns one line for the trace, or None if it is
-not possible now.
+A fault is a function of the cluster and a random generator. It schedules its own end and returns one line for the
+trace, or None if it is not possible now.
 """
 
 from __future__ import annotations

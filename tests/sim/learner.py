@@ -1,7 +1,7 @@
 """Replaces a training loop in simulations: an update adds noise to a vector, which is recorded in the ledger.
 
-It applies deltas between updates, waits for peers, copies states and drains as a real learner does. The last coordinate starts as 1 on
-every node and gets no noise, so it must stay exactly 1 in all exchanges.
+It applies deltas between updates, waits for peers, copies states and drains as a real learner does. The last coordinate
+starts as 1 on every node and gets no noise, so it must stay exactly 1 in all exchanges.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from zpala.gossip.events import (
     StateCaptured,
     View,
 )
-from zpala.gossip.messages import RETURNS, MetricMean
+from zpala.gossip.messages import RETURNS, EpisodeMeans, MetricMean, Progress
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.staleness import StalenessLimit
 
@@ -35,7 +35,7 @@ IDLE = ("stale", "finished")  # states in which events are handled at once
 
 
 class Learner:
-    """A simulated learner. ``period_s`` is the mean time of an update, and ``drift`` is the standard deviation of its noise."""
+    """A simulated learner, whose update takes ``period_s`` and adds noise with the standard deviation ``drift``."""
 
     def __init__(self, node: SimulatedNode, start: Vector, period_s: float, drift: float) -> None:
         settings = node.cluster.settings
@@ -65,7 +65,7 @@ class Learner:
         self._wait_began = 0.0
         self._capture: CaptureState | None = None  # a request that arrived while the learner hung
 
-    # ---- events from the proxy --------------------------------------------------------------------------------------------------------
+    # ---- events from the proxy ---------------------------------------------------------------------------------------
 
     def receive(self, event: Any) -> None:
         node = self.node
@@ -124,7 +124,7 @@ class Learner:
         if self.state in IDLE:
             self.node.cluster.later(self.node.cluster.mail_s, self.when_idle, self.node)
 
-    # ---- the loop ---------------------------------------------------------------------------------------------------------------------
+    # ---- the loop ----------------------------------------------------------------------------------------------------
 
     @property
     def step_s(self) -> float:
@@ -178,16 +178,10 @@ class Learner:
         node.buffers[buffer][:] = self.vector
         count = min(node.episodes, RETURNS if self.view is None else self.view.return_share)
         of_return = [] if cluster.target_return is None else [MetricMean(node.return_mean, count)]
+        episodes = EpisodeMeans(node.return_mean, count, (*of_return, *node.metrics), node.crashes)
+        progress = Progress(self.updates, self.updates * cluster.steps_per_update, episodes)
         published = Published(
-            version=self.version,
-            updates=self.updates,
-            applied_through=self.applied_through,
-            env_steps=self.updates * cluster.steps_per_update,
-            return_mean=node.return_mean,
-            return_count=count,
-            metrics=(*of_return, *node.metrics),
-            crashes=node.crashes,
-            waiting=waiting,
+            version=self.version, applied_through=self.applied_through, progress=progress, waiting=waiting
         )
         node.published(self.vector.copy(), published)
         node.do(node.protocol.on_published(published, buffer, cluster.now))
@@ -259,7 +253,7 @@ class Learner:
             self.news_wanted = wanted
             self.node.do(self.node.protocol.on_waiting(wanted, self.node.cluster.now))
 
-    # ---- faults -----------------------------------------------------------------------------------------------------------------------
+    # ---- faults ------------------------------------------------------------------------------------------------------
 
     def hang(self) -> None:
         """Stops updates and answers; the proxy continues."""

@@ -1,9 +1,10 @@
 """Checks that averaging never changes the sum over all nodes. The protocol doesn't use it.
 
-The ledger records every other change of this sum: the parameters of new nodes, the noise of the learners, the parameters of nodes that died
-or left, and the delta of every exchange that only one side applied, because the other got no confirmation or died. At every instant
+The ledger records every other change of this sum: the parameters of new nodes, the noise of the learners, the
+parameters of nodes that died or left, and the delta of every exchange that only one side applied, because the other got
+no confirmation or died. At every instant
 
-    sum over the live nodes of (parameters + queued deltas)  =  the ledger + deltas of exchanges applied on one side so far,
+    sum over live nodes of (parameters + queued deltas) = the ledger + deltas that only one side has applied so far,
 
 and an exchange may be applied on only one side for a limited time.
 """
@@ -27,7 +28,7 @@ Process = tuple[int, int]  # rank, incarnation
 
 
 class Ledger:
-    """Tracks the expected sum. An exchange between two live processes may stay one-sided for at most ``half_s`` seconds."""
+    """Tracks the expected sum. An exchange between live processes may stay one-sided for ``half_s`` seconds."""
 
     def __init__(self, numel: int, half_s: float, violations: list[str]) -> None:
         self.expected = np.zeros(numel, np.float64)
@@ -45,7 +46,7 @@ class Ledger:
         self._gone: set[Process] = set()
         self._in_slot: dict[Process, float] = {}
 
-    # ---- changes of the sum -----------------------------------------------------------------------------------------------------------
+    # ---- changes of the sum ------------------------------------------------------------------------------------------
 
     def moved(self, change: Vector | NDArray[np.float64]) -> None:
         """Records a learner's noise, or the parameters of a process that starts (+) or ends (-)."""
@@ -91,10 +92,10 @@ class Ledger:
             self.missing.append(delta)
         self.deaths += not counted
 
-    # ---- checks -----------------------------------------------------------------------------------------------------------------------
+    # ---- checks ------------------------------------------------------------------------------------------------------
 
     def slot(self, me: Process, exchange: Exchange, now: float) -> None:
-        """Records that ``exchange`` left the slot of ``me``, and checks that it began after the previous exchange had left."""
+        """Records the end of an exchange of ``me``, and checks that it began after the previous one had ended."""
         if exchange.started_at < self._in_slot.get(me, -math.inf):
             self._violations.append(f"node {me[0]} was in two exchanges at once at {exchange.started_at:.3f}")
         self._in_slot[me] = now

@@ -1,8 +1,8 @@
 """Simulates ZeroMQ over TCP: one connection per DEALER, which delivers messages in order until it breaks.
 
-A pair of nodes has two connections, with independent delays. A reset loses all messages in transit on both of them, and they come back with
-new routing ids. A blocked direction holds its messages, as TCP does; after ``TCP_LIMIT_S`` both connections break. Sending a payload takes
-time, and the simulation detects changes of its buffer meanwhile.
+A pair of nodes has two connections, with independent delays. A reset loses all messages in transit on both of them, and
+they come back with new routing ids. A blocked direction holds its messages, as TCP does; after ``TCP_LIMIT_S`` both
+connections break. Sending a payload takes time, and the simulation detects changes of its buffer meanwhile.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Network:
         ] = {}
         self._heard: deque[tuple[bytes, int, UpMessage]] = deque(maxlen=REMEMBERED)
 
-    # ---- connections ------------------------------------------------------------------------------------------------------------------
+    # ---- connections -------------------------------------------------------------------------------------------------
 
     def dial(self, node: SimulatedNode, rank: int) -> None:
         if rank not in node.dealers:
@@ -146,7 +146,7 @@ class Network:
             if other.alive and rank in other.dealers:
                 self._clock.later(RECONNECT_S, self._connect, other, other, rank)
 
-    # ---- faults -----------------------------------------------------------------------------------------------------------------------
+    # ---- faults ------------------------------------------------------------------------------------------------------
 
     def reset_pair(self, a: int, b: int) -> None:
         """Both connections of the pair lose all messages in transit and come back after a while."""
@@ -195,7 +195,7 @@ class Network:
             self.replayed += 1
             self._clock.give(target, self._hand_up, target, identity, message)
 
-    # ---- messages ---------------------------------------------------------------------------------------------------------------------
+    # ---- messages ----------------------------------------------------------------------------------------------------
 
     def send_up(self, node: SimulatedNode, rank: int, message: UpMessage) -> None:
         connection = node.dealers.get(rank)

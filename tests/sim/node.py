@@ -125,7 +125,7 @@ class SimulatedNode:
             self.drained = event.reason
         self.cluster.later(self.cluster.linger_s, self.cluster.kill, self, self.rank)
 
-    # ---- in place of the proxy --------------------------------------------------------------------------------------------------------
+    # ---- in place of the proxy ---------------------------------------------------------------------------------------
 
     def do(self, actions: Iterable[Action]) -> None:
         network, clock = self.cluster.network, self.cluster.clock
@@ -164,7 +164,7 @@ class SimulatedNode:
             self.timer_at = math.inf
             self.do(self.protocol.on_timer(self.cluster.now))
 
-    # ---- checks -----------------------------------------------------------------------------------------------------------------------
+    # ---- checks ------------------------------------------------------------------------------------------------------
 
     def effective(self) -> Any:
         """Parameters plus queued deltas, float64."""
@@ -198,8 +198,9 @@ class SimulatedNode:
             or exchange.snapshot.version != self._snapshot_version
         ):
             self.cluster.violations.append(
-                f"{self.cluster.now:.3f}: for {xid} node {self.rank} froze version {exchange.snapshot.version} of norm^2 "
-                f"{exchange.snapshot.square_norm:.6g}, its shadow is version {self._snapshot_version} of norm^2 {expected:.6g}"
+                f"{self.cluster.now:.3f}: for {xid} node {self.rank} froze version {exchange.snapshot.version} of "
+                f"norm^2 {exchange.snapshot.square_norm:.6g}, its shadow is version {self._snapshot_version} of "
+                f"norm^2 {expected:.6g}"
             )
 
     def _watch_endings(self) -> None:

@@ -1,9 +1,11 @@
 """Checks how long nodes wait for a peer whose learner hangs (see ``gossip.staleness``).
 
-If a peer's proxy is live but its learner makes no updates, other nodes must stop waiting for it after max(stall_s, 20 of its update
-periods) without progress, plus the time until the next ``View``. Otherwise every update would take ``max_wait_s``.
+If a peer's proxy is live but its learner makes no updates, other nodes must stop waiting for it after max(dead_s, 20 of
+its update periods) without progress, plus the time until the next ``View``. Otherwise every update would take
+``max_wait_s``.
 
-The time counts from the arrival of the last progress, which a partition can delay. After a pause, a node restarts all its timers.
+The time counts from the arrival of the last progress, which a partition can delay. After a pause, a node restarts all
+its timers.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ class Patience:
 
     def heard(self, me: Process, member: Member, now: float) -> None:
         """``me`` has received the progress of ``member``; older reports don't count."""
-        key, news = (me, member.rank), (member.incarnation, member.condition.updates)
+        key, news = (me, member.rank), (member.incarnation, member.updates)
         before = self._heard.get(key)
         if before is None or news > before[0]:
             self._heard[key] = news, now
@@ -42,15 +44,15 @@ class Patience:
         self._woke[me] = now
 
     def waits(self, me: Process, holders: Mapping[int, float], now: float, *, forced: bool) -> None:
-        """``me`` waits for the peers ``holders`` (rank -> update period in seconds), or has stopped waiting at the limit (``forced``)."""
+        """``me`` waits for ``holders`` (rank -> update period in seconds), or has timed out (``forced``)."""
         for rank, period_s in holders.items():
             news, since = self._heard[me, rank]
             silence_s = now - max(since, self._woke.get(me, since))
-            allowed_s = max(self._settings.stall_s, STALL_PERIODS * period_s) + self._settings.heartbeat_s + MAIL_S
+            allowed_s = max(self._settings.dead_s, STALL_PERIODS * period_s) + self._settings.heartbeat_s + MAIL_S
             if silence_s > allowed_s and (me, rank, news, forced) not in self._reported:
                 self._reported.add((me, rank, news, forced))
                 what = "has reached the timeout of its wait for" if forced else "waits at its staleness limit for"
                 self._violations.append(
-                    f"{now:.3f}: node {me[0]} {what} node {rank}, whose learner it has not heard of for {silence_s:.1f} s; "
-                    f"{allowed_s:.1f} s are allowed"
+                    f"{now:.3f}: node {me[0]} {what} node {rank}, whose learner it has not heard of for "
+                    f"{silence_s:.1f} s; {allowed_s:.1f} s are allowed"
                 )

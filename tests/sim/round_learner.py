@@ -22,7 +22,7 @@ STEP_BYTES = 8
 
 
 class RoundLearner(Learner):
-    """A node with one simulator, whose steps are unique integers. ``period_s`` is the mean time of a round among equal nodes.
+    """A node with one simulator, whose steps are unique integers. A round among equal nodes takes ``period_s``.
 
     Attributes:
         made: The steps that have been in this node's parts.

@@ -1,8 +1,8 @@
 """Simulates one seed: a cluster with random faults, to the end of its run.
 
-Faults occur in the first 60 % of the ``seconds`` virtual seconds, and end soon after. At 85 % one node reaches the end of the run; then all
-nodes finish, drain and leave. ``ledger``, ``node`` and ``cluster`` check all events. At the end all nodes must have left, with no uncounted
-exchange and no missing buffer, and drained nodes must be equal.
+Faults occur in the first 60 % of the ``seconds`` virtual seconds, and end soon after. At 85 % one node reaches the end
+of the run; then all nodes finish, drain and leave. ``ledger``, ``node`` and ``cluster`` check all events. At the end
+all nodes must have left, with no uncounted exchange and no missing buffer, and drained nodes must be equal.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.network.topology_files import load_topology
 
-PERIOD_S = 1.5  # mean time of an update, so about one exchange per second and node; in one seed of eight it is a quarter of that
+PERIOD_S = 1.5  # mean time of an update, so about one exchange per second and node
 FAULTS_UNTIL = 0.6  # share of the run in which faults occur
 END_AT = 0.85
 HEALED_S = 10.0  # time until all nodes are connected again
@@ -43,8 +43,8 @@ TRACE_LINES = 400
 class Scenario:
     """Settings of a simulation; the seed determines everything else.
 
-    ``sizes`` is the smallest and largest number of nodes, and ``seconds`` is the virtual duration. A ``topology`` of None selects a random
-    one. ``faults`` is a subset of ``NAMES``.
+    ``sizes`` is the smallest and largest number of nodes, and ``seconds`` is the virtual duration. A ``topology`` of
+    None selects a random one. ``faults`` is a subset of ``NAMES``.
     """
 
     seed: int
@@ -60,8 +60,8 @@ class Outcome:
 
     Attributes:
         distances: (virtual second, distance from the mean), about twice per second.
-        halves: How far each delta that only one side applied moves the mean of all nodes. The unit is the distance that the mean moves when
-            every node makes one update.
+        halves: How far each delta that only one side applied moves the mean of all nodes. The unit is the distance that
+            the mean moves when every node makes one update.
     """
 
     seed: int
@@ -84,7 +84,7 @@ class Outcome:
 
 
 class Simulation:
-    """Simulates a scenario with ``protocol_class``. With ``traced``, it keeps the last messages and faults for the output."""
+    """Simulates a scenario with ``protocol_class``. With ``traced``, it keeps the last messages and faults."""
 
     def __init__(self, scenario: Scenario, protocol_class: type[Protocol] = Protocol, traced: bool = False) -> None:
         rng = random.Random(f"scenario {scenario.seed}")
@@ -102,7 +102,7 @@ class Simulation:
             max_staleness=rng.choice((1, 2, 4, 16)),
             dead_s=10.0,
         )
-        # Nodes wait for a hanging learner during 20 of its updates. Only with quick updates does this end before the hang.
+        # Nodes wait for a hanging learner during 20 of its updates, which only quick updates make shorter than a hang.
         quick = rng.random() < QUICK_SHARE
         period_s = PERIOD_S / QUICKER if quick else PERIOD_S
         self.cluster = VirtualCluster(
@@ -144,7 +144,7 @@ class Simulation:
             self._check_end()
         return self._outcome()
 
-    # ---- events -----------------------------------------------------------------------------------------------------------------------
+    # ---- events ------------------------------------------------------------------------------------------------------
 
     def _fault(self) -> None:
         elapsed_s = self.cluster.now - self.started_at
@@ -195,7 +195,7 @@ class Simulation:
         self._note(f"*** {first.rank} finishes")
         first.learner.finish_reason = "target"
 
-    # ---- checks at the end ------------------------------------------------------------------------------------------------------------
+    # ---- checks at the end -------------------------------------------------------------------------------------------
 
     def _check_end(self) -> None:
         for node in self.cluster.nodes:
@@ -220,7 +220,7 @@ class Simulation:
         used = metrics["deltas_queued"] + node.sending + 2  # the learner and the shadow hold one buffer each
         if metrics["buffers_free"] + used < self.cluster.buffers:
             self._violation(
-                f"node {node.rank}: {metrics['buffers_free']} of {self.cluster.buffers} buffers are free, and only {used} in use"
+                f"node {node.rank}: {metrics['buffers_free']} of {self.cluster.buffers} buffers are free, {used} in use"
             )
 
     def _update_of_all(self) -> float:

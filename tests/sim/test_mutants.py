@@ -53,7 +53,6 @@ def test_freezing_the_snapshot_instead_of_the_shadow(monkeypatch: pytest.MonkeyP
 
     def freeze(self: Shadow) -> int:
         buffer = self._pool.take()
-        assert buffer is not None
         self._pool[buffer][:] = last[id(self)]
         return buffer
 
@@ -87,7 +86,7 @@ def test_freeing_buffers_before_they_are_sent(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_blaming_others_for_the_own_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The check that nobody is declared dead by a process that slept is the pause counter of a node; without it, the dead are many."""
+    """A node that doesn't notice its own pause declares more peers dead."""
     scenario = Scenario(seed=3, faults=("pause",))
     honest = simulate(scenario)
     assert honest.faults["pause"] > 3

@@ -46,7 +46,7 @@ def test_the_dead_are_not_called_and_the_paused_later() -> None:
 
 
 def pair() -> tuple[VirtualCluster, list[tuple[float, int, str]]]:
-    """Two nodes that run; and everything that the second one hears from the first's DEALER, as (time, session, kind)."""
+    """Returns two running nodes, and (time, session, type) of every request that the second one receives."""
     cluster = VirtualCluster(2, 3, periods=0.1)
     assert cluster.run(20.0, cluster.all_started)
     cluster.run(2.0)

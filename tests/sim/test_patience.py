@@ -6,7 +6,7 @@ import pytest
 
 from tests.sim.patience import MAIL_S, Patience
 from zpala.gossip.membership import Member
-from zpala.gossip.messages import Condition
+from zpala.gossip.messages import Condition, Progress
 from zpala.gossip.settings import GossipSettings
 
 ME = (0, 10)  # line, incarnation
@@ -15,7 +15,9 @@ ALLOWED_S = 5.0 + 0.5 + MAIL_S
 
 
 def peer(updates: int, incarnation: int = 20) -> Member:
-    return Member(rank=1, incarnation=incarnation, condition=Condition(phase="running", updates=updates))
+    return Member(
+        rank=1, incarnation=incarnation, condition=Condition(phase="running", progress=Progress(updates=updates))
+    )
 
 
 @pytest.fixture
@@ -39,8 +41,10 @@ def test_a_learner_that_stands_still_is_waited_for_until_its_time_is_over(
         patience.waits(ME, {1: 0.1}, 100.1 + ALLOWED_S, forced=False)
         patience.waits(ME, {1: 0.1}, 100.1 + ALLOWED_S, forced=True)
     assert violations == [
-        "105.700: node 0 waits at its staleness limit for node 1, whose learner it has not heard of for 5.7 s; 5.6 s are allowed",
-        "105.700: node 0 has reached the timeout of its wait for node 1, whose learner it has not heard of for 5.7 s; 5.6 s are allowed",
+        "105.700: node 0 waits at its staleness limit for node 1, "
+        "whose learner it has not heard of for 5.7 s; 5.6 s are allowed",
+        "105.700: node 0 has reached the timeout of its wait for node 1, "
+        "whose learner it has not heard of for 5.7 s; 5.6 s are allowed",
     ]
 
 

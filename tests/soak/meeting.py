@@ -19,11 +19,14 @@ from typing import Any
 
 import torch
 
-from zpala.averaging.connection import Connection, LiveModel, ProcessControl, Progress
+from zpala.averaging.connection import Connection
+from zpala.averaging.model import LiveModel
+from zpala.averaging.threads import ProcessControl
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.events import RunRecord
+from zpala.gossip.messages import Progress
 from zpala.gossip.schema import Schema
 from zpala.node.attendance import Attendance, topology_of
 from zpala.runs.meeting import Listing, Meeting

@@ -25,12 +25,9 @@ _log = logging.getLogger(__name__)
 class FlatModel(FlatVector):
     """One vector with the trainable parameters and the floating-point buffers of ``model``.
 
-    The parameters become views of the vector. The buffers keep their own memory, dtype and device:
-    ``read_buffers`` and ``write_buffers`` copy their finite elements to the vector and back. They
-    come first in the vector, because running statistics count neither for norms nor for distances.
-
-    Attributes:
-        frozen: The parameters that are not trainable and stay local, by name.
+    The parameters become views of the vector, and ``frozen`` ones stay local. The buffers keep
+    their own memory, dtype and device: ``read_buffers`` and ``write_buffers`` copy their finite
+    elements. They come first in the vector, because they count neither for norms nor distances.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -53,10 +50,6 @@ class FlatModel(FlatVector):
         }
         for name, parameter in parameters.items():
             _check_parameter(name, parameter, device)
-            if not parameter.isfinite().all():
-                raise ValueError(
-                    f"{name} has elements that are not finite. Load a model that is not damaged."
-                )
         super().__init__(buffers | parameters, statistics=buffers, device=device)
         # A model in shared memory must stay there, because worker processes may train it.
         first_parameter = next(iter(parameters.values()))
@@ -71,12 +64,6 @@ class FlatModel(FlatVector):
         self.read_buffers()
 
     def _is_averaged(self, name: str, buffer: Tensor, device: torch.device) -> bool:
-        """Returns whether the model's ``buffer`` is to be averaged with peers.
-
-        It must be a dense floating-point tensor, and no mask (with infinite values). If the model
-        has frozen parameters, a buffer in half precision or outside ``device``, that of the
-        trainable parameters, counts as frozen, too.
-        """
         if buffer.dtype not in BUFFER_DTYPES or buffer.is_meta or buffer.layout != torch.strided:
             return False
         # Such a buffer belongs to the frozen part of the model.
@@ -86,16 +73,11 @@ class FlatModel(FlatVector):
         return not is_mask
 
     def describe(self) -> str:
-        """Returns a description with the number of elements and the shape of every tensor."""
         shapes = [f"{entry.name} {'x'.join(map(str, entry.shape))}" for entry in self.entries]
         return f"{sum(entry.size for entry in self.entries):,} elements ({', '.join(shapes)})"
 
     def frozen_checksum(self) -> Tensor:
-        """Returns a checksum of the frozen parameters, for comparison between processes.
-
-        It covers their names and a sample of their elements. The result is f32[4], and holds
-        integers below 2**16.
-        """
+        """Returns a checksum of samples of the frozen parameters, as f32[4] with 16 bits each."""
         digest = xxhash.xxh3_64()
         for name, parameter in self.frozen.items():
             digest.update(name.encode())
@@ -112,14 +94,10 @@ class FlatModel(FlatVector):
 
     @torch.no_grad()
     def follow(self) -> None:
-        """Makes every trainable parameter a view of the flat vector again, if its memory has moved.
+        """Makes every trainable parameter a view of the vector again, if its memory has moved.
 
-        They keep their values. On a GPU, ``flatten_parameters()`` of an LSTM moves them in every
-        forward pass.
-
-        Raises:
-            RuntimeError: A parameter has changed its shape, dtype or device. Or one was added,
-                removed or unfrozen, which is noticed within a second.
+        On a GPU, ``flatten_parameters()`` of an LSTM moves them in every forward pass. A change of
+        the model that the vector can't follow raises RuntimeError within a second.
         """
         # The search takes longer than the rest of this method, so it is rare.
         if (now := time.monotonic()) >= self._search_at:
@@ -163,11 +141,7 @@ class FlatModel(FlatVector):
 
     @torch.inference_mode()
     def write_buffers(self) -> None:
-        """Copies the flat vector's values back into the model's buffers, such as batch norm's.
-
-        It writes only elements that differ, so the others keep their precision. Elements of a
-        buffer that are not finite stay as they are.
-        """
+        """Writes to the buffers' finite elements that differ; the others keep their precision."""
         for _, view, buffer in self._buffers():
             values = buffer.to(view)
             changed = values.isfinite() & (values != view)
@@ -189,10 +163,7 @@ class FlatModel(FlatVector):
                 yield name, view, tensor.data
 
     def _find_tensors(self) -> None:
-        """Stores the module that owns each tensor of the vector, for fast access by ``tensors``.
-
-        Raises RuntimeError if a trainable parameter was added, removed or unfrozen.
-        """
+        """Checks the set of trainable parameters, and finds the module that owns each tensor."""
         parameters = dict(self._model.named_parameters())
         trainable = {name for name, parameter in parameters.items() if parameter.requires_grad}
         for name in sorted(trainable - self._trainable_names):
@@ -208,26 +179,16 @@ class FlatModel(FlatVector):
             raise RuntimeError(
                 f"{changed[0]} was added or removed after Gossip(model). Create all layers before."
             )
-        self._owners = [self._owner(name) for name in self._views]
+        # Asking these modules is much faster than calling ``named_parameters``.
+        paths = [name.rpartition(".") for name in self._views]
+        self._owners = [(self._model.get_submodule(path), leaf) for path, _, leaf in paths]
 
     def tensors(self) -> list[Tensor | None]:
-        """Returns the model's averaged buffers and parameters, in the order of the flat vector.
-
-        The list has None for a tensor that was removed from the model.
-        """
+        """Returns the model's tensors in the order of the vector, with None for a removed one."""
         return [getattr(module, name, None) for module, name in self._owners]
-
-    def _owner(self, name: str) -> tuple[nn.Module, str]:
-        """Returns the module that holds the tensor ``name``, and the tensor's name in it.
-
-        Asking that module is much faster than calling ``named_parameters``.
-        """
-        path, _, leaf = name.rpartition(".")
-        return self._model.get_submodule(path), leaf
 
 
 def _is_like(tensor: Tensor, view: Tensor) -> bool:
-    """Returns whether both tensors have the same shape, dtype and device."""
     return (tensor.shape, tensor.dtype, tensor.device) == (view.shape, view.dtype, view.device)
 
 
@@ -237,7 +198,6 @@ def _is_running_statistic(name: str) -> bool:
 
 
 def _check_parameter(name: str, tensor: Tensor, device: torch.device) -> None:
-    """Raises TypeError unless ``tensor`` is float32 and on ``device``."""
     if tensor.device != device:
         raise TypeError(
             f"{name} is on {tensor.device}, other parameters are on {device}. Move the whole model "
@@ -247,6 +207,10 @@ def _check_parameter(name: str, tensor: Tensor, device: torch.device) -> None:
         raise TypeError(
             f"{name} is {tensor.dtype}, but only float32 can be averaged. Train in float32, with "
             "torch.autocast for speed."
+        )
+    if not tensor.isfinite().all():
+        raise ValueError(
+            f"{name} has elements that are not finite. Load a model that is not damaged."
         )
 
 

@@ -26,32 +26,19 @@ class FlatEntry(NamedTuple):
 
     @property
     def stop(self) -> int:
-        """The index in the flat vector at which the next tensor starts, after this one's padding.
-
-        Even an empty tensor takes ``ALIGNMENT`` floats.
-        """
+        """The offset of the next tensor. Even an empty tensor takes ``ALIGNMENT`` floats."""
         return self.offset + ALIGNMENT * max(1, math.ceil(self.size / ALIGNMENT))
 
     def view(self, vector: Tensor) -> Tensor:
-        """Returns this tensor's part of ``vector``, without copying."""
         return vector[self.offset : self.offset + self.size].view(self.shape)
 
 
 class FlatVector:
     """One flat float32 vector with room for all ``tensors`` of a model. It starts as zeros.
 
-    The tensors keep their order. Each is contiguous and starts at a multiple of 64 bytes. A
-    subclass copies the values into the vector, and makes the tensors of its model views of it.
-
-    Args:
-        statistics: The names of the tensors that are running statistics. They must precede the
-            others.
-
-    Attributes:
-        parameters: The vector, f32[numel]. Its padding stays 0.
-        entries: The place of every tensor, in order.
-        numel: The length of the vector, padding included.
-        trainable_from: The offset of the first tensor that is not a running statistic.
+    The tensors keep their order, in which the running ``statistics`` must come first. Each is
+    contiguous and starts at a multiple of 64 bytes, and the padding stays 0. A subclass copies the
+    values into the vector ``parameters``, and makes the tensors of its model views of it.
     """
 
     def __init__(

@@ -1,4 +1,10 @@
-"""Copies the state of PyTorch optimisers, including custom ones, to a process that joins late."""
+"""Copies the state of PyTorch optimisers, including custom ones, to a process that joins late.
+
+An optimiser has no state before its first step, so a trial step finds the layout. The sizes are
+then known before any message arrives, and a peer can't choose the names or shapes of tensors. The
+trial also reveals optimisers that keep a part of their state in the parameter groups. Those groups
+can't be copied, because they hold the learning rate, which local schedulers control.
+"""
 
 from __future__ import annotations
 
@@ -28,37 +34,23 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class StateLayout:
-    """The entries of an optimiser's state for one parameter, with an example value for each name.
+    """The entries of an optimiser's state for one parameter, each with an example value."""
 
-    Attributes:
-        tensors: The entries that have the shape of the parameter.
-        numbers: The scalar entries, such as the step counter.
-        constants: The entries that never change.
-    """
-
-    tensors: Mapping[str, Tensor]
+    tensors: Mapping[str, Tensor]  # These entries have the shape of the parameter.
     numbers: Mapping[str, Any]
     constants: Mapping[str, Any]
 
     @property
     def names(self) -> set[str]:
-        """The keys of the optimiser's state for one parameter, such as "step" and "exp_avg"."""
         return {*self.tensors, *self.numbers, *self.constants}
 
 
 class OptimizerStates:
-    """Copies the state of ``optimizers`` to and from float32 vectors, for processes that join late.
+    """Copies the state of ``optimizers`` to and from float32 vectors with the lengths ``sizes``.
 
     The state tensors of a parameter are sorted by name. The first one goes into the vector
     ``state 0``, the second into ``state 1``, and so on, at the offset that the parameter has in the
     vector of ``model``. Scalars, such as the step counter, go into the vector ``numbers``.
-
-    Attributes:
-        names: The names of all copied entries, as one string. It is equal in all processes that run
-            the same program.
-        sizes: The length of each vector, by name.
-        steps: The number of optimiser steps so far. It is 0 for new optimisers, and 1 for used ones
-            that don't count their steps.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer], model: FlatModel) -> None:
@@ -67,7 +59,7 @@ class OptimizerStates:
         self._layouts: dict[tuple[Any, ...], StateLayout | None] = {}
         self._warned = False
         layouts: list[StateLayout] = []
-        self.steps = 0
+        self.steps = 0  # It is 1 for a used optimiser that doesn't count its steps.
         for optimizer, layout, parameter, _ in self._parameters():
             state = optimizer.state.get(parameter, {})
             # Fused optimisers need their state in the memory layout of the parameters. Those are
@@ -86,7 +78,6 @@ class OptimizerStates:
             self.sizes[NUMBERS] = SLOTS * len(model.entries)
 
     def capture(self, vectors: Mapping[str, Tensor]) -> None:
-        """Copies the optimisers' state into ``vectors``, f32[sizes[name]], for another process."""
         for optimizer, layout, parameter, index in self._parameters():
             state = optimizer.state.get(parameter, {})
             if layout is None or not layout.names or NUMBERS not in vectors:
@@ -104,7 +95,6 @@ class OptimizerStates:
                     slots[slot] = float(state[name])
 
     def adopt(self, vectors: Mapping[str, Tensor]) -> None:
-        """Replaces the optimisers' state by the one that a peer has copied into ``vectors``."""
         for optimizer, layout, parameter, index in self._parameters():
             if layout is None or not layout.names or NUMBERS not in vectors:
                 continue
@@ -130,11 +120,7 @@ class OptimizerStates:
                     state[name] = type(example)(slots[slot].item())
 
     def _places(self, vectors: Mapping[str, Tensor], index: int) -> tuple[Tensor, list[Tensor]]:
-        """Returns the views of ``vectors`` that hold the optimiser state of parameter ``index``.
-
-        The first result holds a status flag and the scalars, such as the step counter. The list has
-        a view for each state tensor, such as Adam's moments.
-        """
+        """Returns the views for the slots and the state tensors of the parameter ``index``."""
         entry = self._model.entries[index]
         tensors = [
             entry.view(vector) for name, vector in vectors.items() if name.startswith("state ")
@@ -142,12 +128,7 @@ class OptimizerStates:
         return vectors[NUMBERS][SLOTS * index : SLOTS * (index + 1)], tensors
 
     def _parameters(self) -> Iterator[tuple[Optimizer, StateLayout | None, Tensor, int]]:
-        """Yields every parameter of the model that has an optimiser.
-
-        Yields:
-            The optimiser, the layout of its state (None if it can't be copied), the parameter, and
-            its index in ``FlatModel.entries``.
-        """
+        """Yields every optimised parameter, with its optimiser, layout and index in the model."""
         indices = {
             tensor: index
             for index, tensor in enumerate(self._model.tensors())
@@ -168,7 +149,6 @@ class OptimizerStates:
                     yield optimizer, self._layouts[key], parameter, indices[parameter]
 
     def _warn(self, optimizer: Optimizer) -> None:
-        """Warns, only once, that the state of ``optimizer`` can't be copied to a late process."""
         if not self._warned:
             self._warned = True
             text = (
@@ -191,11 +171,10 @@ def _unwrapped(optimizer: Optimizer) -> Optimizer:
 def _state_layout(
     optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, shape: tuple[int, ...]
 ) -> StateLayout | None:
-    """Finds out which tensors and scalars ``optimizer`` keeps as its state for ``parameter``.
+    """Finds the layout of the state by a trial step with a copy of the optimiser.
 
-    It makes a trial step with a copy of the optimiser, the options of the parameter ``group``, and
-    a small parameter of ``shape``. Returns None if the state can't be copied. That includes an
-    optimiser that holds another optimiser, because its trial step would change the model.
+    The step uses a small parameter of ``shape``. The result is None if the state can't be copied.
+    That includes an optimiser that holds another, because its trial step would change the model.
     """
     if any(isinstance(value, Optimizer) for value in vars(optimizer).values()):
         return None
@@ -242,17 +221,12 @@ def _state_layout(
 
 
 def _is_number(value: object) -> bool:
-    """Returns whether ``value`` is an int, a float or a tensor with one element, but not a bool."""
     if isinstance(value, Tensor):
         return value.numel() == 1
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
 def _fits(state: Mapping[str, Any], layout: StateLayout, parameter: Tensor) -> bool:
-    """Returns whether one parameter's optimiser ``state`` has the expected keys and shapes.
-
-    The keys must be those of ``layout``, and its tensors must have the shape of ``parameter``.
-    """
     return state.keys() == layout.names and all(
         state[name].shape == parameter.shape for name in layout.tensors
     )

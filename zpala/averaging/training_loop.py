@@ -6,12 +6,9 @@ import gc
 import logging
 import os
 import threading
-import time
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Literal
 
 import torch
@@ -19,20 +16,17 @@ from pydantic import ValidationError
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from zpala.averaging.connection import (
-    JOIN_MARGIN_S,
-    Connection,
-    LiveModel,
-    ProcessControl,
-    Progress,
-)
+from zpala.averaging.connection import JOIN_MARGIN_S, Connection
 from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
+from zpala.averaging.seed_check import SeedCheck
 from zpala.averaging.slurm_tasks import step_hosts
+from zpala.averaging.threads import ProcessControl
 from zpala.errors import ConfigError, Error
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
+from zpala.gossip.messages import Progress
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
 from zpala.network.binding import Claim, claim_rank
@@ -44,13 +38,6 @@ from zpala.system.threads import Supervisor
 
 NO_END = 2**62  # a number of steps that is never reached: the training loop decides when it ends
 FROZEN = "frozen"  # name of the state vector that holds the checksum of the frozen parameters
-
-# After this many steps, two processes check whether they compute the same model.
-COMPARED_STEPS = 3
-COMPARE_S = 10.0  # longest time for that check
-# Two models count as equal if their distance is below this fraction of the distance that they have
-# moved. It is not 0, because a GPU may round differently.
-EQUAL_TOLERANCE = 1e-3
 
 # Errors name options of ``zpala node``. These are the matching arguments of ``Gossip``.
 _ARGUMENTS = {
@@ -177,15 +164,21 @@ class Gossip:
         hosts, claim = _claim(peers, name, key, insecure, gossip_settings)
         try:
             topology = load_topology(gossip_settings.topology, len(hosts))
+            optimizer_states = OptimizerStates(optimizers, self._model)
             agreement = {
                 "model": shortened(self._model.describe()),
                 "hosts": hosts.agreed(len(hosts)),
                 "topology graph": topology.digest(),
+                "optimizer state": shortened(optimizer_states.names),
             }
-            hosts_file = user_path(peers).absolute() if is_file(Path(peers)) else None
-            cluster = Cluster(hosts, topology, gossip_settings, agreement)
-            self._connection = TrainingLoopConnection(
-                claim, cluster, self._model, optimizers, hosts_file
+            self._connection = Connection(
+                claim,
+                Cluster(hosts, topology, gossip_settings, agreement),
+                Goal(budget=NO_END),
+                History(version=optimizer_states.steps),
+                TrainingLoopModel(self._model, optimizer_states),
+                ProcessControl(Supervisor()),
+                hosts_file=user_path(peers).absolute() if is_file(Path(peers)) else None,
             )
         except BaseException:
             claim.close()
@@ -200,11 +193,14 @@ class Gossip:
             "waiting for %d processes, at most %g s", wait_for, gossip_settings.start_timeout_s
         )
         try:
-            self._connection.open(gossip_settings.start_timeout_s + JOIN_MARGIN_S)
+            self._connection.__enter__()
+            self._connection.join(gossip_settings.start_timeout_s + JOIN_MARGIN_S)
             _listeners.add(listener)
         except BaseException:
             self.close()
             raise
+        trainable = self._model.parameters[self._model.trainable_from :]
+        self._seed_check: SeedCheck | None = SeedCheck(trainable, hosts)
         self.steps = self._connection.version
         self.peers = self._connection.view.live
         self.distance = 0.0
@@ -226,17 +222,22 @@ class Gossip:
                 "Gossip.step() was called after close(). Create a new Gossip object."
             )
         with self._stepping:
+            connection = self._connection
+            check = self._seed_check
             self._model.follow()
             self._updates += 1
-            self._connection.updated()
-            self._connection.boundary(Progress(updates=self._updates, env_steps=self._updates))
-            self.steps = self._connection.version
-            self.peers = self._connection.view.live
+            connection.updated()
+            progress = Progress(updates=self._updates, env_steps=self._updates)
+            hold_back = check is not None and check.count_step(connection.version)
+            connection.boundary(progress, hold_back=hold_back)
+            if check is not None and check.conclude(connection.applied):
+                self._seed_check = None
+            self.steps = connection.version
+            self.peers = connection.view.live
             # Two processes may average twice between two steps. The second distance is then 0, so
             # the largest one is reported.
-            self.distance = max(
-                (delta.distance for delta in self._connection.applied), default=self.distance
-            )
+            distances = [delta.distance for delta in connection.applied]
+            self.distance = max(distances, default=self.distance)
 
     def close(self) -> None:
         """Disconnects from the peers, and frees the port and the memory.
@@ -246,6 +247,7 @@ class Gossip:
         if self._leave.alive:
             self._leave()
             del self._connection
+            self._seed_check = None
             gc.collect()  # frees its copies of the model, which are in reference cycles
 
     def __enter__(self) -> Gossip:
@@ -253,12 +255,7 @@ class Gossip:
             raise RuntimeError("this Gossip object is closed. Create a new one.")
         return self
 
-    def __exit__(
-        self,
-        error_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
 
@@ -306,7 +303,6 @@ def rank(
 
 
 def _peers_key(peers: str | Path) -> str:
-    """Returns a dictionary key for ``peers``: a hosts file's absolute path, or else the string."""
     return str(user_path(peers).absolute()) if is_file(Path(peers)) else str(peers)
 
 
@@ -317,11 +313,7 @@ def _claim(
     insecure: bool,
     settings: GossipSettings,
 ) -> tuple[HostList, Claim]:
-    """Reads ``peers``, and reserves this process's rank among them by listening on its port.
-
-    Returns all hosts and that reservation. It reuses one that ``rank`` has made. The arguments
-    are those of ``Gossip``.
-    """
+    """Reads ``peers``, and claims this process's rank by listening, unless ``rank`` has done so."""
     path = user_path(peers)
     peers_key = _peers_key(peers)
     try:
@@ -360,163 +352,57 @@ def _claim(
 
 
 def _leave(connection: Connection, claim: Claim, listener: int, owner_pid: int) -> None:
-    """Disconnects from the peers, and closes this process's listening port (``claim``).
-
-    ``listener`` is the port's file descriptor. It does nothing in a forked child of the process
-    ``owner_pid``.
-    """
+    """Disconnects from the peers, and closes the port, whose file descriptor is ``listener``."""
     if os.getpid() != owner_pid:  # A forked child has the objects, but not their threads.
         return
     _listeners.discard(listener)
-    connection.__exit__(None, None, None)
+    connection.__exit__()
     claim.close()
 
 
-class TrainingLoopConnection(Connection):
-    """Averages the model of a user's own training loop with peers, for ``zpala.Gossip``.
+class TrainingLoopModel:
+    """The ``Model`` of a user's training loop. Buffers and optimisers have their own memory."""
 
-    It copies the state of ``optimizers`` only when a new process needs it. It warns if the first
-    steps equal those of a peer, as they do with equal seeds and data.
-    """
-
-    def __init__(
-        self,
-        claim: Claim,
-        cluster: Cluster,
-        model: FlatModel,
-        optimizers: Sequence[Optimizer],
-        hosts_file: Path | None,
-    ) -> None:
-        self._model = model
-        self._optimizers = OptimizerStates(optimizers, model)
-        self._variances = [
-            view
-            for name, view in model.views(model.parameters).items()
-            if name.endswith("running_var")
-        ]
-        self._hosts = cluster.hosts
-        # The trainable parameters at the start. It becomes None when the comparison has ended.
-        self._initial: Tensor | None = None
-        self._steps_since_first_change = 0
-        self._compared_version = 0  # the version of the model that is offered for the comparison
-        self._compared_at = 0.0
-        self._distance_moved = 0.0  # relative distance from the initial parameters to that version
-        sizes = dict(self._optimizers.sizes)
-        if model.frozen:
-            sizes[FROZEN] = len(model.frozen_checksum())
-        # These vectors only tell their sizes: ``capture`` and ``adopt`` don't use them.
-        vectors = {name: torch.empty(size, device="meta") for name, size in sizes.items()}
-        agreement = {**cluster.agreement, "optimizer state": shortened(self._optimizers.names)}
-        super().__init__(
-            claim,
-            replace(cluster, agreement=agreement),
-            Goal(budget=NO_END),
-            History(version=self._optimizers.steps),
-            LiveModel(
-                Schema(model.entries, model.numel, model.trainable_from),
-                {"parameters": model.parameters, **vectors},
-            ),
-            ProcessControl(Supervisor()),
-            hosts_file=hosts_file,
-        )
-
-    def add(self, delta: Tensor) -> None:
-        """Adds ``delta``, the change from averaging with a peer, to the parameters and buffers.
-
-        Batch norm's running variances fall by at most half, because ``delta`` was computed from
-        older variances, which may have been much larger.
-        """
-        self._model.read_buffers()
-        limits = [0.5 * variance for variance in self._variances]
-        super().add(delta)
-        for variance, limit in zip(self._variances, limits, strict=True):
-            torch.maximum(variance, limit, out=variance)
-        self._model.write_buffers()
+    def __init__(self, flat: FlatModel, optimizers: OptimizerStates) -> None:
+        self.schema = Schema(flat.entries, flat.numel, flat.trainable_from)
+        self.device = flat.parameters.device
+        self.state_sizes = {"parameters": flat.numel, **optimizers.sizes}
+        if flat.frozen:
+            self.state_sizes[FROZEN] = len(flat.frozen_checksum())
+        self._flat = flat
+        self._optimizers = optimizers
+        views = flat.views(flat.parameters)
+        self._variances = [view for name, view in views.items() if name.endswith("running_var")]
 
     def copy_parameters(self, out: Tensor) -> None:
-        """Copies the model's parameters and buffers into ``out``, f32[numel], for the peers."""
-        self._model.read_buffers()
-        super().copy_parameters(out)
+        self._flat.read_buffers()
+        out.copy_(self._flat.parameters)
+
+    def add(self, delta: Tensor) -> None:
+        self._flat.read_buffers()
+        # Batch norm's running variances may fall by at most half, because ``delta`` was computed
+        # from older variances, which may have been much larger.
+        limits = [0.5 * variance for variance in self._variances]
+        self._flat.parameters.add_(delta)
+        for variance, limit in zip(self._variances, limits, strict=True):
+            torch.maximum(variance, limit, out=variance)
+        self._flat.write_buffers()
 
     def capture(self, state: Mapping[str, Tensor]) -> None:
-        """Copies model, optimiser state and the frozen parameters' checksum into ``state``."""
         for vector in state.values():
             vector.zero_()
         self.copy_parameters(state["parameters"])
         self._optimizers.capture(state)
         if FROZEN in state:
-            state[FROZEN].copy_(self._model.frozen_checksum())
+            state[FROZEN].copy_(self._flat.frozen_checksum())
 
     def adopt(self, state: Mapping[str, Tensor]) -> None:
-        """Loads a peer's model and optimiser ``state``, and warns if frozen parameters differ."""
-        self._model.parameters.copy_(state["parameters"])
-        self._model.write_buffers()
+        self._flat.parameters.copy_(state["parameters"])
+        self._flat.write_buffers()
         self._optimizers.adopt(state)
-        if FROZEN in state and not torch.equal(state[FROZEN], self._model.frozen_checksum()):
+        if FROZEN in state and not torch.equal(state[FROZEN], self._flat.frozen_checksum()):
             _log.warning(
                 "the frozen parameters differ from those of the other processes. They aren't "
                 "copied: load the same ones everywhere. To copy and average them, too, as for a "
                 "target network, call requires_grad_(True) before Gossip(model)."
             )
-
-    def open(self, limit_s: float) -> None:
-        """Connects to the peers, and waits until all start from the same parameters.
-
-        Raises NetworkError if that takes longer than ``limit_s`` seconds.
-        """
-        self.__enter__()
-        self.join(limit_s)
-        self._initial = self._trainable().clone()
-
-    def _trainable(self) -> Tensor:
-        """Returns the view of the flat vector with the trainable parameters, without buffers."""
-        return self._parameters[self._model.trainable_from :]
-
-    def _publish(self, progress: Progress, *, urgent: bool) -> None:
-        """Offers a copy of the parameters, and ``progress``, to the peers for averaging.
-
-        In the first steps it may offer nothing, while it checks whether a peer has the same seed.
-        ``urgent`` means that this process waits for a peer, and ends that check.
-        """
-        if self._initial is not None and self._advance_comparison(self._initial, urgent):
-            return
-        super()._publish(progress, urgent=urgent)
-
-    def _advance_comparison(self, initial: Tensor, urgent: bool) -> bool:
-        """Continues the check whether a peer has the same seed and data, and warns if it has.
-
-        Both processes offer the model of their third step until they have averaged. If those models
-        are equal, so are seeds and data. The first step can't tell: with Adam, its length is the
-        same for all gradients.
-
-        Args:
-            initial: The trainable parameters at the start.
-            urgent: Whether this process waits for a peer, which ends the check.
-
-        Returns:
-            Whether the current parameters must be held back from the peers.
-        """
-        if self.applied:
-            delta = self.applied[0]  # After the first averaging, the models are always equal.
-            is_close = delta.distance < EQUAL_TOLERANCE * self._distance_moved
-            if delta.peer_version == self._compared_version and is_close:
-                _log.warning(
-                    "%s computes exactly the same as this process, so averaging has no effect. "
-                    "Give each process its own seed and data: see zpala.rank().",
-                    self._hosts[delta.rank].name,
-                )
-        is_offered = self._compared_version != 0
-        timed_out = is_offered and time.monotonic() > self._compared_at + COMPARE_S
-        if urgent or self.applied or timed_out:
-            self._initial = None
-            return False
-        if is_offered:
-            return True
-        current = self._trainable()
-        if self._steps_since_first_change > 0 or not torch.equal(current, initial):
-            self._steps_since_first_change += 1
-        if self._steps_since_first_change == COMPARED_STEPS:
-            self._compared_version = self.version
-            self._compared_at = time.monotonic()
-            self._distance_moved = float((current - initial).norm() / current.norm())
-        return 0 < self._steps_since_first_change < COMPARED_STEPS

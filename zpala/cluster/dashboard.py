@@ -268,24 +268,24 @@ class WatchedRun:
         conditions = {
             host.name: sighting.status.condition for host, sighting, _ in reports if sighting.status
         }
-        episodes = sum(condition.return_count for condition in conditions.values())
+        means = [condition.progress.episodes for condition in conditions.values()]
+        episodes = sum(other.return_count for other in means)
         for name, condition in conditions.items():
             rows = self._rows.setdefault(name, [])
-            if condition.env_steps > (rows[-1]["env_steps"] if rows else 0):
+            if condition.progress.env_steps > (rows[-1]["env_steps"] if rows else 0):
                 row: dict[str, Any] = {
                     "time_s": time.monotonic() - self._started,
-                    "env_steps": condition.env_steps,
+                    "env_steps": condition.progress.env_steps,
                 }
                 row["phase"] = condition.phase if rows else ""  # the first row has no speed
-                if condition.return_count:
-                    row["charts/episodic_return"] = condition.return_mean
+                if condition.progress.episodes.return_count:
+                    row["charts/episodic_return"] = condition.progress.episodes.return_mean
                     row["charts/cluster_return"] = (
-                        sum(other.return_mean * other.return_count for other in conditions.values())
-                        / episodes
+                        sum(other.return_mean * other.return_count for other in means) / episodes
                     )
-                    row["charts/crashed_share"] = condition.crashed_share
+                    row["charts/crashed_share"] = condition.progress.episodes.crashed_share
                     row["charts/cluster_crashed_share"] = (
-                        sum(other.crashes for other in conditions.values()) / episodes
+                        sum(other.crashes for other in means) / episodes
                     )
                 rows.append(row)
             if len(rows) > ROWS_MAX:
@@ -319,10 +319,10 @@ def _node(report: NodeReport, node_curve: Curve | None) -> dict[str, Any]:
         "peers": "",
     }
     if (status := report.sighting.status) is not None:
-        row["env_steps"] = max(row["env_steps"], status.condition.env_steps)
-        if status.condition.return_count:
-            row["return"] = status.condition.return_mean
-            row["crashed_share"] = status.condition.crashed_share
+        row["env_steps"] = max(row["env_steps"], status.condition.progress.env_steps)
+        if status.condition.progress.episodes.return_count:
+            row["return"] = status.condition.progress.episodes.return_mean
+            row["crashed_share"] = status.condition.progress.episodes.crashed_share
         if peers := remaining_peers(status):
             row["peers"] = f"{sum(map(_has_averaged_with, peers))}/{len(peers)}"
     return row

@@ -213,7 +213,8 @@ def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str]) -> str:
             "repeat its command"
         )
     peers = remaining_peers(status)
-    is_warm = status.condition.phase == Phase.RUNNING and status.condition.updates >= WARM_UPDATES
+    condition = status.condition
+    is_warm = condition.phase == Phase.RUNNING and condition.progress.updates >= WARM_UPDATES
     if not is_warm or not peers or any(peer.averaged for peer in peers):
         return ""
     if any(peer.liveness == Liveness.ALIVE for peer in peers):
@@ -246,9 +247,10 @@ def _cells(report: NodeReport, names: Mapping[int, str]) -> dict[str, str]:
         return cells
     condition = sighting.status.condition
     peers = remaining_peers(sighting.status)
-    mean_return = condition.return_mean if condition.return_count else None
-    cells["env_steps since start"] = f"{condition.env_steps:,}"
-    cells["return"] = format_return(mean_return, condition.crashed_share)
+    episodes = condition.progress.episodes
+    mean_return = episodes.return_mean if episodes.return_count else None
+    cells["env_steps since start"] = f"{condition.progress.env_steps:,}"
+    cells["return"] = format_return(mean_return, episodes.crashed_share)
     cells["averaged with"] = f"{sum(peer.averaged for peer in peers)}/{len(peers)} peers"
     if report.host.address:  # Otherwise the status comes from a file.
         unheard = [peer.rank for peer in peers if peer.liveness != Liveness.ALIVE]
@@ -280,13 +282,14 @@ def _json_fields(report: NodeReport) -> Mapping[str, object]:
     facts |= {name: text for name, text in known.items() if text}
     if (status := report.sighting.status) is not None:
         condition = status.condition
+        episodes = condition.progress.episodes
         facts |= {
             "run": status.run_id.hex(),
             "phase": condition.phase,
-            "env_steps": condition.env_steps,
-            "updates": condition.updates,
-            "return": condition.return_mean if condition.return_count else None,
-            "crashed_share": condition.crashed_share,
+            "env_steps": condition.progress.env_steps,
+            "updates": condition.progress.updates,
+            "return": episodes.return_mean if episodes.return_count else None,
+            "crashed_share": episodes.crashed_share,
             "peers": [
                 {"rank": peer.rank, "liveness": peer.liveness, "averaged": peer.averaged}
                 for peer in status.peers

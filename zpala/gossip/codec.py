@@ -21,7 +21,7 @@ from zpala.gossip import messages as m
 from zpala.gossip.messages import TEXT_MAX_BYTES
 
 MAGIC = b"ZPA1"
-VERSION = 10  # Increase it with every change that an older node would not understand.
+VERSION = 11  # Increase it with every change that an older node would not understand.
 HEADER_BYTES = len(MAGIC) + 2
 # The largest "up" frame, in bytes. The ROUTER's maxmsgsize is 33 bytes more, which CURVE adds.
 UP_MAX = 16_384
@@ -39,9 +39,7 @@ _ADAPTERS: dict[type, TypeAdapter[Any]] = {cls: TypeAdapter(cls) for cls in _PRE
 class ProtocolError(Exception):
     """Received bytes are not a valid message of the gossip protocol.
 
-    Attributes:
-        code: The check that failed: "limit", "magic", "version", "type", "msgpack" or "field".
-        detail: A sentence that names the offending value.
+    ``code`` names the check that failed: "limit", "magic", "version", "type", "msgpack" or "field".
     """
 
     def __init__(self, code: str, detail: str) -> None:
@@ -51,15 +49,11 @@ class ProtocolError(Exception):
 
 
 def encode(message: m.Message) -> bytes:
-    """Serialises a message to at most 16 KiB. Any tensor is sent in a separate frame.
-
-    Raises:
-        ValueError: A field is out of bounds, or the frame is too long.
-    """
+    """Serialises a message; raises ValueError if a field or the frame exceeds its limit."""
     cls = type(message)
     adapter = _ADAPTERS[cls]
-    checked = adapter.validate_python(adapter.dump_python(message, by_alias=True, warnings=False))
-    frame: bytes = _PREFIXES[cls] + msgpack.packb(adapter.dump_python(checked, by_alias=True))
+    checked = adapter.validate_python(adapter.dump_python(message, warnings=False))
+    frame: bytes = _PREFIXES[cls] + msgpack.packb(adapter.dump_python(checked))
     limit = UP_MAX if cls in _UP_TYPES.values() else DOWN_HEADER_MAX
     if len(frame) > limit:
         raise ValueError(f"{cls.__name__} takes {len(frame)} bytes, {limit} are allowed")
@@ -67,28 +61,15 @@ def encode(message: m.Message) -> bytes:
 
 
 def decode_up(frame: bytes | memoryview) -> m.UpMessage:
-    """Parses and validates the bytes of a request or heartbeat that this node has received.
-
-    Raises:
-        ProtocolError: The frame is not a valid request or heartbeat.
-    """
     return cast(m.UpMessage, _decode(frame, UP_MAX, _UP_TYPES))
 
 
 def decode_down(frame: bytes | memoryview) -> m.DownMessage:
-    """Parses and validates the bytes of a peer's reply, without the tensor that may follow.
-
-    Raises:
-        ProtocolError: The frame is not a valid reply.
-    """
     return cast(m.DownMessage, _decode(frame, DOWN_HEADER_MAX, _DOWN_TYPES))
 
 
 def _decode(frame: bytes | memoryview, limit: int, types: dict[int, type]) -> Any:
-    """Parses and validates a header frame; raises ProtocolError if it is invalid.
-
-    ``limit`` is the largest size in bytes. ``types`` maps the allowed type numbers to classes.
-    """
+    """Parses and validates a header frame of at most ``limit`` bytes, with one of ``types``."""
     if not HEADER_BYTES < len(frame) <= limit:
         raise ProtocolError(
             "limit", f"a header of {len(frame)} bytes; it has {HEADER_BYTES + 1} to {limit}"

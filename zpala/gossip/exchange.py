@@ -20,13 +20,14 @@ unconfirmed. The average of n models then moves by w (A - B) / n; ``tests/sim`` 
 from __future__ import annotations
 
 import math
+import statistics
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
 from zpala.gossip.events import DeltaQueued, Payload
-from zpala.gossip.membership import Member, NodeState
+from zpala.gossip.membership import ENDED, Member, NodeState, Phase
 from zpala.gossip.messages import Data, Done, ExchangeId, Offer
 from zpala.gossip.schema import Schema
 from zpala.gossip.snapshots import BufferPool, Shadow, Snapshot, Snapshots
@@ -39,72 +40,42 @@ CONNECTION = "connection"
 
 
 class State(Enum):
-    """The step that a node has reached in averaging with a peer. A has asked, and B answers."""
-
     OFFERED = auto()  # A waits for B's copy.
     ANSWERED = auto()  # B has sent its copy and waits for A's.
     SENT = auto()  # A has sent its copy, too, and waits for DONE.
-    ENDED = auto()
 
 
 @dataclass(slots=True, eq=False)
 class Exchange:
-    """This node's side of one exchange, in which two nodes average their parameters.
-
-    Attributes:
-        xid: The id of the exchange.
-        peer: The other node.
-        state: The step that this side has reached.
-        delta: The index of the buffer for the change to this node's parameters (the delta).
-        final: Whether both nodes had finished training when the exchange began.
-        started_at: The time at which the exchange began, in monotonic seconds.
-        deadline: The time at which this side gives up.
-        link: The connection from the peer at the time when the exchange began.
-        version: The number of updates in this node's parameters at that time.
-        peer_version: The number of updates in the peer's parameters; -1 until it is known.
-        snapshot: The read-only copy of this node's parameters that is averaged.
-        distance: The relative distance between the two copies.
-        added: Whether this side has queued its delta for the learner.
-        reason: The reason why the exchange ended without a delta.
-        refused_by_peer: Whether the peer ended the exchange with that reason.
-        unconfirmed: Whether this side gave up although the peer may have added its delta.
-    """
+    """This node's side of one exchange."""
 
     xid: ExchangeId
     peer: Member
     state: State
-    delta: int
-    final: bool
+    delta: int  # the buffer for the delta
+    final: bool  # whether both nodes had finished training when the exchange began
     started_at: float
     deadline: float
-    link: bytes | None
-    version: int
+    link: bytes | None  # the peer's connection when the exchange began
+    version: int  # this node's version at that time
     peer_version: int = -1
     snapshot: Snapshot | None = None
-    distance: float = math.inf
-    added: bool = False
-    reason: str = ""
+    distance: float = math.inf  # the relative distance between the two snapshots
+    added: bool = False  # whether this side has queued its delta for the learner
+    reason: str = ""  # why the exchange ended without a delta
     refused_by_peer: bool = False
-    unconfirmed: bool = False
+    unconfirmed: bool = False  # whether this side gave up although the peer may have added
 
 
 class Exchanges:
-    """Averages this node's parameters with those of peers, in one exchange at a time.
-
-    Attributes:
-        current: The exchange in progress, if there is one.
-        ended: A function that is called with every exchange that ends, and with the time, after the
-            buffers of the exchange have been released. ``Partners`` sets it.
-        last_distance: The relative distance between the two nodes' parameters in the last
-            successful exchange.
-        median_s: The median duration of recent successful exchanges.
-    """
+    """Averages this node's parameters with those of peers, in one exchange at a time."""
 
     def __init__(self, node: NodeState, schema: Schema, pool: BufferPool, shadow: Shadow) -> None:
         self.current: Exchange | None = None
+        # ``Partners`` sets this function. It gets every exchange that has released its buffers.
         self.ended: Callable[[Exchange, float], None] = lambda exchange, now: None
         self.last_distance = 0.0
-        self.median_s = FIRST_DURATION_S
+        self.median_s = FIRST_DURATION_S  # the median duration of recent successful exchanges
         self._node = node
         self._counters = node.counters
         self._nbytes = schema.nbytes
@@ -117,16 +88,12 @@ class Exchanges:
 
     @property
     def can_start(self) -> bool:
-        """Whether this node can begin to average: it is idle, and has parameters and buffers."""
-        return self.current is None and self._unready_reason is None
+        return self._unready_reason() is None
 
-    @property
     def _unready_reason(self) -> str | None:
-        """The reason why this node can't average with any peer now, or None if it can.
-
-        It is "not_running" without parameters from the learner, "deltas" if the learner has too
-        many results left to apply, and "buffers" if too few buffers are free.
-        """
+        """Returns why this node can't begin an exchange with any peer now, or None if it can."""
+        if self.current is not None:
+            return "busy"
         if not self._shadow.ready:
             return "not_running"
         if self._shadow.full:
@@ -137,42 +104,54 @@ class Exchanges:
         return None if self._pool.free >= needed else "buffers"
 
     def deadline(self) -> float:
-        """Returns the monotonic time at which the averaging in progress times out, or inf."""
         return math.inf if self.current is None else self.current.deadline
 
-    # ---- the side that starts (A) ----------------------------------------------------------------
+    # ---- the beginning ---------------------------------------------------------------------------
 
-    def offer(self, member: Member, final: bool, now: float) -> None:
-        """Asks ``member`` to average parameters. The caller must have checked ``can_start``.
-
-        ``final`` says that both nodes have finished training, so the exchange is part of the final
-        averaging.
-        """
+    def offer(self, member: Member, now: float) -> None:
+        """Starts an exchange with ``member``. The caller must have checked ``can_start``."""
         self._number += 1
         self._counters["offers"] += 1
         xid = ExchangeId(self._node.rank, self._node.incarnation, self._number)
-        exchange = self._begin(xid, member, State.OFFERED, final, now)
-        self._node.send(
-            member, Offer(session=member.session_out, xid=exchange.xid, version=exchange.version)
-        )
+        exchange = self._begin(xid, member, State.OFFERED, now)
+        offer = Offer(session=member.session_out, xid=xid, version=exchange.version)
+        self._node.send(member, offer)
 
-    def _begin(
-        self, xid: ExchangeId, member: Member, state: State, final: bool, now: float
-    ) -> Exchange:
-        """Creates the record of a new averaging with ``member``, and reserves a result buffer.
+    def on_offer(self, member: Member, message: Offer, now: float) -> None:
+        """Answers with this node's snapshot, or declines."""
+        if (message.xid.rank, message.xid.incarnation) != (member.rank, member.incarnation):
+            self._counters["foreign_offers"] += 1
+            return
+        # A duplicate of the offer must not end the exchange.
+        if self._find(member, message.xid) is not None:
+            return
+        if (refusal := self._refusal(member, now)) is not None:
+            self._counters["busy_sent"] += 1
+            self._send_done(member, message.xid, refusal)
+            return
+        exchange = self._begin(message.xid, member, State.ANSWERED, now)
+        exchange.peer_version = message.version
+        snapshot = self._freeze(exchange, now)
+        if snapshot is not None:
+            self._send_data(exchange, snapshot)
 
-        The record becomes ``current``; nothing is sent. ``state`` is its first step, and ``final``
-        says that both nodes have finished training.
-        """
-        delta = self._pool.take()
-        if delta is None:
-            raise ValueError("no buffers: can_start was not asked")
+    def _refusal(self, member: Member, now: float) -> str | None:
+        """Returns the reason to decline the peer's offer, or None if there is none."""
+        node = self._node
+        if node.phase is Phase.LEAVING or node.stopping:
+            return "leaving"
+        averages = node.active and node.settings.enabled and member.run_id == node.run_id
+        if not averages or not member.session_out or now < member.quarantined_until:
+            return "not_running"
+        return self._unready_reason()
+
+    def _begin(self, xid: ExchangeId, member: Member, state: State, now: float) -> Exchange:
         self.current = Exchange(
             xid=xid,
             peer=member,
             state=state,
-            delta=delta,
-            final=final,
+            delta=self._pool.take(),
+            final=self._node.phase in ENDED and member.condition.phase in ENDED,
             started_at=now,
             deadline=now + self._timeout_s,
             link=member.link,
@@ -180,48 +159,11 @@ class Exchanges:
         )
         return self.current
 
-    # ---- the side that answers (B) ---------------------------------------------------------------
-
-    def on_offer(
-        self, member: Member, message: Offer, refusal: str | None, final: bool, now: float
-    ) -> None:
-        """Handles a peer's request to average: sends it this node's parameters, or declines.
-
-        Args:
-            member: The peer that has sent the offer.
-            message: The offer.
-            refusal: The caller's reason to decline the offer, if it has one.
-            final: Whether both nodes have finished training.
-            now: The time in monotonic seconds.
-        """
-        # A duplicate of the offer must not end the exchange.
-        if self._find(member, message.xid) is not None:
-            return
-        if not refusal:
-            if not member.session_out:
-                refusal = "not_running"
-            elif self.current is not None:
-                refusal = "busy"
-            else:
-                refusal = self._unready_reason
-        if refusal is not None:
-            self._counters["busy_sent"] += 1
-            self._send_done(member, message.xid, refusal)
-            return
-        exchange = self._begin(message.xid, member, State.ANSWERED, final, now)
-        exchange.peer_version = message.version
-        snapshot = self._freeze(exchange, now)
-        if snapshot is not None:
-            self._send_data(exchange, snapshot)
-
     def _freeze(self, exchange: Exchange, now: float) -> Snapshot | None:
-        """Returns a read-only copy of this node's parameters, and stores it in ``exchange``.
-
-        If the copy is not finite, or no buffer is free, this aborts the averaging and returns None.
-        """
+        """Freezes and returns this node's snapshot, or aborts the exchange and returns None."""
         needed = 2 if self._shadow.moves else 1
         if self._pool.free < needed or not self._shadow.ready:
-            self._refuse(exchange, "buffers", now)
+            self._abort(exchange, "buffers", now)
             return None
         snapshot = exchange.snapshot = self._snapshots.freeze()
         if snapshot.finite:
@@ -231,59 +173,49 @@ class Exchanges:
             self._node.out.log(
                 "warning", "this node's parameters are not finite, so it doesn't average"
             )
-        self._refuse(exchange, "not_running", now)
+        self._abort(exchange, "not_running", now)
         return None
 
-    # ---- both sides ------------------------------------------------------------------------------
+    # ---- the peer's answers ----------------------------------------------------------------------
 
     def on_data(
         self, member: Member, message: Data, payload: memoryview | None, now: float
     ) -> None:
-        """Checks the peer's parameters in ``payload``, and computes the change to their average.
-
-        The node that asked to average then sends its own parameters. The other node confirms with
-        DONE, and passes the change to its learner. Invalid or late parameters abort the averaging.
-        ``payload`` is not used after the call.
-        """
+        """Checks the peer's snapshot, and computes the delta. Then A sends DATA, and B adds."""
         exchange = self._find(member, message.xid)
         if exchange is None or exchange.state is State.SENT:
             self._counters["late"] += 1
             self._send_done(member, message.xid, "late")
             return
         if now >= exchange.deadline:  # The peer may have given up already.
-            self._expire(exchange, now)
+            self.on_timer(now)
             return
-        self._counters["bytes_received"] += self._nbytes
         snapshot = exchange.snapshot or self._freeze(exchange, now)
         if snapshot is None:
             return
         exchange.peer_version = message.version
         # Both nodes make the same updates, so one that is behind would only pull the other back.
         if self._node.shares_batch and snapshot.version != message.version and not exchange.final:
-            self._refuse(exchange, "version", now)
+            self._abort(exchange, "version", now)
             return
         exchange.distance, problem = self._snapshots.compare(
             snapshot, payload, message.checksum, exchange.delta
         )
         if problem is not None:
             self._counters[f"rejected_{problem}"] += 1
-            self._refuse(exchange, problem, now)
+            self._abort(exchange, problem, now)
         elif exchange.state is State.OFFERED:
             exchange.state = State.SENT
             exchange.deadline = now + 2 * self._timeout_s
             self._send_data(exchange, snapshot)
         elif member.link != exchange.link:
             # The connection on which A would get the confirmation has been replaced.
-            self._refuse(exchange, CONNECTION, now)
+            self._abort(exchange, CONNECTION, now)
         else:
             self._send_done(member, exchange.xid, "")
             self._add(exchange, now)
 
     def on_done(self, member: Member, message: Done, now: float) -> None:
-        """Handles the peer's message that averaging has succeeded, has failed, or is declined.
-
-        On success, the learner gets the change to its parameters.
-        """
         exchange = self._find(member, message.xid)
         if exchange is None:
             return
@@ -294,7 +226,6 @@ class Exchanges:
             self._add(exchange, now)
 
     def _find(self, member: Member, xid: ExchangeId) -> Exchange | None:
-        """Returns the averaging in progress if it has this peer and this id, otherwise None."""
         current = self.current
         if current is not None and current.xid == xid and current.peer is member:
             return current
@@ -303,73 +234,46 @@ class Exchanges:
     # ---- time and loss ---------------------------------------------------------------------------
 
     def on_timer(self, now: float) -> None:
-        """Aborts the averaging in progress if it has timed out."""
         if self.current is not None and now >= self.current.deadline:
-            self._expire(self.current, now)
-
-    def _expire(self, exchange: Exchange, now: float) -> None:
-        """Aborts an averaging that has timed out, counts the timeout, and tells the peer."""
-        self._counters["timeouts"] += 1
-        self._give_up(exchange, TIMEOUT, now)
+            self._counters["timeouts"] += 1
+            self._abort(self.current, TIMEOUT, now)
 
     def on_pause_ended(self, now: float) -> None:
-        """Extends the wait for the peer's confirmation of averaging, after this process paused.
-
-        The confirmation may have arrived during the pause, and still be unread.
-        """
+        """Extends the wait for DONE, which may have arrived during this process's pause."""
         if self.current is not None and self.current.state is State.SENT:
             self.current.deadline = max(self.current.deadline, now + self._timeout_s)
 
     def on_peer_silent(self, member: Member, now: float) -> None:
-        """Aborts the averaging with a silent peer, so that this node can average with others.
-
-        If only the peer's confirmation is missing, this node keeps waiting, because the peer may
-        already have changed its parameters.
-        """
-        if (
-            self.current is not None
-            and self.current.peer is member
-            and self.current.state is not State.SENT
-        ):
-            self._refuse(self.current, TIMEOUT, now)
+        """Aborts an exchange with a silent peer, unless that peer may already have added."""
+        current = self.current
+        if current is not None and current.peer is member and current.state is not State.SENT:
+            self._abort(current, TIMEOUT, now)
 
     def on_disconnected(self, member: Member, now: float) -> None:
-        """Aborts any averaging with ``member``, whose connection or process has ended."""
         if self.current is not None and self.current.peer is member:
-            self._give_up(self.current, CONNECTION, now)
+            self._abort(self.current, CONNECTION, now)
 
     def leave(self, now: float) -> None:
-        """Aborts any averaging in progress, because this node leaves the run."""
         if self.current is not None:
-            self._give_up(self.current, "leaving", now)
-
-    def _give_up(self, exchange: Exchange, reason: str, now: float) -> None:
-        """Aborts the averaging, and tells the peer the ``reason``.
-
-        It is counted as unconfirmed if the peer may already have changed its parameters.
-        """
-        exchange.unconfirmed = exchange.state is State.SENT
-        if exchange.unconfirmed:
-            self._counters["unconfirmed"] += 1
-        self._refuse(exchange, reason, now)
+            self._abort(self.current, "leaving", now)
 
     # ---- endings ---------------------------------------------------------------------------------
 
-    def _refuse(self, exchange: Exchange, reason: str, now: float) -> None:
-        """Ends the averaging without changing the parameters, and tells the peer the reason."""
+    def _abort(self, exchange: Exchange, reason: str, now: float) -> None:
+        """Ends the exchange without a delta, and tells the peer the reason."""
+        if exchange.state is State.SENT:
+            exchange.unconfirmed = True
+            self._counters["unconfirmed"] += 1
         self._send_done(exchange.peer, exchange.xid, reason)
         self._end(exchange, reason, now)
 
     def _add(self, exchange: Exchange, now: float) -> None:
-        """Completes a successful averaging: passes the change of the parameters to the learner.
-
-        It also records the duration, and the distance between the two models.
-        """
+        """Ends the exchange by queueing its delta for the learner."""
         exchange.added = True
         self._counters["applied"] += 1
         self.last_distance = exchange.distance
         self._durations.append(now - exchange.started_at)
-        self.median_s = sorted(self._durations)[len(self._durations) // 2]
+        self.median_s = statistics.median_high(self._durations)
         self._node.out.learner(
             DeltaQueued(
                 sequence=self._shadow.queue(exchange.delta),
@@ -382,11 +286,6 @@ class Exchanges:
         self._end(exchange, "", now)
 
     def _end(self, exchange: Exchange, reason: str, now: float) -> None:
-        """Closes the record of an averaging, releases its buffers, and calls ``ended``.
-
-        ``reason`` says why it failed, and is empty on success.
-        """
-        exchange.state = State.ENDED
         exchange.reason = reason
         self.current = None
         if not exchange.added:
@@ -398,11 +297,10 @@ class Exchanges:
     # ---- sending ---------------------------------------------------------------------------------
 
     def _send_done(self, member: Member, xid: ExchangeId, reason: str) -> None:
-        """Tells the peer that averaging ``xid`` is over. An empty ``reason`` means success."""
         self._node.answer(member, Done(session=member.session_in, xid=xid, reason=reason))
 
     def _send_data(self, exchange: Exchange, snapshot: Snapshot) -> None:
-        """Sends the peer this node's parameters to average, and keeps their buffer until sent."""
+        """Sends the snapshot, whose buffer stays in use until ``Protocol.on_sent``."""
         data = Data(
             session=exchange.peer.session_in,
             xid=exchange.xid,

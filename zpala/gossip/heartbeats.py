@@ -64,51 +64,31 @@ _TENTHS_PER_S = 10  # Ages in messages count tenths of a second.
 
 @dataclass(slots=True)
 class Process:
-    """The latest progress and sign of life that this node knows of one process of the run.
-
-    Attributes:
-        env_steps: The largest number of environment steps that was reported for the process.
-        counted: Whether any number of env_steps was reported for it.
-        phase: Its phase at its last sign of life.
-        version: The number of updates in its model while it waits for the start; otherwise 0.
-        episodes: The means over its last episodes.
-        heard_at: The time of its last sign of life, in monotonic seconds of this node's clock.
-    """
+    """The latest progress and sign of life that this node knows of one process of the run."""
 
     env_steps: int = 0
-    counted: bool = False
+    counted: bool = False  # whether any number of env_steps was reported
     phase: str = Phase.WAITING
     version: int = 0
     episodes: EpisodeMeans = NO_EPISODES
-    heard_at: float = -math.inf
+    heard_at: float = -math.inf  # The time is by this node's clock.
 
 
 class KnownProcesses:
     """Tracks the environment steps, episodes and liveness of every process of the run.
 
-    Processes are listed by (rank, incarnation); the incarnation grows with every restart of a node.
     Ended processes stay in the table, because their steps count towards the budget.
-
-    Args:
-        node: The state of this node.
-        budget: The number of env_steps that the whole cluster may make, >= 1.
-        resumed: The run of the checkpoint that this node resumes from.
-
-    Attributes:
-        decision: The newest environment arguments that a callback has set in this run.
-        total: The known environment steps of the cluster. They never exceed the true number.
-        has_predecessor: Whether an earlier process of this node's rank has trained in the run.
     """
 
     def __init__(self, node: NodeState, budget: int, resumed: RunRecord | None) -> None:
         self.budget = budget
         self.decision = UNDECIDED
-        self.total = 0
-        self.has_predecessor = False
+        self.total = 0  # The known env_steps of the cluster never exceed the true number.
+        self.has_predecessor = False  # whether an earlier process of this rank has trained here
         self._node = node
         self._resumed = resumed
         self._run_id = node.run_id  # The id of the run that the counts belong to.
-        self._processes: dict[tuple[int, int], Process] = {}
+        self._processes: dict[tuple[int, int], Process] = {}  # The keys are (rank, incarnation).
         self._newest_incarnations: dict[int, int] = {}  # The keys are ranks.
         self._cursor = 0  # The next heartbeat reports the processes from this position on.
         self._growth = 0  # The env_steps by which known counts have grown.
@@ -120,12 +100,10 @@ class KnownProcesses:
 
     @property
     def _own_key(self) -> tuple[int, int]:
-        """The (rank, restart number) under which the table lists this process."""
         return self._node.rank, self._node.incarnation
 
     @property
     def _own_env_steps(self) -> int:
-        """The environment steps that the table lists for this process."""
         return self._processes.get(self._own_key, Process()).env_steps
 
     def follow_run(self) -> None:
@@ -152,25 +130,18 @@ class KnownProcesses:
     # ---- from other nodes ------------------------------------------------------------------------
 
     def set_own(self, env_steps: int) -> None:
-        """Records this process's total of environment steps, unless a higher one is recorded."""
         self._processes.setdefault(self._own_key, Process(counted=True))
         self._record_env_steps(self._own_key, env_steps)
 
     def decide(self, decision: Decision) -> None:
-        """Keeps the environment arguments that a callback has set, if they are the newest."""
         self.decision = max(self.decision, decision)
 
     def merge(self, entries: Iterable[ProcessEntry], run_id: bytes, now: float) -> None:
-        """Updates the table with the step counts and signs of life that a peer reports.
+        """Updates the table with the entries that a peer in the run ``run_id`` reports.
 
         Reports from another run are ignored. If this node or the peer has no run yet, only the
         signs of life of waiting and leaving nodes are used. Otherwise two runs that form at the
         same time would each count the other's nodes, and start.
-
-        Args:
-            entries: The processes that the peer reports.
-            run_id: The id of the peer's run; empty while the peer waits for a run.
-            now: The time in monotonic seconds.
         """
         if run_id != self._run_id and run_id and self._run_id:
             return
@@ -191,43 +162,30 @@ class KnownProcesses:
                 self._record_sign_of_life(entry, now - entry.age / _TENTHS_PER_S)
 
     def record_peer(self, member: Member, now: float, phase: Phase | None = None) -> None:
-        """Records the progress that ``member`` has last reported about itself.
-
-        ``phase`` replaces the reported phase; the caller passes it when the peer has left.
-        """
+        """Records the last report of ``member`` about itself, optionally with another ``phase``."""
         condition = member.condition
         version = condition.version if not member.run_id else 0
         entry = ProcessEntry(
             rank=member.rank,
             incarnation=member.incarnation,
-            env_steps=condition.env_steps,
+            env_steps=condition.progress.env_steps,
             age=0,
             phase=phase or condition.phase,
             version=version,
-            episodes=condition.episodes,
+            episodes=condition.progress.episodes,
         )
         self.merge([entry], member.run_id, now)
 
     def _get_or_add(self, key: tuple[int, int]) -> Process | None:
-        """Returns the entry for ``key`` (rank, restart number), and creates it if it is missing.
-
-        Returns None if it is missing and the table is full.
-        """
-        if key not in self._processes and len(self._processes) >= self._capacity():
+        """Returns the entry for ``key``, or None if it is missing and the table is full."""
+        capacity = max(ENTRIES_MAX, 2 * len(self._node.hosts))
+        if key not in self._processes and len(self._processes) >= capacity:
             self._node.counters["counters_refused"] += 1
             return None
         return self._processes.setdefault(key, Process())
 
-    def _capacity(self) -> int:
-        """Returns the largest number of processes that the table may hold."""
-        return max(ENTRIES_MAX, 2 * len(self._node.hosts))
-
     def _record_env_steps(self, key: tuple[int, int], env_steps: int) -> None:
-        """Stores the environment steps of process ``key``, and updates the cluster's total.
-
-        ``key`` is (rank, restart number). Lower or impossibly large counts are ignored. Steps of an
-        earlier process of this node's rank set ``has_predecessor``.
-        """
+        """Stores a count and updates the total. Lower and impossibly large counts are ignored."""
         if env_steps > ENV_STEPS_MAX:
             self._node.counters["counters_refused"] += 1
             return
@@ -243,10 +201,7 @@ class KnownProcesses:
                 self.has_predecessor = True
 
     def _record_sign_of_life(self, entry: ProcessEntry, heard_at: float) -> None:
-        """Stores a report that a process was alive at ``heard_at``, with its phase and progress.
-
-        The report is ignored if a newer one is known, or if that node has restarted since.
-        """
+        """Stores the entry, unless a newer one is known or its node has restarted since."""
         process = self._get_or_add((entry.rank, entry.incarnation))
         if (
             process is None
@@ -263,10 +218,7 @@ class KnownProcesses:
     # ---- to other nodes --------------------------------------------------------------------------
 
     def entries(self, now: float) -> tuple[ProcessEntry, ...]:
-        """Returns the step counts and signs of life to put into one heartbeat, the own ones first.
-
-        If the other processes don't fit into one message, they take turns from call to call.
-        """
+        """Returns the entries for one heartbeat. Those that don't fit come first in the next."""
         self.set_own(0)
         phase = self._node.phase
         version = self._node.version if phase is Phase.WAITING else 0
@@ -276,16 +228,15 @@ class KnownProcesses:
         self._cursor = first + len(reported)
         own_entry = ProcessEntry(
             *self._own_key,
-            env_steps=self._processes[self._own_key].env_steps,
+            env_steps=self._own_env_steps,
             age=0,
             phase=phase,
             version=version,
-            episodes=self._node.condition().episodes,
+            episodes=self._node.progress.episodes,
         )
         return own_entry, *(self._entry(key, now) for key in reported)
 
     def _entry(self, key: tuple[int, int], now: float) -> ProcessEntry:
-        """Returns the steps, phase and age of process ``key`` (rank, restart number), to send."""
         process = self._processes[key]
         age = min(now - process.heard_at, AGE_UNKNOWN / _TENTHS_PER_S)
         return ProcessEntry(
@@ -298,11 +249,8 @@ class KnownProcesses:
         )
 
     def counts(self) -> tuple[tuple[int, int, int], ...]:
-        """Returns (rank, restart number, environment steps) of every process, for a checkpoint."""
-        counts = [
-            (*key, process.env_steps) for key, process in self._processes.items() if process.counted
-        ]
-        return tuple(counts)
+        processes = self._processes.items()
+        return tuple((*key, process.env_steps) for key, process in processes if process.counted)
 
     # ---- for this node ---------------------------------------------------------------------------
 
@@ -321,42 +269,37 @@ class KnownProcesses:
             if process.heard_at >= since and process.phase != Phase.LEAVING
         ]
 
+    def distant_ranks(self, now: float) -> set[int]:
+        """Returns the ranks of the active nodes that are no neighbours."""
+        return {rank for rank, process in self.others(now) if process.phase in ACTIVE}
+
     def unmet(self) -> tuple[int, ...]:
         """Returns the ranks of the other nodes from which no sign of life has ever arrived."""
-        met = {self._node.rank, *self._newest_incarnations}
         if self._node.hosts.is_meeting:  # Nodes that come and go needn't meet each other.
             return ()
+        met = {self._node.rank, *self._newest_incarnations}
         return tuple(host.rank for host in self._node.hosts if host.rank not in met)
 
     def episodes(self, now: float) -> ClusterEpisodes:
         """Returns the means over the last episodes of all live nodes that learn or finished."""
-        near = [member.condition.episodes for member in self._node.live()]
+        near = [member.condition.progress.episodes for member in self._node.live()]
         far = [process.episodes for _, process in self.others(now) if process.phase in ACTIVE]
-        return ClusterEpisodes([self._node.condition().episodes, *near, *far])
+        return ClusterEpisodes([self._node.progress.episodes, *near, *far])
 
     def all_have_episodes(self, now: float) -> bool:
         """Returns whether every live node, even one about to join, has reported an episode."""
-        near = [member.condition.episodes for member in self._node.members if member.live]
+        near = [peer.condition.progress.episodes for peer in self._node.members if peer.live]
         far = [process.episodes for _, process in self.others(now)]
-        return all(
-            episodes.return_count for episodes in (self._node.condition().episodes, *near, *far)
-        )
+        return all(means.return_count for means in (self._node.progress.episodes, *near, *far))
 
     def decides(self, now: float) -> bool:
-        """Returns whether this node is the one whose callbacks set environment arguments for all.
-
-        That is the live node with the lowest rank, including nodes that are about to join.
-        """
+        """Returns whether this node has the lowest rank of all live nodes, even joining ones."""
         ranks = [member.rank for member in self._node.members if member.live]
         ranks += [rank for rank, _ in self.others(now)]
         return self._node.rank < min(ranks, default=math.inf)
 
     def rate(self, now: float) -> float:
-        """Takes a sample of the cluster's env_steps, and returns their rate per second.
-
-        The rate is measured over 5 s, or over four updates of this node if they take longer. It is
-        0.0 until time has passed since the first sample.
-        """
+        """Takes a sample of the cluster's env_steps, and returns their rate per second."""
         env_steps = self._own_env_steps
         self._last_update = self._last_update or (now, env_steps)
         updated_at, env_steps_before = self._last_update
@@ -371,10 +314,7 @@ class KnownProcesses:
         return (self._growth - growth_before) / (now - since) if now > since else 0.0
 
     def own_fraction(self) -> float:
-        """Returns this process's fraction of the cluster's env_steps in the window of ``rate``.
-
-        It is 1.0 if the window has no env_steps.
-        """
+        """Returns this process's fraction of the cluster's env_steps in the window of ``rate``."""
         if not self._samples:
             return 1.0
         _, growth_before, own_before = self._samples[0]
@@ -391,18 +331,12 @@ class _Urgent(NamedTuple):
 
 
 class Heartbeats:
-    """Sends heartbeats to the connected peers, and the cluster's state to the learner.
-
-    Heartbeats are sent every ``heartbeat_s``, and when the state of the run changes.
-
-    Attributes:
-        due_at: The time of the next heartbeat, in monotonic seconds.
-    """
+    """Sends heartbeats to the connected peers, and the cluster's state to the learner."""
 
     def __init__(
-        self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, parts: Parts, now: float
+        self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, parts: Parts
     ) -> None:
-        self.due_at = now
+        self.due_at = math.inf
         self._told = _Urgent()
         self._parts = parts
         self._node = node
@@ -410,11 +344,6 @@ class Heartbeats:
         self._exchanges = exchanges
 
     def send(self, now: float) -> None:
-        """Sends a heartbeat to every connected peer, and the cluster's state to the learner.
-
-        It also schedules the next heartbeat, which comes sooner when the run's budget of
-        environment steps is nearly used.
-        """
         node = self._node
         known = self._known
         near_end = node.active and known.budget - known.total < END_IS_NEAR_S * known.rate(now)
@@ -453,7 +382,7 @@ class Heartbeats:
         node = self._node
         if not (node.shares_batch and node.committed):
             return _Urgent(node.eligible(now))
-        distant = {rank for rank, process in self._known.others(now) if process.phase in ACTIVE}
+        distant = self._known.distant_ranks(now)
         return _Urgent(
             node.eligible(now),
             tuple((member.rank, member.round) for member in node.reachable(now)),
@@ -461,19 +390,16 @@ class Heartbeats:
         )
 
     def send_view(self, now: float) -> None:
-        """Sends the learner a ``View``: the live nodes, and the cluster's steps and returns."""
         node = self._node
         known = self._known
         counters = node.counters
         self._told = self._urgent(now)
         neighbours = node.live()
-        live = [member.rank for member in neighbours]
-        live += [rank for rank, process in known.others(now) if process.phase in ACTIVE]
+        live = {member.rank for member in neighbours} | known.distant_ranks(now)
         joining = [
             member for member in node.members if member.live and member.condition.phase in STARTING
         ]
         averaged = [member for member in neighbours if node.averaged_with(member, now)]
-        own_env_steps = node.published.env_steps if node.published else 0
         episodes = known.episodes(now)
         view = View(
             **self._told._asdict(),
@@ -483,7 +409,7 @@ class Heartbeats:
             first=all(rank > node.rank for rank in live),
             neighbours_live=len(neighbours),
             averaged=len(averaged),
-            other_env_steps=known.total - own_env_steps,
+            other_env_steps=known.total - node.progress.env_steps,
             cluster_rate=known.rate(now),
             phase=str(node.phase),
             exchanges=counters["applied"],

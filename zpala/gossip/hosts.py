@@ -33,35 +33,21 @@ _AGREED = re.compile(r"([1-9][0-9]{0,4}) lines [0-9a-f]{32}")
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """One node in hosts.txt.
-
-    Attributes:
-        rank: The node's position among the nodes in the file, from 0.
-        name: The name in the file, or "host:port" if there is none.
-        address: The numeric address or the host name in canonical spelling; IPv6 has no brackets.
-        port: The TCP port, 1 to 65535.
-        key: The public key as 64 lower-case hex digits, or None.
-        source_line: The line number in the file, from 1.
-        num_envs: The number of environments on this node, or None for that of the settings.
-        login: The line's ``[user@]host`` as it is written, which ``zpala launch`` gives to ssh.
-        python: The Python with which ``zpala launch`` starts the node, or None for the default.
-        addresses: All its numeric addresses, if it has announced them in a meeting.
-    """
+    """One node in hosts.txt."""
 
     rank: int
-    name: str
-    address: str
+    name: str  # It is "host:port" if the line has no name.
+    address: str  # a numeric address or a host name in canonical spelling; IPv6 has no brackets
     port: int
-    key: str | None
-    source_line: int
+    key: str | None  # the public key as 64 lower-case hex digits
+    source_line: int  # the line number in the file, from 1
     num_envs: int | None = None
-    login: str = field(default="", compare=False)
-    python: str | None = None
-    addresses: tuple[str, ...] = ()
+    login: str = field(default="", compare=False)  # the line's ``[user@]host`` as written, for ssh
+    python: str | None = None  # the interpreter with which ``zpala launch`` starts the node
+    addresses: tuple[str, ...] = ()  # all numeric addresses that it has announced in a meeting
 
     @property
     def host_port(self) -> str:
-        """The string ``host:port`` as in the file, with an IPv6 address in brackets."""
         if ":" in self.address:
             return f"[{self.address}]:{self.port}"
         return f"{self.address}:{self.port}"
@@ -74,7 +60,7 @@ class Host:
 
     @property
     def label(self) -> str:
-        """Name and address of the node, for messages."""
+        """The name and address of the node, for messages."""
         if self.name == self.host_port or not self.address:
             return self.name
         return f"{self.name} ({self.host_port})"
@@ -91,17 +77,11 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class HostList:
-    """All nodes of a hosts.txt, or of a meeting in the run directory.
-
-    Attributes:
-        present: The ranks of the nodes that run, in a meeting. It is None for a hosts.txt.
-        awaits_peer: Whether a node that came earlier is training, so that this one must not start
-            the run alone.
-    """
+    """All nodes of a hosts.txt, or of a meeting in the run directory."""
 
     hosts: tuple[Host, ...]
-    present: frozenset[int] | None = None
-    awaits_peer: bool = False
+    present: frozenset[int] | None = None  # the ranks that run, in a meeting
+    awaits_peer: bool = False  # An earlier node is training, so this one must not start alone.
 
     @property
     def is_meeting(self) -> bool:
@@ -118,23 +98,13 @@ class HostList:
         return self.hosts[0].key is not None
 
     def agreed(self, count: int) -> str:
-        """Returns a fingerprint of the first ``count`` hosts, in the form "COUNT lines DIGEST".
-
-        Two nodes compare it to check that their copies of hosts.txt begin with the same nodes.
-        """
+        """Returns the fingerprint of the first ``count`` hosts that two nodes compare."""
         canonical = "".join(f"{host.identity}\n" for host in self.hosts[:count])
         digest = hashlib.blake2b(canonical.encode(), digest_size=DIGEST_BYTES).hexdigest()
         return f"{count} lines {digest}"
 
     def discontinued(self, later: HostList, source: str) -> str | None:
-        """Returns why ``later`` can't replace this list during a run, or None if it can.
-
-        It can if it begins with the same nodes in the same order, at any addresses.
-
-        Args:
-            later: The new list.
-            source: The name of the file that the new list was read from, for the message.
-        """
+        """Returns why ``later``, from the file ``source``, can't replace this list, or None."""
         if self.is_meeting and len(later) >= len(self):
             return None
         for before, after in zip(self.hosts, later.hosts, strict=False):
@@ -170,16 +140,7 @@ class HostList:
 
 
 def parse_hosts(text: str, source: str) -> HostList:
-    """Parses the text of a hosts.txt.
-
-    Args:
-        text: The content of the file. CRLF and a byte order mark are tolerated.
-        source: The name of the file, for error messages.
-
-    Raises:
-        ConfigError: A line is invalid or repeats a value, only some lines have keys, or the file
-            has no nodes or too many.
-    """
+    """Parses the text of the file ``source``; raises ConfigError with the line of a mistake."""
     hosts: list[Host] = []
     seen: dict[tuple[str, str], Host] = {}
     for source_line, raw in enumerate(text.removeprefix("\ufeff").split("\n"), start=1):
@@ -225,10 +186,16 @@ def agreed_node_count(text: str) -> int:
 
 def _claim_unique_values(host: Host, seen: dict[tuple[str, str], Host]) -> None:
     """Adds the host's address, name and key to ``seen``; raises ConfigError if one is taken."""
-    for subject, value, shown in _unique_values(host):
+    addresses = LOOPBACK if host.address == "localhost" else (host.address,)
+    values = [("address", f"{address} {host.port}") for address in addresses]
+    values.append(("name", host.name))
+    if host.key is not None:
+        values.append(("key", host.key))
+    for subject, value in values:
         owner = seen.setdefault((subject, value), host)
         if owner is host:
             continue
+        shown = host.host_port if subject == "address" else value
         spelled = ""
         if subject == "address" and owner.host_port != shown:
             spelled = f" as {owner.host_port}"
@@ -238,20 +205,7 @@ def _claim_unique_values(host: Host, seen: dict[tuple[str, str], Host]) -> None:
         )
 
 
-def _unique_values(host: Host) -> Iterator[tuple[str, str, str]]:
-    """Yields (subject, value, value for error messages) of everything that no two nodes may share.
-
-    ``localhost`` counts as both of its numeric addresses.
-    """
-    for address in LOOPBACK if host.address == "localhost" else (host.address,):
-        yield "address", f"{address} {host.port}", host.host_port
-    yield "name", host.name, host.name
-    if host.key is not None:
-        yield "key", host.key, host.key
-
-
 def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
-    """Parses the words of one line of hosts.txt. Raises ConfigError if the line is invalid."""
     options = _parse_options([word for word in words[1:] if "=" in word])
     rest = [words[0], *(word for word in words[1:] if "=" not in word)]
     name = rest.pop(0) if len(rest) > 1 and ":" not in rest[0] else None
@@ -302,7 +256,6 @@ def _parse_options(words: list[str]) -> dict[str, str]:
 
 
 def _parse_num_envs(digits: str) -> int:
-    """Returns N from ``envs=N``; raises ConfigError if it is no possible number."""
     if not (re.fullmatch(r"[0-9]{1,4}", digits) and 1 <= int(digits) <= NODE_ENVS_MAX):
         raise ConfigError(
             f"'envs={_shortened(digits)}' is no number of environments between 1 and "
@@ -365,5 +318,4 @@ def _canonical_address(host: str) -> str:
 
 
 def _shortened(word: str) -> str:
-    """Cuts ``word`` to at most 40 characters, for an error message."""
     return word if len(word) <= 40 else word[:37] + "..."

@@ -30,6 +30,9 @@ Every up message except HELLO, QUERY and STOP carries ``session``, the number th
 in WELCOME. A message of another session is answered by REJECT ``no_session``; then the sender
 repeats HELLO. Down messages repeat the session, so that a restarted node ignores answers to its
 older process.
+
+An *incarnation* is a number that grows with every restart of a node. A *version* is the number of
+updates in a model. A *checksum* is the xxh3_64 digest of the frame that follows the message.
 """
 
 from __future__ import annotations
@@ -69,14 +72,12 @@ FINISH_REASONS = frozenset({EndReason.BUDGET, EndReason.TARGET, EndReason.PATIEN
 
 
 def _check_finish_reason(word: str) -> str:
-    """Returns ``word`` if it is empty or a valid reason to end a run; else raises ValueError."""
     if word and word not in FINISH_REASONS:
         raise ValueError("unknown reason")
     return word
 
 
 def _check_printable(text: str) -> str:
-    """Returns ``text``; raises ValueError if it has characters that are unsafe to print."""
     if not text.isprintable():
         raise ValueError("control characters")
     return text
@@ -87,16 +88,14 @@ Count = Annotated[int, Field(ge=0, le=COUNT_MAX)]
 Rank = Annotated[int, Field(ge=0, lt=2**16)]  # A node's position in hosts.txt.
 Part = Annotated[int, Field(ge=0, lt=16)]  # The index of one vector of a node's state.
 Columns = Annotated[int, Field(ge=0, le=2**20)]  # A number of environments or agents.
+Episodes = Annotated[int, Field(ge=0, le=RETURNS)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 RunId = Annotated[bytes, Field(max_length=8)]
-# Messages call this field "nonce" on the wire.
-RunIdField = Annotated[RunId, Field(alias="nonce")]
 Text = Annotated[str, Field(max_length=TEXT_MAX_BYTES), AfterValidator(_check_printable)]
 Word = Annotated[str, Field(max_length=WORD_MAX), AfterValidator(_check_printable)]
 
 
 def _check_json_object(text: str) -> str:
-    """Returns ``text`` if it is a JSON object in printable ASCII; else raises ValueError."""
     try:
         if text.isascii() and text.isprintable() and isinstance(json.loads(text), dict):
             return text
@@ -111,7 +110,7 @@ Arguments = Annotated[
 
 
 class ExchangeId(NamedTuple):
-    """Identifies one averaging of two nodes by the process that started it, and a counter."""
+    """Identifies an exchange by the process that started it, and a counter."""
 
     rank: Rank
     incarnation: Count
@@ -122,72 +121,72 @@ class MetricMean(NamedTuple):
     """A metric's mean over recent episodes (0.0 without any), and the number of those episodes."""
 
     mean: Finite = 0.0
-    episodes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
+    episodes: Episodes = 0
 
 
 class EpisodeMeans(NamedTuple):
-    """The mean return, metric means, and episode and crash counts of a node's last episodes."""
+    """The means over a node's share of the cluster's last 100 episodes; see ``returns``."""
 
     return_mean: Finite = 0.0
-    return_count: Annotated[int, Field(ge=0, le=RETURNS)] = 0
+    return_count: Episodes = 0
+    # One mean for each target of the run, with the sign that makes higher better.
     metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
-    crashes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
+    crashes: Episodes = 0  # the number of episodes that a crash of the simulator has ended
+
+    @property
+    def crashed_share(self) -> float:
+        return self.crashes / max(self.return_count, 1)
 
 
 NO_EPISODES = EpisodeMeans()
 
 
-class ProcessEntry(NamedTuple):
-    """A report about one process of the run, which heartbeats pass from node to node.
+class Progress(NamedTuple):
+    """The updates and environment steps that one process has made itself, and its last episodes."""
 
-    Attributes:
-        rank: The rank of the process's node.
-        incarnation: A number that grows with every restart of that node.
-        env_steps: The environment steps that the process has made. The count only grows.
-        age: The time since its last known message in tenths of a second, rounded up at every hop.
-            The largest value, ``AGE_UNKNOWN``, means that no message is known.
-        phase: Its phase at the time of that message.
-        version: The number of updates in its model while it waits for the start; otherwise 0.
-        episodes: The means over its last episodes at the time of that message.
-    """
+    updates: Count = 0
+    env_steps: Count = 0
+    episodes: EpisodeMeans = NO_EPISODES
+
+
+NO_PROGRESS = Progress()
+
+
+class ProcessEntry(NamedTuple):
+    """A report about one process of the run, which heartbeats pass from node to node."""
 
     rank: Rank
     incarnation: Count
     env_steps: Count
+    # The time since its last known message in tenths of a second, rounded up at every hop. The
+    # fields below are from that message.
     age: Annotated[int, Field(ge=0, le=AGE_UNKNOWN)] = AGE_UNKNOWN
     phase: Word = "waiting"
-    version: Count = 0
+    version: Count = 0  # It is 0 unless the process waits for the start.
     episodes: EpisodeMeans = NO_EPISODES
 
 
+ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
+
+
 class Decision(NamedTuple):
-    """Environment arguments that a user's callback has set for all nodes, with a sequence number.
+    """Environment arguments that a user's callback has set for all nodes.
 
-    The higher number wins. In a tie, the greater ``args`` wins.
-
-    Attributes:
-        number: The count of decisions in the run, this one included.
-        args: A JSON object, which only ``node/callbacks.py`` interprets.
+    The decision with the higher number wins. In a tie, the greater ``args`` wins.
     """
 
     number: Count = 0
-    args: Arguments = "{}"
+    args: Arguments = "{}"  # a JSON object, which only ``node/callbacks.py`` interprets
 
 
 UNDECIDED = Decision()
 
 
 class Round(NamedTuple):
-    """A node's progress with the batch that all nodes collect together; see ``rounds``.
+    """A node's progress with the batch that all nodes collect together; see ``rounds``."""
 
-    Attributes:
-        number: The node's round, which is the number of updates in its model.
-        collected: The number of steps that it has for that round so far.
-        columns: The number of its environments or agents.
-    """
-
-    number: Count = 0
-    collected: Count = 0
+    number: Count = 0  # the version of the node's model
+    collected: Count = 0  # the number of steps that the node has for this round so far
     columns: Columns = 0
 
 
@@ -198,84 +197,38 @@ class PartId(NamedTuple):
     rank: Rank
 
 
-ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Condition:
-    """A node's phase and training progress, as it reports them to its peers.
+    """A node's phase and training progress, as it reports them to its peers."""
 
-    Attributes:
-        phase: A value of ``membership.Phase``.
-        updates: The number of updates that the node's process has made itself.
-        version: The number of updates in its parameters, including those before a resume or join.
-        env_steps: The environment steps that the node's process has made.
-        return_mean: The mean raw return of the node's last episodes, or 0.0 without any; see
-            ``returns.ClusterEpisodes``.
-        return_count: The number of episodes in that mean.
-        metrics: The means of the targets' metrics over the same episodes, in the targets' order.
-            Each has the sign that makes higher better.
-        crashes: The number of these episodes that a crash of the simulator has ended.
-        finish_reason: An empty string until the run ends, then one of ``FINISH_REASONS``.
-    """
-
-    phase: Word
-    updates: Count = 0
+    phase: Word  # a value of ``membership.Phase``
     version: Count = 0
-    env_steps: Count = 0
-    return_mean: Finite = 0.0
-    return_count: Annotated[int, Field(ge=0, le=RETURNS)] = 0
-    metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
-    crashes: Annotated[int, Field(ge=0, le=RETURNS)] = 0
+    progress: Progress = NO_PROGRESS
     finish_reason: Annotated[Word, AfterValidator(_check_finish_reason)] = ""
-
-    @property
-    def episodes(self) -> EpisodeMeans:
-        """The mean return, metric means and crash count of the node's last episodes."""
-        return EpisodeMeans(self.return_mean, self.return_count, self.metrics, self.crashes)
-
-    @property
-    def crashed_share(self) -> float:
-        """The fraction of the node's last episodes that a simulator crash has ended."""
-        return self.crashes / max(self.return_count, 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """Introduces a node to a peer, and asks for a session number for its later messages.
-
-    Attributes:
-        node: The name of the sender.
-        rank: The rank of the sender.
-        incarnation: The restart number of the sender's process.
-        run_id: The id of the sender's run (8 bytes); empty while the sender waits for the start.
-        agreement: The settings that must be equal on both nodes, by name.
-        versions: The versions of Python and packages. A difference causes a warning.
-        condition: The progress of the sender.
-    """
+    """Introduces the sender to a peer, and asks for a session."""
 
     node: Text
     rank: Rank
     incarnation: Count
-    run_id: RunIdField = b""
-    agreement: dict[Word, Text] = field(default_factory=dict)
-    versions: Text = ""
+    run_id: RunId = b""  # It is empty while the sender waits for the start.
+    agreement: dict[Word, Text] = field(default_factory=dict)  # the settings that must be equal
+    versions: Text = ""  # the versions of Python and packages
     condition: Condition
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
-    """The reply that accepts a peer's handshake request (``Hello``).
-
-    The peer must put the number ``session`` into its later messages. The other fields describe the
-    accepting node.
-    """
+    """Gives the peer a session. The other fields describe the sender."""
 
     session: Count
     node: Text
     rank: Rank
     incarnation: Count
-    run_id: RunIdField
+    run_id: RunId
     condition: Condition
 
 
@@ -283,35 +236,25 @@ class Welcome:
 class Reject:
     """Tells a peer why its message can't be used.
 
-    Attributes:
-        code: The reason. For a HELLO, it is "key", "agreement", "nonce" (another run),
-            "stale_incarnation", "duplicate", "unknown_line" or "self". For other messages, it is
-            "no_session", "bad_message" or "stop".
-        field: The name of the value on which the two nodes differ.
-        mine: That value on the rejecting node, or an explanation.
-        yours: That value on the rejected node.
-        fatal: Whether it is pointless to ask again soon.
-        known_incarnation: For "stale_incarnation", the restart number of the newest known process
-            with the rejected node's rank.
-        version: The number of updates in the rejecting node's model. It helps to decide which node
-            stops if the two are in different runs.
+    The ``code`` for a HELLO is "key", "agreement", "other_run", "stale_incarnation", "duplicate",
+    "unknown_line" or "self". For other messages, it is "no_session", "bad_message" or "stop".
     """
 
     code: Word
-    field: Word = ""
-    mine: Text = ""
+    field: Word = ""  # the name of the value on which the two nodes differ
+    mine: Text = ""  # the sender's value, or an explanation
     yours: Text = ""
-    fatal: bool = False
-    known_incarnation: Count = 0
-    version: Count = 0
+    fatal: bool = False  # whether it is pointless to ask again soon
+    known_incarnation: Count = 0  # the newest incarnation of the rejected rank that is known
+    version: Count = 0  # The sender's version helps to decide which of two runs stops.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat:
-    """A periodic message that shows that its sender is alive, and spreads all nodes' progress."""
+    """Shows that the sender is alive, and spreads the progress of all nodes."""
 
     session: Count
-    run_id: RunIdField
+    run_id: RunId
     condition: Condition
     processes: ProcessEntries = ()  # The sender's own entry comes first.
     decision: Decision = UNDECIDED
@@ -319,10 +262,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Offer:
-    """Asks a peer to average parameters. The peer replies with its parameters, or declines.
-
-    ``xid`` identifies this averaging. ``version`` is the number of updates in the sender's model.
-    """
+    """Asks a peer for an exchange."""
 
     session: Count
     xid: ExchangeId
@@ -331,14 +271,7 @@ class Offer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Data:
-    """The header of a message that carries the sender's parameters to a peer, for averaging.
-
-    Attributes:
-        session: The number that the sender gave to the receiver in their handshake.
-        xid: The id of this averaging.
-        version: The number of updates in the parameters.
-        checksum: The xxh3_64 digest of the parameters, which follow in a separate frame.
-    """
+    """The header of the sender's snapshot for an exchange."""
 
     session: Count
     xid: ExchangeId
@@ -348,14 +281,11 @@ class Data:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
-    """Tells a peer that averaging with it has succeeded, has failed, or is declined.
+    """Ends an exchange. The ``reason`` is empty on success.
 
-    Attributes:
-        session: The number that the sender gave to the receiver in their handshake.
-        xid: The id of this averaging.
-        reason: An empty string on success. A request is declined with "busy", "deltas", "buffers",
-            "not_running" or "leaving". Averaging that has begun fails with "timeout", "late",
-            "connection", "size", "checksum", "nonfinite", "norm", "diverged" or "version".
+    An offer is declined with "busy", "deltas", "buffers", "not_running" or "leaving". An exchange
+    fails with "timeout", "late", "connection", "size", "checksum", "nonfinite", "norm", "diverged"
+    or "version".
     """
 
     session: Count
@@ -374,17 +304,13 @@ class StateRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateData:
-    """The header of a message that carries one vector of a model's state to a node that joins.
-
-    Part 0 is the parameters, and the other parts are the optimiser's vectors. The vector follows in
-    a separate frame.
-    """
+    """The header of the vector that a ``StateRequest`` has asked for."""
 
     session: Count
     state_id: Count
     part: Part
     checksum: Count
-    run_id: RunIdField
+    run_id: RunId
     version: Count
     optimizer_steps: Count
     processes: ProcessEntries
@@ -392,18 +318,14 @@ class StateData:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundNews:
-    """Tells a neighbour how far the sender is with a shared batch, and which parts it holds.
-
-    Attributes:
-        newest: The newest round of which the sender holds a part.
-        held: The ranks whose parts it holds, for that round and for the one before. Each is a
-            little-endian integer with the bit 1 << rank.
-    """
+    """Tells a neighbour how far the sender is with a shared batch, and which parts it holds."""
 
     session: Count
-    run_id: RunIdField
+    run_id: RunId
     round: Round
-    newest: Count
+    newest: Count  # the newest round of which the sender holds a part
+    # The ranks of the held parts, for that round and for the one before. Each set is a
+    # little-endian integer with the bits 1 << rank.
     held: Annotated[
         tuple[Annotated[bytes, Field(max_length=HELD_BYTES_MAX)], ...], Field(max_length=2)
     ]
@@ -419,12 +341,7 @@ class PartRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartData:
-    """The header of a part of a shared batch. Its steps follow in a separate frame, if it is held.
-
-    Attributes:
-        columns: The number of environments or agents on the node that has made the steps.
-        checksum: The xxh3_64 digest of the steps.
-    """
+    """The header of a part of a shared batch. No frame follows if the sender doesn't hold it."""
 
     session: Count
     part: PartId
@@ -442,46 +359,32 @@ class Leave:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Query:
-    """Asks a node for its ``Status``; ``zpala status`` sends it."""
+    """Asks a node for its ``Status``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stop:
-    """Asks a node to end as after SIGTERM. A node with another name or run rejects it.
-
-    Attributes:
-        node: The name of the receiver in the sender's hosts.txt.
-        run: The id of the run to stop; empty to stop any run.
-    """
+    """Asks a node to end as after SIGTERM. A node with another name or run rejects it."""
 
     node: Text
-    run: RunId = b""
+    run: RunId = b""  # An empty id stops any run.
 
 
 class PeerStatus(NamedTuple):
-    """The state of a neighbour, as a node sees it.
-
-    Attributes:
-        rank: The rank of the neighbour.
-        liveness: A value of ``membership.Liveness``.
-        averaged: Whether the node has averaged with the neighbour within the last 30 s.
-    """
+    """The state of a neighbour, as a node sees it."""
 
     rank: Rank
-    liveness: Word
-    averaged: bool
+    liveness: Word  # a value of ``membership.Liveness``
+    averaged: bool  # whether the two nodes have had a recent exchange
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """A node's settings, progress and peers, in reply to ``zpala status`` or ``zpala stop``.
-
-    ``peers`` describes at most 64 of the node's neighbours. The other fields are as in ``Hello``.
-    """
+    """A node's settings, progress and first 64 peers, for ``zpala status`` and ``zpala stop``."""
 
     node: Text
     rank: Rank
-    run_id: RunIdField
+    run_id: RunId
     agreement: dict[Word, Text]
     condition: Condition
     peers: Annotated[tuple[PeerStatus, ...], Field(max_length=ENTRIES_SENT_MAX)]

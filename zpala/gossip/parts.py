@@ -40,17 +40,10 @@ class _Request:
 
 
 class Parts:
-    """Holds, fetches and passes on the parts of the newest two rounds.
-
-    Args:
-        bytes_max: The size of the largest part.
-
-    Attributes:
-        round: This node's progress.
-    """
+    """Holds, fetches and passes on the parts of the newest two rounds."""
 
     def __init__(self, node: NodeState, bytes_max: int) -> None:
-        self.round = Round()
+        self.round = Round()  # this node's progress
         self._node = node
         self._bytes_max = bytes_max
         self._run_id = node.run_id
@@ -63,7 +56,6 @@ class Parts:
         self._told_at = -math.inf
 
     def deadline(self) -> float:
-        """Returns the time by which ``advance`` must be called."""
         news_at = self._told_at + NEWS_INTERVAL_S if self._has_news else math.inf
         return min([news_at, *(request.deadline for request in self._requests.values())])
 
@@ -74,7 +66,6 @@ class Parts:
     # ---- from the learner ------------------------------------------------------------------------
 
     def on_progress(self, progress: Round) -> None:
-        """Records the learner's round and its steps so far."""
         self._follow_run()
         self.round = progress
         self._has_news = self._node.changed = True
@@ -88,7 +79,6 @@ class Parts:
     # ---- from peers ------------------------------------------------------------------------------
 
     def on_news(self, member: Member, news: RoundNews) -> None:
-        """Records a neighbour's progress, and the parts that it holds."""
         member.round = news.round
         member.has_rounds = True
         member.held = {
@@ -126,7 +116,6 @@ class Parts:
             member.held.pop(message.part.number, None)
             return
         data = bytes(payload)
-        self._node.counters["bytes_received"] += len(data)
         if len(data) > self._bytes_max or checksum(data) != message.checksum:
             self._node.counters["rejected_part"] += 1
             self._node.members.quarantine(member, now)
@@ -168,9 +157,8 @@ class Parts:
     def is_complete(self, distant: set[int], now: float) -> bool:
         """Returns whether the learner has closed its part, and no other is expected for its round.
 
-        Args:
-            distant: The ranks of the live nodes that are no neighbours. Their progress is unknown,
-                so their parts are expected if they had one in the round before.
+        ``distant`` has the ranks of the live nodes that are no neighbours. Their progress is
+        unknown, so their parts are expected if they had one in the round before.
         """
         number = self.round.number
         if number < self._newest - 1:
@@ -228,7 +216,6 @@ class Parts:
         self._refused = {key for key in self._refused if key.number >= oldest}
         held_bytes = sum(len(value.data) for value in self._held.values())
         if part.rank != self._node.rank and held_bytes > HELD_SIZES * self._bytes_max:
-            self._node.counters["parts_refused"] += 1
             self._refused.add(part)
         elif part.number >= oldest:
             self._held[part] = held

@@ -19,11 +19,7 @@ SPEED_MARGIN = 2.0
 
 
 class ClusterEpisodes:
-    """Combines the nodes' episode statistics into means over the cluster's last 100 episodes.
-
-    Attributes:
-        count: The number of episodes in the means.
-    """
+    """Combines the nodes' episode statistics into means over the cluster's last 100 episodes."""
 
     def __init__(self, nodes: Sequence[EpisodeMeans]) -> None:
         with_enough = [node for node in nodes if node.return_count * len(nodes) >= RETURNS]
@@ -45,19 +41,14 @@ class ClusterEpisodes:
         return max(1, min(self._share, ceil(SPEED_MARGIN * fraction * RETURNS)))
 
     def return_mean(self) -> float:
-        """Returns the mean return of the episodes, or 0.0 if there are none."""
         return sum(node.return_mean * count for node, count in self._counted) / max(self.count, 1)
 
     def crashed_share(self) -> float:
-        """Returns the fraction of the episodes that a simulator crash ended; 0.0 without any."""
         crashes = sum(node.crashes * count / node.return_count for node, count in self._counted)
         return crashes / max(self.count, 1)
 
     def metric_mean(self, index: int) -> float | None:
-        """Returns the cluster's mean of one metric, or None if no episode has reported it.
-
-        ``index`` is the metric's position among the targets that end the run (``Goal.targets``).
-        """
+        """Returns the mean of the metric of ``Goal.targets[index]``; None if no episode has it."""
         total = 0.0
         episodes = 0.0
         for node, count in self._counted:

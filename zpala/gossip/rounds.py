@@ -31,20 +31,12 @@ class Rounds:
     """Decides when a node closes its part, and which steps enter its update.
 
     A *column* is one environment, or one agent of an environment. Steps are the rows of an array,
-    whose content doesn't matter here.
-
-    Args:
-        rank: This node's rank.
-        columns: The number of this node's columns.
-        batch: The number of steps in the batch of the run's settings.
-        shortest: The smallest number of steps that a column shall bring to a batch.
-
-    Attributes:
-        number: The current round.
+    whose content doesn't matter here. ``batch`` is the number of steps in the batch of the run's
+    settings, and ``shortest`` is the smallest number of steps that a column shall bring to it.
     """
 
     def __init__(self, rank: int, columns: int, batch: int, shortest: int) -> None:
-        self.number = -1
+        self.number = -1  # the current round
         self._rank = rank
         self._columns = columns
         self._batch = batch

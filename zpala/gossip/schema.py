@@ -18,32 +18,22 @@ FINGERPRINT_BYTES = 16
 
 @dataclass(frozen=True)
 class Schema:
-    """The layout of the vector that holds all tensors of a model.
+    """The layout of the vector that holds all tensors of a model."""
 
-    Attributes:
-        entries: The (name, shape, offset, size) of every tensor, in ascending order and without
-            overlap. Tensors are stored row-major. Gaps between them are padding, which stays 0.
-        numel: The length of the vector in elements, padding included.
-        trainable_from: The offset of the first trainable tensor, or ``numel``; it follows from the
-            names. The tensors before it are running statistics. They are averaged, too, but don't
-            count for norms and distances, because their magnitude differs from that of parameters.
-    """
-
+    # The (name, shape, offset, size) of every tensor, in ascending order and without overlap.
+    # Tensors are stored row-major. Gaps between them are padding, which stays 0.
     entries: Sequence[tuple[str, tuple[int, ...], int, int]]
     numel: int
+    # The tensors before this offset are running statistics. They are averaged, too, but don't count
+    # for norms and distances, because their magnitude differs from that of parameters.
     trainable_from: int = 0
 
     @property
     def nbytes(self) -> int:
-        """The size in bytes of the flat float32 vector that holds the model."""
         return self.numel * ELEMENT_BYTES
 
     @property
     def fingerprint(self) -> str:
-        """A digest of the layout, as 32 hex digits.
-
-        It is equal on two nodes exactly when names, order, shapes, offsets and length are equal.
-        The nodes' devices don't matter.
-        """
+        """A digest of all names, shapes and offsets, and of the length, as 32 hex digits."""
         layout = msgpack.packb([self.entries, self.numel])
         return hashlib.blake2b(layout, digest_size=FINGERPRINT_BYTES).hexdigest()

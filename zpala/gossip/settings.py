@@ -78,14 +78,6 @@ class GossipSettings(BaseModel):
         return 0.4 * self.dead_s
 
     @property
-    def stall_s(self) -> float:
-        """The time without an update after which a peer's learner counts as hanging.
-
-        A peer whose updates are slow gets more time. The value is below ``max_wait_s``.
-        """
-        return self.dead_s
-
-    @property
     def max_wait_s(self) -> float:
         """The longest wait for new parameters: a bit more than it takes to notice a dead peer."""
         return 1.2 * self.dead_s

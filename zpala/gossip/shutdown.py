@@ -15,7 +15,6 @@ from zpala.gossip.exchange import Exchanges
 from zpala.gossip.heartbeats import FRESH_S, KnownProcesses
 from zpala.gossip.membership import ENDED, NodeState, Phase
 from zpala.gossip.messages import RETURNS, EndReason
-from zpala.gossip.partners import Drain
 from zpala.gossip.returns import CRASHED_MAX
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.snapshots import Shadow
@@ -24,10 +23,7 @@ STOP_S = 1.0  # The time that a leaving node has to complete its current exchang
 
 
 class Shutdown:
-    """Ends the run at its step budget or target metrics, and makes this node leave in order.
-
-    After training, nodes average until their parameters agree. A node that is stopped leaves alone.
-    """
+    """Ends the run at its budget or targets, and makes this node leave in order."""
 
     def __init__(
         self,
@@ -35,45 +31,29 @@ class Shutdown:
         known: KnownProcesses,
         exchanges: Exchanges,
         shadow: Shadow,
-        drain: Drain,
         goal: Goal,
     ) -> None:
         self._node = node
         self._known = known
         self._exchanges = exchanges
         self._shadow = shadow
-        self._drain = drain
         self._goal = goal
         self._drain_until = math.inf
         self._stop_at = math.inf
         self._stop_reason = ""
 
-    @property
-    def stopping(self) -> bool:
-        """Whether this node has been told to leave, and so no longer begins to average."""
-        return self._stop_at < math.inf
-
     def deadline(self) -> float:
-        """Returns the monotonic time at which the final averaging or the wait to leave times out.
-
-        The result is inf if neither has begun.
-        """
         return min(self._stop_at, self._drain_until)
 
     def check_finish(self, now: float) -> None:
-        """Ends the run if its step budget or target metrics are reached, or a peer has finished.
-
-        The learner stops after its current update.
-        """
+        """Ends the run if its budget or targets are reached, or a peer has finished."""
         node = self._node
         known = self._known
-        if node.finish_reason or not node.changed:
+        # A node that is copying a peer's state must learn of the end, too.
+        if not node.committed or node.finish_reason or not node.changed:
             return
-        reasons = [
-            member.condition.finish_reason
-            for member in node.live()
-            if member.condition.finish_reason
-        ]
+        conditions = [member.condition for member in node.live()]
+        reasons = [condition.finish_reason for condition in conditions if condition.finish_reason]
         if known.total >= known.budget:
             reasons.append(EndReason.BUDGET)
         elif self._targets_reached(now):
@@ -83,11 +63,6 @@ class Shutdown:
             node.announce = True
 
     def _targets_reached(self, now: float) -> bool:
-        """Returns whether the means over the cluster's last 100 episodes meet all target values.
-
-        It is False without targets, with fewer episodes, or if too many of them crashed. It is also
-        False shortly after the start, until every node has reported an episode.
-        """
         if not self._goal.targets:
             return False
         # A node that starts or resumes knows its own episodes before those of the others.
@@ -102,22 +77,20 @@ class Shutdown:
         )
 
     def finish(self, now: float) -> None:
-        """Starts the final averaging with the neighbours, after the learner has stopped."""
+        """Begins the drain, after the learner's last update."""
         self._node.enter(Phase.FINISHED, now)
         self._drain_until = now + DRAIN_S
 
     def stop(self, reason: str, now: float) -> None:
-        """Schedules this node to leave the run alone, within ``STOP_S`` seconds.
-
-        Averaging that is in progress may complete first. Peers and learner are told the ``reason``.
-        """
-        if not self.stopping:
+        """Makes this node leave alone, after its current exchange or ``STOP_S``."""
+        if not self._node.stopping:
+            self._node.stopping = True
             self._stop_at = now + STOP_S
             self._stop_reason = reason
             self._drain_until = math.inf
 
     def check_drained(self, now: float) -> None:
-        """After training, leaves the run once all nodes' parameters agree, or after a timeout.
+        """Leaves the run once the parameters of all finished nodes agree, or after a timeout.
 
         The node's phase is DRAINED while its parameters are close to those of all neighbours, and
         FINISHED otherwise. It stays until the others are DRAINED, too, because their parameters may
@@ -129,7 +102,7 @@ class Shutdown:
         if now >= self._drain_until:
             self.stop("timeout", now)
             return
-        close = not node.settings.enabled or self._drain.is_complete(node.live())
+        close = not node.settings.enabled or node.has_converged()
         # The node is settled when its last snapshot contains every delta.
         settled = self._exchanges.current is None and not self._shadow.queued
         if node.phase is Phase.DRAINED and not close:
@@ -146,9 +119,9 @@ class Shutdown:
         about them may be old.
         """
         # A neighbour that has trained and is copying a state will need the final averaging, too.
-        for member in self._node.members:
+        for member in self._node.in_run():
             is_copying = member.condition.phase == Phase.JOINING and member.condition.finish_reason
-            if is_copying and member.live and member.run_id == self._node.run_id:
+            if is_copying and member.live:
                 return False
         neighbours = self._node.live()
         if not neighbours:
@@ -163,16 +136,11 @@ class Shutdown:
         )
 
     def check_stop(self, now: float) -> None:
-        """Leaves the run if ``stop`` was called, once no averaging is in progress or time is up."""
-        if (
-            self.stopping
-            and self._node.phase is not Phase.LEAVING
-            and (self._exchanges.current is None or now >= self._stop_at)
-        ):
+        is_due = self._exchanges.current is None or now >= self._stop_at
+        if self._node.stopping and self._node.phase is not Phase.LEAVING and is_due:
             self.leave(self._stop_reason, now)
 
     def leave(self, reason: str, now: float) -> None:
-        """Leaves the run now: aborts any averaging, and tells peers and learner the ``reason``."""
         self._exchanges.leave(now)
         self._node.enter(Phase.LEAVING, now)
         self._node.announce = False

@@ -46,12 +46,6 @@ class BufferPool:
     """
 
     def __init__(self, buffers: Sequence[Vector]) -> None:
-        if (
-            len({(buffer.shape, buffer.dtype.str) for buffer in buffers}) != 1
-            or buffers[0].dtype != np.float32
-            or buffers[0].ndim != 1
-        ):
-            raise ValueError("the pool needs float32 vectors of one length")
         self.buffers = tuple(buffers)
         self._holders = [0] * len(buffers)
         # This is a stack, so that the buffer that is still in the cache is reused first.
@@ -62,13 +56,10 @@ class BufferPool:
 
     @property
     def free(self) -> int:
-        """Number of free buffers."""
         return len(self._free)
 
-    def take(self) -> int | None:
-        """Reserves a free buffer, and returns its index; returns None if all are in use."""
-        if not self._free:
-            return None
+    def take(self) -> int:
+        """Reserves a free buffer, and returns its index. The caller must know that one is free."""
         index = self._free.pop()
         self._holders[index] = 1
         return index
@@ -80,7 +71,6 @@ class BufferPool:
         self._holders[index] += 1
 
     def release(self, index: int) -> None:
-        """Drops one reference to a buffer, which becomes free after the last one."""
         if not self._holders[index]:
             raise ValueError(f"buffer {index} is released twice")
         self._holders[index] -= 1
@@ -88,32 +78,21 @@ class BufferPool:
             self._free.append(index)
 
     def is_exclusive(self, index: int) -> bool:
-        """Returns whether the buffer has only one reference, so that its owner may write to it."""
         return self._holders[index] == 1
 
 
 class Shadow:
-    """The network thread's copy of the learner's parameters, with pending averaging added.
-
-    It is the learner's last copy (the snapshot), plus the changes from averaging (deltas) that the
-    learner had not applied yet. Without these, the same difference would be corrected twice.
+    """The last published snapshot plus the queued deltas that it doesn't contain.
 
     While the shadow's buffer is shared, the pool must keep one buffer free: the shadow moves to it,
     or the learner gets it for the next snapshot. So callers of ``freeze`` check ``moves``.
-
-    Attributes:
-        version: The number of updates in the last published snapshot.
-        ready: Whether there are parameters to average. It is False before the first snapshot, and
-            after ``retire``.
-        revision: A number that changes whenever the shadow's content may have changed.
-        sequence: The number of the newest delta; 0 before the first.
     """
 
     def __init__(self, pool: BufferPool) -> None:
         self.version = 0
-        self.ready = False
-        self.revision = 0
-        self.sequence = 0
+        self.ready = False  # whether it has the learner's current model
+        self.revision = 0  # This number changes whenever the content may have changed.
+        self.sequence = 0  # the number of the newest delta
         self._pool = pool
         self._buffer = -1
         # The buffers of the deltas that the last published snapshot doesn't contain.
@@ -123,31 +102,19 @@ class Shadow:
 
     @property
     def queued(self) -> int:
-        """The number of changes from averaging that the learner has yet to report as applied."""
         return len(self._deltas)
 
     @property
     def full(self) -> bool:
-        """Whether the learner has so many changes left to apply that no averaging may start."""
-        return len(self._deltas) >= MAX_QUEUED
+        return self.queued >= MAX_QUEUED
 
     @property
     def moves(self) -> bool:
-        """Whether adding the pending changes needs a free buffer, as the current one is shared."""
+        """Whether ``freeze`` needs a free buffer, because it must not write to the current one."""
         return self.ready and self._missing > 0 and not self._pool.is_exclusive(self._buffer)
 
     def publish(self, buffer: int, version: int, applied_through: int) -> None:
-        """Replaces the last copy of the learner's parameters (the snapshot) with a new one.
-
-        Args:
-            buffer: The pool buffer with the snapshot. It passes from the caller to the shadow.
-            version: The number of updates in the snapshot.
-            applied_through: The sequence number of the last change from averaging (delta) that the
-                snapshot contains. The buffers of the deltas up to this one are released.
-
-        Raises:
-            ValueError: No delta with that number has been queued.
-        """
+        """Takes over the buffer of a new snapshot, and releases the deltas that it contains."""
         if applied_through > self.sequence:
             raise ValueError(
                 f"the learner says it applied delta {applied_through}, but only {self.sequence} "
@@ -163,16 +130,8 @@ class Shadow:
         self.ready = True
         self.revision += 1
 
-    def retire(self) -> None:
-        """Marks this copy of the parameters as outdated, until the learner hands over a new one."""
-        self.ready = False
-
     def queue(self, buffer: int) -> int:
-        """Queues a change from averaging, to be added to this copy of the parameters.
-
-        It takes ownership of the buffer with index ``buffer``, and returns the change's sequence
-        number.
-        """
+        """Takes over the buffer of a delta, and returns the delta's sequence number."""
         self.sequence += 1
         self._deltas.append(buffer)
         self._missing += 1
@@ -180,17 +139,11 @@ class Shadow:
         return self.sequence
 
     def freeze(self) -> int:
-        """Adds the pending changes from averaging to this copy of the parameters, and locks it.
-
-        Returns the index of its buffer, which stays unchanged until the caller releases it.
-        """
+        """Adds the missing deltas; returns a buffer that is read-only until it is released."""
         while self._missing:
             before = self._buffer
             if not self._pool.is_exclusive(before):
-                moved = self._pool.take()
-                if moved is None:
-                    raise ValueError("the shadow has no free buffer to move to")
-                self._buffer = moved
+                self._buffer = self._pool.take()
                 self._pool.release(before)
             np.add(
                 self._pool[before],
@@ -206,10 +159,7 @@ class Shadow:
 
 
 class Squares(NamedTuple):
-    """The squared norms of a peer's parameters, and of their difference from this node's.
-
-    They are inf or nan if an element is not finite.
-    """
+    """Squared norms, which are inf or nan if an element is not finite."""
 
     norm: float  # ||peer||^2
     distance: float  # ||peer - own||^2
@@ -218,19 +168,10 @@ class Squares(NamedTuple):
 def delta_into(
     peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | None = None
 ) -> Squares:
-    """Writes the change that averages ``own`` with ``peer`` to ``out``, in one pass.
+    """Writes ``MIXING_WEIGHT`` * (peer - own) to ``out``, and hashes ``peer``, in one pass.
 
-    The change is ``MIXING_WEIGHT`` * (peer - own). The peer's change is exactly its negative,
-    because rounding is symmetric in sign. So averaging keeps the sum over all nodes.
-
-    Args:
-        peer: The peer's parameters, a contiguous array f32[numel].
-        own: This node's parameters, with the same layout.
-        out: The array for the result, with the same layout. It may be ``peer`` or ``own`` itself.
-        digest: A hash that is updated with the bytes of ``peer``.
-
-    Returns:
-        The squared norms of ``peer`` and of ``peer - own``.
+    The peer's delta is exactly the negative, because rounding is symmetric in sign. So averaging
+    keeps the sum over all nodes.
     """
     factor = np.float32(MIXING_WEIGHT)
     norm = distance = 0.0
@@ -248,23 +189,16 @@ def delta_into(
 
 
 def checksum(buffer: Vector | bytes) -> int:
-    """Returns the xxh3_64 digest of the bytes, an integer in [0, 2^64).
-
-    It detects damage, but not deliberate changes. Source: github.com/Cyan4973/xxHash.
-    """
+    """Returns the xxh3_64 digest, which detects damage, but not deliberate changes."""
     return xxhash.xxh3_64_intdigest(buffer if isinstance(buffer, bytes) else buffer.data)
 
 
 def square_norm(buffer: Vector, digest: xxhash.xxh3_64 | None = None) -> float:
-    """Returns the squared Euclidean norm of a vector.
+    """Returns the squared Euclidean norm, and hashes the vector in the same pass.
 
     The result is inf or nan exactly when an element is not finite, or the squares overflow float32
     (|x| about 1e19). Rows are summed in float32, and their sums in float64. Two machines may differ
     in the last digits, so never compare results for equality.
-
-    Args:
-        buffer: The vector.
-        digest: A hash that is updated with the vector's bytes in the same pass.
     """
     norm = 0.0
     with np.errstate(over="ignore", invalid="ignore"):
@@ -282,7 +216,6 @@ def relative_distance(
     """Returns ||peer - own|| / max(||own||, ||peer||), given the squares of these norms.
 
     The result is at most 2. It is 0.0 for two zero vectors, and inf if an argument is not finite.
-    Both nodes of an exchange compute it from the same two snapshots.
     """
     if not all(map(math.isfinite, (own_square_norm, peer_square_norm, square_distance))):
         return math.inf
@@ -291,11 +224,7 @@ def relative_distance(
 
 
 def refusal(own_square_norm: float, peer_square_norm: float, distance: float) -> str | None:
-    """Returns why a peer's parameters must not be averaged with this node's, or None.
-
-    The reason is "nonfinite" for inf or nan, "norm" if the norms differ by more than the factor
-    ``MAX_NORM_RATIO``, and "diverged" if the relative ``distance`` exceeds ``MAX_DISTANCE``.
-    """
+    """Returns why a peer's snapshot must not be averaged with this node's, or None."""
     if not math.isfinite(distance):
         return "nonfinite"
     larger = max(own_square_norm, peer_square_norm)
@@ -316,25 +245,17 @@ def _block_square_norm(block: Vector) -> float:
 
 
 class Snapshot(NamedTuple):
-    """A read-only copy of this node's parameters, for averaging with a peer.
-
-    Attributes:
-        buffer: The index of the pool buffer with the copy. The receiver must release it.
-        version: The number of updates in the parameters.
-        checksum: The xxh3_64 digest of the buffer's bytes.
-        square_norm: The squared norm of the parameters, without running statistics.
-        finite: Whether that norm and all running statistics are finite.
-    """
+    """A frozen shadow. Its holder must release the buffer."""
 
     buffer: int
     version: int
     checksum: int
-    square_norm: float
-    finite: bool
+    square_norm: float  # Running statistics don't count for the norm.
+    finite: bool  # whether the norm and all running statistics are finite
 
 
 class Snapshots:
-    """Takes read-only copies of this node's parameters, and compares them with a peer's."""
+    """Freezes this node's shadow, and compares it with a peer's snapshot."""
 
     def __init__(self, schema: Schema, pool: BufferPool, shadow: Shadow) -> None:
         self._nbytes = schema.nbytes
@@ -346,11 +267,6 @@ class Snapshots:
         self._last: tuple[int, Snapshot] | None = None
 
     def freeze(self) -> Snapshot:
-        """Returns a read-only copy of this node's parameters, with its checksum and norm.
-
-        It includes changes from averaging that the learner has yet to apply. The caller must
-        release its buffer.
-        """
         buffer = self._shadow.freeze()
         if self._last is None or self._last[0] != self._shadow.revision:
             vector = self._pool[buffer]
@@ -367,16 +283,9 @@ class Snapshots:
     def compare(
         self, own: Snapshot, payload: memoryview | None, checksum: int, out: int
     ) -> tuple[float, str | None]:
-        """Checks a peer's parameters, and writes the change that averages with them to ``out``.
+        """Checks the peer's snapshot in ``payload``, and writes the delta to the buffer ``out``.
 
-        Args:
-            own: The read-only copy of this node's parameters.
-            payload: The bytes of the peer's parameters.
-            checksum: The checksum that the peer has sent with them.
-            out: The index of the pool buffer for the change, ``MIXING_WEIGHT`` * (peer - own).
-
-        Returns:
-            The relative distance, and the reason why the peer's parameters can't be used, or None.
+        Returns the relative distance, and the reason why the snapshot can't be used, or None.
         """
         if payload is None or payload.nbytes != self._nbytes:
             return math.inf, "size"

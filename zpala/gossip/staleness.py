@@ -47,25 +47,15 @@ AUTO_UPDATES = 16  # The staleness limit that "auto" means.
 
 
 class StalenessLimit:
-    """Makes the learner wait after too many updates without averaging with a neighbour.
-
-    Attributes:
-        max_staleness: The number of updates (>= 1) that the learner may make without a neighbour's
-            new parameters.
-        max_wait_s: The longest duration of one wait, in seconds (> 0).
-        waited_s: The total duration of all waits, up to the last call of ``ask``.
-        waits: The number of waits so far.
-        forced: The number of waits that ended only because they had lasted ``max_wait_s``.
-        waited_for: The ranks that the learner waited for in its last wait.
-    """
+    """Makes the learner wait after too many updates without a neighbour's new parameters."""
 
     def __init__(self, max_staleness: int | Literal["auto"], max_wait_s: float) -> None:
         self.max_staleness = AUTO_UPDATES if max_staleness == "auto" else max_staleness
         self.max_wait_s = max_wait_s
-        self.waited_s = 0.0
+        self.waited_s = 0.0  # the total duration of all waits
         self.waits = 0
-        self.forced = 0
-        self.waited_for: tuple[int, ...] = ()
+        self.forced = 0  # the number of waits that ended only because of ``max_wait_s``
+        self.waited_for: tuple[int, ...] = ()  # the eligible ranks during the last wait
         self._eligible: frozenset[int] = frozenset()
         self._applied_versions: dict[int, int] = {}
         self._fresh_at_update = 0
@@ -73,23 +63,13 @@ class StalenessLimit:
         self._asked_at = 0.0
 
     def set_eligible(self, eligible: Iterable[int]) -> None:
-        """Sets the ranks of the peers that the learner may wait for when it needs to average.
-
-        It forgets which parameters it has seen from all other peers, because they may restart.
-        """
+        """Sets the eligible ranks, and forgets the versions of all others, which may restart."""
         self._eligible = frozenset(eligible)
         for rank in self._applied_versions.keys() - self._eligible:
             del self._applied_versions[rank]
 
     def record_delta(self, rank: int, peer_version: int, updates: int) -> bool:
-        """Records that the learner has averaged with ``rank`` after ``updates`` own updates.
-
-        ``peer_version`` is the number of updates in the peer's parameters.
-
-        Returns:
-            Whether that number is higher than last time. Only then does the count of updates
-                without averaging restart.
-        """
+        """Records a delta that is applied after ``updates`` updates; returns whether it was new."""
         if peer_version <= self._applied_versions.get(rank, -1):
             return False
         self._applied_versions[rank] = peer_version
@@ -97,22 +77,12 @@ class StalenessLimit:
         return True
 
     def staleness(self, updates: int) -> int:
-        """Returns the number of updates since the learner last averaged with new peer parameters.
-
-        ``updates`` is the learner's total so far.
-        """
         return updates - self._fresh_at_update
 
     def ask(self, updates: int, now: float) -> float | None:
-        """Decides whether the learner may update now or must first average, and tracks its waits.
+        """Returns None if the next update may start, or else the latest end of the wait.
 
-        Args:
-            updates: The number of updates so far.
-            now: The time in monotonic seconds.
-
-        Returns:
-            None if the next update may start. Otherwise the time at which the wait ends at the
-                latest. The caller must apply any results of averaging, and ask again by that time.
+        A waiting learner must apply its deltas, and ask again by that time.
         """
         if self._wait_since is not None:
             self.waited_s += now - self._asked_at

@@ -21,10 +21,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from zpala.errors import ExitCode
+from zpala.gossip.arguments import History
 from zpala.gossip.events import Start
 from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.hosts import Host, labels_of
 from zpala.gossip.membership import ACTIVE, Member, NodeState, Phase
+from zpala.gossip.messages import StateData
 from zpala.gossip.state_transfer import Donor, Joiner
 
 # A node looks for a running cluster for at least this time, unless all nodes are connected.
@@ -38,10 +40,7 @@ YOUNG_S = 30.0
 
 
 class LiveNode(NamedTuple):
-    """Another live node, described as needed to decide whether to start a run or join one.
-
-    ``version`` is the number of updates in its model. ``run_id`` is empty while it waits for a run.
-    """
+    """Another live node, with the facts that decide whether to start a run or join one."""
 
     rank: int
     phase: str
@@ -50,20 +49,13 @@ class LiveNode(NamedTuple):
 
 
 def run_to_join(seen: Sequence[LiveNode]) -> bytes:
-    """Returns the id of the run with the most live nodes; empty if no node learns yet.
-
-    In a tie, the smallest id wins.
-    """
+    """Returns the id of the run with the most active nodes, in a tie the smallest; else empty."""
     counts = Counter(node.run_id for node in seen if node.phase in ACTIVE)
     return min(counts, key=lambda run_id: (-counts[run_id], run_id), default=b"")
 
 
 def leads(rank: int, version: int, seen: Sequence[LiveNode]) -> bool:
-    """Returns whether the node with ``rank`` is the one that should start the run.
-
-    It is if all other live nodes (``seen``) are waiting, and its model has the most updates
-    (``version``). In a tie, the lowest rank wins.
-    """
+    """Returns whether the node ``rank`` should start the run, given the other live nodes."""
     return all(
         node.phase == Phase.WAITING and (-version, rank) < (-node.version, node.rank)
         for node in seen
@@ -71,19 +63,7 @@ def leads(rank: int, version: int, seen: Sequence[LiveNode]) -> bool:
 
 
 class Startup:
-    """Takes a node from the phase WAITING to RUNNING, by starting a run or joining one.
-
-    Args:
-        node: The state of this node.
-        known: The table of the run's processes.
-        joiner: The object that receives a peer's parameters and optimiser state.
-        donor: The object that sends this node's parameters and optimiser state.
-        run_id: The id that the run gets if this node starts it.
-        resumed: Whether this node has learned in that run before. It then joins no other.
-        starts_anew: Whether this node must refuse to join a run in which its rank has trained
-            before.
-        start_limit_s: The time that a node may need to start its simulators.
-    """
+    """Takes a node from the phase WAITING to RUNNING, by starting a run or joining one."""
 
     def __init__(
         self,
@@ -91,9 +71,8 @@ class Startup:
         known: KnownProcesses,
         joiner: Joiner,
         donor: Donor,
-        run_id: bytes,
-        resumed: bool,
-        starts_anew: bool,
+        new_run_id: bytes,
+        history: History,
         start_limit_s: float,
     ) -> None:
         self._node = node
@@ -101,9 +80,10 @@ class Startup:
         self._known = known
         self._joiner = joiner
         self._donor = donor
-        self._own_run_id = run_id
-        self._resumed = resumed
-        self._starts_anew = starts_anew
+        # The run gets this id if this node starts it.
+        self._own_run_id = new_run_id if history.resumed is None else history.resumed.run_id
+        self._resumed = history.resumed is not None
+        self._starts_anew = history.starts_anew
         # Two runs may learn of each other only when the node between them has started.
         self._young_s = YOUNG_S + start_limit_s
         self._predecessor_noticed = False
@@ -113,12 +93,8 @@ class Startup:
         self._failures_before = 0  # The count of failed transfers when ``rejoin`` was called.
 
     def deadline(self, now: float) -> float:
-        """Returns the monotonic time of the next timeout in waiting for nodes or copying a model.
-
-        The result is inf if there is none.
-        """
         if self._node.phase is Phase.JOINING:
-            return self._joiner.deadline()
+            return self._joiner.give_up_at
         if self._node.phase is not Phase.WAITING:
             return math.inf
         limits_s = (DISCOVER_S, self._settings.start_timeout_s)
@@ -126,12 +102,9 @@ class Startup:
         return min((end for end in ends if end > now), default=math.inf)
 
     def step(self, now: float) -> None:
-        """Advances this node towards training: starts or joins a run, or copies a peer's model.
-
-        It does nothing while the learner saves or loads a model for a transfer.
-        """
+        """Advances this node towards RUNNING, unless the learner is copying a state."""
         self._report_earlier_training()
-        if self._node.halted or self._joiner.installing or self._donor.capturing:
+        if self._node.halted or self._joiner.arrived or self._donor.capturing:
             return
         if self._node.rejoining:
             self._join_again(now)
@@ -145,11 +118,7 @@ class Startup:
     # ---- waiting ---------------------------------------------------------------------------------
 
     def _look_for_run(self, now: float) -> None:
-        """Joins the run of other nodes, or starts one if none exists and enough nodes are waiting.
-
-        Only the node whose model has the most updates starts a run. A node that resumes a
-        checkpoint fails if the others are in a different run.
-        """
+        """Joins the run of other nodes, or starts one if none exists and enough nodes wait."""
         node = self._node
         seen = self._live_nodes(now)
         run_id = run_to_join(seen)
@@ -165,7 +134,6 @@ class Startup:
             node.out.log("info", f"joining run {run_id.hex()}")
             node.run_id = run_id
             self._was_alone = False
-            self._joiner.begin()
             node.enter(Phase.JOINING, now)
         elif self._has_enough_nodes(len(seen) + 1, now) and leads(node.rank, node.version, seen):
             connected = {node.rank, *(peer.rank for peer in seen)}
@@ -195,11 +163,7 @@ class Startup:
         return neighbours + others
 
     def _has_enough_nodes(self, connected: int, now: float) -> bool:
-        """Returns whether the run can start with ``connected`` nodes, this one included.
-
-        It can if all expected nodes are connected. After a short search for a running cluster,
-        ``wait_for`` nodes are enough, and after ``start_timeout_s`` any number is.
-        """
+        """Returns whether the run can start with ``connected`` nodes, this one included."""
         node = self._node
         wait_for = self._settings.wait_for
         expected = len(self._expected())
@@ -220,11 +184,7 @@ class Startup:
         return [host for host in hosts if hosts.is_present(host.rank)]
 
     def captured(self, version: int, now: float) -> None:
-        """Starts the run, once the learner has copied the initial model for the other nodes.
-
-        ``version`` is the number of updates in that model. The call has no effect on a running
-        node. A node that is replacing its model with a peer's discards the copy.
-        """
+        """Starts the run, if this node has only waited for its learner to copy the first state."""
         if self._node.rejoining:
             self._donor.withdraw()  # The state was requested before this node began to join again.
         elif self._node.phase is Phase.WAITING:
@@ -233,7 +193,6 @@ class Startup:
             self._start_learning(now)
 
     def _start_learning(self, now: float) -> None:
-        """Enters the phase RUNNING, and tells the learner to start."""
         self._node.changed = True
         self._node.enter(Phase.RUNNING, now)
         self._node.out.learner(Start())
@@ -241,22 +200,17 @@ class Startup:
     # ---- joining ---------------------------------------------------------------------------------
 
     def _join(self, now: float) -> None:
-        """Continues to copy a peer's model, or goes back to WAITING if no peer can send one."""
         node = self._node
         if donors := self._donors():
-            self._joiner.on_timer(donors, now)
+            self._joiner.advance(donors, now)
             return
         node.out.log("warning", "all other nodes of the run have left: waiting again")
-        self._joiner.cancel()
+        self._joiner.reset()
         node.run_id = b""
         node.enter(Phase.WAITING, now)
 
     def _report_earlier_training(self) -> None:
-        """Warns once if this node is joining a run in which it trained before its restart.
-
-        The node fails instead if it was meant to start a new run. Nothing happens if it resumes
-        that run from a checkpoint.
-        """
+        """Warns or fails if this node joins a run in which it has trained, without resuming it."""
         node = self._node
         if (
             self._predecessor_noticed
@@ -289,42 +243,31 @@ class Startup:
             )
 
     def _donors(self) -> list[Member]:
-        """Returns the connected peers in this run that can send parameters and optimiser state."""
-        run_id = self._node.run_id
-        same_run = [
-            member
-            for member in self._node.members
-            if member.run_id == run_id and member.condition.phase in ACTIVE
-        ]
-        return [member for member in same_run if member.live and member.established]
+        return [member for member in self._node.live() if member.established]
 
-    def adopted(self, version: int, now: float) -> None:
-        """Enters RUNNING after the learner has loaded a peer's parameters and optimiser state.
-
-        ``version`` is the number of updates in those parameters.
-        """
+    def adopted(self, state: StateData, now: float) -> None:
+        """Enters RUNNING with the state that the learner has loaded, and passes that state on."""
+        node = self._node
+        self._joiner.reset()
+        self._donor.hold(state, now)
+        self._known.merge(state.processes, state.run_id, now)
         self._report_earlier_training()
-        if self._node.halted:
+        if node.halted:
             return
-        if self._node.rejoining:
-            # A version never falls while a process learns.
-            self._node.version = max(self._node.version, version)
+        if node.rejoining:
+            node.version = max(node.version, state.version)  # A learner's version never falls.
             self._end_rejoin(now)
         else:
-            self._node.version = version
+            node.version = state.version
             self._start_learning(now)
 
     # ---- joining again ---------------------------------------------------------------------------
 
     def rejoin(self, source: Member | None, now: float) -> None:
-        """Begins to replace this running node's parameters and optimiser state with ``source``'s.
-
-        If ``source`` is None, any node of the run will do.
-        """
+        """Begins to replace this running node's state with that of ``source``, or of any peer."""
         self._source = source
         self._failures_before = self._node.counters["adoption_failures"]
         self._donor.withdraw()
-        self._joiner.begin()
         self._node.rejoining = True
         self._node.enter(Phase.JOINING, now)
 
@@ -332,7 +275,7 @@ class Startup:
         """Copies the first peer that learns, if it is ahead. Averaging would set that peer back."""
         node = self._node
         donors = self._donors()
-        if not donors or node.phase is not Phase.RUNNING or node.finish_reason:
+        if not donors or not node.is_learning:
             return
         self._was_alone = False
         furthest = max(donors, key=lambda member: member.condition.version)
@@ -342,18 +285,10 @@ class Startup:
             self._join_again(now)
 
     def gives_way(self, run: str, now: float) -> bool:
-        """Switches to a peer's run if two runs began at about the same time and that one is older.
+        """Joins a peer's run and returns True, if that began slightly before this node's run.
 
-        This node then copies a model from that run. It never switches if it has resumed a
-        checkpoint or is no longer young (see ``YOUNG_S``), nor to a much older run, which is
-        probably a leftover.
-
-        Args:
-            run: The id of the peer's run as 16 hex digits, which begin with its start time.
-            now: The time in monotonic seconds.
-
-        Returns:
-            Whether this node has begun to join the peer's run.
+        A node never leaves a run that it has resumed or that is no longer young, and never joins a
+        much older run, which is probably a leftover. ``run`` is the peer's run id in hex digits.
         """
         node = self._node
         young = (
@@ -370,14 +305,11 @@ class Startup:
         return True
 
     def _join_again(self, now: float) -> None:
-        """Continues to copy a peer's model into this running node, or gives up and keeps its own.
-
-        It gives up after ``REJOIN_FAILURES`` failed transfers, or if no suitable peer is connected.
-        """
+        """Continues to copy a peer's state into this running node, or gives up."""
         donors = [donor for donor in self._donors() if self._source in (None, donor)]
         failures = self._node.counters["adoption_failures"] - self._failures_before
         if failures < REJOIN_FAILURES and donors:
-            self._joiner.on_timer(donors, now)
+            self._joiner.advance(donors, now)
         elif (
             failures >= REJOIN_FAILURES
             or self._source is not None
@@ -389,13 +321,12 @@ class Startup:
             self.stay(now)
 
     def stay(self, now: float) -> None:
-        """Cancels copying a peer's model, if in progress, so that this node keeps its own."""
+        """Cancels joining again, so that this node keeps its own state."""
         if self._node.rejoining:
-            self._joiner.cancel()
+            self._joiner.reset()
             self._end_rejoin(now)
 
     def _end_rejoin(self, now: float) -> None:
-        """Returns to the phase RUNNING, whether or not a peer's model was copied."""
         self._source = None
         self._node.rejoining = False
         self._node.changed = True

@@ -27,28 +27,17 @@ SMOOTHING = 0.1  # The weight of the newest value in running means.
 
 
 class StepFactor:
-    """Estimates by how much to raise the learning rate, because averaging shortens the steps.
+    """Estimates the factor on the learning rate. Its ``value`` is in [1, sqrt(nodes)].
 
-    The mean of n independent steps is sqrt(n) times shorter than one step. How independent the
-    nodes' steps are follows from the distances between their parameters.
-
-    Args:
-        momentum: The decay of the optimiser's first moment, in [0, 1); 0 if it has none.
-
-    Attributes:
-        nodes: The smoothed number of live nodes, this one included. It follows a change within some
-            ten updates.
-        value: The factor on the learning rate, in [1, sqrt(nodes)]. It starts at 1, and is exactly
-            1 for a node alone.
+    ``momentum`` is the decay of the optimiser's first moment, in [0, 1).
     """
 
     def __init__(self, momentum: float) -> None:
         self._momentum = momentum
-        self.nodes = 1.0
+        self.nodes = 1.0  # The smoothed number of live nodes follows a change in some ten updates.
         self.restart()
 
     def restart(self) -> None:
-        """Resets the learning rate's factor to 1, and forgets the measurements behind it."""
         self.value = 1.0
         self._independence = 0.0  # This is the estimate of 1 - rho.
         self._updates = 0  # The number of updates since the last exchange.
@@ -60,10 +49,7 @@ class StepFactor:
         self._square_distance = 0.0
 
     def updated(self, live: int) -> None:
-        """Counts an update, and recomputes the learning rate's factor for ``live`` nodes.
-
-        Call it before the update. ``live`` includes this node.
-        """
+        """Recomputes the factor before an update, for ``live`` nodes including this one."""
         self._updates += 1
         self.nodes += SMOOTHING * (live - self.nodes)
         if abs(live - self.nodes) < 0.01:
@@ -71,14 +57,10 @@ class StepFactor:
         self.value = 1.0 / math.sqrt(1.0 - self._independence * (1.0 - 1.0 / self.nodes))
 
     def exchanged(self, live: int, square_distance: float, square_moved: float) -> None:
-        """Updates the estimated correlation of the nodes' steps, after averaging with a peer.
+        """Updates the estimate of rho after an exchange, for at least two ``live`` nodes.
 
-        Args:
-            live: The number of live nodes, this one included; at least 2.
-            square_distance: The squared distance between the two nodes' parameters before
-                averaging.
-            square_moved: The sum of the squared lengths of this node's own updates since it last
-                averaged.
+        ``square_distance`` is D^2. ``square_moved`` is the sum of |u|^2 over this node's updates
+        since its last exchange.
         """
         self._exchanges += SMOOTHING * (1.0 - self._exchanges)
         self._updates_per_exchange += SMOOTHING * (self._updates - self._updates_per_exchange)

@@ -10,22 +10,14 @@ DIGEST_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """The graph that says which nodes average with each other.
+    """The graph that says which nodes average with each other."""
 
-    Attributes:
-        name: The name of the topology, as the user gave it.
-        source: The file that defines the topology.
-        size: The number of nodes.
-        adjacency: The ranks of every node's neighbours.
-    """
-
-    name: str
-    source: str
+    name: str  # the name that the user gave
+    source: str  # the file that defines the topology
     size: int
     adjacency: tuple[frozenset[int], ...]
 
     def neighbours(self, index: int) -> frozenset[int]:
-        """Returns the ranks that node ``index`` (0 to size - 1) can average with."""
         return self.adjacency[index]
 
     def digest(self) -> str:

@@ -12,10 +12,10 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError
 from safetensors.numpy import save_file
 
-from zpala.averaging.connection import Connection, Progress
+from zpala.averaging.connection import Connection
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, Error, ExitCode
-from zpala.gossip.messages import EndReason
+from zpala.gossip.messages import EndReason, EpisodeMeans, Progress
 from zpala.node.collectors import Collector
 from zpala.node.metrics import Report, Row
 from zpala.node.scaling import StepScaling, scales_with_nodes
@@ -330,14 +330,9 @@ class Learner:
         """Returns this process's counters and recent episode statistics, for the peers."""
         episodes = self._connection.view.return_share
         return_mean, return_count = self._report.newest(episodes)
-        return Progress(
-            updates=self.updates,
-            env_steps=self.env_steps,
-            return_mean=return_mean,
-            return_count=return_count,
-            metrics=self._report.newest_metrics(episodes),
-            crashes=self._report.crashes(episodes),
-        )
+        metrics = self._report.newest_metrics(episodes)
+        means = EpisodeMeans(return_mean, return_count, metrics, self._report.crashes(episodes))
+        return Progress(self.updates, self.env_steps, means)
 
     def _check_finite(self, finite: bool, rollout: Rollout) -> None:
         """Saves the last batch and raises Error, unless loss and gradient were ``finite``."""

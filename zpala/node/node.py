@@ -16,20 +16,16 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from zpala.averaging.connection import (
-    JOIN_MARGIN_S,
-    Connection,
-    LiveModel,
-    ProcessControl,
-    Progress,
-)
+from zpala.averaging.connection import JOIN_MARGIN_S, Connection
+from zpala.averaging.model import LiveModel
+from zpala.averaging.threads import ProcessControl
 from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.codec import shortened
 from zpala.gossip.events import RunRecord
 from zpala.gossip.hosts import HostList, labels_of
-from zpala.gossip.messages import FINISH_REASONS, EndReason
+from zpala.gossip.messages import FINISH_REASONS, EndReason, Progress
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.topology import Topology
 from zpala.network.topology_files import load_topology

@@ -287,7 +287,7 @@ def _peers_have_stepped(hosts: HostList, claim: Claim) -> bool:
         return False
     answers = ask(hosts, [claim.key] if claim.key else [])
     conditions = [answer.status.condition for answer in answers if answer.status is not None]
-    return any(condition.env_steps or condition.version for condition in conditions)
+    return any(condition.progress.env_steps or condition.version for condition in conditions)
 
 
 def _claim(

@@ -19,12 +19,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from zpala.averaging.connection import Connection, Progress
+from zpala.averaging.connection import Connection
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.arguments import History
 from zpala.gossip.events import RunRecord
-from zpala.gossip.messages import Decision, EndReason
+from zpala.gossip.messages import Decision, EndReason, Progress
 from zpala.node.build import Parts
 from zpala.node.metrics import Report
 from zpala.rl.learning.hyperparameters import schedules, value_at

@@ -21,10 +21,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from zpala.averaging.connection import Connection, Progress
+from zpala.averaging.connection import Connection
 from zpala.config.sections import Config
 from zpala.gossip.hosts import NODE_ENVS_MAX
-from zpala.gossip.messages import PartId
+from zpala.gossip.messages import PartId, Progress
 from zpala.gossip.parts import NEWS_INTERVAL_S
 from zpala.gossip.rounds import Rounds
 from zpala.node.collectors import FirstReady

@@ -1,0 +1,131 @@
+"""Copies between a model and the arrays that the proxy lends; ``gossip.events`` has the rules.
+
+This module runs in the learner thread. An array belongs to one thread at a time, so there are no
+locks.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from zpala.averaging.model import Model
+from zpala.gossip.arguments import BUFFERS_MIN, ModelMemory
+from zpala.gossip.events import AdoptState, DeltaQueued
+
+PUBLISH_SHARE = 0.05  # largest fraction of the learner's time that copying snapshots may take
+ALONE_S = 0.1  # shortest time between two snapshots of a node without live peers
+
+
+class Handover:
+    """Keeps the proxy's requests until the learner is between two steps, and then serves them."""
+
+    def __init__(self, model: Model, clock: Callable[[], float] = time.monotonic) -> None:
+        # The connection stores the proxy's requests in these four attributes.
+        self.lent_buffer: int | None = None
+        self.deltas: list[DeltaQueued] = []
+        self.wanted_state_id: int | None = None
+        self.adoption: AdoptState | None = None
+
+        self.changed = True  # whether the parameters have changed since the last snapshot
+        self.applied_through = 0  # the number of the last delta that was applied or dropped
+        self._model = model
+        self._clock = clock
+        self._buffers = [self._lendable(model.schema.numel) for _ in range(BUFFERS_MIN)]
+        self._state = {name: self._lendable(size) for name, size in model.state_sizes.items()}
+        self._kept_state: dict[str, Tensor] = {}
+        self._published_at = -math.inf
+        self._published_through = 0  # the number of the last delta that a snapshot contains
+        self._copy_s = 0.0  # the duration of copying the last snapshot
+        self.memory = ModelMemory(
+            model.schema,
+            [buffer.numpy() for buffer in self._buffers],
+            {name: vector.numpy() for name, vector in self._state.items()},
+        )
+
+    def _lendable(self, size: int) -> Tensor:
+        # Dtype and device are explicit, because a training loop may change PyTorch's defaults.
+        is_pinned = self._model.device.type == "cuda"
+        return torch.empty(size, dtype=torch.float32, device="cpu", pin_memory=is_pinned)
+
+    @torch.no_grad()
+    def snapshot(self, *, urgent: bool, alone: bool) -> int | None:
+        """Copies the parameters into the lent buffer, if a snapshot is due; returns the buffer."""
+        now = self._clock()
+        interval_s = max(self._copy_s / PUBLISH_SHARE, ALONE_S if alone else 0.0)
+        # The buffer of a delta becomes free only when a snapshot contains the delta, so such a
+        # snapshot doesn't wait.
+        due = (
+            urgent
+            or self.applied_through > self._published_through
+            or now - self._published_at >= interval_s
+        )
+        buffer = self.lent_buffer
+        if buffer is None or not self.changed or not due:
+            return None
+        self._model.copy_parameters(self._buffers[buffer])
+        self.lent_buffer = None
+        self.changed = False
+        self._published_at = now
+        self._published_through = self.applied_through
+        self._copy_s = self._clock() - now
+        return buffer
+
+    @torch.no_grad()
+    def add_deltas(self) -> list[DeltaQueued]:
+        """Adds the queued deltas to the parameters, and returns them."""
+        deltas = self._take_deltas()
+        for delta in deltas:
+            self._model.add(self._buffers[delta.buffer].to(self._model.device, non_blocking=True))
+        return deltas
+
+    def _take_deltas(self) -> list[DeltaQueued]:
+        deltas = self.deltas
+        if deltas:
+            self.applied_through = deltas[-1].sequence
+            self.changed = True
+        self.deltas = []
+        return deltas
+
+    @torch.no_grad()
+    def adopt(self) -> AdoptState | None:
+        """Loads a peer's state if one has arrived, and returns its description."""
+        adoption = self.adoption
+        if adoption is not None:
+            self._take_deltas()  # These deltas belong to the parameters that are replaced.
+            self._model.adopt(self._state)
+            self.adoption = None
+            self.changed = True
+        return adoption
+
+    @torch.no_grad()
+    def capture(self) -> int | None:
+        """Copies the state if a joining node has asked for it, and returns the request's id."""
+        state_id = self.wanted_state_id
+        # Until an adoption is done, the same vectors hold the peer's state.
+        if state_id is None or self.adoption is not None:
+            return None
+        if self._kept_state:
+            for name, vector in self._kept_state.items():
+                self._state[name].copy_(vector)
+        else:
+            self._model.capture(self._state)
+        self.wanted_state_id = None
+        return state_id
+
+    @torch.no_grad()
+    def keep_state(self) -> None:
+        """Makes ``capture`` copy the current state until the next call of ``updated``."""
+        self._kept_state = {
+            name: torch.empty_like(vector, device=self._model.device)
+            for name, vector in self._state.items()
+        }
+        self._model.capture(self._kept_state)
+
+    def updated(self) -> None:
+        self._kept_state = {}
+        self.changed = True
