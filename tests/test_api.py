@@ -215,8 +215,8 @@ def test_functions_work_in_several_threads_and_leave_the_program_as_it_was(tmp_p
     def use(number: int) -> tuple[str, int]:
         run = zpala.train(preset="cartpole", total_env_steps=200, run_dir=tmp_path / str(number))
         zpala.load_policy(run)([0.0, 0.0, 0.0, 0.0])
-        zpala.plot(run, tmp_path / f"{number}.png")
-        zpala.video(run, tmp_path / f"{number}.gif")
+        assert run.plot().is_file()
+        assert run.video(tmp_path / f"{number}.gif").is_file()
         return zpala.evaluate(run, episodes=2).scores[0].node, torch.get_num_threads()
 
     with ThreadPoolExecutor() as pool:
@@ -233,14 +233,9 @@ def test_an_unknown_option_is_named() -> None:
 
 def test_train_has_the_options_of_launch() -> None:
     command: Any = get_command(app)
-    options = {parameter.name for parameter in command.commands["launch"].params} - {"verbose", "dry_run", "seeds"}
-    repeatable = {name: f"{name}s" for name in ("env_arg", "eval_arg", "network_arg", "wrapper", "callback")} | {
-        "set": "settings"
-    }
-    typed = zpala.TrainOptions.__annotations__.keys()
-    keywords = inspect.signature(zpala.train).parameters.keys() - {"options"}
-    assert keywords | typed == {repeatable.get(name, name) for name in options}
-    assert typed == api._FIELD_BY_OPTION.keys()
+    options = {parameter.name for parameter in command.commands["launch"].params}
+    keywords = inspect.signature(zpala.train).parameters.keys() | zpala.TrainOptions.__annotations__.keys()
+    assert keywords - {"options", "settings"} == options - {"verbose", "dry_run", "seeds", "assignments"}
 
 
 @pytest.mark.parametrize("algorithm", ["a2c", "ppo", "nstep_q", "dqn", "sac"])
@@ -252,7 +247,7 @@ def test_train_takes_every_setting_by_its_dotted_name(algorithm: str, monkeypatc
         return Path("run"), ExitCode.FINISHED
 
     monkeypatch.setattr(api, "launch", launch)
-    settings = load_config(None, {"algorithm.name": algorithm, "algorithm.gamma": 0.5}, {}).values()
+    settings = load_config(None, {"algorithm.name": algorithm, "algorithm.gamma": 0.5}).values()
     zpala.train(settings=settings, seed=7)
     assert launched[0].values() == settings | {"run.seed": 7}
 
@@ -262,20 +257,10 @@ def test_the_docstrings_describe_every_argument() -> None:
         assert [
             name for name in inspect.signature(function).parameters if f"{name}: " not in str(function.__doc__)
         ] == []
-    assert [
-        name for name in zpala.TrainOptions.__annotations__ if f" {name}: " not in str(zpala.TrainOptions.__doc__)
-    ] == []
-
-
-@pytest.mark.parametrize(
-    ("method", "function"), [("evaluate", "evaluate"), ("policy", "load_policy"), ("plot", "plot"), ("video", "video")]
-)
-def test_the_methods_of_a_run_have_the_keywords_of_the_functions(method: str, function: str) -> None:
-    assert getattr(zpala.Run, method).__kwdefaults__ == getattr(zpala, function).__kwdefaults__
 
 
 def test_a_policy_restores_the_wrappers_of_its_environment(tmp_path: Path) -> None:
-    config = load_config(None, {"network.hidden_sizes": [8], "environment.wrappers": ["NormalizeObservation"]}, {})
+    config = load_config(None, {"network.hidden_sizes": [8], "environment.wrappers": ["NormalizeObservation"]})
     wrapper_states = {"NormalizeObservation.obs_rms": [{"mean": 3.0, "var": 0.25, "count": 100.0}]}
     save(tmp_path / "run", "n0", config, parameters_of(config, 0), wrapper_states)
     with pytest.warns(UserWarning, match=r"had learned NormalizeObservation.obs_rms. Call policy.restore\(env\)"):

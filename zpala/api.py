@@ -14,7 +14,7 @@ from numpy.typing import ArrayLike
 from zpala.callback import Callback
 from zpala.cluster.launch import choose_nodes, launch
 from zpala.cluster.plan import Machines
-from zpala.config.options_and_variables import OPTION_ALIASES, OPTION_FIELDS
+from zpala.config.options import OPTIONS
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings, to_builtin_types
 from zpala.config.validation import hint_for_option
@@ -31,85 +31,20 @@ from zpala.runs.trained_models import load_trained
 from zpala.system.paths import user_path
 from zpala.system.user_code.files import forget_edited_files, stop_import
 
-__all__ = [
-    "Policy",
-    "Run",
-    "TrainOptions",
-    "TrainingFailed",
-    "evaluate",
-    "load_policy",
-    "plot",
-    "train",
-    "video",
-]
-
 AnyPath = str | os.PathLike[str]
 Code = str | Callable[..., Any]  # A name, or the function or class itself.
-
-# The setting that each key of ``TrainOptions`` sets.
-_FIELD_BY_OPTION = {
-    **OPTION_FIELDS,
-    # These take a whole list or table. On the command line, an option sets one entry at a time.
-    "target": "run.target",
-    "callbacks": "run.callbacks",
-    "wrappers": "environment.wrappers",
-    "env_args": "environment.args",
-    "eval_args": "run.eval_args",
-    "network_args": "network.args",
-    **{alias: OPTION_FIELDS[option] for alias, option in OPTION_ALIASES.items()},
-}
 
 
 class TrainOptions(TypedDict, total=False):
     """The keyword arguments of ``zpala.train`` that are short names for frequent settings.
 
-    They match the options of ``zpala launch``: ``num_envs=8`` is ``--num-envs 8``. A setting that
-    you leave out keeps the value of the run file, of the preset, or its default. None is a value:
-    ``eval_every=None`` turns evaluations off even if the run file has them.
+    They match the options of ``zpala launch``, whose ``--help`` describes them: ``num_envs=8`` is
+    ``--num-envs 8``. An option that can be repeated takes a whole list or dict here, such as
+    ``env_args={"size": 8}`` or ``target={"env/waiting_time": "<= 10"}``. ``lr`` may be a function
+    of the run's progress, which rises from 0 to 1. Every node gets its own copy of the callbacks.
 
-    Attributes:
-        preset: Name of a preset, which has tuned settings for one task.
-        env: A Gymnasium id, ``"path/to/file.py:factory"``, or a function or class that creates
-            the environment.
-        env_args: Keyword arguments of the environment.
-        wrappers: Wrappers of each environment, the innermost first, as names or classes.
-        num_envs: Number of environments per node.
-        workers: Number of processes that step a node's environments. With 0, the node steps them.
-        algorithm: "a2c", "ppo", "nstep_q", "dqn", "sac", or your subclass of ``zpala.Algorithm``.
-        num_steps: Rollout length, in env_steps per environment and update.
-        lr: Learning rate: a number, ``[start, end]`` for a linear schedule, or a function of the
-            run's progress, which rises from 0 to 1.
-        network: Name of a built-in network, such as "mlp", or your own class.
-        network_args: Keyword arguments of your own network.
-        freeze: Parts of the network that training doesn't change, such as "trunk" or "*.bias".
-        total_env_steps: Budget of all nodes together, in env_steps.
-        target_return: Mean return of the last 100 episodes at which training stops.
-        target: Means of the environment's metrics at which training stops, such as
-            ``{"env/waiting_time": "<= 10"}``.
-        eval_every: Number of env_steps, of all nodes together, between two evaluations.
-        eval_args: Arguments of the environment that differ in evaluations.
-        best_by: The measure that chooses the best model, such as "min env/waiting_time".
-        eval_patience: Number of evaluations in a row without improvement after which training
-            stops.
-        callbacks: Your callbacks, as objects, classes or names. Every node gets its own copy.
-        seed: Root seed, from which nodes and environments derive their seeds.
-        deterministic: Whether the same seed must give identical results. It needs a single node.
-        run_dir: Run directory. By default, zpala creates a new one under ``runs/``.
-        init_from: A run directory, a node's folder or a checkpoint with the initial weights.
-        init_parts: The parts of the network to take from ``init_from``. By default, all parts.
-        device: "cpu", "cuda", "cuda:1" or "auto".
-        topology: Name or file of the topology, which says which nodes average with each other.
-        max_staleness: Number of optimiser steps that a node may make without new parameters from
-            a peer. Then it waits.
-        gossip: Whether the nodes average their parameters.
-        wait_for: Number of nodes to wait for before training starts.
-        start_timeout: Longest wait for those nodes, in seconds.
-        listen: Address that a node listens on, as "host:port".
-        name: A node's name in hosts.txt.
-        key: File or folder with the secret key, if hosts.txt has public keys.
-        insecure: Whether other machines may connect without keys, and so without encryption.
-        total_timesteps: Another name for ``total_env_steps``, as in stable-baselines3.
-        env_id: Another name for ``env``, as in CleanRL.
+    A setting that you leave out keeps the value of the run file, of the preset, or its default.
+    None is a value: ``eval_every=None`` turns evaluations off even if the run file has them.
 
     Example:
         ```python
@@ -136,375 +71,19 @@ class TrainOptions(TypedDict, total=False):
     eval_every: int | None
     eval_args: Mapping[str, object]
     best_by: str
-    eval_patience: int | None
     callbacks: Sequence[Callback | Code]
     seed: int
     deterministic: bool
     run_dir: AnyPath | None
     init_from: AnyPath | None
-    init_parts: str | Sequence[str]
     device: str
     topology: AnyPath
-    max_staleness: int | Literal["auto"]
-    gossip: bool
     wait_for: int | Literal["all"]
     start_timeout: float
     listen: str | None
     name: str | None
     key: AnyPath | None
     insecure: bool
-    total_timesteps: int
-    env_id: Code
-
-
-class Run(os.PathLike[str]):
-    """The directory of a run, which may still be training.
-
-    ``zpala.train`` returns a ``Run``. Every function that takes a path also takes a ``Run``, and
-    ``run / "best"`` is a path inside it.
-
-    Args:
-        path: The run directory, such as ``"runs/latest"``.
-
-    Attributes:
-        path: The run directory.
-
-    Example:
-        ```python
-        run = zpala.Run("runs/latest")
-        print(run.evaluate(episodes=10).table())
-        ```
-    """
-
-    def __init__(self, path: AnyPath) -> None:
-        self.path = Path(path)
-
-    def __fspath__(self) -> str:
-        return str(self.path)
-
-    def __str__(self) -> str:
-        return str(self.path)
-
-    def __repr__(self) -> str:
-        return f"zpala.Run({str(self.path)!r})"
-
-    def __truediv__(self, name: AnyPath) -> Path:
-        """Returns the path of ``name`` inside the run directory."""
-        return self.path / name
-
-    def __eq__(self, other: object) -> bool:
-        """Compares the run directory's path with another ``Run`` or a ``Path``."""
-        return self.path == (other.path if isinstance(other, Run) else other)
-
-    def __hash__(self) -> int:
-        return hash(self.path)
-
-    def metrics(self, node: str | None = None) -> dict[str, list[Any]]:
-        """Returns the metrics that the nodes have logged so far, as columns of equal length.
-
-        Args:
-            node: Name of one node, such as "n0". By default, the rows of all nodes follow each
-                other.
-
-        Returns:
-            A list of values for each metric's name. A missing value is nan.
-
-        Raises:
-            ConfigError: The run has no such node.
-            RunDirectoryError: The path is not a run directory.
-
-        Example:
-            ```python
-            table = pandas.DataFrame(run.metrics())
-            ```
-        """
-        directories = node_directories(self.path)
-        nodes = [directory.name for directory in directories]
-        if node is not None and node not in nodes:
-            raise ConfigError(
-                f"{self}: there is no node {node!r}. Its nodes are {', '.join(nodes)}."
-            )
-        files = [
-            directory / "metrics.jsonl"
-            for directory in directories
-            if node in (None, directory.name)
-        ]
-        rows = [row for file in files if file.exists() for row in read_rows(file)]
-        names = dict.fromkeys(name for row in rows for name in row)
-        return {
-            name: [math.nan if row.get(name) is None else row[name] for row in rows]
-            for name in names
-        }
-
-    def evaluate(
-        self,
-        *,
-        episodes: int = 30,
-        checkpoint: str | None = None,
-        constant_action: ArrayLike | None = None,
-        stochastic: bool = False,
-        seed: int = 0,
-        env: Code | None = None,
-        env_args: Mapping[str, object] | None = None,
-        algorithm: Code | None = None,
-        network: Code | None = None,
-        trust: bool = False,
-    ) -> Evaluation:
-        """Evaluates the agents of this run.
-
-        The arguments, the result and the errors are those of ``zpala.evaluate``.
-
-        Example:
-            ```python
-            print(run.evaluate(checkpoint="best").table())
-            ```
-        """
-        return evaluate(
-            self,
-            episodes=episodes,
-            checkpoint=checkpoint,
-            constant_action=constant_action,
-            stochastic=stochastic,
-            seed=seed,
-            env=env,
-            env_args=env_args,
-            algorithm=algorithm,
-            network=network,
-            trust=trust,
-        )
-
-    def policy(
-        self,
-        *,
-        node: str | None = None,
-        checkpoint: str | None = None,
-        stochastic: bool = False,
-        seed: int = 0,
-        env: Code | None = None,
-        algorithm: Code | None = None,
-        network: Code | None = None,
-        trust: bool = False,
-    ) -> Policy:
-        """Loads the trained policy of this run.
-
-        The arguments, the result and the errors are those of ``zpala.load_policy``.
-
-        Example:
-            ```python
-            action = run.policy()(observation)
-            ```
-        """
-        return load_policy(
-            self,
-            node=node,
-            checkpoint=checkpoint,
-            stochastic=stochastic,
-            seed=seed,
-            env=env,
-            algorithm=algorithm,
-            network=network,
-            trust=trust,
-        )
-
-    def plot(
-        self,
-        out: AnyPath | None = None,
-        *,
-        over: str = "env_steps",
-        metric: str | None = None,
-        baseline: float | None = None,
-    ) -> Path:
-        """Draws the learning curve of this run, and writes its points to a .csv file too.
-
-        The other arguments and the errors are those of ``zpala.plot``.
-
-        Args:
-            out: The .png or .svg file to write. By default, curves.png in the run directory.
-
-        Returns:
-            The path of the image.
-
-        Example:
-            ```python
-            image = run.plot(over="minutes")
-            ```
-        """
-        file = self / "curves.png" if out is None else Path(out)
-        plot(self, file, over=over, metric=metric, baseline=baseline)
-        return file
-
-    def video(
-        self,
-        out: AnyPath | None = None,
-        *,
-        episodes: int = 1,
-        checkpoint: str | None = None,
-        seed: int = 0,
-        env: Code | None = None,
-        algorithm: Code | None = None,
-        network: Code | None = None,
-        env_args: Mapping[str, object] | None = None,
-        trust: bool = False,
-    ) -> Path:
-        """Records a video of the trained agent.
-
-        The other arguments and the errors are those of ``zpala.video``.
-
-        Args:
-            out: The .mp4 or .gif file to write. By default, video.mp4 in the run directory.
-
-        Returns:
-            The path of the video.
-
-        Example:
-            ```python
-            run.video("agent.gif")
-            ```
-        """
-        file = result_path(self.path, "video.mp4") if out is None else Path(out)
-        video(
-            self,
-            file,
-            episodes=episodes,
-            checkpoint=checkpoint,
-            seed=seed,
-            env=env,
-            algorithm=algorithm,
-            network=network,
-            env_args=env_args,
-            trust=trust,
-        )
-        return file
-
-
-class TrainingFailed(Error):
-    """The run that ``train`` started has failed, was stopped, or missed its target.
-
-    The nodes' logs have the reason.
-
-    Attributes:
-        run: The ``Run``, with the checkpoints that its nodes have written.
-        exit_code: The exit status that ``zpala launch`` would have had.
-
-    Example:
-        ```python
-        try:
-            run = zpala.train(env="CartPole-v1", target_return=475)
-        except zpala.TrainingFailed as error:
-            run = error.run
-        ```
-    """
-
-    def __init__(self, run: Path, exit_code: int) -> None:
-        super().__init__(
-            f"{run}: {describe_status(exit_code)}. The nodes' logs are {run}/nodes/*/log.txt.",
-            exit_code,
-        )
-        self.run = Run(run)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Tells pickle to rebuild the error from the run's path and the exit status."""
-        # The error must survive pickling, because ``train`` may run in a process pool.
-        return type(self), (self.run.path, self.exit_code)
-
-
-def train(
-    run_file: AnyPath | None = None,
-    *,
-    nodes: int | None = None,
-    peers: AnyPath | None = None,
-    slurm: str | None = None,
-    python: AnyPath | None = None,
-    setup: str | None = None,
-    export: str | Sequence[str] = (),
-    data: AnyPath | Sequence[AnyPath] = (),
-    detach: bool = False,
-    settings: Mapping[str, object] | None = None,
-    resume: bool | None = None,
-    trust: bool = False,
-    **options: Unpack[TrainOptions],
-) -> Run:
-    """Trains an agent on this machine or on others, as ``zpala launch`` does.
-
-    Every setting of a run file can be given in ``settings`` by its dotted name. Frequent settings
-    also have a keyword, such as ``env`` or ``lr``; ``TrainOptions`` lists them. A keyword overrides
-    ``settings``, which overrides the run file, which overrides the preset.
-
-    The environment, algorithm, network, wrappers and callbacks can be your own functions and
-    classes. If the nodes can't import one from a file, such as a lambda or a class in a notebook,
-    zpala stores it in the run, with the current values of the variables that it uses.
-
-    Args:
-        run_file: A TOML file with settings. With ``resume=True``, the run directory instead.
-        nodes: Number of nodes, from 1 to 256. Each node is a process or a job, and they
-            average their models. The default is 1, or with ``resume=True`` the run's number.
-        peers: A hosts.txt, instead of ``nodes``. zpala starts one node for each line, over ssh.
-        slurm: The options of sbatch, such as "-p cpu -c 16 -t 4:00:00". zpala submits one job for
-            each of the ``nodes``.
-        python: With ``peers`` or ``slurm``, the path of the Python that has zpala on the machines.
-        setup: With ``peers`` or ``slurm``, a shell command that prepares each machine, such as
-            "module load x".
-        export: With ``peers``, the environment variables to pass on, each as NAME or NAME=VALUE.
-        data: With ``peers``, the files or folders that the machines need besides your code.
-        detach: With ``peers`` or ``slurm``, whether to return as soon as the nodes have been
-            started or submitted. Repeat the call later to wait for the results.
-        settings: Any settings by dotted name, such as ``{"algorithm.gamma": 0.98}``.
-        resume: True continues the run whose directory is ``run_file``. False always starts a new
-            run. By default, the call continues the last run with the same settings, code and nodes,
-            unless that run has finished or is still running.
-        trust: With ``resume=True``, whether to execute the code that the run names, even if you
-            have not trained the run on this machine.
-        **options: Frequent settings by their short names. See ``TrainOptions``.
-
-    Returns:
-        The run, which you can evaluate, plot or load a policy from.
-
-    Raises:
-        ConfigError: A setting is unknown or has an invalid value, or Slurm refuses a job.
-        RunDirectoryError: The run directory belongs to another run, or can't be created.
-        NetworkError: A machine of ``peers`` can't be reached.
-        SecurityError: ssh can't log in to a machine of ``peers``.
-        TrainingFailed: A node failed, or the run was stopped or missed its target.
-        KeyboardInterrupt: You pressed Ctrl-C, and the nodes have written their checkpoints.
-
-    Example:
-        ```python
-        run = zpala.train(
-            env="CartPole-v1",
-            algorithm="ppo",
-            nodes=2,
-            total_env_steps=100_000,
-            settings={"algorithm.gamma": 0.98},
-        )
-        ```
-    """
-    stop_import()
-    forget_edited_files()
-    overrides = as_settings({**(settings or {}), **_options_as_settings(options)})
-    nodes = to_builtin_types("nodes", nodes)
-    file = None if run_file is None else Path(run_file)
-    default_nodes = 1
-    if resume:
-        config, default_nodes = resumed_launch(file, overrides, {}, trust=trust)
-    else:
-        config = load_config(file, overrides, {})
-    data_paths = [data] if isinstance(data, str | os.PathLike) else data
-    machines = Machines(
-        peers=None if peers is None else user_path(peers),
-        python=None if python is None else os.fspath(python),
-        setup=setup,
-        export=(export,) if isinstance(export, str) else tuple(export),
-        data=tuple(user_path(path) for path in data_paths),
-        detach=detach,
-        slurm=slurm,
-    )
-    chosen = choose_nodes(nodes, machines, config.run.directory if resume else None, default_nodes)
-    run, status = launch(config, nodes=chosen, resume=resume)
-    if status == ExitCode.INTERRUPTED:
-        raise KeyboardInterrupt
-    if status != ExitCode.FINISHED:
-        raise TrainingFailed(run, status)
-    return Run(run)
 
 
 def evaluate(
@@ -616,22 +195,25 @@ def load_policy(
 
 def plot(
     runs: AnyPath | Sequence[AnyPath],
-    out: AnyPath,
+    out: AnyPath | None = None,
     *,
     over: str = "env_steps",
     metric: str | None = None,
     baseline: float | None = None,
-) -> None:
+) -> Path:
     """Draws the learning curves of one or several runs, as ``zpala plot`` does.
 
     It also writes the plotted points to a .csv file with the same name as ``out``.
 
     Args:
         runs: One run directory, or several.
-        out: The .png or .svg file to write.
+        out: The .png or .svg file to write. By default, curves.png in the first run directory.
         over: The horizontal axis: "env_steps", "env_steps_per_node" or "minutes".
         metric: A metric to draw instead of the return, such as "env/is_success".
         baseline: The height of a horizontal line, such as the return without control.
+
+    Returns:
+        The path of the image.
 
     Raises:
         ConfigError: No run has ``metric``, or ``out`` is neither .png nor .svg.
@@ -642,15 +224,15 @@ def plot(
         zpala.plot("runs/latest", "curves.png", over="minutes")
         ```
     """
-    paths = [runs] if isinstance(runs, str | os.PathLike) else runs
-    plot_runs(
-        [Path(path) for path in paths], out=Path(out), over=over, metric=metric, baseline=baseline
-    )
+    paths = _paths(runs)
+    file = paths[0] / "curves.png" if out is None else Path(out)
+    plot_runs(paths, out=file, over=over, metric=metric, baseline=baseline)
+    return file
 
 
 def video(
     run: AnyPath,
-    out: AnyPath,
+    out: AnyPath | None = None,
     *,
     episodes: int = 1,
     checkpoint: str | None = None,
@@ -660,14 +242,14 @@ def video(
     network: Code | None = None,
     env_args: Mapping[str, object] | None = None,
     trust: bool = False,
-) -> None:
+) -> Path:
     """Records a video of the trained agent, as ``zpala video`` does.
 
     For a run directory, the agent has the average of all nodes' parameters.
 
     Args:
         run: A run directory, the folder of one node, or one checkpoint.
-        out: The .mp4 or .gif file to write.
+        out: The .mp4 or .gif file to write. By default, video.mp4 in the run directory.
         episodes: Number of episodes to record.
         checkpoint: "best" for the model with the best evaluation during training, or the name of a
             checkpoint's folder. By default, the newest checkpoint.
@@ -678,6 +260,9 @@ def video(
         env_args: Arguments of the environment that differ from the run's.
         trust: Whether to execute the code that the run names, even if you have not trained the run
             on this machine.
+
+    Returns:
+        The path of the video.
 
     Raises:
         ConfigError: The environment can't be rendered, or ``out`` is neither .mp4 nor .gif.
@@ -690,31 +275,245 @@ def video(
         ```
     """
     overrides = _overrides(env, algorithm, network, env_args)
+    file = result_path(Path(run), "video.mp4") if out is None else Path(out)
     record_video(
         Path(run),
-        Path(out),
+        file,
         episodes=index(episodes),
         checkpoint=checkpoint,
         seed=index(seed),
         overrides=overrides,
         trust=trust,
     )
+    return file
+
+
+class Run(os.PathLike[str]):
+    """The directory of a run, which may still be training.
+
+    ``zpala.train`` returns a ``Run``. Every function that takes a path also takes a ``Run``, and
+    ``run / "best"`` is a path inside it. The methods ``evaluate``, ``policy``, ``plot`` and
+    ``video`` are the functions ``zpala.evaluate``, ``load_policy``, ``plot`` and ``video`` for this
+    run.
+
+    Args:
+        path: The run directory, such as ``"runs/latest"``. It becomes the attribute ``path``.
+
+    Example:
+        ```python
+        run = zpala.Run("runs/latest")
+        print(run.evaluate(episodes=10).table())
+        ```
+    """
+
+    evaluate = evaluate
+    policy = load_policy
+    plot = plot
+    video = video
+
+    def __init__(self, path: AnyPath) -> None:
+        self.path = Path(path)
+
+    def __fspath__(self) -> str:
+        return str(self.path)
+
+    def __str__(self) -> str:
+        return str(self.path)
+
+    def __repr__(self) -> str:
+        return f"zpala.Run({str(self.path)!r})"
+
+    def __truediv__(self, name: AnyPath) -> Path:
+        return self.path / name
+
+    def __eq__(self, other: object) -> bool:
+        return self.path == (other.path if isinstance(other, Run) else other)
+
+    def __hash__(self) -> int:
+        return hash(self.path)
+
+    def metrics(self, node: str | None = None) -> dict[str, list[Any]]:
+        """Returns the metrics that the nodes have logged so far, as columns of equal length.
+
+        Args:
+            node: Name of one node, such as "n0". By default, the rows of all nodes follow each
+                other.
+
+        Returns:
+            A list of values for each metric's name. A missing value is nan.
+
+        Raises:
+            ConfigError: The run has no such node.
+            RunDirectoryError: The path is not a run directory.
+
+        Example:
+            ```python
+            table = pandas.DataFrame(run.metrics())
+            ```
+        """
+        directories = node_directories(self.path)
+        nodes = [directory.name for directory in directories]
+        if node is not None and node not in nodes:
+            raise ConfigError(
+                f"{self}: there is no node {node!r}. Its nodes are {', '.join(nodes)}."
+            )
+        files = [
+            directory / "metrics.jsonl"
+            for directory in directories
+            if node in (None, directory.name)
+        ]
+        rows = [row for file in files if file.exists() for row in read_rows(file)]
+        names = dict.fromkeys(name for row in rows for name in row)
+        return {
+            name: [math.nan if row.get(name) is None else row[name] for row in rows]
+            for name in names
+        }
+
+
+class TrainingFailed(Error):
+    """The run that ``train`` started has failed, was stopped, or missed its target.
+
+    The nodes' logs have the reason.
+
+    Attributes:
+        run: The ``Run``, with the checkpoints that its nodes have written.
+        exit_code: The exit status that ``zpala launch`` would have had.
+
+    Example:
+        ```python
+        try:
+            run = zpala.train(env="CartPole-v1", target_return=475)
+        except zpala.TrainingFailed as error:
+            run = error.run
+        ```
+    """
+
+    def __init__(self, run: Path, exit_code: int) -> None:
+        super().__init__(
+            f"{run}: {describe_status(exit_code)}. The nodes' logs are {run}/nodes/*/log.txt.",
+            exit_code,
+        )
+        self.run = Run(run)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The error must survive pickling, because ``train`` may run in a process pool.
+        return type(self), (self.run.path, self.exit_code)
+
+
+def train(
+    run_file: AnyPath | None = None,
+    *,
+    nodes: int | None = None,
+    peers: AnyPath | None = None,
+    slurm: str | None = None,
+    python: AnyPath | None = None,
+    setup: str | None = None,
+    export: str | Sequence[str] = (),
+    data: AnyPath | Sequence[AnyPath] = (),
+    detach: bool = False,
+    settings: Mapping[str, object] | None = None,
+    resume: bool | None = None,
+    trust: bool = False,
+    **options: Unpack[TrainOptions],
+) -> Run:
+    """Trains an agent on this machine or on others, as ``zpala launch`` does.
+
+    Every setting of a run file can be given in ``settings`` by its dotted name. Frequent settings
+    also have a keyword, such as ``env`` or ``lr``; ``TrainOptions`` lists them. A keyword overrides
+    ``settings``, which overrides the run file, which overrides the preset.
+
+    The environment, algorithm, network, wrappers and callbacks can be your own functions and
+    classes. If the nodes can't import one from a file, such as a lambda or a class in a notebook,
+    zpala stores it in the run, with the current values of the variables that it uses.
+
+    Args:
+        run_file: A TOML file with settings. With ``resume=True``, the run directory instead.
+        nodes: Number of nodes, from 1 to 256. Each node is a process or a job, and they
+            average their models. The default is 1, or with ``resume=True`` the run's number.
+        peers: A hosts.txt, instead of ``nodes``. zpala starts one node for each line, over ssh.
+        slurm: The options of sbatch, such as "-p cpu -c 16 -t 4:00:00". zpala submits one job for
+            each of the ``nodes``.
+        python: With ``peers`` or ``slurm``, the path of the Python that has zpala on the machines.
+        setup: With ``peers`` or ``slurm``, a shell command that prepares each machine, such as
+            "module load x".
+        export: With ``peers``, the environment variables to pass on, each as NAME or NAME=VALUE.
+        data: With ``peers``, the files or folders that the machines need besides your code.
+        detach: With ``peers`` or ``slurm``, whether to return as soon as the nodes have been
+            started or submitted. Repeat the call later to wait for the results.
+        settings: Any settings by dotted name, such as ``{"algorithm.gamma": 0.98}``.
+        resume: True continues the run whose directory is ``run_file``. False always starts a new
+            run. By default, the call continues the last run with the same settings, code and nodes,
+            unless that run has finished or is still running.
+        trust: With ``resume=True``, whether to execute the code that the run names, even if you
+            have not trained the run on this machine.
+        **options: Frequent settings by their short names. See ``TrainOptions``.
+
+    Returns:
+        The run, which you can evaluate, plot or load a policy from.
+
+    Raises:
+        ConfigError: A setting is unknown or has an invalid value, or Slurm refuses a job.
+        RunDirectoryError: The run directory belongs to another run, or can't be created.
+        NetworkError: A machine of ``peers`` can't be reached.
+        SecurityError: ssh can't log in to a machine of ``peers``.
+        TrainingFailed: A node failed, or the run was stopped or missed its target.
+        KeyboardInterrupt: You pressed Ctrl-C, and the nodes have written their checkpoints.
+
+    Example:
+        ```python
+        run = zpala.train(
+            env="CartPole-v1",
+            algorithm="ppo",
+            nodes=2,
+            total_env_steps=100_000,
+            settings={"algorithm.gamma": 0.98},
+        )
+        ```
+    """
+    stop_import()
+    forget_edited_files()
+    overrides = as_settings({**(settings or {}), **_options_as_settings(options)})
+    nodes = to_builtin_types("nodes", nodes)
+    file = None if run_file is None else Path(run_file)
+    default_nodes = 1
+    if resume:
+        config, default_nodes = resumed_launch(file, overrides, {}, trust=trust)
+    else:
+        config = load_config(file, overrides)
+    machines = Machines(
+        peers=None if peers is None else user_path(peers),
+        python=None if python is None else os.fspath(python),
+        setup=setup,
+        export=(export,) if isinstance(export, str) else tuple(export),
+        data=tuple(_paths(data)),
+        detach=detach,
+        slurm=slurm,
+    )
+    chosen = choose_nodes(nodes, machines, config.run.directory if resume else None, default_nodes)
+    run, status = launch(config, nodes=chosen, resume=resume)
+    if status == ExitCode.INTERRUPTED:
+        raise KeyboardInterrupt
+    if status != ExitCode.FINISHED:
+        raise TrainingFailed(run, status)
+    return Run(run)
 
 
 def _options_as_settings(options: Mapping[str, object]) -> dict[str, object]:
-    """Renames keywords of ``train`` to dotted names of settings: ``lr`` to "algorithm.lr".
-
-    Raises:
-        ConfigError: An option is unknown.
-    """
-    if unknown := options.keys() - _FIELD_BY_OPTION.keys():
+    """Renames keywords of ``train`` to dotted names of settings: ``lr`` to "algorithm.lr"."""
+    if unknown := options.keys() - OPTIONS.keys():
         name = min(unknown)
         if hint := hint_for_option(name):
             advice = f"{hint} Any setting can be given as settings={{'section.field': value}}."
         else:
-            advice = f"The options are {', '.join(_FIELD_BY_OPTION)}."
+            advice = f"The options are {', '.join(OPTIONS)}."
         raise ConfigError(f"train(): unknown option {name!r}. {advice}")
-    return {_FIELD_BY_OPTION[name]: value for name, value in options.items()}
+    return {OPTIONS[name].setting: value for name, value in options.items()}
+
+
+def _paths(one_or_several: AnyPath | Sequence[AnyPath]) -> list[Path]:
+    if isinstance(one_or_several, str | os.PathLike):
+        return [user_path(one_or_several)]
+    return [user_path(path) for path in one_or_several]
 
 
 def _overrides(
@@ -723,10 +522,7 @@ def _overrides(
     network: Code | None,
     env_args: Mapping[str, object] | None = None,
 ) -> dict[str, object]:
-    """Returns the arguments as settings by dotted name, to replace those of a trained run.
-
-    An argument that is None is left out. Functions and classes become names that zpala can load.
-    """
+    """Returns the arguments that are not None as settings, to replace those of a trained run."""
     given = {"environment.id": env, "algorithm.name": algorithm, "network.name": network}
     replaced = {field: value for field, value in given.items() if value is not None}
     arguments = {f"environment.args.{name}": value for name, value in (env_args or {}).items()}

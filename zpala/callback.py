@@ -11,70 +11,43 @@ from typing import Any, Protocol
 
 
 class FinishedEpisode(Protocol):
-    """An episode that has ended, as ``Callback.on_episode`` receives it.
-
-    Attributes:
-        return_: Sum of the episode's raw rewards.
-        length: Length of the episode in env_steps.
-        metrics: The environment's metrics for this episode, such as ``env/is_success``.
-        env_args: The value of ``Callback.env_args`` when the episode began.
-        crashed: Whether a crash of the simulator ended the episode early.
-    """
+    """An episode that has ended, as ``Callback.on_episode`` receives it."""
 
     @property
     def return_(self) -> float:
         """The sum of the episode's raw rewards."""
-        ...
 
     @property
     def length(self) -> int:
         """The length of the episode in env_steps."""
-        ...
 
     @property
     def metrics(self) -> Mapping[str, float]:
         """The environment's metrics for this episode, such as ``env/is_success``."""
-        ...
 
     @property
     def env_args(self) -> Mapping[str, Any]:
         """The environment attributes that callbacks had set when the episode began."""
-        ...
 
     @property
     def crashed(self) -> bool:
         """Whether a crash of the simulator ended the episode early."""
-        ...
 
 
 class TrainingRun(Protocol):
-    """The running training as a ``Callback`` sees it: metrics, progress, and ways to steer it."""
+    """The node's side of the methods of ``Callback`` that have the same names."""
 
     metrics: Mapping[str, Any]
     progress: float
 
     @property
-    def env_args(self) -> dict[str, Any]:
-        """The environment attributes that ``set_env_args`` has set in this run, on any node."""
-        ...
+    def env_args(self) -> dict[str, Any]: ...
 
-    def set_env_args(self, args: Mapping[str, Any]) -> None:
-        """Sets attributes of all nodes' environments at their next reset.
+    def set_env_args(self, args: Mapping[str, Any]) -> None: ...
 
-        Only the call on the live node with the lowest rank has an effect.
-        """
-        ...
+    def log(self, name: str, value: float) -> None: ...
 
-    def log(self, name: str, value: float) -> None:
-        """Adds the metric ``custom/NAME`` with this value to every row of metrics from now on."""
-        ...
-
-    def stop(self) -> None:
-        """Ends the run on all nodes after this update.
-
-        Only the call on the live node with the lowest rank has an effect.
-        """
-        ...
+    def stop(self) -> None: ...
 
 
 class Callback:
@@ -122,11 +95,7 @@ class Callback:
         """Runs after every update."""
 
     def on_checkpoint(self, path: Path) -> None:
-        """Runs after the node has written a checkpoint.
-
-        Args:
-            path: The checkpoint's folder.
-        """
+        """Runs after the node has written a checkpoint into the folder ``path``."""
 
     def on_run_end(self, reason: str) -> None:
         """Runs once at the end, after the last checkpoint.
@@ -198,7 +167,6 @@ class Callback:
         self._require_run().stop()
 
     def _require_run(self) -> TrainingRun:
-        """Returns this callback's training run, or raises RuntimeError if it hasn't started."""
         if self._run is None:
             raise RuntimeError("the run has not started: use on_run_start instead of __init__")
         return self._run

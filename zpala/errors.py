@@ -178,5 +178,5 @@ class Interrupted(Exception):
 def suggest_names(word: str, names: Iterable[str]) -> str:
     """Returns a sentence that suggests the ``names`` closest to ``word``, or lists them all."""
     known = sorted(names)
-    close = difflib.get_close_matches(word, known, n=3, cutoff=0.5)
+    close = difflib.get_close_matches(word, known)
     return f"Did you mean {' or '.join(close)}?" if close else f"Known: {', '.join(known)}."

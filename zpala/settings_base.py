@@ -10,6 +10,8 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, ValidatorFunctionWrapHandler, field_validator
 from pydantic_core import PydanticCustomError
 
+_TYPE_NAMES: dict[type, str] = {bool: "boolean", int: "integer", float: "number"}
+
 
 class Section(BaseModel):
     """An immutable group of settings, which rejects unknown names and wrong types.
@@ -27,8 +29,7 @@ class Section(BaseModel):
     def _check_type(cls, value: object, convert: ValidatorFunctionWrapHandler) -> object:
         """Rejects conversions that pydantic would allow, such as "5" to 5, or true to 1."""
         converted = convert(value)
-        if _changes_number(value, converted):
-            raise PydanticCustomError("type", "wrong type")
+        _check_numbers(value, converted)
         return converted
 
     @classmethod
@@ -55,14 +56,12 @@ class Section(BaseModel):
             cls.model_rebuild(force=True)
 
 
-def _changes_number(value: object, converted: object) -> bool:
-    """Returns whether validation turned ``value`` into a number or boolean of another type.
-
-    ``converted`` is pydantic's result, such as 5 for "5". An int that became a float doesn't count.
-    Lists are compared item by item.
-    """
+def _check_numbers(value: object, converted: object) -> None:
+    """Raises an error if pydantic has turned ``value`` into a number or boolean of another type."""
     if isinstance(converted, tuple | list) and isinstance(value, tuple | list):
-        return any(map(_changes_number, value, converted))
-    if not isinstance(converted, int | float) or type(converted) is type(value):
-        return False
-    return (type(value), type(converted)) != (int, float)
+        for pair in zip(value, converted, strict=False):
+            _check_numbers(*pair)
+    is_widened = type(value) is int and type(converted) is float
+    if type(converted) in _TYPE_NAMES and type(value) is not type(converted) and not is_widened:
+        name = _TYPE_NAMES[type(converted)]
+        raise PydanticCustomError("type", "Input should be a valid {name}", {"name": name})

@@ -20,7 +20,7 @@ from pathlib import Path
 from tests.benchmarks.pairs import orders, ratio
 from tests.benchmarks.slow_environments import CARTPOLE, SLOWNESS_VARIABLE
 from tests.benchmarks.speeds import LearnerSpeed, Program, endless, measure, measure_nodes
-from zpala.config.options_and_variables import parse_assignment
+from zpala.config.options import parse_assignment
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.diagnostics.bench import machine, machine_text

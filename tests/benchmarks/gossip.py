@@ -13,7 +13,7 @@ from statistics import fmean, median
 
 from tests.benchmarks.pairs import orders, ratio
 from tests.benchmarks.speeds import LearnerSpeed, measure_nodes
-from zpala.config.options_and_variables import parse_assignment
+from zpala.config.options import parse_assignment
 from zpala.config.precedence import load_config
 from zpala.diagnostics.bench import machine, machine_text
 

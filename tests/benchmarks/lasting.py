@@ -36,7 +36,7 @@ from tests.benchmarks.new_rows import NewRows
 from tests.benchmarks.sb3 import translate
 from tests.benchmarks.sb3_learner import make_environments, make_sb3
 from tests.end_to_end.processes import Process, Processes
-from zpala.config.options_and_variables import parse_assignment
+from zpala.config.options import parse_assignment
 from zpala.config.precedence import load_config
 
 MARK = 100_000  # env_steps

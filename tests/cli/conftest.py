@@ -16,8 +16,7 @@ from zpala.node import start
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
     """Calls the command in this process; returns exit status, stdout and stderr."""
-    for variable in ("ZPALA_PEERS", "ZPALA_LR"):
-        monkeypatch.delenv(variable, raising=False)
+    monkeypatch.delenv("ZPALA_PEERS", raising=False)
     monkeypatch.setattr("zpala.system.waiting.FIRST_NOTICE_S", 600.0)  # A busy machine must not add lines to stderr.
 
     def call(*arguments: str) -> tuple[int, str, str]:

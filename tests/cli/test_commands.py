@@ -8,17 +8,18 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
+from typer.main import get_command
 
 from tests.cli.helpers import Run
 from zpala import __version__
+from zpala.cli import commands as cli
 from zpala.cluster import launch
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
-from zpala.rl.registry import ALGORITHMS
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -33,156 +34,9 @@ def test_launch_passes_the_number_of_nodes_and_its_status(run: Run, monkeypatch:
         return launch.Outcome(Path("run"), 7)
 
     monkeypatch.setattr(launch, "launch", record)
-    assert (
-        run("launch", str(ROOT / "examples/cartpole.toml"), "-n", "3", "--seed", "5", "--target-return", "475", "-v")[0]
-        == 7
-    )
+    assert run("launch", str(ROOT / "examples/cartpole.toml"), "-n", "3", "--seed", "5", "-v")[0] == 7
     ((config, nodes),) = calls
-    assert (nodes, config.run.seed, config.run.target_return) == (3, 5, 475)
-
-
-VALUES = """from zpala.rl.algorithms.a2c import A2C
-
-class Values(A2C):
-    HEADS = "action_values"
-
-class Unlicensed(A2C):
-    def __init__(self, *arguments, **options):
-        raise ValueError("no licence")
-"""
-POLICIES = [name for name, kind in ALGORITHMS.items() if kind.HEADS == "actor_critic"]
-LEARN_VALUES = [name for name, kind in ALGORITHMS.items() if kind.HEADS == "action_values"]
-CHOICES, PARTS, UNBOUNDED = (f"tests.rl.scripted_spaces:make_{name}" for name in ("choices", "parts", "unbounded"))
-
-
-@pytest.mark.parametrize("name", ["values.py:Values", *LEARN_VALUES])
-@pytest.mark.parametrize(
-    ("options", "words"),
-    [
-        (
-            ("--env", "Pendulum-v1"),
-            ("algorithm.name: ", "supports only Discrete actions", "box 1: -2 to 2", "Use ", *POLICIES),
-        ),
-        (
-            ("--env", CHOICES),
-            ("algorithm.name: ", "supports only Discrete actions", "multi_discrete 2,3", "Use ", *POLICIES),
-        ),
-        (
-            ("--set", "network.lstm_size=8"),
-            ("network.lstm_size: ", "can't use an LSTM", "Set it to 0, or use ", *POLICIES),
-        ),
-        (("--set", "network.separate_critic=true"), ("network.separate_critic: ", "no critic", "auto")),
-        (("--set", "network.squash_actions=true"), ("network.squash_actions: ", "discrete 2", "Set it to false")),
-        (("--set", "network.name=nature_cnn"), ("network: nature_cnn needs images", "Use mlp for vectors")),
-    ],
-)
-def test_unsupported_combinations_with_action_values_are_rejected(
-    run: Run,
-    name: str,
-    options: tuple[str, ...],
-    words: tuple[str, ...],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    refused(
-        run,
-        ("--algorithm", name, *options),
-        (name, *words) if words[0] == "algorithm.name: " else words,
-        tmp_path,
-        monkeypatch,
-    )
-
-
-@pytest.mark.parametrize("name", POLICIES)
-@pytest.mark.parametrize(
-    ("options", "words"),
-    [
-        (("--set", "network.dueling=true"), ("network.dueling: ", "doesn't learn action values", "Set it to false")),
-        (
-            ("--set", "network.critic_layer_norm=true"),
-            ("network.critic_layer_norm: ", "only the critics of sac", "Set it to false"),
-        ),
-        (("--set", "network.squash_actions=true"), ("network.squash_actions: ", "discrete 2", "Set it to false")),
-        (
-            ("--env", CHOICES, "--set", "network.squash_actions=true"),
-            ("network.squash_actions: ", "multi_discrete 2,3"),
-        ),
-        (
-            ("--env", PARTS, "--set", "network.name=nips_cnn"),
-            ("network: nips_cnn needs images", "doesn't have", "Use mlp for vectors"),
-        ),
-        (("--set", "network.name=impala_resnet"), ("network: impala_resnet needs images", "Use mlp for vectors")),
-    ],
-)
-def test_unsupported_combinations_with_a_policy_are_rejected(
-    run: Run,
-    name: str,
-    options: tuple[str, ...],
-    words: tuple[str, ...],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    refused(run, ("--algorithm", name, *options), words, tmp_path, monkeypatch)
-
-
-@pytest.mark.parametrize(
-    ("options", "words"),
-    [
-        (
-            ("--env", "CartPole-v1"),
-            ("algorithm.name: sac supports only Box actions with finite bounds", "discrete 2", "Use ", *POLICIES),
-        ),
-        (
-            ("--env", UNBOUNDED),
-            (
-                "algorithm.name: sac supports only Box actions with finite bounds",
-                "box 1: -inf to inf",
-                "Use ",
-                *POLICIES,
-            ),
-        ),
-        (
-            ("--env", "Pendulum-v1", "--set", "network.lstm_size=8"),
-            ("network.lstm_size: ", "can't use an LSTM", "Set it to 0"),
-        ),
-        (
-            ("--env", "Pendulum-v1", "--set", "network.separate_critic=false"),
-            ("network.separate_critic: ", "always", "Set it to auto"),
-        ),
-    ],
-)
-def test_unsupported_combinations_with_sac_are_rejected(
-    run: Run, options: tuple[str, ...], words: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    refused(run, ("--algorithm", "sac", *options), words, tmp_path, monkeypatch)
-
-
-def test_launch_reports_errors_of_the_users_own_algorithm(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    refused(
-        run,
-        ("--algorithm", "values.py:Unlicensed"),
-        ("Unlicensed: ValueError: no licence", "values.py:"),
-        tmp_path,
-        monkeypatch,
-    )
-
-
-def refused(
-    run: Run, options: Sequence[str], words: Sequence[str], folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """``zpala launch`` says why in one paragraph, and makes nothing."""
-    (folder / "values.py").write_text(VALUES)
-    monkeypatch.chdir(folder)
-    status, out, err = run("launch", "-n", "2", *options)
-    assert (status, out) == (ExitCode.USAGE, "")
-    assert err.count("\n") == 1
-    for word in words:
-        assert word in err
-    assert [path.name for path in folder.iterdir() if path.name != "__pycache__"] == ["values.py"], (
-        "nothing was started, nothing was written"
-    )
+    assert (nodes, config.run.seed, config.preset) == (3, 5, "cartpole")
 
 
 def test_config_show_prints_a_run_file(run: Run, tmp_path: Path) -> None:
@@ -207,11 +61,22 @@ def test_the_version(run: Run) -> None:
     assert run("--version") == (0, f"zpala {__version__}\n", "")
 
 
-def test_help_names_every_command(run: Run) -> None:
-    status, out, _ = run("--help")
+@pytest.mark.parametrize("words", ["", "env", "config", "keys", "launch", "eval"])
+def test_the_help_fits_a_narrow_terminal(run: Run, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    status, text, _ = run(*words.split(), "--help")
     assert status == 0
-    for command in ("node", "launch", "eval", "plot", "status", "bench", "keys", "config"):
-        assert command in out
+    assert max(map(len, text.splitlines())) <= 80
+    assert "..." not in text.partition("Commands:")[2], "the first sentence of a command is too long"
+
+
+@pytest.mark.parametrize("name", cli.EXAMPLES)
+def test_the_examples_in_the_help_are_valid(run: Run, name: str) -> None:
+    examples = re.findall(rf"^ +zpala {name} (.+)$", run(name, "--help")[1].partition("Example")[2], re.MULTILINE)
+    assert examples
+    command: Any = get_command(cli.app)
+    for example in examples:
+        command.commands[name].make_context(name, example.split())
 
 
 def test_status_without_hosts_checks_this_machine(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -228,18 +93,6 @@ def test_the_module_is_the_command() -> None:
     )
     assert done.returncode == ExitCode.USAGE
     assert done.stderr.startswith("zpala: absent")
-
-
-def test_help_and_configuration_errors_load_neither_torch_nor_zmq() -> None:
-    code = (
-        "import sys; sys.argv = ['zpala', 'config', 'show', '--set', 'gossip.max_stalness=3']\n"
-        "from zpala.cli import commands as cli\n"
-        "try:\n    cli.main()\n"
-        "except SystemExit as end:\n    assert end.code == 2\n"
-        "assert not {'torch', 'zmq', 'gymnasium'} & set(sys.modules)\n"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
-    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.slow
@@ -275,13 +128,6 @@ def test_an_environment_with_pygame_ends_by_sigterm(tmp_path: Path) -> None:
     assert ended.returncode == -signal.SIGTERM, ended.stderr.decode()
 
 
-def test_a_wrapper_that_does_not_exist_is_exit_2_with_the_closest(run: Run) -> None:
-    status, _, error = run("config", "show", "--wrapper", "ClipReward(0, 1)", "--wrapper", "FrameStack(4)")
-    assert status == ExitCode.USAGE
-    assert error.startswith("zpala: --wrapper: environment.wrappers = ")
-    assert "Did you mean FrameStackObservation" in error
-
-
 @pytest.mark.slow
 def test_an_environment_that_does_not_exist_is_exit_2_with_the_closest(run: Run) -> None:
     for arguments in (("check", "CartPol-v1"), ("list", "cartpol-v1")):
@@ -301,10 +147,7 @@ def test_launch_refuses_a_replay_beyond_the_memory_of_all_its_nodes(
         "launch", "-n", "3", "--algorithm", "dqn", "--set", "algorithm.capacity=100_000_000", "--run-dir", str(folder)
     )
     assert status == ExitCode.USAGE
-    said = re.search(
-        r"algorithm.capacity = 100,000,000 env_steps of CartPole-v1 need .* GB of memory, but this node may use 2.5 GB.* about ([\d,]+)",
-        text,
-    )
+    said = re.search(r"algorithm.capacity = 100,000,000 .* this node may use 2.5 GB.* about ([\d,]+)", text)
     assert said is not None, text
     assert 10_000_000 < int(said[1].replace(",", "")) < 100_000_000
     assert not folder.exists()

@@ -15,51 +15,63 @@ from zpala.cli.error_handling import Command
 from zpala.errors import ExitCode
 from zpala.rl.registry import ALGORITHMS
 
+MINE = """from zpala import A2C
 
-@pytest.mark.parametrize(
-    ("arguments", "words"),
-    [
-        (["config", "show", "--lr", "fast"], ["--lr", "algorithm.lr", "'fast'", "a number"]),
-        (["config", "show", "--set", "gossip.max_stalness=3"], ["--set gossip.max_stalness", "max_staleness"]),
-        (["config", "show", "--set", "network.net_arch=[8]"], ["--set network.net_arch", "network.hidden_sizes"]),
-        (["config", "show", "--set", "nonsense"], ["--set 'nonsense'", "section.field=value"]),
-        (["config", "show", "absent.toml"], ["absent.toml", "cannot read"]),
-        (["config", "show", "--preset", "cartpol"], ["--preset", "cartpole"]),
-        (["node", "--peers", "absent.txt"], ["absent.txt", "cannot read hosts.txt"]),
-        (["eval", "absent"], ["absent", "is not a run directory"]),
-        (["eval", "absent", "--device", "gpu"], ["--device gpu", "Use cpu, cuda"]),
-        (["dashboard", "absent"], ["absent", "no run directory"]),
-        (["launch", "--topology", "cube", "-n", "2"], ["'cube'"]),
-        (["launch", "--topology", "hypercube", "-n", "3"], ["hypercube.py", "power of two"]),
-        (["launch", "--env", "CartPol-v1", "-n", "2"], ["environment.id", "CartPole-v1"]),
-        (["launch", "--algorithm", "ppp", "-n", "2"], ["--algorithm", ", ".join(ALGORITHMS), "Did you mean 'ppo'"]),
-        (["launch", "--algorithm", "absent.py:Mine", "-n", "2"], ["algorithm.name: ", "absent.py:Mine: file "]),
-        (
-            ["launch", "--algorithm", "tests.rl.scripted:GuessEnv", "-n", "2"],
-            ["GuessEnv", "not a subclass of Algorithm"],
-        ),
-        (
-            ["launch", "--set", "algorithm.speed=3", "-n", "2"],
-            ["--set algorithm.speed: unknown field 'speed' in [algorithm] of a2c"],
-        ),
-        (
-            ["launch", "--set", "network.name=nature_cnn", "-n", "2"],
-            ["network: nature_cnn needs images", "Use mlp for vectors"],
-        ),
-    ],
-)
+class Values(A2C):
+    HEADS = "action_values"
+
+class Unlicensed(A2C):
+    def __init__(self, *arguments, **options):
+        raise ValueError("no licence")
+"""
+POLICIES = [name for name, algorithm in ALGORITHMS.items() if algorithm.HEADS == "actor_critic"]
+SPACES = "tests.rl.scripted_spaces"
+SAC = "launch --algorithm sac --env"
+
+# Each command line has the words that its error must contain.
+WRONG_INPUT = {
+    "config show --lr fast": ["--lr", "algorithm.lr", "'fast'", "a number"],
+    "config show --set nonsense": ["--set 'nonsense'", "section.field=value"],
+    "config show --wrapper ClipReward(0,1) --wrapper FrameStack(4)": ["zpala: --wrapper", "FrameStackObservation"],
+    "node --peers absent.txt": ["absent.txt", "cannot read hosts.txt"],
+    "eval absent": ["absent", "is not a run directory"],
+    "eval absent --device gpu": ["--device gpu", "Use cpu, cuda"],
+    "dashboard absent": ["absent", "no run directory"],
+    "launch --topology cube": ["'cube'"],
+    "launch --topology hypercube -n 3": ["hypercube.py", "power of two"],
+    "launch --env CartPol-v1": ["environment.id", "CartPole-v1"],
+    "launch --algorithm ppp": ["--algorithm", ", ".join(ALGORITHMS), "Did you mean 'ppo'"],
+    "launch --algorithm absent.py:Mine": ["algorithm.name: ", "absent.py:Mine: file "],
+    "launch --algorithm tests.rl.scripted:GuessEnv": ["GuessEnv", "not a subclass of Algorithm"],
+    "launch --algorithm mine.py:Unlicensed": ["Unlicensed: ValueError: no licence", "mine.py:"],
+    "launch --algorithm mine.py:Values --env Pendulum-v1": ["mine.py:Values", "only Discrete actions", *POLICIES],
+    f"launch --algorithm dqn --env {SPACES}:make_choices": ["algorithm.name: dqn", "multi_discrete 2,3", *POLICIES],
+    "launch --algorithm nstep_q --set network.lstm_size=8": ["network.lstm_size: ", "Set it to 0", *POLICIES],
+    "launch --algorithm dqn --set network.separate_critic=true": ["network.separate_critic: ", "no critic", "auto"],
+    "launch --algorithm dqn --set network.squash_actions=true": ["network.squash_actions: ", "discrete 2"],
+    f"launch --env {SPACES}:make_choices --set network.squash_actions=true": ["squash_actions: ", "multi_discrete"],
+    "launch --set network.dueling=true": ["network.dueling: ", "doesn't learn action values", "Set it to false"],
+    "launch --algorithm ppo --set network.critic_layer_norm=true": ["network.critic_layer_norm: ", "critics of sac"],
+    "launch --network nature_cnn": ["network: nature_cnn needs images", "Use mlp for vectors"],
+    f"launch --env {SPACES}:make_parts --network nips_cnn": ["network: nips_cnn needs images", "doesn't have"],
+    f"{SAC} CartPole-v1": ["algorithm.name: sac supports only Box actions with finite bounds", *POLICIES],
+    f"{SAC} {SPACES}:make_unbounded": ["algorithm.name: sac", "box 1: -inf to inf"],
+    f"{SAC} Pendulum-v1 --set network.lstm_size=8": ["network.lstm_size: ", "can't use an LSTM", "Set it to 0"],
+    f"{SAC} Pendulum-v1 --set network.separate_critic=false": ["network.separate_critic: ", "Set it to auto"],
+}
+
+
+@pytest.mark.parametrize("command", WRONG_INPUT)
 def test_wrong_input_is_one_paragraph_and_exit_2(
-    run: Run, arguments: list[str], words: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    (tmp_path / "mine.py").write_text(MINE)
     monkeypatch.chdir(tmp_path)
-    status, out, err = run(*arguments)
-    assert status == ExitCode.USAGE
-    assert out == ""
+    status, out, err = run(*command.split())
+    assert (status, out, err.count("\n")) == (ExitCode.USAGE, "", 1)
     assert err.startswith("zpala: ")
-    assert err.count("\n") == 1
-    for word in words:
-        assert word in err
-    assert not list(tmp_path.iterdir()), "nothing was started, nothing was written"
+    assert [word for word in WRONG_INPUT[command] if word not in err] == [], err
+    assert {path.name for path in tmp_path.iterdir()} <= {"mine.py", "__pycache__"}, "nothing was written"
 
 
 @pytest.mark.parametrize(
@@ -117,7 +129,7 @@ def test_options_that_do_not_exist_are_usage_errors(run: Run) -> None:
 def test_an_unknown_command_names_the_right_one(run: Run, arguments: list[str], words: str) -> None:
     status, _, err = run(*arguments)
     assert status == ExitCode.USAGE
-    assert words in " ".join(err.replace("│", " ").split())
+    assert words in " ".join(err.split())
 
 
 def test_a_machine_without_a_folder_for_temporary_files_is_exit_2(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,8 +1,7 @@
-"""Options and variables become settings."""
+"""Options become settings."""
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
@@ -11,86 +10,44 @@ from tests.cli.helpers import Run
 from zpala.config.sections import Config
 
 
-def test_every_option_of_the_issue_reaches_its_setting(
-    run: Run, started: list[tuple[Config, Path]], tmp_path: Path
-) -> None:
+def test_options_of_every_kind_reach_their_settings(run: Run, started: list[tuple[Config, Path]]) -> None:
     options = (
-        "--env pong --algorithm a2c --total-env-steps 1000 --num-envs 8 --num-steps 7 --lr 1e-3 --seed 9 --device cpu --topology ring "
-        "--max-staleness 32 "
-        "--listen 127.0.0.1:1 --name n3 --no-gossip --wait-for 2 --start-timeout 5 --insecure --target-return 475 "
-        "--set gossip.dead_s=11.0 --set network.hidden_sizes=[8] --env-arg size=3 --env-arg kind=small "
-        "--init-parts trunk,critic --init-parts *.bias"
+        "--env pong --num-envs 8 --lr [1e-3,0] --name 3 --insecure --run-dir r --env-arg size=3 --env-arg kind=small "
+        "--freeze trunk,critic --freeze *.bias --target return>=475 --seed 9 --set run.seed=10"
     )
-    status, _, _ = run("node", "--peers", "hosts.txt", *options.split(), "--run-dir", str(tmp_path / "r"))
-    assert status == 0
+    assert run("node", "--peers", "hosts.txt", *options.split())[0] == 0
     ((config, peers),) = started
     assert peers == Path("hosts.txt")
-    assert (config.environment.id, config.environment.num_envs, config.environment.args) == (
-        "pong",
-        8,
-        {"size": 3, "kind": "small"},
-    )
-    assert (config.run.total_env_steps, config.run.seed, config.run.target_return) == (1000, 9, 475)
-    assert config.run.directory == tmp_path / "r"
-    assert (config.algorithm.name, config.algorithm.num_steps, config.algorithm.lr) == ("a2c", 7, 1e-3)
-    assert (config.node.device, config.node.listen, config.node.name, config.node.insecure) == (
-        "cpu",
-        "127.0.0.1:1",
-        "n3",
-        True,
-    )
-    assert (config.gossip.topology, config.gossip.max_staleness, config.gossip.enabled) == ("ring", 32, False)
-    assert (config.gossip.wait_for, config.gossip.start_timeout_s, config.gossip.dead_s) == (2, 5, 11)
-    assert config.network.hidden_sizes == (8,)
-    assert config.run.init_parts == ("trunk", "critic", "*.bias")
-
-
-def test_node_and_launch_have_the_same_options(run: Run) -> None:
-    _, node, _ = run("node", "--help")
-    _, launched, _ = run("launch", "--help")
-
-    def options(text: str) -> set[str]:
-        return set(re.findall(r"--[a-z-]+", text))
-
-    assert options(node) == options(launched) - {
-        "--nodes",
-        "--verbose",
-        "--trust",
-        "--no-resume",
-        "--python",
-        "--setup",
-        "--export",
-        "--data",
-        "--detach",
-        "--slurm",
-        "--dry-run",
-        "--seeds",
+    expected = {
+        "environment.id": "pong",
+        "environment.num_envs": 8,
+        "algorithm.lr": [1e-3, 0.0],
+        "node.name": "3",
+        "node.insecure": True,
+        "run.directory": "r",
+        "environment.args": {"size": 3, "kind": "small"},
+        "network.freeze": ["trunk", "critic", "*.bias"],
+        "run.target_return": 475,
+        "run.seed": 10,
     }
-    assert "--max-staleness" in node
+    assert {name: config.values()[name] for name in expected} == expected
 
 
-def test_names_that_users_of_other_code_bases_know(run: Run, started: list[tuple[Config, Path]]) -> None:
-    assert run("node", "--peers", "h", "--total-timesteps", "77", "--env-id", "x")[0] == 0
-    config, _ = started[0]
-    assert (config.run.total_env_steps, config.environment.id) == (77, "x")
-    assert "--total-timesteps" not in run("node", "--help")[1]
-
-
-def test_the_environment_variable_is_read(
-    run: Run, started: list[tuple[Config, Path]], monkeypatch: pytest.MonkeyPatch
+def test_an_omitted_option_leaves_the_run_file_alone(
+    run: Run, started: list[tuple[Config, Path]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ZPALA_PEERS", "from-variable.txt")
-    monkeypatch.setenv("ZPALA_LR", "0.25")
-    assert run("node")[0] == 0
-    config, peers = started[0]
-    assert (peers, config.algorithm.lr) == (Path("from-variable.txt"), 0.25)
+    (tmp_path / "run.toml").write_text('node.insecure = true\nnetwork.freeze = ["trunk"]\n')
+    assert run("node", str(tmp_path / "run.toml"))[0] == 0
+    ((config, peers),) = started
+    assert (peers, config.node.insecure, config.network.freeze) == (Path("from-variable.txt"), True, ("trunk",))
 
 
 @pytest.mark.parametrize(
     ("option", "setting"),
     [
         ("--num-minibatches", "algorithm.minibatch_size"),
-        ("--learning-rate", "algorithm.lr"),
+        ("--total-timesteps", "run.total_env_steps"),
         ("--target-kl", "algorithm.target_kl"),
     ],
 )

@@ -11,11 +11,9 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 
 
-def error_of(
-    path: Path | None = None, overrides: dict[str, object] | None = None, environ: dict[str, str] | None = None
-) -> str:
+def error_of(path: Path | None = None, overrides: dict[str, object] | None = None) -> str:
     with pytest.raises(ConfigError) as caught:
-        load_config(path, overrides or {}, environ or {})
+        load_config(path, overrides or {})
     text = str(caught.value)
     assert "\n" not in text, "an error is one paragraph"
     return text

@@ -38,7 +38,7 @@ def test_presets_set_no_field_that_a_run_file_could_not_unset() -> None:
 
 
 def test_gala_and_paac_differ_where_their_optimisers_do() -> None:
-    gala, paac = (load_config(None, {"preset": name}, {}).algorithm for name in ("gala", "paac"))
+    gala, paac = (load_config(None, {"preset": name}).algorithm for name in ("gala", "paac"))
     assert (gala.optimizer, paac.optimizer) == ("rmsprop", "rmsprop_tf")
     assert gala.optimizer_epsilon == 1e-5
     assert paac.initial_square_average == pytest.approx(1 / 5**2)
@@ -46,8 +46,8 @@ def test_gala_and_paac_differ_where_their_optimisers_do() -> None:
 
 
 def test_paac_has_the_network_of_its_code() -> None:
-    """train.py: --arch is NIPS unless told otherwise; networks.py: 16 filters 8 x 8, 32 filters 4 x 4, 256 units; both heads on them."""
-    paac = load_config(None, {"preset": "paac"}, {})
+    """Its default --arch is NIPS: 16 filters 8 x 8, 32 filters 4 x 4, and 256 units, which both heads share."""
+    paac = load_config(None, {"preset": "paac"})
     spec = find_format(paac.environment).spec
     network = build_network(spec, paac.network, seed=1)
     assert network.describe() == "nips_cnn 4-16-32-2592-256 relu, policy 6, value 1"

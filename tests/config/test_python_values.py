@@ -62,7 +62,7 @@ def test_an_id_keeps_its_meaning_when_the_program_registers_it_again(tmp_path: P
 
 def test_an_id_that_the_program_has_registered_works_without_the_program() -> None:
     gymnasium.register("Own-v0", entry_point=lambda **arguments: CartPoleEnv())
-    config = load_config(None, as_settings({"environment.id": "Own-v0"}), {})
+    config = load_config(None, as_settings({"environment.id": "Own-v0"}))
     del gymnasium.registry["Own-v0"]
     assert environment_spec(config.environment.id).observation_shape == (4,)
     del gymnasium.registry["Own-v0"]

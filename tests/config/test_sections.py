@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.config.helpers import error_of, write
-from zpala.config.options_and_variables import parse_assignment
+from zpala.config.options import parse_assignment
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config, fields
 from zpala.errors import ConfigError
@@ -38,7 +38,7 @@ def test_a_schedule_may_be_a_function_of_the_progress(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("def falls(progress):\n    return 0.5 * (1 - progress) ** 2\n")
     for name, field in (("a2c", "lr"), ("ppo", "entropy_coefficient"), ("ppo", "clip_range"), ("dqn", "epsilon")):
         settings = load_config(
-            None, {"algorithm.name": name, f"algorithm.{field}": f"{tmp_path}/mine.py:falls"}, {}
+            None, {"algorithm.name": name, f"algorithm.{field}": f"{tmp_path}/mine.py:falls"}
         ).algorithm
         assert [value_at(getattr(settings, field), progress) for progress in (0.0, 0.5, 1.0, 1.1)] == [
             0.5,
@@ -81,11 +81,11 @@ def test_an_environment_of_a_file_is_named_by_its_absolute_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    config = load_config(None, {"environment.id": "envs/mine.py:make"}, {})
+    config = load_config(None, {"environment.id": "envs/mine.py:make"})
     assert config.environment.id == f"{tmp_path}/envs/mine.py:make"
     assert config.environment.label == "mine.py:make"
     for name in ("ALE/Pong-v5", "module:make", "CartPole-v1"):
-        assert load_config(None, {"environment.id": name}, {}).environment.id == name
+        assert load_config(None, {"environment.id": name}).environment.id == name
 
 
 def test_a_file_of_a_run_from_another_machine_is_found_below_the_working_directory(
@@ -97,7 +97,7 @@ def test_a_file_of_a_run_from_another_machine_is_found_below_the_working_directo
         (tmp_path / file).touch()
 
     def found(name: str) -> str:
-        return load_config(None, {"environment.id": f"{name}:make"}, {}).environment.id.removesuffix(":make")
+        return load_config(None, {"environment.id": f"{name}:make"}).environment.id.removesuffix(":make")
 
     assert found("/home/other/envs/mine.py") == f"{tmp_path}/envs/mine.py"
     assert caplog.messages == [f"/home/other/envs/mine.py doesn't exist on this machine: using {tmp_path}/envs/mine.py"]
@@ -111,20 +111,20 @@ def test_files_of_an_algorithm_and_a_topology_are_absolute_from_the_start(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine.py").write_text("from zpala import A2C as Mine\n")
-    config = load_config(None, {"algorithm.name": "./mine.py:Mine", "gossip.topology": "sub/../graph.edges"}, {})
+    config = load_config(None, {"algorithm.name": "./mine.py:Mine", "gossip.topology": "sub/../graph.edges"})
     assert config.algorithm.name == f"{tmp_path}/mine.py:Mine"
     assert config.gossip.topology == f"{tmp_path}/graph.edges"
     assert config.algorithm.label == "mine.py:Mine"
     monkeypatch.chdir("/")
-    assert load_config(write(tmp_path, config.to_toml()), {}, {}).algorithm.name == config.algorithm.name
-    assert load_config(None, {"algorithm.name": "zpala:A2C"}, {}).algorithm.label == "zpala:A2C"
+    assert load_config(write(tmp_path, config.to_toml()), {}).algorithm.name == config.algorithm.name
+    assert load_config(None, {"algorithm.name": "zpala:A2C"}).algorithm.label == "zpala:A2C"
 
 
 def test_the_home_directory_in_every_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "mine.py").write_text("from zpala import A2C as Mine\n")
     run_file = write(tmp_path, '[run]\ndirectory = "~/runs/x"\n[node]\nkey = "~/n0.key"\n')
-    config = load_config(run_file, {"environment.id": "~/envs/mine.py:make", "algorithm.name": "~/mine.py:Mine"}, {})
+    config = load_config(run_file, {"environment.id": "~/envs/mine.py:make", "algorithm.name": "~/mine.py:Mine"})
     assert (config.run.directory, config.node.key) == (tmp_path / "runs/x", tmp_path / "n0.key")
     assert (config.environment.id, config.algorithm.name) == (
         f"{tmp_path}/envs/mine.py:make",
@@ -152,7 +152,7 @@ def test_every_field_has_one_line_of_description_and_is_read(name: str) -> None:
 
 
 def test_settings_of_evaluations_need_their_interval() -> None:
-    with pytest.raises(ConfigError, match=r"--eval-patience.*eval_patience has no effect without eval_every"):
-        load_config(None, {"run.eval_patience": 3}, {})
-    config = load_config(None, {"run.eval_every": 100, "run.eval_args.size": 3}, {})
+    with pytest.raises(ConfigError, match=r"--set run.eval_patience.*eval_patience has no effect without eval_every"):
+        load_config(None, {"run.eval_patience": 3})
+    config = load_config(None, {"run.eval_every": 100, "run.eval_args.size": 3})
     assert config.run.eval_args == {"size": 3}

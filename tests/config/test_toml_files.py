@@ -11,15 +11,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.config.helpers import error_of, values, write
-from zpala.config.options_and_variables import parse_argument, parse_value
+from zpala.config.options import parse_argument
 from zpala.config.precedence import load_config
-from zpala.config.toml_files import key_lines, preset_names, toml_source, toml_value
+from zpala.config.toml_files import key_lines, preset_names, toml_source
 
 
 def test_config_show_has_what_a_source_has_set_and_all_of_the_algorithm(tmp_path: Path) -> None:
-    config = load_config(None, {"preset": "ppo-cartpole", "network.activation": "tanh", "gossip.topology": "ring"}, {})
+    config = load_config(None, {"preset": "ppo-cartpole", "network.activation": "tanh", "gossip.topology": "ring"})
     text = config.to_toml(everything=False)
-    assert load_config(write(tmp_path, text), {}, {}) == config
+    assert load_config(write(tmp_path, text), {}) == config
     assert set(tomllib.loads(text)) == {"preset", "run", "environment", "network", "algorithm", "gossip"}
     assert tomllib.loads(text)["algorithm"].keys() == config.algorithm.model_dump(exclude_none=True).keys()
 
@@ -44,26 +44,19 @@ def test_what_is_written_loads_to_the_same_configuration(tmp_path: Path, preset:
         "environment.args.n": [1, [2.5, True]],
         "environment.args.d": {"x y": 1},
     }
-    config = load_config(None, {**overrides, **({"preset": preset} if preset else {}), "run.directory": "runs/x"}, {})
+    config = load_config(None, {**overrides, **({"preset": preset} if preset else {}), "run.directory": "runs/x"})
     path = write(tmp_path, config.to_toml())
-    assert load_config(path, {}, {}) == config
+    assert load_config(path, {}) == config
 
 
 @settings(max_examples=100, deadline=None, derandomize=True, database=None)
 @given(st.dictionaries(st.sampled_from("abc"), values(st.text(), st.dates())))
 def test_arguments_survive_the_run_file_that_nodes_read(args: dict[str, object]) -> None:
     """``launch`` writes it, its nodes and ``eval`` read it."""
-    config = load_config(None, {f"environment.args.{name}": value for name, value in args.items()}, {})
+    config = load_config(None, {f"environment.args.{name}": value for name, value in args.items()})
     loaded = toml_source(config.to_toml(), "config.toml").values["environment.args"]
-    assert pformat(loaded) == pformat(
-        args
-    )  # tells 1 from 1.0 and True, and sorts the keys, which have no order in TOML
-
-
-@settings(max_examples=100, deadline=None, derandomize=True, database=None)
-@given(values(st.text(), st.nothing()))
-def test_a_value_survives_the_option_of_a_child_process(value: object) -> None:
-    assert repr(parse_value(toml_value(value))) == repr(value)
+    # pformat tells 1 from 1.0 and True, and sorts the keys, which have no order in TOML.
+    assert pformat(loaded) == pformat(args)
 
 
 @pytest.mark.parametrize(
@@ -84,7 +77,7 @@ def test_an_argument_that_no_run_file_can_hold_is_rejected(text: str, words: str
 def test_a_run_file_of_a_windows_editor(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "run.toml"
     path.write_bytes('preset = "cartpole"\r\n[environment.args]\nname = "\u00e4"\r\n'.encode(encoding))
-    config = load_config(path, {}, {})
+    config = load_config(path, {})
     assert (config.preset, config.environment.args) == ("cartpole", {"name": "\u00e4"})
     path.write_bytes('preset = "cartpole"'.encode("utf-16-le"))  # without its mark
     assert "not UTF-8 text. Save it as UTF-8" in error_of(path)

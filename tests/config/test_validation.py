@@ -9,7 +9,7 @@ import pytest
 
 from tests.config.helpers import error_of, write
 from zpala.config.foreign_names import COUNTERPARTS
-from zpala.config.options_and_variables import parse_assignment
+from zpala.config.options import parse_assignment
 from zpala.config.validation import hint_for_option
 
 
@@ -19,13 +19,17 @@ from zpala.config.validation import hint_for_option
 def test_a_schedule_that_is_none_is_rejected(schedule: str) -> None:
     error = error_of(overrides=dict([parse_assignment(f"algorithm.lr={schedule}")]))
     assert error.startswith("--lr (or --set algorithm.lr): algorithm.lr = ")
-    assert re.search("expected a number|must exceed 0", error)
+    assert re.search("a (valid )?number|must exceed 0", error)
 
 
 @pytest.mark.parametrize(
     ("key", "words"),
     [
         ("optimizer.lr", "unknown field 'optimizer.lr'. Did you mean algorithm.lr?"),
+        ("gossip.seed", "unknown field 'seed' in [gossip]. Did you mean run.seed?"),
+        ("max_staleness", "unknown field 'max_staleness'. Did you mean gossip.max_staleness?"),
+        ("gosip.dead", "unknown field 'gosip.dead'. Did you mean gossip?"),
+        ("gossip", "gossip is a section, not a field. Write [gossip] and its fields below it."),
         ("algorithm.epochs", "unknown field 'epochs' in [algorithm] of a2c. It is a setting of ppo."),
         ("algorithm.gama", "unknown field 'gama' in [algorithm] of a2c. Did you mean gamma?"),
         (
@@ -53,25 +57,15 @@ def test_an_unknown_field_names_file_line_and_the_closest_field(tmp_path: Path) 
     assert "max_staleness" in text
 
 
-def test_an_unknown_section_offers_the_closest(tmp_path: Path) -> None:
-    text = error_of(write(tmp_path, "[gosip]\nmax_staleness = 3\n"))
-    assert "line 2" in text
-    assert "gossip" in text
-
-
-def test_a_field_outside_its_section_is_shown_its_section(tmp_path: Path) -> None:
-    assert "Did you mean gossip.max_staleness?" in error_of(write(tmp_path, "max_staleness = 3\n"))
-
-
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ('max_staleness = "3"', ["gossip.max_staleness", "'3'", "an integer"]),
+        ('max_staleness = "3"', ["gossip.max_staleness", "'3'", "a valid integer"]),
         ("max_staleness = 0", ["gossip.max_staleness", "0", "greater than or equal to 1"]),
-        ("max_staleness = true", ["gossip.max_staleness", "True", "an integer"]),
-        ("max_staleness = 1.5", ["gossip.max_staleness", "1.5", "an integer"]),
-        ('wait_for = "most"', ["gossip.wait_for", '"all"']),
-        ('enabled = "yes"', ["gossip.enabled", "true or false"]),
+        ("max_staleness = true", ["gossip.max_staleness", "True", "a valid integer"]),
+        ("max_staleness = 1.5", ["gossip.max_staleness", "1.5", "a valid integer"]),
+        ('wait_for = "most"', ["gossip.wait_for", "a valid integer or be 'all'"]),
+        ('enabled = "yes"', ["gossip.enabled", "a valid boolean"]),
         ("max_share = nan", ["gossip.max_share", "nan"]),
         ("dead_s = inf", ["gossip.dead_s", "inf"]),
     ],
@@ -83,24 +77,20 @@ def test_a_wrong_value_names_line_field_value_and_what_is_allowed(tmp_path: Path
         assert word in text
 
 
-def test_the_error_for_a_missing_device_lists_the_existing_ones() -> None:
-    text = error_of(overrides={"node.device": "gpu"})
-    assert text.startswith("--device")
-    assert '"cuda"' in text
-
-
-def test_errors_name_the_option_or_the_variable() -> None:
-    assert error_of(overrides={"algorithm.lr": "fast"}).startswith("--lr ")
-    assert error_of(overrides={"gossip.dead_s": "long"}).startswith("--set gossip.dead_s")
-    assert error_of(environ={"ZPALA_LR": "fast"}).startswith("environment variable ZPALA_LR")
-    assert (
-        error_of(overrides={"network.hidden_sizes": 64}).partition(": expected ")[2].startswith("a list of numbers. (")
-    )
-    assert "at most 1" in error_of(overrides={"algorithm.name": "dqn", "algorithm.epsilon": [1.0, 2.0]})
-
-
-def test_a_section_that_is_no_table(tmp_path: Path) -> None:
-    assert "Write [gossip]" in error_of(write(tmp_path, "gossip = 3\n"))
+@pytest.mark.parametrize(
+    ("overrides", "place", "words"),
+    [
+        ({"node.device": "gpu"}, "--device ", "cpu, cuda or cuda:1"),
+        ({"gossip.dead_s": "long"}, "--set gossip.dead_s: ", "it should be a valid number."),
+        ({"network.hidden_sizes": 64}, "--set network.hidden_sizes: ", "it should be a valid list."),
+        ({"network.hidden_sizes": ["64"]}, "--set network.hidden_sizes: ", "it should be a valid integer."),
+        ({"algorithm.name": "dqn", "algorithm.epsilon": [1.0, 2.0]}, "--set algorithm.epsilon: ", "at most 1"),
+    ],
+)
+def test_a_wrong_value_names_its_option(overrides: dict[str, object], place: str, words: str) -> None:
+    text = error_of(overrides=overrides)
+    assert text.startswith(place)
+    assert words in text
 
 
 @pytest.mark.parametrize(

@@ -73,7 +73,7 @@ def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: P
     gone.keep_as_best(model)
     hosts = processes.hosts(2)
     nodes = [
-        processes.node(hosts, "--name", name, *LONG, "--eval-arg", "reward=0.5", "--eval-patience", 1)
+        processes.node(hosts, "--name", name, *LONG, "--eval-arg", "reward=0.5", "--set", "run.eval_patience=1")
         for name in ("n1", "n0")
     ]
     assert [node.end(60.0) for node in nodes] == [ExitCode.FINISHED] * 2

@@ -83,7 +83,7 @@ def test_it_adopts_before_its_first_update_and_ends_with_the_others(
 @pytest.mark.slow
 def test_what_it_adopts_are_the_learned_parameters(processes: Processes) -> None:
     """Without gossip and without learning, what the late node ends with is what it began with."""
-    options = ("--no-gossip", "--total-env-steps", "2_000_000")
+    options = ("--set=gossip.enabled=false", "--total-env-steps", "2_000_000")
     early, late = start_late(processes, *options, late_options=("--lr", "1e-30"))
     late.wait_for(r"\[n1\]  env_steps [1-9]")
     for process in (late, early):

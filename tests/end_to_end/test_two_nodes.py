@@ -71,7 +71,7 @@ def test_they_take_different_lines_and_become_one_run(processes: Processes) -> N
 
 @pytest.mark.slow
 def test_without_gossip_they_share_the_budget_and_grow_apart(processes: Processes) -> None:
-    _, directories = run_twice(processes, LONG_BUDGET, "--no-gossip")
+    _, directories = run_twice(processes, LONG_BUDGET, "--set=gossip.enabled=false")
     assert {column(directory, "gossip/exchanges")[-1] for directory in directories} == {0.0}
     states = [load_checkpoint(directory).state for directory in directories]
     assert min(state["env_steps"] for state in states) > 0

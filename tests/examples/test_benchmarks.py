@@ -17,7 +17,7 @@ import torch
 from tests.benchmarks import allreduce, cluster, exchange, libraries, sb3, stopwatch
 from tests.benchmarks.cluster_rivals import Ring
 from tests.benchmarks.pairs import orders, ratio
-from zpala.config.options_and_variables import parse_assignment
+from zpala.config.options import parse_assignment
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 

@@ -62,7 +62,7 @@ def test_parts_that_do_not_fit_are_named_with_both_shapes_and_the_others_can_be_
     with pytest.raises(ConfigError, match=wrong) as error:
         old.chosen(other, ())
     assert f"({old.network}) doesn't fit that of this run ({other.describe()})" in str(error.value)
-    assert str(error.value).endswith(f"--init-parts {parts}")
+    assert str(error.value).endswith(f"--set run.init_parts={parts}")
     names = old.chosen(other, parts.split(",")).keys()
     assert names
     assert all(name.startswith(tuple(parts.split(","))) for name in names)

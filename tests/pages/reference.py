@@ -17,7 +17,7 @@ from typer.main import get_command
 
 from zpala.cli.commands import app
 from zpala.config.foreign_names import COUNTERPARTS
-from zpala.config.options_and_variables import OPTION_FIELDS
+from zpala.config.options import OPTIONS
 from zpala.config.sections import SECTIONS, fields
 from zpala.errors import ExitCode
 from zpala.rl.registry import ALGORITHMS
@@ -58,7 +58,7 @@ def commands() -> list[str]:
     for name, command in by_name.items():
         has_settings = shared.keys() <= {parameter.name for parameter in command.params}
         parameters = [parameter for parameter in command.params if not (has_settings and parameter.name in shared)]
-        rows = [_parameter_row(parameter) for parameter in parameters if not parameter.hidden]
+        rows = [_parameter_row(parameter) for parameter in parameters]
         lines += ["", f"## {name}", "", _text(command.help)]
         if rows:
             lines += header + rows
@@ -116,7 +116,7 @@ def _leaves(name: str, command: Any) -> Iterator[tuple[str, Any]]:
 def _parameter_row(parameter: Any) -> str:
     meaning = _text(parameter.help or "")
     if parameter.param_type_name == "argument":
-        return f"| `{parameter.metavar}` | {meaning} |"
+        return f"| `{parameter.metavar}{'' if parameter.nargs == 1 else '...'}` | {meaning} |"
     usage = ", ".join([*parameter.opts, *parameter.secondary_opts])
     if parameter.metavar and not parameter.is_flag:
         usage += f" {parameter.metavar}"
@@ -136,11 +136,11 @@ def _text(text: str) -> str:
 
 
 def _table(title: str, section: str, settings: Iterable[tuple[str, Any]]) -> list[str]:
-    options = {field: option.replace("_", "-") for option, field in OPTION_FIELDS.items()}
+    options = {option.setting: option.flag for option in OPTIONS.values()}
     lines = ["", f"## {title}", "", "| field | meaning |", "|---|---|"]
     for name, field in settings:
         if name.rpartition(".")[0] == section:
-            option = f" Option: `--{options[name]}`." if name in options else ""
+            option = f" Option: `{options[name]}`." if name in options else ""
             lines.append(f"| `{name.rpartition('.')[2]}` | {_meaning(field)}{_default(field)}{option} |")
     return lines
 

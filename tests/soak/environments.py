@@ -17,7 +17,7 @@ import warnings
 from pathlib import Path
 
 import zpala
-from zpala.config.options_and_variables import parse_argument, parse_assignment
+from zpala.config.options import parse_argument, parse_assignment
 from zpala.config.precedence import load_config
 from zpala.diagnostics.environment_check import examine
 

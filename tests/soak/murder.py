@@ -132,8 +132,7 @@ class Soak:
             "auto",
             "--total-env-steps",
             "1000000000",
-            "--max-staleness",
-            "64",
+            "--set=gossip.max_staleness=64",
         )
         node = ("node", "--peers", self.hosts, "--preset", "cartpole", *arguments, "--set", "run.log_interval_s=0.5")
         slow = (*REAL_TIME, "--env-arg", f"step_s={self.step_s}") if self.step_s else ()

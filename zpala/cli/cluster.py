@@ -18,7 +18,7 @@ KeyFile = Annotated[
     Path | None, path_option("--key", metavar="FILE", help="Secret key file or folder.")
 ]
 MoreRuns = Annotated[
-    list[Path] | None, path_argument(metavar="[RUN]...", help="Further runs, such as other seeds.")
+    list[Path] | None, path_argument(metavar="RUN", help="Further runs, such as other seeds.")
 ]
 
 
@@ -39,7 +39,7 @@ def status(
     key: KeyFile = None,
     as_json: Json = False,
 ) -> None:
-    """Show the state of all nodes of a run, with advice, or check this machine.
+    """Show the state of a run's nodes, or check this machine.
 
     The exit status is 3 if a node doesn't answer or doesn't average with its peers.
     """
@@ -127,7 +127,7 @@ def dashboard(
     runs: Annotated[
         list[Path] | None,
         path_argument(
-            metavar="RUN...",
+            metavar="RUN",
             help="Run directories, of running or finished runs (default runs/latest).",
         ),
     ] = None,
@@ -141,7 +141,7 @@ def dashboard(
         typer.Option(metavar="N", min=0, max=65_535, help="Port on this machine; 0: any free one."),
     ] = 8265,
 ) -> None:
-    """Show learning curves, the state of every node, and alerts on a web page.
+    """Show learning curves, nodes and alerts on a web page.
 
     Only this machine can open the page.
     """

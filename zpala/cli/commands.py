@@ -18,6 +18,14 @@ from zpala.errors import ExitCode
 from zpala.system.stdio import print_result
 from zpala.version import __version__
 
+# These end the help of a command. The mark \b keeps typer from wrapping the lines.
+EXAMPLES = {
+    "node": "\b\nExample:\n  zpala node --peers hosts.txt --env CartPole-v1 --algorithm ppo",
+    "launch": "\b\nExamples:\n"
+    "  zpala launch --env CartPole-v1 --algorithm ppo -n 2 --target-return 475\n"
+    "  zpala launch run.toml --peers hosts.txt",
+}
+
 
 def _group(summary: str, commands: Mapping[str, Callable[..., None]]) -> typer.Typer:
     group = typer.Typer(
@@ -25,10 +33,11 @@ def _group(summary: str, commands: Mapping[str, Callable[..., None]]) -> typer.T
         help=summary,
         no_args_is_help=True,
         pretty_exceptions_enable=False,
-        context_settings={"help_option_names": ["-h", "--help"]},
+        rich_markup_mode=None,  # Rich's tables cut off option names in a terminal of 80 columns.
+        context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     )
     for name, function in commands.items():
-        group.command(name, cls=Command)(function)
+        group.command(name, cls=Command, epilog=EXAMPLES.get(name))(function)
     return group
 
 
@@ -49,7 +58,7 @@ app = _group(
     },
 )
 app.add_typer(
-    _group("List and validate environments.", {"list": checks.env_list, "check": checks.env_check}),
+    _group("List and check environments.", {"list": checks.env_list, "check": checks.env_check}),
     name="env",
 )
 app.add_typer(

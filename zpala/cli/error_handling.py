@@ -11,7 +11,6 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from zpala.cli.help_text import help_text
 from zpala.config.validation import hint_for_option
 from zpala.errors import Error, ExitCode
 from zpala.system.stdio import print_error, separate_output
@@ -23,16 +22,7 @@ class Commands(TyperGroup):
     Typer itself only suggests a command for a misspelt name.
     """
 
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Prints the help in zpala's two-column layout, without using ``formatter``."""
-        typer.echo(help_text(self, ctx))
-
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Finds the command that ``args[0]`` names.
-
-        For an unknown name, the error lists all commands unless one is similar. For a .toml file,
-        it suggests ``zpala launch``.
-        """
         name = args[0]
         if name not in self.commands and not ctx.resilient_parsing:
             if name.endswith(".toml") and ctx.parent is None:
@@ -48,10 +38,6 @@ class Command(TyperCommand):
     An ``Error`` is printed as one paragraph. Other exceptions are printed with their traceback,
     because typer would hide some of them, such as EOFError and BrokenPipeError.
     """
-
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Prints the help in zpala's two-column layout, without using ``formatter``."""
-        typer.echo(help_text(self, ctx))
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
         """Parses ``args``. If an option is unknown, the error suggests the setting that was meant.
@@ -76,10 +62,6 @@ class Command(TyperCommand):
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
-        """Runs the command, and turns an exception into a message on stderr and an exit status.
-
-        First it reserves stdout for results, and sets environment variables for libraries and MPI.
-        """
         from zpala.system.allocation import hide_job_layout
         from zpala.system.torch_variables import prepare_import
 
@@ -102,11 +84,7 @@ class Command(TyperCommand):
 
 
 def _explain(error: BaseException) -> tuple[str, ExitCode]:
-    """Returns the message for the user and the exit status for an unexpected exception.
-
-    The message is advice for a denied permission, a missing temporary folder or a full disk.
-    Otherwise it is the traceback.
-    """
+    """Returns advice for an unexpected exception, or else its traceback, and the exit status."""
     if isinstance(error, PermissionError) and error.filename is not None:
         return (
             f"zpala: {error.filename}: permission denied. Ask its owner for access, or name "

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from zpala.cli.parameters import Json, Trust, path_argument, path_option
-from zpala.config.options_and_variables import parse_argument, parse_value
+from zpala.config.options import parse_argument, parse_value
 from zpala.system.stdio import print_result
 from zpala.system.tables_and_progress import progress
 
@@ -32,17 +32,14 @@ Checkpoint = Annotated[
         "RUN/nodes/*/checkpoints (default the newest).",
     ),
 ]
-Axis = Enum(
-    "Axis",
-    {"env_steps": "env_steps", "env_steps_per_node": "env_steps_per_node", "minutes": "minutes"},
-)
+Axis = StrEnum("Axis", ["env_steps", "env_steps_per_node", "minutes"])
 
 
 def evaluate(
     runs: Annotated[
         list[Path],
         path_argument(
-            metavar="RUN...",
+            metavar="RUN",
             help=f"{AGENT_HELP} One per seed, or per machine if the run had several.",
         ),
     ],
@@ -87,9 +84,10 @@ def evaluate(
     as_json: Json = False,
     trust: Trust = False,
 ) -> None:
-    """Evaluate the trained agent of every node, and the average of their parameters.
+    """Evaluate the trained agents of a run.
 
-    Runs that differ only in their seeds get one row each, and one for all of them.
+    The agent of every node plays, and so does the average of their parameters. Runs that differ
+    only in their seeds get one row each, and one for all of them.
     """
     overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
     with progress("loading PyTorch"):
@@ -111,7 +109,7 @@ def plot(
     runs: Annotated[
         list[Path],
         path_argument(
-            metavar="RUN...",
+            metavar="RUN",
             help="Run directories, also of running ones, or CSV files of earlier plots.",
         ),
     ],
@@ -220,7 +218,7 @@ def export(
     checkpoint: Checkpoint = None,
     trust: Trust = False,
 ) -> None:
-    """Write the trained policy as an ONNX file, which needs neither zpala nor PyTorch."""
+    """Write the trained policy as an ONNX file. It needs neither zpala nor PyTorch."""
     with progress("exporting the policy"):
         from zpala.results.export import export as export_policy
         from zpala.runs.checkpoints import result_path

@@ -20,7 +20,7 @@ from zpala.system.tables_and_progress import progress
 SEEDS_MAX = 100
 
 
-@with_settings
+@with_settings()
 def node(
     peers: Annotated[
         Path,
@@ -41,23 +41,22 @@ def node(
             help="unfinished: continue this node's last run with the same settings if it was "
             "stopped or killed. never: start a new run. auto: resume the newest checkpoint in "
             "--run-dir if there is one; must: fail if there is none.",
-            rich_help_panel="Run",
         ),
     ] = Resume.UNFINISHED,
     *,
     overrides: dict[str, object],
 ) -> None:
-    """Run one node of a cluster. Start the same command on every machine."""
+    """Run one node. Start the same command on every machine."""
     from zpala.runs.frozen import load_frozen_objects
 
     load_frozen_objects()
-    settings = load_config(run_file, overrides, os.environ)
+    settings = load_config(run_file, overrides)
     from zpala.node.start import start_node
 
     raise typer.Exit(start_node(settings, peers=peers, resume=resume))
 
 
-@with_settings
+@with_settings()
 def launch(
     run_file: RunFile = None,
     nodes: Annotated[
@@ -161,7 +160,7 @@ def launch(
     *,
     overrides: dict[str, object],
 ) -> None:
-    """Train with several nodes: on this machine, or with --peers or --slurm on others."""
+    """Train on this machine, or with --peers or --slurm on others."""
     from zpala.cluster.preload import preload_nodes
     from zpala.system.child_process import kill_fork_server
     from zpala.system.signals import end_on_signals
@@ -184,7 +183,7 @@ def launch(
     if resume:
         settings, default_nodes = resumed_launch(run_file, overrides, os.environ, trust=trust)
     else:
-        settings = load_config(run_file, overrides, os.environ)
+        settings = load_config(run_file, overrides)
     machines = Machines(
         peers, python, setup, tuple(export or ()), tuple(data or ()), detach, slurm, dry_run=dry_run
     )

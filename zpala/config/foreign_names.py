@@ -10,17 +10,11 @@ from typing import NamedTuple
 
 
 class Counterpart(NamedTuple):
-    """The setting of zpala that corresponds to a hyperparameter of stable-baselines3 or CleanRL.
+    """The setting of zpala that corresponds to a name of stable-baselines3 or CleanRL."""
 
-    Attributes:
-        setting: Dotted name of zpala's setting. It is empty if zpala has none.
-        difference: A sentence about what differs besides the name.
-        only_with: A setting that the algorithm must have for this translation to apply.
-    """
-
-    setting: str = ""
-    difference: str = ""
-    only_with: str = "algorithm.name"
+    setting: str = ""  # empty if zpala has none
+    difference: str = ""  # a sentence about what differs besides the name
+    only_with: str = "algorithm.name"  # The algorithm must have this setting, too.
 
 
 _NO_COUNTERPART = (
@@ -51,6 +45,7 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
     "cuda": Counterpart("node.device"),
     "end_e": _EPSILON,
     "ent_coef": Counterpart("algorithm.entropy_coefficient"),
+    "env_id": Counterpart("environment.id"),
     "env_kwargs": Counterpart("environment.args"),
     "env_wrapper": Counterpart("environment.wrappers"),
     "eval_freq": Counterpart("run.eval_every", "It counts the env_steps of all environments."),
@@ -88,7 +83,6 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
         "algorithm.minibatch_size", "It is num_steps x num_envs / num_minibatches."
     ),
     "policy": Counterpart("network.name", "The default fits the observations."),
-    "policy_delay": Counterpart("algorithm.policy_delay"),
     "policy_frequency": Counterpart("algorithm.policy_delay"),
     "policy_kwargs": Counterpart(
         "network.hidden_sizes", "The section [network] has the other settings of the network."
@@ -121,17 +115,8 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
 
 
 def translation(name: str, settings: Collection[str]) -> str:
-    """Returns advice on which zpala setting to use for a name from stable-baselines3 or CleanRL.
-
-    The advice is for an error message. It is empty if ``name`` is not known from those libraries.
-
-    Args:
-        name: The name that the user gave.
-        settings: Dotted names of the settings that are available.
-    """
-    counterpart = COUNTERPARTS.get(name)
-    if counterpart is None:
-        return ""
+    """Says which of the available ``settings`` to use for ``name``, a key of ``COUNTERPARTS``."""
+    counterpart = COUNTERPARTS[name]
     origin = f"{name} is a name of stable-baselines3 or CleanRL"
     if counterpart.setting not in settings or counterpart.only_with not in settings:
         return f"{origin}, and has no counterpart here."

@@ -14,14 +14,9 @@ HIGHER_IS_BETTER = (RETURN, "env/is_success", "env/success")
 
 
 class Measure(NamedTuple):
-    """A quantity by which models are judged, and whether lower or higher values are better.
+    """The return or a metric of the environment, by which models are judged.
 
-    It is the episode return or a metric that the environment reports. As a string, it has the form
-    of the setting ``run.best_by``: "min env/waiting_time".
-
-    Attributes:
-        name: "return", or a metric such as "env/waiting_time".
-        lower_is_better: Whether a lower value means a better model.
+    As a string, it has the form of the setting ``run.best_by``: "min env/waiting_time".
     """
 
     name: str
@@ -36,10 +31,7 @@ class Measure(NamedTuple):
 
 
 class Target(NamedTuple):
-    """A stopping condition: training ends when the mean of a metric reaches ``value``.
-
-    ``measure`` names the metric or the episode return, and says whether lower or higher is better.
-    """
+    """A condition that ends training when the mean of ``measure`` reaches ``value``."""
 
     measure: Measure
     value: float
@@ -63,13 +55,7 @@ def parse_measure(text: str) -> Measure:
 
 
 def parse_bound(bound: object) -> tuple[str, float]:
-    """Splits a bound such as "<= 10" into its comparison and its number.
-
-    A number alone has the comparison "".
-
-    Raises:
-        ValueError: The bound has no finite number.
-    """
+    """Splits a bound such as "<= 10" into its comparison, which may be "", and its number."""
     text = str(bound).strip()
     comparison = text[:2] if text.startswith((AT_LEAST, AT_MOST)) else ""
     try:
@@ -82,14 +68,9 @@ def parse_bound(bound: object) -> tuple[str, float]:
 
 
 def parse_target(name: str, bound: float | str, best_by: Measure) -> Target:
-    """Builds the condition that stops training when the metric ``name`` reaches ``bound``.
+    """Returns the target that the metric ``name`` reaches ``bound``, or raises ValueError.
 
-    ``bound`` is a string such as "<= 10", or a number. A number doesn't say whether lower or higher
-    is better. That is then taken from ``best_by``, the measure that chooses the best model, if it
-    is the same metric. Otherwise the metric must be in ``HIGHER_IS_BETTER``.
-
-    Raises:
-        ValueError: It is unknown whether lower or higher is better, or ``bound`` is malformed.
+    A bound without a comparison takes its direction from ``best_by`` or ``HIGHER_IS_BETTER``.
     """
     comparison, value = parse_bound(bound)
     if comparison:

@@ -1,27 +1,23 @@
 """Merges the settings of a run from their sources.
 
-Precedence: command line > ``ZPALA_*`` variable > run file (TOML) > preset > default.
+Precedence: command line > run file > preset > default.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
-from zpala.config.options_and_variables import TABLES, command_line_source, variables_source
+from zpala.config.options import TABLES, command_line_source
 from zpala.config.sections import Config, fields
 from zpala.config.source import Source
 from zpala.config.toml_files import file_source, preset_source
-from zpala.config.validation import (
-    check_algorithm_keys,
-    check_keys,
-    check_values,
-    explain_invalid_value,
-)
+from zpala.config.validation import check_source, explain_invalid_value
 from zpala.errors import ConfigError
 from zpala.system.user_code.files import absolute_file, file_label
 from zpala.system.user_code.objects import is_stored_object
@@ -33,7 +29,7 @@ _log = logging.getLogger(__name__)
 
 # A preset or run file tunes these settings for its algorithm. If the run uses another algorithm,
 # they are dropped, like the whole section [algorithm].
-TUNED = (
+_TUNED = (
     "network.hidden_sizes",
     "network.activation",
     "network.separate_critic",
@@ -45,65 +41,44 @@ TUNED = (
 
 
 def load_config(
-    run_file: Path | Source | None, overrides: Mapping[str, object], environ: Mapping[str, str]
+    run_file: Path | Source | None, overrides: Mapping[str, object], environ: object = None
 ) -> Config:
-    """Merges the settings from all their origins into one validated ``Config``.
+    """Merges the settings from all sources into one validated ``Config``, or raises ConfigError.
 
-    The command line has the highest precedence, then environment variables, the TOML file, the
-    preset and the defaults.
-
-    Args:
-        run_file: The path of a TOML file of settings, the settings that were read from one, or
-            None.
-        overrides: The settings of the command line, by dotted name such as "run.seed".
-        environ: The environment variables.
-
-    Raises:
-        ConfigError: A source can't be read, or a setting is unknown or invalid.
+    ``overrides`` has the settings of the command line, by dotted name such as "run.seed".
     """
-    sources = [command_line_source(overrides), variables_source(environ)]
+    sources = [command_line_source(overrides)]
     if run_file is not None:
         sources.append(run_file if isinstance(run_file, Source) else file_source(run_file))
-    for source in sources:
-        check_keys(source)
-        check_values(source)
-    with_preset = [source for source in sources if source.values.get("preset") is not None]
-    if with_preset:
+    if with_preset := [source for source in sources if source.values.get("preset") is not None]:
         sources.append(preset_source(with_preset[0].values["preset"], with_preset[0]))
-        check_keys(sources[-1])
     name, algorithm = _choose_algorithm(sources)
-    defaults = Source(f"DEFAULTS of {file_label(name)}", algorithm.DEFAULTS, {})
-    check_keys(defaults)
-    sources = [*_without_values_for_others(sources, file_label(name), algorithm), defaults]
+    label = file_label(name)
+    sources = _without_values_for_others(sources, label, algorithm)
+    sources.append(Source(f"DEFAULTS of {label}", algorithm.DEFAULTS, {}))
 
     tree: dict[str, Any] = {"algorithm": {}}
-    origin: dict[str, Source] = {}
+    places: dict[str, str] = {}
     for source in reversed(sources):
-        check_algorithm_keys(source, file_label(name), algorithm)
+        check_source(source, label, algorithm.Settings)
         for key, value in source.values.items():
-            origin[key] = source
+            places[key] = source.place(key)
             _put(tree, key, value)
-    tree["algorithm"]["name"] = name
     try:
-        tree["algorithm"] = algorithm.Settings.model_validate(tree["algorithm"])
+        tree["algorithm"] = algorithm.Settings.model_validate({**tree["algorithm"], "name": name})
         return Config.model_validate(tree)
     except ValidationError as error:
-        raise ConfigError(explain_invalid_value(error, origin, algorithm.Settings)) from None
+        raise ConfigError(explain_invalid_value(error, places, algorithm.Settings)) from None
     except Exception as error:  # A validator in the user's own settings has raised it.
         from zpala.system.user_code.imports import raised_at
 
         raise ConfigError(
-            f"{file_label(name)}: invalid settings: {type(error).__name__}: "
-            f"{error}{raised_at(error)}."
+            f"{label}: invalid settings: {type(error).__name__}: {error}{raised_at(error)}."
         ) from error
 
 
 def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
-    """Returns the name and the class of the algorithm that the settings select; A2C by default.
-
-    The first of ``sources`` that sets ``algorithm.name`` wins. A file's path in the name is made
-    absolute.
-    """
+    """Returns the name, with an absolute path, and the class of the run's algorithm."""
     from zpala.rl.registry import find_algorithm
 
     source = next(
@@ -125,35 +100,23 @@ def _without_values_for_others(
     A TOML file or preset may be written for DQN while the command line selects PPO. Its values for
     DQN are then dropped, and a warning lists them. They are kept if ``algorithm`` is a subclass of
     the file's algorithm, or if neither the file nor a preset below it names an algorithm.
-
-    Args:
-        sources: The sources, with the highest precedence first.
-        name: Name of the run's algorithm, for the warning.
-        algorithm: Class of the run's algorithm.
+    ``sources`` has the highest precedence first.
     """
-    names = [
-        source.values["algorithm.name"] for source in sources if "algorithm.name" in source.values
-    ]
-    requested = names[0] if names else None
+    names = (source.values.get("algorithm.name") for source in sources)
+    requested = next(filter(None, names), None)
     kept: list[Source] = []
     dropped_keys: set[str] = set()
-    dropped_sources: list[str] = []
-    other_algorithms: list[str] = []
+    tuned_by_source: dict[str, str] = {}
     tuned_for: object = None
     for source in reversed(sources):  # The preset comes first.
         tuned_for = source.values.get("algorithm.name", tuned_for)
-        if (
-            source.name
-            and tuned_for not in (None, requested)
-            and not _is_subclass(algorithm, str(tuned_for))
-        ):
-            keys = _tuned_keys(source)
-            if keys:
-                dropped_keys |= keys
-                dropped_sources.insert(0, source.name)
-                other_algorithms.insert(0, file_label(str(tuned_for)))
+        keys = _tuned_keys(source)
+        is_other = tuned_for not in (None, requested)
+        if keys and is_other and not _is_subclass(algorithm, str(tuned_for)):
+            dropped_keys |= keys
+            tuned_by_source[source.name] = file_label(str(tuned_for))
             values = {key: value for key, value in source.values.items() if key not in keys}
-            source = Source(source.name, values, source.places)
+            source = replace(source, values=values)
         kept.insert(0, source)
 
     given_keys = {key for source in kept for key in source.values}
@@ -162,20 +125,18 @@ def _without_values_for_others(
         _log.warning(
             "%s starts from its own defaults. Not used: the values for %s in %s (%s)",
             name,
-            " and ".join(dict.fromkeys(other_algorithms)),
-            " and ".join(dict.fromkeys(dropped_sources)),
+            " and ".join(dict.fromkeys(reversed(tuned_by_source.values()))),
+            " and ".join(reversed(tuned_by_source)),
             ", ".join(unused_keys),
         )
     return kept
 
 
 def _tuned_keys(source: Source) -> set[str]:
-    """Returns the names of the settings in ``source`` that are specific to its algorithm.
-
-    These are the section ``[algorithm]``, the network's settings in ``TUNED``, and a preset's
-    ``environment.num_envs``.
-    """
-    tuned = set(TUNED)
+    """Returns the names of the settings that ``source`` has tuned for its algorithm."""
+    if not source.name:
+        return set()  # The command line is written for the run's algorithm.
+    tuned = set(_TUNED)
     if source.name.startswith("preset "):
         tuned.add("environment.num_envs")
     return {key for key in source.values if key.startswith("algorithm.") or key in tuned}
@@ -194,10 +155,7 @@ def _is_subclass(algorithm: type[Algorithm], name: str) -> bool:
 
 
 def _put(tree: dict[str, Any], key: str, value: object) -> None:
-    """Stores ``value`` in the nested dict ``tree`` under the dotted name ``key``.
-
-    A dict-valued setting such as ``environment.args`` is merged with its existing entries.
-    """
+    """Stores ``value`` under the dotted name ``key``. The entries of a table are merged."""
     section, _, field = key.partition(".")
     if not field:
         tree[section] = value

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from zpala.callback import Callback
-from zpala.config.options_and_variables import TABLES, table_of
+from zpala.config.options import TABLES, table_of
 from zpala.errors import ConfigError
 from zpala.rl.registry import ALGORITHMS
 from zpala.system.user_code.files import script_attribute
@@ -23,14 +23,10 @@ _LISTS_OF_CODE = ("environment.wrappers", "run.callbacks")
 
 
 def as_settings(values: Mapping[str, object]) -> dict[str, object]:
-    """Converts the settings that a Python program passes to values that TOML can store.
+    """Converts the settings of a Python program, by dotted name, to values that TOML can store.
 
-    ``values`` has them by dotted name, such as "run.seed". Functions, classes and callbacks are
-    replaced with names by which other processes can load them. All other values are converted by
-    ``to_builtin_types``.
-
-    Raises:
-        ConfigError: A value has no such form, or can't be pickled.
+    Functions, classes and callbacks become names by which other processes can load them. A value
+    that has no such form, or can't be pickled, raises ConfigError.
     """
     lists = {
         field: value
@@ -57,17 +53,9 @@ def as_settings(values: Mapping[str, object]) -> dict[str, object]:
 
 
 def to_builtin_types(place: str, value: object) -> Any:
-    """Returns ``value`` made only of Python's built-in types.
+    """Converts NumPy's numbers, paths, arrays and tensors in ``value`` to Python's built-in types.
 
-    NumPy's numbers become Python's, paths become strings, and arrays, tensors and tuples become
-    lists.
-
-    Args:
-        place: Name of the setting, with which an error message begins.
-        value: The value to convert.
-
-    Raises:
-        ConfigError: ``value`` contains an object that can't be converted.
+    Any other object raises a ConfigError, which begins with the setting's name ``place``.
     """
     if isinstance(value, np.floating):
         return float(value)
@@ -104,11 +92,10 @@ def _shipped_name(value: object) -> object:
 
 
 def _code_object(place: str, value: object) -> Any:
-    """Returns the user's function, class or callback in a setting's ``value``, or None for data.
+    """Returns the user's function, class or callback in the setting ``place``, or None for data.
 
-    ``place`` is the setting's dotted name. The caller makes the result loadable in other processes.
     A string counts as code only if it names something in the main script, or an environment that
-    only this program has registered. Such an environment id is returned unchanged.
+    only this program has registered.
     """
     if place in TABLES or table_of(place) is not None:
         return None
@@ -120,11 +107,7 @@ def _code_object(place: str, value: object) -> Any:
 
 
 def _is_registered_by_program(env_id: str) -> bool:
-    """Returns whether the Gymnasium id ``env_id`` can be created only in the current program.
-
-    That is the case if its entry point is a class or function object, or a name in the main script.
-    Other processes can't import these.
-    """
+    """Returns whether the entry point of ``env_id`` is one that other processes can't import."""
     if env_id not in gymnasium.registry:
         return False
     entry_point = gymnasium.registry[env_id].entry_point

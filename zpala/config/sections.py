@@ -37,9 +37,10 @@ from zpala.simulators.settings import EnvironmentConfig
 from zpala.system.paths import user_path
 from zpala.system.user_code.files import absolute_calls, shipped_path
 
+UserPath = Annotated[Path | None, AfterValidator(lambda path: path and user_path(path))]
+
 
 def _check_metric_name(name: str) -> str:
-    """Returns ``name`` if it names an environment metric ("env/..."), or raises ValueError."""
     if name == "return":
         raise ValueError("use target_return")
     if not name.startswith("env/"):
@@ -48,10 +49,7 @@ def _check_metric_name(name: str) -> str:
 
 
 def _normalize_bound(bound: object) -> float | str:
-    """Returns a metric's stopping threshold in standard form: "<=10" gives "<= 10.0".
-
-    A threshold without a comparison becomes a float.
-    """
+    """Returns the bound of a target in standard form: "<=10" gives "<= 10.0"."""
     comparison, value = parse_bound(bound)
     return f"{comparison} {value}" if comparison else value
 
@@ -86,7 +84,7 @@ class RunConfig(Section):
         "'>= 0.9'. --target 'env/waiting_time<=10' sets one. With several targets, all must be "
         "reached.",
     )
-    directory: Path | None = Field(
+    directory: UserPath = Field(
         None, description="Run directory; by default a new one under runs/."
     )
     init_from: Path | None = Field(
@@ -116,8 +114,7 @@ class RunConfig(Section):
     )
     eval_args: dict[str, Any] = Field(
         default_factory=dict,
-        description="Arguments of the environment that differ in evaluations; --eval-arg "
-        "key=value sets one.",
+        description="Arguments of the environment that differ in evaluations.",
     )
     best_by: Annotated[str, AfterValidator(lambda text: str(parse_measure(text)))] = Field(
         "max return",
@@ -161,7 +158,6 @@ class RunConfig(Section):
         description="Number of updates between two checkpoints of a deterministic run. Each "
         "checkpoint restarts all environments.",
     )
-
     callbacks: tuple[str, ...] = Field(
         (),
         description="Your own subclasses of zpala.Callback, which run during training: "
@@ -169,14 +165,9 @@ class RunConfig(Section):
         "mine.py:Curriculum(step=0.1).",
     )
 
-    _expand_home = field_validator("directory")(
-        lambda path: None if path is None else user_path(path)
-    )
-
     @field_validator("callbacks")
     @classmethod
     def _check_callbacks(cls, callbacks: tuple[str, ...]) -> tuple[str, ...]:
-        """Checks that each callback has the form ``file_or_module:Class``; makes paths absolute."""
         if callbacks:
             from zpala.system.user_code.imports import parse_call
 
@@ -189,23 +180,17 @@ class RunConfig(Section):
 
     @model_validator(mode="after")
     def _check_evaluation(self) -> RunConfig:
-        """Rejects settings for evaluations, such as ``best_by``, if ``eval_every`` is not set."""
-        for name in ("eval_patience", "eval_args"):
-            if getattr(self, name) and self.eval_every is None:
+        for name in ("eval_patience", "eval_args", "best_by"):
+            default = RunConfig.model_fields[name].get_default(call_default_factory=True)
+            if self.eval_every is None and getattr(self, name) != default:
                 raise ValueError(
                     f"{name} has no effect without eval_every, the env_steps between two "
                     "evaluations. Set it, too"
                 )
-        if self.measure != Measure(RETURN) and self.eval_every is None:
-            raise ValueError(
-                "best_by has no effect without eval_every, the env_steps between two "
-                "evaluations. Set it, too"
-            )
         return self
 
     @model_validator(mode="after")
     def _check_directions(self) -> RunConfig:
-        """Rejects a stopping threshold if it is unknown whether lower or higher is better."""
         _ = self.targets  # It raises if a target doesn't say whether lower or higher is better.
         return self
 
@@ -218,10 +203,7 @@ class RunConfig(Section):
     @field_validator("target")
     @classmethod
     def _sort_targets(cls, target: dict[str, float | str | None]) -> dict[str, float | str | None]:
-        """Sorts the stopping thresholds by metric name, and drops those that are None.
-
-        Sorting gives all machines of a run the same order.
-        """
+        """Drops the targets that are None, and gives the rest the same order on all machines."""
         return {name: value for name, value in sorted(target.items()) if value is not None}
 
     @property
@@ -278,7 +260,7 @@ class NodeConfig(Section):
         "when all processes together use 90 % of the memory of the machine or its control group, "
         "or all but 2 GB.",
     )
-    key: Path | None = Field(
+    key: UserPath = Field(
         None,
         description="Secret key file or folder, if hosts.txt has keys; by default ~/.config/zpala.",
     )
@@ -305,11 +287,8 @@ class NodeConfig(Section):
         "first line with this machine's address and an unused port.",
     )
 
-    _expand_home = field_validator("key")(lambda path: None if path is None else user_path(path))
-
 
 def _default_algorithm() -> AlgorithmSettings:
-    """Returns the default settings of A2C, the default algorithm."""
     from zpala.rl.algorithms.a2c import A2CSettings
 
     return A2CSettings()
@@ -333,10 +312,7 @@ class Config(Section):
     @field_validator("algorithm", mode="before")
     @classmethod
     def _settings_by_name(cls, algorithm: object) -> object:
-        """Converts a dict for ``[algorithm]`` to the settings class of the algorithm it names.
-
-        For example, ``{"name": "ppo", "epochs": 4}`` becomes ``PPOSettings``.
-        """
+        """Converts a dict for ``[algorithm]`` to the settings class of the algorithm it names."""
         if not isinstance(algorithm, Mapping):
             return algorithm
         from zpala.rl.registry import find_algorithm
@@ -346,10 +322,7 @@ class Config(Section):
     @field_validator("gossip")
     @classmethod
     def _make_topology_absolute(cls, gossip: GossipSettings) -> GossipSettings:
-        """Makes ``gossip.topology`` an absolute path if it names a file with the peers' graph.
-
-        The run can then resume from any working directory.
-        """
+        """Makes the path of a topology absolute, so that the run can resume from any folder."""
         if not gossip.topology.endswith((".py", ".edges")):
             return gossip
         file = shipped_path(os.path.abspath(user_path(gossip.topology)))
@@ -357,7 +330,6 @@ class Config(Section):
 
     @model_validator(mode="after")
     def _check_capacity(self) -> Config:
-        """Rejects a replay buffer that is smaller than one rollout."""
         rollout = self.algorithm.num_steps * self.environment.num_envs
         capacity = getattr(self.algorithm, "capacity", None)
         if capacity is not None and capacity < rollout:
@@ -368,7 +340,6 @@ class Config(Section):
         return self
 
     def with_workers(self, workers: int) -> Config:
-        """Returns a copy in which ``workers`` processes step the environments, replacing "auto"."""
         return self.model_copy(
             update={"environment": self.environment.model_copy(update={"workers": workers})}
         )
@@ -378,7 +349,6 @@ class Config(Section):
         return self.model_copy(update={"run": self.run.model_copy(update=values)})
 
     def with_num_envs(self, num_envs: int) -> Config:
-        """Returns a copy with this number of environments, for example one node's share."""
         return self.model_copy(
             update={"environment": self.environment.model_copy(update={"num_envs": num_envs})}
         )
@@ -400,10 +370,7 @@ class Config(Section):
         return [self.environment.id, self.network.name, *algorithm_names, *wrappers_and_callbacks]
 
     def values(self) -> dict[str, object]:
-        """Returns all settings as a flat dict of TOML values, with keys such as "run.seed".
-
-        A setting without a value is None.
-        """
+        """Returns all settings by dotted name, as a run file holds them, or as None."""
         names = [name for name, _ in fields(type(self.algorithm))]
         return dict.fromkeys(names) | dict(toml_source(self.to_toml(), "").values)
 
@@ -411,11 +378,8 @@ class Config(Section):
         """Returns the text of a TOML file from which this configuration can be loaded again.
 
         A setting that is None is written only if it was set explicitly, so that no preset replaces
-        it.
-
-        Args:
-            everything: Whether to include the settings that were left at their defaults. The
-                algorithm's settings and those in ``_ALWAYS_WRITTEN`` are always included.
+        it. Without ``everything``, a setting that no source has set is written only if it belongs
+        to the algorithm or to ``_ALWAYS_WRITTEN``.
         """
         tables: dict[str, object] = {} if self.preset is None else {"preset": self.preset}
         for name in SECTIONS:
@@ -452,9 +416,7 @@ _ALWAYS_WRITTEN = ("run.seed", "run.total_env_steps", "environment.id", "environ
 def fields(algorithm: type[AlgorithmSettings] = AlgorithmSettings) -> Iterator[tuple[str, Any]]:
     """Yields the dotted name and the pydantic field of every setting.
 
-    Args:
-        algorithm: The class for the section ``[algorithm]``. The default has only the settings that
-            all algorithms share.
+    By default, ``[algorithm]`` has only the settings that all algorithms share.
     """
     yield "preset", Config.model_fields["preset"]
     for section in SECTIONS:

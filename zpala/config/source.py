@@ -1,4 +1,4 @@
-"""One source of settings: the command line, the variables, a run file or a preset."""
+"""One source of settings: the command line, a run file or a preset."""
 
 from __future__ import annotations
 
@@ -8,26 +8,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The settings from one origin: the command line, environment variables, a file or a preset.
+    """The settings from one origin, and the line or option that an error cites for each."""
 
-    It records where each value was set, so that error messages can cite the line or option.
-
-    Attributes:
-        name: Name of the file or preset. It is empty for the command line and the variables.
-        values: The values by dotted name, such as ``gossip.topology``.
-        places: The place of each dotted name, such as "line 3", "--lr" or "environment variable
-            ZPALA_LR".
-    """
-
-    name: str
-    values: Mapping[str, object]
-    places: Mapping[str, str]
+    name: str  # The command line has none.
+    values: Mapping[str, object]  # The keys are dotted names, such as "gossip.topology".
+    places: Mapping[str, str]  # "line 3" or "--lr", with the same keys
 
     def place(self, key: str) -> str:
-        """Returns where the setting ``key`` was set, such as "run.toml, line 3" or "--lr".
-
-        If that is unknown, it returns the place of the enclosing table, or the source's name.
-        """
+        """Returns where ``key``, or else its table, was set: "run.toml, line 3" or "--lr"."""
         part = key
         while part:
             if part in self.places:

@@ -87,7 +87,7 @@ class Weights:
             broken = {name.rpartition(".")[0] or name for name in {*names} - fitting}
             usable = [name for name in wanted if not {name, name.rpartition(".")[0]} & broken]
             if options := modules_of(usable, names):
-                advice = f"Take only the parts that fit: --init-parts {','.join(options)}"
+                advice = f"Take only the parts that fit: --set run.init_parts={','.join(options)}"
             else:
                 advice = "No part fits: start without --init-from."
             earlier = self.network or "of an earlier zpala"

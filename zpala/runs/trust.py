@@ -19,7 +19,7 @@ from importlib.machinery import all_suffixes
 from pathlib import Path
 from typing import Any
 
-from zpala.config.options_and_variables import TABLES, table_of, variables_source
+from zpala.config.options import TABLES, table_of
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.config.source import Source
@@ -97,8 +97,7 @@ def settings_for_resuming(
     # will do, because all nodes have the same code.
     directories = [run, *sorted(run.glob("nodes/*"))]
     record = next(filter(None, map(newest_record, directories)), None)
-    given = {**variables_source(environ).values, **overrides}
-    settings = _admitted(source.values, record, given, run, trust)
+    settings = _admitted(source.values, record, overrides, run, trust)
     return load_config(Source(source.name, settings, source.places), overrides, environ)
 
 

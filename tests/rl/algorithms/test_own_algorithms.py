@@ -188,9 +188,9 @@ def test_a_subclass_inherits_settings_and_may_change_and_add_some(tmp_path: Path
             "--set algorithm.depht: unknown field 'depht' in [algorithm] of mine.py:Mine. Did you mean depth?",
         ),
         ({"epochs": 3, "depth": 2}, "unknown field 'epochs' in [algorithm] of mine.py:Mine. It is a setting of ppo."),
-        ({"depth": "deep"}, "--set algorithm.depth: algorithm.depth = 'deep' is not allowed: expected an integer"),
-        ({"depth": 1.5}, "algorithm.depth = 1.5 is not allowed: expected an integer"),
-        ({"depth": True}, "algorithm.depth = True is not allowed: expected an integer"),
+        ({"depth": "deep"}, "--set algorithm.depth: algorithm.depth = 'deep' is not allowed: it should be a valid integer"),
+        ({"depth": 1.5}, "algorithm.depth = 1.5 is not allowed: it should be a valid integer"),
+        ({"depth": True}, "algorithm.depth = True is not allowed: it should be a valid integer"),
         ({"depth": 0}, "--set algorithm.depth: [algorithm] depth must be at least 1"),
     ],
 )
