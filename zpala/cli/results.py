@@ -71,7 +71,7 @@ def evaluate(
             help="Seed of the environments; they always differ from those of training.",
         ),
     ] = 0,
-    device: Annotated[str, typer.Option(metavar="TEXT", help="cpu, cuda or cuda:1.")] = "cpu",
+    device: Annotated[str, typer.Option(metavar="NAME", help="cpu, cuda or cuda:1.")] = "cpu",
     num_envs: Annotated[
         int | None,
         typer.Option(

@@ -80,9 +80,8 @@ class RunConfig(Section):
     ] = Field(
         default_factory=dict,
         max_length=METRICS_MAX - 1,  # One place stays free for the return.
-        description="Stop when metrics of the environment reach these means, such as '<= 10' or "
-        "'>= 0.9'. --target 'env/waiting_time<=10' sets one. With several targets, all must be "
-        "reached.",
+        description="Stop when the means of the environment's metrics reach all these bounds, such "
+        "as '<= 10' or '>= 0.9'. On the command line: --target 'env/waiting_time<=10'.",
     )
     directory: UserPath = Field(
         None, description="Run directory; by default a new one under runs/."
