@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import signal
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
 
 
@@ -173,6 +173,12 @@ class Interrupted(Exception):
 
     It is not an ``Error``, because the node catches it and shuts down normally.
     """
+
+
+def list_names(names: Sequence[object], limit: int = 8) -> str:
+    """Joins the first ``limit`` names for a message, and counts the rest: "a, b and 3 more"."""
+    more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(map(str, names[:limit])) + more
 
 
 def suggest_names(word: str, names: Iterable[str]) -> str:

@@ -1,7 +1,9 @@
-"""Two hosts made of network namespaces, with a cable that can fail. Needs root and iproute2; ``obstacle`` checks for both.
+"""Two hosts made of network namespaces, with a cable that can fail.
 
-Nothing outside the two namespaces is changed, and the context manager deletes them. If a test run is killed, the next run deletes its
-namespaces.
+Needs root and iproute2; ``obstacle`` checks for both.
+
+Nothing outside the two namespaces is changed, and the context manager deletes them. If a test run is killed, the next
+run deletes its namespaces.
 """
 
 from __future__ import annotations
@@ -37,7 +39,10 @@ def run(*command: str) -> str:
 
 
 def obstacle(*tools: str) -> str | None:
-    """Returns the reason why namespaces can't be used here, or None. Looks for ``ip`` and ``tools``, then tries to create one."""
+    """Returns the reason why namespaces can't be used here, or None.
+
+    Looks for ``ip`` and ``tools``, then tries to create one.
+    """
     missing = [tool for tool in ("ip", *tools) if shutil.which(tool) is None]
     if missing:
         return f"there is no {' and no '.join(missing)} (iproute2)"
@@ -61,7 +66,10 @@ class Host:
         self.command = ("ip", "netns", "exec", name)
 
     def inside(self, make: Callable[[], T]) -> T:
-        """Calls ``make`` in a thread inside the host's namespace, and returns its result. Sockets created there stay in the namespace."""
+        """Calls ``make`` in a thread inside the host's namespace, and returns its result.
+
+        Sockets created there stay in the namespace.
+        """
         made: list[T] = []
         errors: list[BaseException] = []
 
@@ -108,7 +116,10 @@ class Cable:
 
     @contextlib.contextmanager
     def limited(self, host: Host, bits_per_s: int, *, burst_bytes: int = 8192, queue_ms: int = 400) -> Iterator[None]:
-        """Limits the sending rate of ``host`` with a token bucket. Packets that would wait longer than ``queue_ms`` are dropped."""
+        """Limits the sending rate of ``host`` with a token bucket.
+
+        Packets that would wait longer than ``queue_ms`` are dropped.
+        """
         bucket = ("rate", f"{bits_per_s}bit", "burst", str(burst_bytes), "latency", f"{queue_ms}ms")
         run("tc", "-n", host.name, "qdisc", "replace", "dev", "eth0", "root", "tbf", *bucket)
         try:
@@ -131,20 +142,8 @@ class Cable:
         """Drops all packets while both links stay up, like a failed switch. Neither host gets an error."""
         pairs = list(zip(self.hosts, reversed(self.hosts), strict=True))
         for host, other in pairs:
-            run(
-                "ip",
-                "-n",
-                host.name,
-                "neigh",
-                "replace",
-                other.address,
-                "lladdr",
-                _NOBODY,
-                "dev",
-                "eth0",
-                "nud",
-                "permanent",
-            )
+            entry = (other.address, "lladdr", _NOBODY, "dev", "eth0", "nud", "permanent")
+            run("ip", "-n", host.name, "neigh", "replace", *entry)
         try:
             yield
         finally:
@@ -162,7 +161,7 @@ class Cable:
             run("ip", "-n", mute.name, "route", "delete", "blackhole", f"{other.address}/32")
 
     def reset(self, host: Host, port: int) -> int:
-        """Kills every established connection of ``host`` that has ``port`` at either end: both sides see a RST. Returns how many."""
+        """Resets the connections of ``host`` that have ``port`` at either end, and returns their number."""
         ports = ("(", "sport", "=", f":{port}", "or", "dport", "=", f":{port}", ")")
         listed = run(*host.command, "ss", "-H", "-t", "-K", "state", "established", *ports)
         return len(listed.splitlines())

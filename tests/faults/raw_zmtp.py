@@ -1,8 +1,8 @@
 """A peer that uses ZMTP 3.1 over plain sockets, so that tests can send any bytes.
 
-``RawClient`` acts as a DEALER that dials a node's ROUTER, and ``RawServer`` as a ROUTER that a node's DEALER dials. ``handshake`` sends a
-valid handshake, ``send`` sends complete messages, and ``send_raw`` sends any bytes. The peer answers PINGs only while it waits for a
-message, and is silent otherwise. Every wait has a timeout, and a missing message raises AssertionError.
+``RawClient`` acts as a DEALER that dials a node's ROUTER, and ``RawServer`` as a ROUTER that a node's DEALER dials.
+``handshake`` sends a valid handshake, ``send`` sends complete messages, and ``send_raw`` sends any bytes. Every wait
+has a timeout, and a missing message raises AssertionError.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, Final, NamedTuple, Self
 
-from tests.faults.zmtp_frames import COMMAND, GREETING_BYTES, LONG, MORE, command, frame, greeting, ready
+from tests.faults.zmtp_frames import COMMAND, GREETING_BYTES, LONG, MORE, frame, greeting, ready
 from zpala.gossip import codec
 from zpala.gossip import messages as m
 
@@ -81,7 +81,7 @@ class RawConnection:
         return Frame(self._read(size), flags)
 
     def receive(self, limit_s: float = LIMIT_S) -> list[bytes]:
-        """Returns the next message, and answers any PINGs before it."""
+        """Returns the next message, and skips commands."""
         message = self.receive_within(limit_s)
         assert message is not None, f"no message within {limit_s:g} s"
         return message
@@ -95,39 +95,22 @@ class RawConnection:
                 return None
             body, flags = self.receive_frame()
             if flags & COMMAND:
-                if body.startswith(b"\x04PING"):
-                    self.send_raw(
-                        command(b"PONG", body[7:])
-                    )  # PONG echoes the bytes after the name and the time to live
                 continue
             bodies.append(body)
             if not flags & MORE:
                 return bodies
 
     def hear(self, *kinds: type, down: bool) -> Any:
-        """Returns the next gossip message of one of ``kinds``, and skips the others. ``down`` means that the sender is a ROUTER."""
+        """Returns the next gossip message of one of ``kinds``, and skips the others.
+
+        ``down`` means that the sender is a ROUTER.
+        """
         deadline = time.monotonic() + LIMIT_S
         while True:
             header, *self.payload = self.receive(max(0.0, deadline - time.monotonic()))
             message = codec.decode_down(header) if down else codec.decode_up(header)
             if isinstance(message, kinds):
                 return message
-
-    def ended(self, limit_s: float = LIMIT_S) -> float:
-        """Discards incoming data until the other side closes the connection. Returns the waiting time in seconds."""
-        began = time.monotonic()
-        while True:
-            left_s = began + limit_s - time.monotonic()
-            assert left_s > 0, f"the connection is open after {limit_s:g} s"
-            self.socket.settimeout(left_s)
-            try:
-                if not self.socket.recv(1 << 16):
-                    break
-            except ConnectionError:
-                break
-            except TimeoutError:
-                continue
-        return time.monotonic() - began
 
     def _read(self, count: int) -> bytes:
         data = bytearray()
@@ -190,7 +173,9 @@ class RawServer:
 
 
 class RawNode:
-    """Acts as the peer ``rank`` of one node. It dials the node's ROUTER and accepts its DEALER, with a session in each direction.
+    """Acts as the peer ``rank`` of one node.
+
+    It dials the node's ROUTER and accepts its DEALER, with a session in each direction.
 
     Args:
         server: A server on the port that the node's hosts file lists for ``rank``.
@@ -260,7 +245,7 @@ class RawNode:
 
 
 def mutation(frames: Sequence[bytes], random: Random) -> bytes:
-    """Returns a damaged copy of a random frame: bits flipped, cut off, extended, partly repeated, spliced, or replaced by random bytes."""
+    """Returns a copy of a random frame that is flipped, cut off, extended, partly repeated, spliced or replaced."""
     honest = bytearray(random.choice(frames))
     kind = random.randrange(6)
     at = random.randrange(len(honest))

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import socket
-import subprocess
 import time
 from collections.abc import Iterator
 
 import pytest
 
 from tests.faults import namespaces
-from tests.faults.namespaces import Cable, Host
+from tests.faults.namespaces import Cable
 
 PORT = 5671
 LIMIT_S = 20.0
@@ -127,14 +126,6 @@ def test_a_connection_is_reset_on_both_sides(cable: Cable, connection: tuple[soc
     assert cable.reset(cable.hosts[0], PORT) == 0
 
 
-def test_programs_run_on_a_host(cable: Cable) -> None:
-    for host in cable.hosts:
-        shown = subprocess.run(
-            [*host.command, "ip", "-o", "addr"], capture_output=True, text=True, timeout=LIMIT_S, check=True
-        )
-        assert f"inet {host.address}/24" in shown.stdout
-
-
 def test_nothing_is_left_behind() -> None:
     listed = namespaces.run("ip", "netns", "list")
     names: list[str] = []
@@ -149,9 +140,3 @@ def _fail_on(names: list[str]) -> None:
     with namespaces.two_hosts() as cable:
         names += [host.name for host in cable.hosts]
         raise ZeroDivisionError
-
-
-def test_an_error_inside_a_host_comes_out(cable: Cable) -> None:
-    host: Host = cable.hosts[0]
-    with pytest.raises(ZeroDivisionError):
-        host.inside(lambda: 1 // 0)

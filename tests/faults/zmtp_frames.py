@@ -1,7 +1,7 @@
 """The framing of ZMTP 3.1: greeting, flags, short and long sizes.
 
-Each side sends a greeting of 64 bytes, followed by frames. A frame consists of a flags byte, the size and the body. The size takes one
-byte, or eight bytes (big-endian) if the flag LONG is set.
+Each side sends a greeting of 64 bytes, followed by frames. A frame consists of a flags byte, the size and the body. The
+size takes one byte, or eight bytes (big-endian) if the flag LONG is set.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ def greeting(
     return signature + bytes(version) + mechanism.ljust(20, b"\0") + bytes(1 + 31)
 
 
-def frame(body: bytes, flags: int = 0, *, long: bool | None = None) -> bytes:
-    """Returns one frame. The size takes eight bytes if the body needs them or ``long`` is true."""
-    if long or len(body) > SHORT_MAX:
+def frame(body: bytes, flags: int = 0) -> bytes:
+    """Returns one frame. The size takes eight bytes if the body needs them."""
+    if len(body) > SHORT_MAX:
         return struct.pack(">BQ", flags | LONG, len(body)) + body
     return struct.pack(">BB", flags, len(body)) + body
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from tests.network.pair import Pair
 
 LIMIT_S = 10.0
+
+Serve = Callable[[socket.socket], tuple[Socket, int]]
 
 
 def terminate(context: Context) -> None:
@@ -56,11 +59,21 @@ def open_socket(context: Context) -> Iterator[Callable[[int], Socket]]:
         one.close()
 
 
-def serve(context: Context, listener: socket.socket | None = None) -> tuple[Socket, int]:
-    """A node's ROUTER, and its port."""
-    listener = listener or sockets.listening_socket("127.0.0.1", 0)
-    port = listener.getsockname()[1]
-    return sockets.router_socket(context, listener), port
+@pytest.fixture
+def serve(context: Context) -> Iterator[Serve]:
+    """A factory that returns a node's ROUTER, which takes over a listening socket, and its port."""
+    with ExitStack() as stack:
+
+        def factory(listener: socket.socket) -> tuple[Socket, int]:
+            port = listener.getsockname()[1]
+            return stack.enter_context(closing(sockets.router_socket(context, listener))).socket, port
+
+        yield factory
+
+
+@pytest.fixture
+def router(serve: Serve) -> tuple[Socket, int]:
+    return serve(sockets.listening_socket("127.0.0.1", 0))
 
 
 def poll(one: Socket, limit_s: float = LIMIT_S) -> None:

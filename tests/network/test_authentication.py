@@ -48,7 +48,7 @@ def knock(open_socket: Callable[[int], Socket]) -> Callable[..., Socket]:
 
 
 def say(stranger: Socket, frame: bytes) -> None:
-    """Sends, unless the stranger has been refused already: then there is nobody left to send to, and a send would wait for ever."""
+    """Sends without waiting, because a send would block forever once the node has rejected the stranger."""
     with contextlib.suppress(zmq.Again):
         stranger.send(frame, zmq.DONTWAIT)
 
@@ -65,13 +65,6 @@ class Siege:
     def address(self) -> str:
         return sockets.endpoint("127.0.0.1", self.pair.hosts[0].port)
 
-    def exchange(self, count: int = 3) -> None:
-        """The two go on: ``count`` more deltas each."""
-        wanted = [learner.deltas + count for learner in self.pair.learners]
-        self.pair.run_until(
-            lambda: all(learner.deltas >= one for learner, one in zip(self.pair.learners, wanted, strict=True))
-        )
-
     def refused(self) -> int:
         rejections = self.pair.learners[0].proxy.rejections
         return rejections.keys_denied + rejections.handshakes_failed
@@ -82,9 +75,9 @@ def siege(make_key: Callable[[], SecretKey]) -> Iterator[Siege]:
     keys = [make_key() for _ in range(3)]
     pair = Pair(50_000, keys=keys, others=[("127.0.0.1", 2)])  # a privileged port: nobody answers there
     made = Siege(pair, keys, make_key())
-    made.exchange()
+    pair.more(3)
     yield made
-    made.exchange()
+    pair.more(3)
     pair.stop()
     assert not pair.supervisor.failures
     assert not any(protocol.metrics()["renewed"] or protocol.metrics()["bad_frames"] for protocol in pair.protocols)
@@ -108,7 +101,10 @@ STRANGERS = {
 def test_a_connection_with_a_wrong_key_is_rejected_and_logged_once(
     siege: Siege, kind: str, knock: Callable[..., Socket], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Without a key, only the end that first reads the other's greeting learns the reason. So strangers connect until it is the node."""
+    """Without a key, only the end that first reads the other's greeting learns the reason.
+
+    So strangers connect until it is the node.
+    """
     caplog.clear()
     text, how = STRANGERS[kind]
     peers: list[Socket] = []
@@ -124,7 +120,7 @@ def test_a_connection_with_a_wrong_key_is_rejected_and_logged_once(
                 peers.append(knock(siege.address, siege.keys[2], siege.stranger))
         say(peers[-1], hello(siege, 1 + len(peers) % 2))
         siege.pair.run_until(lambda before=before: siege.refused() > before)  # type: ignore[misc]
-        siege.exchange(1)
+        siege.pair.more(1)
     rejections = siege.pair.learners[0].proxy.rejections
     assert (rejections.keys_denied if how == "denied" else rejections.handshakes_failed) >= 3
     assert len([message for message in caplog.messages if text in message]) == 1
@@ -149,12 +145,12 @@ def test_a_connection_with_a_wrong_key_is_rejected_and_logged_once(
     ],
 )
 def test_older_protocols_are_no_way_round_the_keys(siege: Siege, greeting: bytes, told: bool) -> None:
-    """The node hangs up, whatever comes after the greeting. libzmq tells its monitor of what it has understood so far as to refuse it."""
+    """The node hangs up after any such greeting. libzmq reports only those that it has understood (``told``)."""
     before = siege.refused()
     frame = hello(siege, 1)
     with socket.create_connection(("127.0.0.1", siege.pair.hosts[0].port), timeout=LIMIT_S) as raw:
         raw.sendall(greeting + b"\x02" + len(frame).to_bytes(8, "big") + frame)
-        siege.exchange(1)
+        siege.pair.more(1)
         with contextlib.suppress(ConnectionResetError):
             while raw.recv(4096):  # its greeting, then the end
                 pass
@@ -167,7 +163,7 @@ def test_older_protocols_are_no_way_round_the_keys(siege: Siege, greeting: bytes
 def test_twenty_impostors_do_not_disturb_the_real_ones(
     siege: Siege, knock: Callable[..., Socket], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Ten with keys that nobody knows, ten with the right key of line 2 who say that they are another: none is believed."""
+    """Ten impostors have an unknown key, and ten have the third node's key and claim to be another node."""
     caplog.clear()
     incarnations = [member.incarnation for member in siege.pair.protocols[0]._node.members]
     strangers, insiders = [], []
@@ -176,7 +172,7 @@ def test_twenty_impostors_do_not_disturb_the_real_ones(
         say(strangers[-1], hello(siege, number % 3))
         insiders.append(knock(siege.address, siege.keys[2], siege.keys[0]))
         insiders[-1].send(hello(siege, number % 2))
-        siege.exchange(1)
+        siege.pair.more(1)
     for insider in insiders:
         siege.pair.run_until(lambda insider=insider: insider.poll(0))  # type: ignore[misc]
         reject = codec.decode_down(receive(insider)[0])
@@ -197,7 +193,7 @@ def test_twenty_impostors_do_not_disturb_the_real_ones(
 def test_nothing_is_left_open_by_two_lives_with_keys(
     make_key: Callable[[], SecretKey], knock: Callable[..., Socket]
 ) -> None:
-    """Contexts end, within the limit of ``terminate``: no socket, no monitor is forgotten, even while strangers knock."""
+    """The proxies stop in time, so they have closed every socket and monitor, even while strangers connect."""
     for _ in range(2):
         keys = [make_key(), make_key()]
         pair = Pair(1_008, keys=keys)
@@ -218,11 +214,13 @@ def test_a_node_without_keys_logs_once_that_others_have_some(
     pair.more(1)
     own, other = make_key(), make_key()
     address = sockets.endpoint("127.0.0.1", pair.ports[0])
-    text = "a connection to this node was rejected: the peer uses keys, but this node's hosts.txt has none. Give every node the same hosts.txt"
+    text = (
+        "a connection to this node was rejected: the peer uses keys, but this node's hosts.txt has none. "
+        "Give every node the same hosts.txt"
+    )
     number = 0
-    while (
-        number < 3 or text not in caplog.messages
-    ):  # some are broken off by the dialling end before there is anything to say of them
+    # The connecting side breaks some handshakes off before the node learns the reason.
+    while number < 3 or text not in caplog.messages:
         number += 1
         assert number < 30, "nothing is said"
         say(knock(address, own, other), b"hello")
@@ -245,7 +243,8 @@ def test_a_wrong_key_in_one_hosts_file_is_logged_on_both_nodes_and_can_be_correc
     first, second = (f"127.0.0.1:{port}" for port in pair.ports)
     expected = {
         f"every handshake with {second} fails. Check the key on its line of hosts.txt",
-        "a connection to this node was rejected: the peer expects another key. Check this node's line in every copy of hosts.txt",
+        "a connection to this node was rejected: the peer expects another key. "
+        "Check this node's line in every copy of hosts.txt",
         f"a connection from 127.0.0.1 was rejected: its key {keys[1].public} is not in hosts.txt. "
         "If it belongs to a node, add it to every copy",
         f"{first} rejects this node, because its hosts.txt doesn't contain this node's key {keys[1].public}",

@@ -22,7 +22,10 @@ LIMIT_S = 30.0
 
 @dataclasses.dataclass
 class Stage:
-    """Two nodes that average while their models drift apart. ``links``: (line, other line) -> what the first dials to the other."""
+    """Two nodes that average while their models drift apart.
+
+    ``links``: (line, other line) -> what the first dials to the other.
+    """
 
     pair: Pair
     links: dict[tuple[int, int], BadLink]

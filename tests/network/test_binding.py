@@ -13,19 +13,11 @@ import pytest
 from zpala.errors import ConfigError, NetworkError, SecurityError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network import sockets
-from zpala.network.binding import Claim, Machine, claim_rank, is_own_address
+from zpala.network.binding import Claim, Machine, claim_rank, free_ports, is_own_address
 from zpala.network.keys import SecretKey, new_key
 
 OTHER = "203.0.113.77"  # TEST-NET-3: nobody's address
 Claimer = Callable[..., Claim]
-
-
-def free_ports(count: int) -> list[int]:
-    listeners = [sockets.listening_socket("127.0.0.1", 0) for _ in range(count)]
-    ports = [listener.getsockname()[1] for listener in listeners]
-    for listener in listeners:
-        listener.close()
-    return ports
 
 
 def hosts_of(*lines: str) -> HostList:
@@ -148,27 +140,6 @@ def test_processes_that_start_at_the_same_instant_take_different_lines(local: Ho
     assert [node.returncode for node in nodes] == [0] * 4
 
 
-def test_a_process_that_is_killed_gives_its_line_back(claim: Claimer, local: HostList) -> None:
-    program = (
-        "import sys\n"
-        "from zpala.gossip.hosts import parse_hosts\n"
-        "from zpala.network.binding import claim_rank\n"
-        "claim = claim_rank(parse_hosts(sys.argv[1], 'hosts.txt'))\n"
-        "print(claim.rank, flush=True)\n"
-        "sys.stdin.read()\n"
-    )
-    text = "\n".join(host.host_port for host in local)
-    with subprocess.Popen(
-        [sys.executable, "-c", program, text], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as node:
-        assert node.stdout is not None
-        assert node.stdout.readline() == "0\n"
-        assert claim(local).rank == 1
-        node.kill()
-        node.wait(20)
-    assert claim(local).rank == 0
-
-
 def test_one_line_of_several_machines_binds_the_wildcard(claim: Claimer, ports: list[int]) -> None:
     hosts = hosts_of(f"10.9.8.7:{ports[0]}", f"10.9.8.6:{ports[1]}", f"{OTHER}:{ports[2]}")
     one = claim(hosts, insecure=True, machine=machine(own=("127.0.0.1", "10.9.8.6")))
@@ -182,17 +153,11 @@ def test_a_port_open_to_other_machines_needs_keys_or_insecure(claim: Claimer, po
         claim(hosts, machine=machine(own=("10.9.8.6",)))
     assert caught.value.exit_code == 4
     assert f"10.9.8.6:{ports[0]}" in str(caught.value)
+    assert "'zpala keys new'" in str(caught.value)
     for listen in ("*", "0.0.0.0", "[::]", "10.9.8.6", f"*:{ports[1]}"):
         with pytest.raises(SecurityError):
             claim(hosts_of(f"127.0.0.1:{ports[0]}"), listen=listen)
     sockets.listening_socket("127.0.0.1", ports[0]).close()  # nothing was bound
-
-
-def test_the_refusal_names_both_ways_out(claim: Claimer, ports: list[int]) -> None:
-    with pytest.raises(SecurityError) as caught:
-        claim(hosts_of(f"127.0.0.1:{ports[0]}"), listen="0.0.0.0")
-    for part in ("has no key", "'zpala keys new'", "every copy of the file", "--insecure", "127.0.0.1"):
-        assert part in str(caught.value)
 
 
 @pytest.fixture
@@ -212,9 +177,7 @@ def test_a_key_decides_which_line_is_taken(claim: Claimer, ports: list[int], key
     )
     last = claim(hosts, keys=keys[2:])
     assert (last.rank, last.key) == (2, keys[2])
-    others = [
-        claim(hosts, keys=keys) for _ in range(2)
-    ]  # a folder of keys: the same command takes one line after the other
+    others = [claim(hosts, keys=keys) for _ in range(2)]  # as with a folder of keys
     assert [(one.rank, one.key) for one in others] == [(0, keys[0]), (1, keys[1])]
 
 

@@ -1,4 +1,4 @@
-"""Two nodes average while a third peer, played with raw sockets, sends invalid data or goes in the middle of an exchange.
+"""Two nodes average while a third peer with raw sockets sends invalid data or leaves during an exchange.
 
 ``FUZZ_FRAMES`` in the environment sets how many damaged frames are sent (1000 by default).
 """
@@ -55,7 +55,7 @@ def server() -> Iterator[RawServer]:
 
 @pytest.fixture
 def pair(make_pair: MakePair, server: RawServer) -> Pair:
-    """Two honest nodes that average, in a file of three lines; the third is the raw peer's, for which they have time."""
+    """Two honest nodes that average, and have time left for the raw peer on the third line of their hosts.txt."""
     made: Pair = make_pair(NUMEL, others=[("127.0.0.1", server.port)], max_share=0.1, exchange_timeout_s=1.0)
     made.more(2)
     return made
@@ -240,7 +240,10 @@ def test_damaged_frames_are_rejected_and_counted(pair: Pair) -> None:
 
 
 def is_served(client: RawClient, rank: int) -> None:
-    """Whether it is told that there is no such line. An answer may be lost when it does not read as fast as it sends; so it asks again."""
+    """Whether it is told that there is no such line.
+
+    An answer may be lost when it does not read as fast as it sends; so it asks again.
+    """
     deadline = time.monotonic() + LIMIT_S
     while True:
         client.say(m.Hello(node="raw", rank=rank, incarnation=1, agreement={}, condition=m.Condition(phase="waiting")))
@@ -303,7 +306,7 @@ def down_frames(session: int) -> list[bytes]:
 
 @pytest.mark.slow
 def test_damaged_answers_are_rejected(pair: Pair, server: RawServer) -> None:
-    """The ROUTER of line 2 answers with damaged messages, payloads of any size where none belong, and surplus frames."""
+    """The raw peer answers with damaged messages, unexpected payloads of any size, and surplus frames."""
     source = random.Random(3)
     frames = down_frames(77)
 
@@ -355,7 +358,7 @@ with RawServer() as server:
 
 @pytest.mark.slow
 def test_a_connection_that_goes_within_a_flood_does_not_end_the_process() -> None:
-    """libzmq would abort it, or hold it for ever, where the reader is between the frames of a message when it learns that they have gone.
+    """libzmq aborts or hangs if it learns of a connection's end while the reader is between two frames of a message.
 
     It learns so at the hundredth frame. After 32 messages the connection is closed, and made anew later.
     """

@@ -11,7 +11,8 @@ from unittest.mock import Mock
 import pytest
 
 from zpala.gossip.hosts import parse_hosts
-from zpala.network.hosts_watcher import BYTES_MAX, HostsChange, HostsFile
+from zpala.network.discovery import BYTES_MAX
+from zpala.network.hosts_watcher import HostsChange, HostsFile
 from zpala.network.topology_files import load_topology
 
 TWO = "n0 10.0.0.1:5000\nn1 10.0.0.2:5000\n"
@@ -19,7 +20,10 @@ THREE = TWO + "n2 10.0.0.3:5000\n"
 
 
 class Copy:
-    """A hosts.txt of two nodes, and what looks at it. Each change is another file for the system, whatever its clock's grain."""
+    """A hosts.txt of two nodes, and what looks at it.
+
+    Each change is another file for the system, whatever its clock's grain.
+    """
 
     def __init__(self, folder: Path, topology: str = "full") -> None:
         self.path = folder / "hosts.txt"
@@ -82,8 +86,8 @@ def test_a_file_that_is_still_being_written_is_not_read(copy: Copy) -> None:
         (TWO[:17], "hosts.txt:1: the file has only 1 of 2 nodes: n1, previously on line 2, is missing"),
         ("", "hosts.txt:1: no node in the file"),
         ("n1 10.0.0.2:5000\nn0 10.0.0.1:5000\n", "hosts.txt:1: rank 0 was n0 and is now n1"),
-        (b"\xff\xfe\n", "hosts.txt is not UTF-8 text"),
-        (b"#" * (BYTES_MAX + 1), "larger than 32 MiB, so not a hosts.txt"),
+        (b"\xff\xfe\n", "it is not UTF-8 text"),
+        (b"#" * (BYTES_MAX + 1), "larger than 32 MiB"),
     ],
     ids=["no port", "twice", "shorter", "empty", "swapped", "bytes", "huge"],
 )
@@ -115,7 +119,7 @@ def test_a_file_that_is_away_for_a_while(
     assert copy.settled() is None
     assert copy.file.poll() is None
     (text,) = warnings(caplog)
-    assert "can't read hosts.txt (No such file or directory)" in text
+    assert "cannot read hosts.txt (No such file or directory)" in text
     copy.write(THREE)
     assert copy.settled() is not None
 

@@ -63,9 +63,7 @@ def test_a_key_is_never_overwritten(key: SecretKey) -> None:
     with pytest.raises(ConfigError, match=r"n0\.key exists already"):
         new_key(key.path.parent, "n0")
     assert key.path.read_bytes() == before
-    (key.path.parent / "gone.key").symlink_to(
-        key.path.parent / "elsewhere"
-    )  # not even through a link that leads nowhere
+    (key.path.parent / "gone.key").symlink_to(key.path.parent / "elsewhere")  # a dangling link
     with pytest.raises(ConfigError, match="exists already"):
         new_key(key.path.parent, "gone")
     assert not (key.path.parent / "elsewhere").exists()

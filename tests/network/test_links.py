@@ -1,4 +1,4 @@
-"""DEALERs: a HELLO waits for its connection, other messages are lost without one, and failed connections are replaced."""
+"""A HELLO waits for its connection, other messages are lost without one, and failed connections are replaced."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 import zmq
 
-from tests.network.conftest import LIMIT_S, receive, serve
+from tests.network.conftest import LIMIT_S, Serve, receive
 from zpala.gossip.codec import DOWN_HEADER_MAX
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network import dns, sockets
@@ -24,13 +24,6 @@ PAYLOAD_BYTES = 1000
 
 def hosts_at(port: int, host: str = "127.0.0.1") -> HostList:
     return parse_hosts(f"n0 {host}:{port}\n", "hosts.txt")
-
-
-@pytest.fixture
-def router(context: Context) -> Iterator[tuple[Socket, int]]:
-    made, port = serve(context)
-    yield made, port
-    made.close()
 
 
 @pytest.fixture
@@ -62,7 +55,7 @@ def maintain_until(links: Links, condition: Callable[[], object], now: float = 0
 
 
 def test_a_hello_waits_for_the_connection_and_only_the_last_one(
-    context: Context, make_links: Callable[[HostList], Links], mute: socket.socket
+    serve: Serve, make_links: Callable[[HostList], Links], mute: socket.socket
 ) -> None:
     links = make_links(hosts_at(mute.getsockname()[1]))
     assert not links.send(0, b"never dialled", 0.0, keep=False)
@@ -70,11 +63,10 @@ def test_a_hello_waits_for_the_connection_and_only_the_last_one(
     assert not links.send(0, b"not connected yet", 0.0, keep=False)
     for number in range(3):
         assert links.send(0, b"hello %d" % number, 0.0, keep=True)
-    router, _ = serve(context, mute)
+    router, _ = serve(mute)
     maintain_until(links, lambda: router.poll(0))
     assert links.send(0, b"heartbeat", 0.0, keep=False)
     assert [receive(router)[1] for _ in range(2)] == [b"hello 2", b"heartbeat"]
-    router.close()
 
 
 @pytest.mark.parametrize(
@@ -154,7 +146,7 @@ def test_a_peer_that_has_moved_is_found(
 def test_an_oversize_frame_ends_a_session_for_ever_and_a_redial_brings_it_back(
     make_links: Callable[[HostList], Links], router: tuple[Socket, int]
 ) -> None:
-    """libzmq does not reconnect after a protocol error of its peer: sends fail from then on, until the link is made anew."""
+    """libzmq doesn't reconnect after a protocol error of its peer: sends fail until the connection is replaced."""
     links = make_links(hosts_at(router[1]))
     links.dial(0)
     links.send(0, b"hello", 0.0, keep=True)

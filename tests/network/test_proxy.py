@@ -116,9 +116,12 @@ class Script(Protocol):
 
 
 class Stage:
-    """A proxy with a scripted protocol, and sockets around it that play its peers. Lines 0 and 1 of hosts.txt are the proxy and a peer."""
+    """A proxy with a scripted protocol, and sockets around it that play its peers.
 
-    def __init__(self, supervisor: Supervisor, open_socket: Callable[[int], Socket], host: str = "127.0.0.1") -> None:
+    Lines 0 and 1 of hosts.txt are the proxy and a peer.
+    """
+
+    def __init__(self, supervisor: Supervisor, open_socket: Callable[[int], Socket]) -> None:
         self.script = Script()
         self._open_socket = open_socket
         listener = sockets.listening_socket("127.0.0.1", 0)
@@ -126,7 +129,7 @@ class Stage:
         self.peer = open_socket(zmq.ROUTER)  # of line 1
         self.peer.setsockopt(zmq.ROUTER_MANDATORY, 1)
         peer_port = self.peer.bind_to_random_port("tcp://127.0.0.1")
-        hosts = parse_hosts(f"127.0.0.1:{self.port}\n{host}:{peer_port}\n", "hosts.txt")
+        hosts = parse_hosts(f"127.0.0.1:{self.port}\n127.0.0.1:{peer_port}\n", "hosts.txt")
         self.proxy = Proxy(supervisor, self.script, hosts, Claim(0, listener))
 
     def start(self) -> None:
@@ -166,12 +169,6 @@ def test_what_it_is_asked_to_start_with_happens(stage: Stage) -> None:
     stage.script.answers["down"] = lambda *_: [Hangup(1)]
     stage.peer.send_multipart([link, codec.encode(DONE)])
     assert stage.script.expect("down") == (1, DONE, None)
-
-
-def test_a_name_is_resolved_before_connecting(supervisor: Supervisor, open_socket: Callable[[int], Socket]) -> None:
-    stage = Stage(supervisor, open_socket, "localhost")
-    stage.dial()
-    stage.proxy.stop()
 
 
 def test_an_up_message_is_answered_down(stage: Stage) -> None:
@@ -221,7 +218,7 @@ def test_a_payload_to_a_peer_that_has_gone_comes_back_at_once(stage: Stage) -> N
 
 
 def test_a_peer_that_does_not_read_costs_messages_and_no_time(stage: Stage) -> None:
-    """DATA to a peer that has stopped reading: sends fail in the end, others are served, every buffer is accounted for."""
+    """While one peer doesn't read its DATA, others are served, and the protocol gets every buffer back."""
     count = 60
     stage.script.answers["up"] = lambda link, got: (
         [SendDown(link, DATA, BUFFER)] if got == REQUEST else [SendDown(link, DONE)]
@@ -300,9 +297,7 @@ def test_a_peer_that_vanishes_is_a_lost_link(stage: Stage) -> None:
     stage.peer.close()
     stage.script.answers["waiting"] = lambda waiting: [SendUp(1, REQUEST)]
     deadline = time.monotonic() + LIMIT_S
-    while (
-        time.monotonic() < deadline
-    ):  # the kernel tells libzmq, libzmq drops the pipe; sends until then vanish, as they may
+    while time.monotonic() < deadline:  # Sends succeed until the kernel has told libzmq.
         stage.proxy.call(stage.script.on_waiting, True)
         stage.proxy.call(stage.script.on_finished, "probe")
         while (call := stage.script.calls.get(timeout=LIMIT_S))[0] not in ("link lost", "finished"):
@@ -321,7 +316,7 @@ def test_a_timer_is_called_when_it_is_due(stage: Stage) -> None:
     assert due <= now < due + 1.0
 
 
-def test_the_cost_of_gossip_is_printed(stage: Stage) -> None:
+def test_the_protocol_learns_the_cpu_time_of_the_proxy(stage: Stage) -> None:
     def busy(closed: bool) -> list[Action]:
         began = time.thread_time()
         while time.thread_time() - began < 0.02:
@@ -402,11 +397,11 @@ def test_a_connection_that_cannot_be_opened_is_reported(
     """Its half-open sockets don't keep the thread from ending."""
     stage = Stage(supervisor, open_socket)
 
-    def fail(*_: object) -> Socket:
+    def fail(*_: object) -> None:
         raise zmq.ZMQError(errno.EMFILE)
 
     def dial(closed: bool) -> list[Action]:
-        monkeypatch.setattr(sockets, "monitor_socket", fail)
+        monkeypatch.setattr(zmq.Socket, "monitor", fail)
         return [Dial(1)]
 
     stage.script.answers["waiting"] = dial

@@ -5,31 +5,37 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
 
 import pytest
 import zmq
 import zmq.utils.monitor
 
-from tests.network.conftest import poll, receive, serve
+from tests.network.conftest import Serve, poll, receive
 from zpala.gossip.codec import DOWN_HEADER_MAX, UP_MAX
 from zpala.network import sockets
 from zpala.network.sockets import Context, Socket
 
 PAYLOAD_BYTES = 100_000
 
-
-@pytest.fixture
-def router(context: Context) -> Iterator[tuple[Socket, int]]:
-    made, port = serve(context)
-    yield made, port
-    made.close()
+Dial = Callable[[str, int], Socket]
 
 
 @pytest.fixture
-def dealer(context: Context, router: tuple[Socket, int]) -> Iterator[Socket]:
-    made = sockets.dealer_socket(context, sockets.endpoint("127.0.0.1", router[1]), PAYLOAD_BYTES)
-    yield made
-    made.close()
+def dial(context: Context) -> Iterator[Dial]:
+    """A factory of a node's DEALERs, which connect to a host and a port."""
+    with ExitStack() as stack:
+
+        def factory(host: str, port: int) -> Socket:
+            dealer = sockets.dealer_socket(context, sockets.endpoint(host, port), PAYLOAD_BYTES)
+            return stack.enter_context(closing(dealer)).socket
+
+        yield factory
+
+
+@pytest.fixture
+def dealer(dial: Dial, router: tuple[Socket, int]) -> Socket:
+    return dial("127.0.0.1", router[1])
 
 
 def send_when_connected(dealer: Socket, frame: bytes) -> None:
@@ -70,28 +76,24 @@ def test_the_router_serves_the_port_of_the_listener_it_took_over(router: tuple[S
     assert receive(dealer) == [b"welcome"]
 
 
-def test_a_client_that_connects_before_the_router_exists_is_served(context: Context) -> None:
+def test_a_client_that_connects_before_the_router_exists_is_served(dial: Dial, serve: Serve) -> None:
     listener = sockets.listening_socket("127.0.0.1", 0)
-    early = sockets.dealer_socket(context, sockets.endpoint("127.0.0.1", listener.getsockname()[1]), PAYLOAD_BYTES)
+    early = dial("127.0.0.1", listener.getsockname()[1])
     assert not early.poll(0, zmq.POLLOUT)
-    late, _ = serve(context, listener)
+    late, _ = serve(listener)
     send_when_connected(early, b"hello")
     assert receive(late)[1:] == [b"hello"]
-    early.close()
-    late.close()
 
 
-def test_an_ipv6_peer_is_connected(context: Context) -> None:
+def test_an_ipv6_peer_is_connected(dial: Dial, serve: Serve) -> None:
     try:
         listener = sockets.listening_socket("::1", 0)
     except OSError:
         pytest.skip("this machine has no IPv6 loopback")
-    router, port = serve(context, listener)
-    dealer = sockets.dealer_socket(context, sockets.endpoint("::1", port), PAYLOAD_BYTES)
+    router, port = serve(listener)
+    dealer = dial("::1", port)
     send_when_connected(dealer, b"six")
     assert receive(router)[1:] == [b"six"]
-    dealer.close()
-    router.close()
 
 
 def test_every_network_socket_has_the_common_options(router: tuple[Socket, int], dealer: Socket) -> None:
@@ -107,15 +109,14 @@ def test_every_network_socket_has_the_common_options(router: tuple[Socket, int],
     assert dealer.getsockopt(zmq.IMMEDIATE) == 1
 
 
-def test_a_send_to_a_peer_that_is_not_there_fails_at_once(context: Context, router: tuple[Socket, int]) -> None:
+def test_a_send_to_a_peer_that_is_not_there_fails_at_once(dial: Dial, router: tuple[Socket, int]) -> None:
     with pytest.raises(zmq.ZMQError) as caught:
         router[0].send(b"nobody", zmq.SNDMORE | zmq.DONTWAIT)
     assert caught.value.errno == zmq.EHOSTUNREACH
     with sockets.listening_socket("127.0.0.1", 0) as mute:  # listens, never speaks ZMTP
-        dealer = sockets.dealer_socket(context, sockets.endpoint("127.0.0.1", mute.getsockname()[1]), PAYLOAD_BYTES)
+        dealer = dial("127.0.0.1", mute.getsockname()[1])
         with pytest.raises(zmq.Again):
             dealer.send(b"lost", zmq.DONTWAIT)
-        dealer.close()
 
 
 def test_the_up_limit_is_exact_and_an_oversize_frame_costs_only_its_sender(
@@ -156,22 +157,22 @@ def test_a_connection_that_sends_nothing_is_closed(router: tuple[Socket, int]) -
             pass
 
 
-def test_a_missing_peer_is_retried_within_a_second(context: Context, open_socket: Callable[[int], Socket]) -> None:
-    """Sooner at first. The pauses that libzmq tells of; with longer ones a peer would be found too late after an outage."""
+def test_a_missing_peer_is_retried_within_a_second(dial: Dial, open_socket: Callable[[int], Socket]) -> None:
+    """Sooner at first.
+
+    The pauses that libzmq tells of; with longer ones a peer would be found too late after an outage.
+    """
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))  # and does not listen
-        dealer = sockets.dealer_socket(context, sockets.endpoint("127.0.0.1", taken.getsockname()[1]), PAYLOAD_BYTES)
-        try:
-            dealer.monitor("inproc://retries", zmq.EVENT_CONNECT_RETRIED)
-            monitor = open_socket(zmq.PAIR)
-            monitor.connect("inproc://retries")
-            pauses_ms = []
-            for _ in range(6):
-                poll(monitor)
-                pauses_ms.append(int(zmq.utils.monitor.recv_monitor_message(monitor)["value"]))
-            dealer.disable_monitor()
-        finally:
-            dealer.close()
+        dealer = dial("127.0.0.1", taken.getsockname()[1])
+        dealer.monitor("inproc://retries", zmq.EVENT_CONNECT_RETRIED)
+        monitor = open_socket(zmq.PAIR)
+        monitor.connect("inproc://retries")
+        pauses_ms = []
+        for _ in range(6):
+            poll(monitor)
+            pauses_ms.append(int(zmq.utils.monitor.recv_monitor_message(monitor)["value"]))
+        dealer.disable_monitor()
     assert pauses_ms == sorted(pauses_ms)
     assert pauses_ms[0] <= 200
     assert pauses_ms[-1] == 1000

@@ -72,7 +72,7 @@ def test_a_node_alone_has_no_neighbours(tmp_path: Path) -> None:
     ("wrong", "meant"), [("rng", "ring"), ("fulll", "full"), ("smallworld", "small_world"), ("tours", "torus")]
 )
 def test_unknown_name_offers_the_closest(wrong: str, meant: str) -> None:
-    with pytest.raises(ConfigError, match=f"'{wrong}'.*'{meant}'"):
+    with pytest.raises(ConfigError, match=f"'{wrong}'.*Did you mean {meant}"):
         load_topology(wrong, 4)
 
 

@@ -9,7 +9,7 @@ import threading
 import weakref
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from pydantic import ValidationError
@@ -30,7 +30,7 @@ from zpala.gossip.messages import Progress
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
 from zpala.network.binding import Claim, claim_rank
-from zpala.network.discovery import SLURM, hosts_at_start, is_file
+from zpala.network.discovery import SLURM, read_hosts
 from zpala.network.keys import secret_keys
 from zpala.network.topology_files import load_topology
 from zpala.system.paths import user_path
@@ -42,8 +42,6 @@ FROZEN = "frozen"  # name of the state vector that holds the checksum of the fro
 # Errors name options of ``zpala node``. These are the matching arguments of ``Gossip``.
 _ARGUMENTS = {
     "--insecure": "insecure=True",
-    "--wait-for N": "wait_for=N",
-    "--wait-for": "wait_for",
     "--peers": "peers",
     "--name": "name",
     "--key": "key",
@@ -101,8 +99,7 @@ class Gossip:
             local, and must be equal in all processes.
         optimizer: One optimiser or several. A process that joins late copies their state together
             with the model.
-        peers: A file with a line ``host:port`` for every process, or ``slurm:``, or
-            ``dns:NAME:PORT``. The last form needs the number of processes as ``wait_for``.
+        peers: A file with a line ``host:port`` for every process, or ``slurm:``.
         name: The name of this process in ``peers``. Use it to choose between several entries that
             have this machine's address.
         key: The file or folder with the secret key, if ``peers`` lists public keys.
@@ -161,7 +158,7 @@ class Gossip:
         self._model = FlatModel(model)
         self._updates = 0
         self._stepping = threading.Lock()
-        hosts, claim = _claim(peers, name, key, insecure, gossip_settings)
+        hosts, claim = _claim(peers, name, key, insecure)
         try:
             topology = load_topology(gossip_settings.topology, len(hosts))
             optimizer_states = OptimizerStates(optimizers, self._model)
@@ -178,7 +175,7 @@ class Gossip:
                 History(version=optimizer_states.steps),
                 TrainingLoopModel(self._model, optimizer_states),
                 ProcessControl(Supervisor()),
-                hosts_file=user_path(peers).absolute() if is_file(Path(peers)) else None,
+                hosts_file=None if str(peers).startswith(SLURM) else user_path(peers).absolute(),
             )
         except BaseException:
             claim.close()
@@ -265,7 +262,6 @@ def rank(
     name: str | None = None,
     key: str | Path | None = None,
     insecure: bool = False,
-    wait_for: int | Literal["all"] = "all",
 ) -> int:
     """Returns the position of this process in ``peers``, from 0, before there is a model.
 
@@ -278,32 +274,30 @@ def rank(
         ```
 
     Args:
-        peers: A file with a line ``host:port`` for every process, or ``slurm:``, or
-            ``dns:NAME:PORT``.
+        peers: A file with a line ``host:port`` for every process, or ``slurm:``.
         name: The name of this process in ``peers``. Use it to choose between several entries that
             have this machine's address.
         key: The file or folder with the secret key, if ``peers`` lists public keys.
         insecure: Whether to connect to other machines without keys.
-        wait_for: The number of processes. Only ``dns:NAME:PORT`` needs it.
 
     Returns:
         The rank. Further calls with the same ``peers`` return the same number.
 
     Raises:
         ConfigError: ``peers`` is invalid.
-        NetworkError: The port is in use, or ``dns:NAME:PORT`` has too few addresses.
+        NetworkError: The port is in use.
         SecurityError: A key is missing or unsafe, or other machines could connect without keys
             although ``insecure`` is false.
     """
     peers_key = _peers_key(peers)
     if peers_key not in _claimed_hosts:
-        _, claim = _claim(peers, name, key, insecure, GossipSettings(wait_for=wait_for))
+        _, claim = _claim(peers, name, key, insecure)
         _pending_claims[peers_key] = claim
     return _claimed_hosts[peers_key].rank
 
 
 def _peers_key(peers: str | Path) -> str:
-    return str(user_path(peers).absolute()) if is_file(Path(peers)) else str(peers)
+    return str(peers) if str(peers).startswith(SLURM) else str(user_path(peers).absolute())
 
 
 def _claim(
@@ -311,7 +305,6 @@ def _claim(
     name: str | None,
     key: str | Path | None,
     insecure: bool,
-    settings: GossipSettings,
 ) -> tuple[HostList, Claim]:
     """Reads ``peers``, and claims this process's rank by listening, unless ``rank`` has done so."""
     path = user_path(peers)
@@ -321,7 +314,7 @@ def _claim(
         if str(path).startswith(SLURM):
             hosts, task = step_hosts(str(path), os.environ)
         else:
-            _, hosts = hosts_at_start(path, settings.wait_for, settings.start_timeout_s)
+            _, hosts = read_hosts(path)
         claim = _pending_claims.pop(peers_key, None)
         if claim is None:
             key_path = user_path(key) if hosts.keyed and key is not None else None

@@ -28,8 +28,8 @@ def node(
             metavar="HOSTS.txt",
             envvar="ZPALA_PEERS",
             help="File with one line for each node: '[name] host:port [key]'. "
-            "Instead of a file, write dir:PATH to meet in a shared run directory, slurm: to do so "
-            "in a Slurm job, or dns:NAME:PORT with --wait-for N.",
+            "Instead of a file, write dir:PATH to meet in a shared run directory, or slurm: to do "
+            "so in a Slurm job.",
         ),
     ],
     run_file: RunFile = None,

@@ -30,7 +30,7 @@ from zpala.errors import RunDirectoryError, describe_status
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import WARM_UPDATES, Liveness, Phase
 from zpala.gossip.messages import PeerStatus, Status
-from zpala.network.discovery import is_file, read_hosts
+from zpala.network.discovery import read_hosts
 from zpala.network.keys import SecretKey, read_key, secret_keys
 from zpala.network.status_client import ANSWER_S, key_among
 from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, node_path
@@ -107,7 +107,7 @@ class Nodes:
         """Creates the backends, unless the run's nodes are the same as at the last call."""
         peers = self._peers
         run = peers if peers.is_dir() else None
-        if is_file(peers) and not (peers / "hosts.txt" if run else peers).exists():
+        if not (peers / "hosts.txt" if run else peers).exists():
             problem = "it has no hosts.txt" if run else "no such file or directory"
             raise RunDirectoryError(
                 f"{peers}: this is no run directory or list of nodes: {problem}. Name the "

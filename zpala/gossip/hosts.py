@@ -15,7 +15,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, list_names
 
 NODES_MAX = 2**16
 NODE_ENVS_MAX = 500  # The largest number of environments that a node can get of its own.
@@ -174,8 +174,7 @@ def parse_hosts(text: str, source: str) -> HostList:
 
 def labels_of(hosts: Sequence[Host]) -> str:
     """Joins the names and addresses of the first eight ``hosts``, for a message."""
-    more = f" and {len(hosts) - 8} more" if len(hosts) > 8 else ""
-    return ", ".join(host.label for host in hosts[:8]) + more
+    return list_names([host.label for host in hosts])
 
 
 def agreed_node_count(text: str) -> int:
@@ -272,13 +271,18 @@ def _parse_address(word: str) -> tuple[str, int]:
         raise ConfigError(
             f"{_shortened(word)!r} has no {missing}; write host:port, for example node1:5670"
         )
-    is_number = digits.isascii() and digits.isdigit() and len(digits) <= 5
-    if not (is_number and 1 <= int(digits) <= 65535):
+    port = parse_port(digits)
+    return _canonical_address(host), port
+
+
+def parse_port(digits: str) -> int:
+    """Returns the port of a ``host:port``; raises ConfigError if it is invalid."""
+    if not (re.fullmatch(r"[0-9]{1,5}", digits) and 1 <= int(digits) <= 65535):
         raise ConfigError(
             f"port {_shortened(digits)!r} is not between 1 and 65535; write host:port, for "
             "example node1:5670"
         )
-    return _canonical_address(host), int(digits)
+    return int(digits)
 
 
 def _canonical_address(host: str) -> str:

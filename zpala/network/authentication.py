@@ -6,11 +6,10 @@ This is a handler for ZAP, ZeroMQ's authentication protocol. It runs in the prox
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection
 from typing import Final
 
 import zmq
-from zmq.utils.monitor import parse_monitor_message
 
 from zpala.network import sockets
 
@@ -39,67 +38,34 @@ class Rejections:
             self._logged.add(text)
             _log.log(self._level, "%s", text)
 
+    def note_incoming(self, router: sockets.NetworkSocket, *, keyed: bool) -> None:
+        """Counts and logs the new failed handshakes of connections to this node."""
+        for event, value in router.failed_handshakes():
+            if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # ``Gatekeeper`` has counted it
+                continue
+            self.handshakes_failed += 1
+            if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
+                self.log(f"a connection to this node was rejected: {explain_failure(value, keyed)}")
+
 
 class Gatekeeper:
-    """Admits only peers with an allowed public key, and logs failed connections to this node.
+    """Answers libzmq's authentication requests, and admits only the public keys in ``allowed``.
 
-    It answers libzmq's authentication requests. Create it before the ROUTER socket of the same
-    context, pass ``monitor_address`` to that socket, and close it after the socket.
-
-    Args:
-        poller: The poller with which it registers its sockets. Pass the poller's results to
-            ``serve``.
-        rejections: The object that counts and logs the failures.
-        allowed: The public keys that may connect, in lower-case hex, or None if the node uses no
-            keys.
+    Create it before the ROUTER of the same context, and close its socket after the ROUTER. A ROUTER
+    without a key sends no requests.
     """
 
     def __init__(
-        self,
-        context: sockets.Context,
-        poller: zmq.Poller,
-        rejections: Rejections,
-        allowed: Collection[str | None] | None,
+        self, context: sockets.Context, rejections: Rejections, allowed: Collection[str | None]
     ) -> None:
-        self.allowed: Collection[str | None] = allowed or ()
-        self.monitor_address = sockets.monitor_address()
-        self._keyed = allowed is not None
+        self.allowed = allowed
+        self.socket = context.socket(zmq.ROUTER)
+        self.socket.bind(ZAP_ADDRESS)
         self._rejections = rejections
-        self._zap = context.socket(zmq.ROUTER)
-        self._zap.bind(ZAP_ADDRESS)
-        self._monitor = sockets.monitor_socket(context, self.monitor_address)
-        poller.register(self._zap, zmq.POLLIN)
-        poller.register(self._monitor, zmq.POLLIN)
 
-    def serve(self, ready: Mapping[object, int]) -> None:
-        """Accepts or denies the key of a connecting peer, and counts and logs failed handshakes.
-
-        Args:
-            ready: The readable sockets, as the poller has returned them.
-        """
-        if self._zap in ready:
-            self._answer(self._zap.recv_multipart())
-        if self._monitor in ready:
-            for event, value in failed_handshakes(self._monitor):
-                if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # counted in ``_answer``
-                    continue
-                self._rejections.handshakes_failed += 1
-                if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                    explanation = explain_failure(value, self._keyed)
-                    self._rejections.log(f"a connection to this node was rejected: {explanation}")
-
-    def close(self) -> None:
-        """Closes the sockets that receive authentication requests and handshake failures."""
-        self._monitor.close()
-        self._zap.close(linger=0)
-
-    def _answer(self, request: list[bytes]) -> None:
-        """Tells libzmq whether a connecting peer's key is allowed; counts and logs it if not.
-
-        ``request`` has the frames of ZeroMQ's authentication protocol: routing id, "", version,
-        request id, domain, address, identity, mechanism and public key.
-        """
-        link, _, version, request_id, _, address, _, _, key = request
+    def answer(self) -> None:
+        """Answers the request that waits in ``socket``; counts and logs it if it is denied."""
+        link, _, version, request_id, _, address, _, _, key = self.socket.recv_multipart()
         public = key.hex()
         is_known = public in self.allowed
         if not is_known:
@@ -111,27 +77,11 @@ class Gatekeeper:
             )
         # The User-Id becomes a property of all messages of this connection.
         status = [b"200", b"OK", public.encode()] if is_known else [b"400", b"unknown key", b""]
-        self._zap.send_multipart([link, b"", version, request_id, *status, b""])
-
-
-def failed_handshakes(monitor: sockets.Socket) -> Iterator[tuple[int, int]]:
-    """Yields (event, error code) for each failed handshake that waits in the socket ``monitor``.
-
-    The event is one of ``zmq.EVENT_HANDSHAKE_FAILED_*``. Depending on it, the code is an
-    authentication status such as 400, an errno or a ``zmq.PROTOCOL_ERROR_*``.
-    """
-    while monitor.poll(0):
-        event = parse_monitor_message(monitor.recv_multipart())
-        yield int(event["event"]), int(event["value"])
+        self.socket.send_multipart([link, b"", version, request_id, *status, b""])
 
 
 def explain_failure(value: int, keyed: bool) -> str:
-    """Returns a message for the user that explains why the handshake with a peer failed.
-
-    Args:
-        value: The ``zmq.PROTOCOL_ERROR_*`` code that libzmq has reported.
-        keyed: Whether this node has a key, and so encrypts its connections.
-    """
+    """Explains a ``zmq.PROTOCOL_ERROR_*`` to the user. With ``keyed``, this side has a key."""
     if value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
         return "the peer expects another key. Check this node's line in every copy of hosts.txt"
     if value != zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:

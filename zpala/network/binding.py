@@ -14,14 +14,16 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
-from zpala.errors import ConfigError, NetworkError, SecurityError
-from zpala.gossip.hosts import Host, HostList, labels_of
+from zpala.errors import ConfigError, NetworkError, SecurityError, list_names
+from zpala.gossip.hosts import Host, HostList, labels_of, parse_port
 from zpala.network import sockets
 from zpala.network.dns import is_numeric, look_up_all
 from zpala.network.keys import SecretKey
 
 PORTS = range(20_000, 32_000)  # below the ports that the kernel uses for outgoing connections
 WILDCARD = "*"
+
+_Candidate = tuple[Host, str]  # a node that this process could be, and the address to listen on
 
 
 class PortInUse(NetworkError):
@@ -30,17 +32,11 @@ class PortInUse(NetworkError):
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """The line of hosts.txt that this process has reserved, by listening on its port.
-
-    Attributes:
-        rank: The index of the node in hosts.txt.
-        listener: The socket that listens on the node's port.
-        key: The node's key pair, or None if hosts.txt has no keys.
-    """
+    """The line of hosts.txt that this process has reserved, by listening on its port."""
 
     rank: int
     listener: socket.socket
-    key: SecretKey | None = None
+    key: SecretKey | None = None  # None if hosts.txt has no keys
 
     def close(self) -> None:
         """Closes the listening socket. This frees the port, unless ZeroMQ has taken it over."""
@@ -62,13 +58,7 @@ def is_own_address(address: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """This machine's name, and functions to recognise its addresses. Tests pass a fake machine.
-
-    Attributes:
-        hostname: The machine's name.
-        is_own: A function that tells whether a numeric address belongs to the machine.
-        look_up: A function that resolves host names, like ``look_up_all``.
-    """
+    """This machine's name, and functions to recognise its addresses. Tests pass a fake machine."""
 
     hostname: str = field(default_factory=socket.gethostname)
     is_own: Callable[[str], bool] = is_own_address
@@ -98,33 +88,19 @@ def claim_rank(
     """Finds this process's line in hosts.txt, and reserves it by listening on its port.
 
     It takes the first line with an address of this machine and an unused port. If no address
-    matches, it looks for the machine's own name. A node with a loopback address listens on that
-    address, and any other node on all addresses.
+    matches, it looks for the machine's own name. Lines whose names are in ``resumed`` come first,
+    because this process has their checkpoints. If the lines have keys, only those count whose
+    secret key is among ``keys``. ``name``, ``listen`` and ``insecure`` are the options of ``zpala
+    node``.
 
-    Args:
-        hosts: All nodes of hosts.txt.
-        name: The name or the host:port of the node to claim. The default is to find the node by its
-            address.
-        listen: "HOST", "HOST:PORT" or "*:PORT" to listen on instead of the node's address.
-        insecure: Whether to allow connections from other machines without keys.
-        keys: The secret keys of this machine. If the nodes have public keys, only a node whose key
-            is among these can be claimed.
-        machine: A replacement for this machine, for tests.
-        resumed: The names of the nodes whose checkpoints this process has. They are tried first.
-
-    Raises:
-        NetworkError: No node belongs to this machine, or several do and ``name`` is missing.
-        PortInUse: The ports of all possible nodes are in use.
-        SecurityError: Other machines could connect without keys, or the node's secret key is
-            missing.
-        ConfigError: ``name`` is unknown, or ``listen`` is not an address of this machine.
+    Raises PortInUse if the ports of all possible lines are in use, and SecurityError if the secret
+    key is missing or other machines could connect without keys.
     """
     machine = machine or Machine()
-    candidates = (
-        [_named(hosts, name, machine)]
-        if name is not None
-        else _nodes_on_this_machine(hosts, machine)
-    )
+    if name is not None:
+        candidates = [_named(hosts, name, machine)]
+    else:
+        candidates = _nodes_on_this_machine(hosts, machine)
     if listen is not None:
         candidates = [_apply_listen_option(candidates, listen)]
     if hosts.keyed:
@@ -152,24 +128,15 @@ def claim_rank(
     )
 
 
-def _named(hosts: HostList, name: str, machine: Machine) -> tuple[Host, str]:
-    """Returns the node with this name or host:port, and the address to listen on.
-
-    Raises ConfigError if hosts.txt has no such node.
-    """
+def _named(hosts: HostList, name: str, machine: Machine) -> _Candidate:
     for host in hosts:
         if name in (host.name, host.host_port):
             return host, _listening_address(host, machine.own_addresses(hosts)[host], machine)
     raise ConfigError(f"the hosts file has no node {name!r}. It has: {labels_of(hosts.hosts)}.")
 
 
-def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[tuple[Host, str]]:
-    """Returns the nodes of hosts.txt that are on this machine, each with the address to listen on.
-
-    Raises:
-        NetworkError: There is no such node, or there are several and not all of them have loopback
-            addresses.
-    """
+def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[_Candidate]:
+    """Returns this machine's nodes. There may be several only if all have loopback addresses."""
     local_addresses = machine.own_addresses(hosts)
     matching = [host for host in hosts if local_addresses[host]]
     if not matching:
@@ -177,7 +144,7 @@ def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[tuple[Host
     if not matching:
         addresses = machine.look_up(tuple(host.address for host in hosts))
         unknown = [host.address for host in hosts if not addresses.get(host.address)]
-        unresolved = f"; {', '.join(unknown[:8])} could not be resolved" if unknown else ""
+        unresolved = f"; {list_names(unknown)} could not be resolved" if unknown else ""
         raise NetworkError(
             f"the hosts file has no line for this machine ({machine.hostname}): "
             f"none of {labels_of(hosts.hosts)} is one of its addresses{unresolved}. "
@@ -196,12 +163,8 @@ def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[tuple[Host
 
 
 def _keep_nodes_with_secret_key(
-    candidates: list[tuple[Host, str]], keys: Sequence[SecretKey]
-) -> list[tuple[Host, str]]:
-    """Keeps the (node, listening address) pairs whose node has its secret key among ``keys``.
-
-    Raises SecurityError if no pair is left.
-    """
+    candidates: list[_Candidate], keys: Sequence[SecretKey]
+) -> list[_Candidate]:
     public_keys = {key.public for key in keys}
     usable = [(host, address) for host, address in candidates if host.key in public_keys]
     if usable:
@@ -242,19 +205,11 @@ def _listening_address(host: Host, local_addresses: list[str], machine: Machine)
     return WILDCARD
 
 
-def _apply_listen_option(candidates: list[tuple[Host, str]], listen: str) -> tuple[Host, str]:
-    """Applies the option ``--listen``: returns the node to run, and the address to listen on.
-
-    ``candidates`` are the (node, address) pairs that this process could run. The port in ``listen``
-    chooses among them, and replaces the port of the returned node.
-
-    Raises:
-        NetworkError: Several candidates match.
-    """
+def _apply_listen_option(candidates: list[_Candidate], listen: str) -> _Candidate:
+    """Applies ``--listen``, whose port chooses a candidate and replaces the node's port."""
     address, port = _parse_listen(listen)
-    chosen = [host for host, _ in candidates if host.port == port]
-    if not chosen:
-        chosen = [host for host, _ in candidates]
+    hosts = [host for host, _ in candidates]
+    chosen = [host for host in hosts if host.port == port] or hosts
     if len(chosen) > 1:
         raise NetworkError(
             f"--listen {listen} matches {labels_of(chosen)}. Choose one with --name."
@@ -263,21 +218,15 @@ def _apply_listen_option(candidates: list[tuple[Host, str]], listen: str) -> tup
 
 
 def _parse_listen(listen: str) -> tuple[str, int | None]:
-    """Splits the value of ``--listen`` into an IP address and a port, which is None if missing.
-
-    "*", "0.0.0.0" and "[::]" all become "*", which means every address of this machine. An invalid
-    value raises ConfigError.
-    """
+    """Splits ``--listen`` into an IP address or "*", and a port or None."""
     host = listen
     port = None
     if not is_numeric(listen.strip("[]")) and ":" in listen:
         host, _, digits = listen.rpartition(":")
-        if not (digits.isascii() and digits.isdigit() and 0 < int(digits) < 65536):
-            raise ConfigError(
-                f"--listen {listen}: {digits!r} is not a port. "
-                "Write HOST:PORT with a port from 1 to 65535."
-            )
-        port = int(digits)
+        try:
+            port = parse_port(digits)
+        except ConfigError as error:
+            raise ConfigError(f"--listen {listen}: {error}") from None
     host = "127.0.0.1" if host == "localhost" else host.strip("[]")
     if host in ("", WILDCARD) or (is_numeric(host) and ipaddress.ip_address(host).is_unspecified):
         return WILDCARD, port
@@ -322,7 +271,6 @@ def _is_own_name(host: str, hostname: str) -> bool:
 
 
 def _is_loopback(address: str) -> bool:
-    """Returns whether ``address`` is a numeric loopback address; "localhost" is not."""
     return is_numeric(address) and ipaddress.ip_address(address).is_loopback
 
 

@@ -14,8 +14,10 @@ from collections.abc import Iterable
 from concurrent.futures import Future, wait
 from typing import Final
 
+from zpala.errors import list_names
+
 # If the first of two DNS servers is silent, the second one answers after 5 s.
-START_LIMIT_S: Final = 7.0
+LIMIT_S: Final = 7.0
 
 _log = logging.getLogger(__name__)
 
@@ -28,7 +30,6 @@ def look_up(host: str) -> Future[tuple[str, ...]]:
     future: Future[tuple[str, ...]] = Future()
 
     def run() -> None:
-        """Resolves the host, and stores its addresses or the error in the future."""
         try:
             future.set_result(addresses_of(host))
         except (OSError, UnicodeError) as error:  # UnicodeError: a label too long for IDNA
@@ -41,7 +42,7 @@ def look_up(host: str) -> Future[tuple[str, ...]]:
     return future
 
 
-def look_up_all(hosts: Iterable[str], limit_s: float = START_LIMIT_S) -> dict[str, tuple[str, ...]]:
+def look_up_all(hosts: Iterable[str], limit_s: float = LIMIT_S) -> dict[str, tuple[str, ...]]:
     """Resolves host names in parallel, and maps each to its IP addresses, or to () if unknown.
 
     Names without an answer after ``limit_s`` seconds are logged and left out.
@@ -49,12 +50,9 @@ def look_up_all(hosts: Iterable[str], limit_s: float = START_LIMIT_S) -> dict[st
     futures = {host: look_up(host) for host in dict.fromkeys(hosts)}
     wait(futures.values(), limit_s)
     if silent := [host for host, future in futures.items() if not future.done()]:
-        more = f" and {len(silent) - 4} more" if len(silent) > 4 else ""
         _log.warning(
-            "can't resolve %s%s within %g s. "
-            "Check the DNS server, or use IP addresses in hosts.txt.",
-            ", ".join(silent[:4]),
-            more,
+            "can't resolve %s within %g s. Check the DNS server, or use IP addresses in hosts.txt.",
+            list_names(silent, 4),
             limit_s,
         )
     return {
@@ -82,7 +80,6 @@ def addresses_of(host: str) -> tuple[str, ...]:
 
 
 def is_numeric(host: str) -> bool:
-    """Returns whether ``host`` is an IP address, not a name."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

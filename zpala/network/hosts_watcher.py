@@ -7,15 +7,13 @@ import os
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from zpala.errors import ConfigError
-from zpala.gossip.hosts import HostList, parse_hosts
+from zpala.errors import ConfigError, list_names
+from zpala.gossip.hosts import HostList
 from zpala.gossip.topology import Topology
+from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology
-from zpala.system.paths import decode_text
 
 POLL_INTERVAL_S: Final = 1.0  # interval between two checks of the file
-BYTES_MAX: Final = 32 * 2**20  # more than the longest hosts.txt
-NAMES_SHOWN: Final = 8
 
 _Stamp = tuple[int, int, int]  # mtime in nanoseconds, size, inode
 
@@ -30,13 +28,7 @@ class HostsChange(NamedTuple):
 
 
 class HostsFile:
-    """Watches hosts.txt during a run for added nodes and changed addresses.
-
-    Args:
-        path: The file to watch.
-        hosts: The nodes that the file listed when this node started.
-        topology: The graph that says which of these nodes are neighbours.
-    """
+    """Watches hosts.txt for nodes that are added to ``hosts``, and for changed addresses."""
 
     def __init__(self, path: Path, hosts: HostList, topology: Topology) -> None:
         self._path = path
@@ -60,12 +52,8 @@ class HostsFile:
         problem = ""
         try:
             change = self._parse()
-        except OSError as error:
-            problem = f"{self._path}: can't read hosts.txt ({error.strerror}); restore it"
-        except UnicodeDecodeError:
-            problem = f"{self._path}: hosts.txt is not UTF-8 text; restore it"
         except ConfigError as error:
-            problem = str(error)
+            problem = str(error).removesuffix(".")
         if self._stamps() != self._last_stamps:  # the file changed while it was read
             return None
         self._parsed_stamps = self._last_stamps
@@ -82,26 +70,15 @@ class HostsFile:
         return change
 
     def _stamps(self) -> list[_Stamp | None]:
-        """Returns the modification time, size and inode of hosts.txt and of the topology file."""
         return [_stamp(self._path), _stamp(Path(self._topology.source))]
 
     def _parse(self) -> HostsChange | None:
-        """Reads hosts.txt, and returns its nodes and topology, or None if no node has changed.
+        """Returns the nodes and topology of hosts.txt, or None if no node has changed.
 
-        Raises:
-            OSError: The file can't be read.
-            UnicodeDecodeError: The file is not text.
-            ConfigError: The file is invalid, a known node is missing or has another name or key, or
-                the topology doesn't fit the new number of nodes.
+        Raises ConfigError if the file is invalid, doesn't continue the known nodes, or has a number
+        of nodes that the topology doesn't fit.
         """
-        with self._path.open("rb") as file:
-            content = file.read(BYTES_MAX + 1)
-        if len(content) > BYTES_MAX:
-            raise ConfigError(
-                f"{self._path}: larger than {BYTES_MAX >> 20} MiB, so not a hosts.txt; "
-                "restore the file"
-            )
-        hosts = parse_hosts(decode_text(content), str(self._path))
+        _, hosts = read_hosts(self._path)
         problem = self._hosts.discontinued(hosts, str(self._path))
         if problem is not None:
             raise ConfigError(problem)
@@ -114,19 +91,10 @@ class HostsFile:
         return HostsChange(hosts, load_topology(self._topology.source, len(hosts)))
 
     def _log_changes(self, hosts: HostList) -> None:
-        """Logs the nodes that ``hosts`` adds to the current list, and the changed addresses."""
         before = len(self._hosts)
         if len(hosts) > before:
-            names = [host.name for host in hosts.hosts[before : before + NAMES_SHOWN]]
-            more = " and more" if len(hosts) - before > NAMES_SHOWN else ""
-            _log.info(
-                "%s: %d nodes instead of %d; new: %s%s",
-                self._path,
-                len(hosts),
-                before,
-                ", ".join(names),
-                more,
-            )
+            names = list_names([host.name for host in hosts.hosts[before:]])
+            _log.info("%s: %d nodes instead of %d; new: %s", self._path, len(hosts), before, names)
         for old, new in zip(self._hosts, hosts, strict=False):
             if old.host_port != new.host_port:
                 _log.info(

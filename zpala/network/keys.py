@@ -36,24 +36,15 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 @dataclass(frozen=True, slots=True)
 class SecretKey:
-    """The key pair with which a node proves its identity and encrypts its connections.
+    """The key pair with which a node proves its identity and encrypts its connections."""
 
-    Attributes:
-        public: The public key as 64 lower-case hex digits, as in hosts.txt.
-        secret: The secret key as 32 bytes.
-        path: The file that holds the secret key, or ``IN_MEMORY``.
-    """
-
-    public: str
-    secret: bytes = field(repr=False)
-    path: Path
+    public: str  # 64 lower-case hex digits, as in hosts.txt
+    secret: bytes = field(repr=False)  # 32 bytes
+    path: Path  # the file of the secret key, or IN_MEMORY
 
 
 def default_folder() -> Path:
-    """Returns the default folder of secret keys, ``$XDG_CONFIG_HOME/zpala``.
-
-    Without that variable, it is ``~/.config/zpala``.
-    """
+    """Returns the folder of secret keys: ``$XDG_CONFIG_HOME/zpala`` or ``~/.config/zpala``."""
     configured = os.environ.get("XDG_CONFIG_HOME", "")
     try:
         return user_path(configured if os.path.isabs(configured) else "~/.config") / "zpala"
@@ -65,7 +56,6 @@ def default_folder() -> Path:
 
 
 def key_in_memory() -> SecretKey:
-    """Creates a key pair that is saved nowhere."""
     public, secret = (z85.decode(text) for text in zmq.curve_keypair())
     return SecretKey(public.hex(), secret, IN_MEMORY)
 
@@ -73,14 +63,8 @@ def key_in_memory() -> SecretKey:
 def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
     """Creates a key pair, and writes the secret key to the new file ``folder/name.key``.
 
-    Only its owner can read the file (mode 0600).
-
-    Args:
-        folder: The folder, which is created if it is missing. The default is ``default_folder()``.
-        name: The file's name without its suffix. The default is this machine's name.
-
-    Raises:
-        ConfigError: The name is invalid, or the file exists already or can't be written.
+    The defaults are ``default_folder()`` and this machine's name. Raises ConfigError if the name is
+    invalid, or the file exists already or can't be written.
     """
     folder = default_folder() if folder is None else folder
     name = socket.gethostname() if name is None else name
@@ -115,9 +99,6 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
     """Returns the secret key in the file ``place``, or all keys in the folder ``place``.
 
     None stands for ``default_folder()``, which may be missing or empty.
-
-    Raises:
-        SecurityError: A file can't be read, is readable by other users, or has no secret key.
     """
     path = default_folder() if place is None else place
     try:
@@ -138,14 +119,10 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
 
 
 def read_key(path: Path) -> SecretKey:
-    """Reads a secret key from a file that only this user can access, and derives the public key.
+    """Reads a secret key from a file that only this user can access, or raises SecurityError.
 
     It checks the owner and the mode of the opened file, so that nobody can replace the file between
-    the check and the reading.
-
-    Raises:
-        SecurityError: The file is unusable. The message names the file and the fix, but never the
-            file's content.
+    the check and the reading. No message shows the file's content.
     """
     try:
         # Without O_NONBLOCK, opening a named pipe would block.
@@ -175,11 +152,7 @@ def read_key(path: Path) -> SecretKey:
 
 
 def _check_owner(path: Path, status: os.stat_result) -> None:
-    """Raises SecurityError unless the key file is a regular file that only this user can access.
-
-    ``status`` is the result of ``os.fstat`` for ``path``. A file that belongs to root and that its
-    group can read is accepted too, because Kubernetes mounts Secrets that way.
-    """
+    """Raises SecurityError unless the key file is a regular file that only this user can access."""
     if not stat.S_ISREG(status.st_mode):
         raise SecurityError(
             f"{path}: not a regular file. Name a file that 'zpala keys new' created."
@@ -202,11 +175,7 @@ def _check_owner(path: Path, status: os.stat_result) -> None:
 
 
 def _write_once(path: Path, content: bytes) -> None:
-    """Writes a new file of mode 0600 and flushes it to the disk. Leaves no partial file.
-
-    Raises:
-        FileExistsError: The file exists already.
-    """
+    """Writes a new file of mode 0600 and flushes it to the disk. Leaves no partial file."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         with open(descriptor, "wb") as file:

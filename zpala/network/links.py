@@ -15,13 +15,13 @@ import errno
 from collections.abc import Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
 
 import zmq
 
 from zpala.gossip.hosts import Host, HostList
 from zpala.network import sockets
-from zpala.network.authentication import Rejections, explain_failure, failed_handshakes
+from zpala.network.authentication import Rejections, explain_failure
 from zpala.network.dns import look_up
 from zpala.network.keys import SecretKey
 
@@ -31,33 +31,17 @@ REDIAL_MAX_S: Final = 60.0
 FAILED_HANDSHAKES_MAX: Final = 5
 
 
-class _Route(NamedTuple):
-    """The ZeroMQ socket to one IP address of a peer, and the socket that reports its failures."""
-
-    dealer: sockets.Socket
-    monitor: sockets.Socket  # receives the events of ``dealer``
-
-
 @dataclass(slots=True)
 class _Link:
-    """The state of the outgoing connection to one peer.
+    """The state of the outgoing connection to one peer."""
 
-    Attributes:
-        lookup: The DNS lookup of the peer's host name, until its result has been used.
-        routes: The sockets to each of the peer's addresses. Once a message has been sent, only the
-            sockets of that address are left.
-        hello: The encoded HELLO, this node's introduction, while it waits for the connection.
-        failing_since: The time since which nothing could be sent, or None if sending works.
-        redial_after_s: Seconds of failure after which the connection is replaced.
-        failed_handshakes: Number of handshakes in a row that were broken off.
-    """
-
-    lookup: Future[tuple[str, ...]] | None
-    routes: list[_Route] = field(default_factory=list)
-    hello: bytes | None = None
-    failing_since: float | None = None
+    lookup: Future[tuple[str, ...]] | None  # None once its addresses have been used
+    # One socket for each address, until a message has been sent over one of them.
+    dealers: list[sockets.NetworkSocket] = field(default_factory=list)
+    hello: bytes | None = None  # a HELLO that waits for the connection
+    failing_since: float | None = None  # None while sending works
     redial_after_s: float = REDIAL_S
-    failed_handshakes: int = 0
+    failed_handshakes: int = 0  # in a row
 
 
 def _addresses_of(host: Host) -> Future[tuple[str, ...]]:
@@ -71,14 +55,7 @@ def _addresses_of(host: Host) -> Future[tuple[str, ...]]:
 class Links:
     """Opens a node's outgoing connections to its peers, sends on them, and replaces failed ones.
 
-    Args:
-        poller: The poller with which the sockets are registered.
-        hosts: The addresses and public keys of the peers. The attribute of this name may be
-            replaced at any time.
-        payload_bytes: The size of the largest array that a peer sends.
-        dead_link_s: A connection that can't transmit for this many seconds is closed.
-        own_key: This node's key pair, or None for connections without encryption.
-        rejections: The object that counts and logs failed handshakes.
+    The attribute ``hosts`` may be replaced at any time. Times are seconds of a monotonic clock.
     """
 
     def __init__(
@@ -107,18 +84,12 @@ class Links:
             self._connect(rank, self._links[rank])
 
     def hangup(self, rank: int) -> None:
-        """Closes the connection to the peer ``rank``, if any, and doesn't reconnect.
-
-        Queued messages get half a second to leave.
-        """
+        """Closes the connection to the peer ``rank``, if any, and doesn't reconnect."""
         if rank in self._links:
             self._disconnect(self._links.pop(rank))
 
     def drop(self, rank: int, now: float) -> None:
-        """Disconnects from the peer ``rank`` for a while; ``maintain`` reconnects 5 to 60 s later.
-
-        The delay counts from ``now``, the time in seconds of a monotonic clock.
-        """
+        """Disconnects from the peer ``rank``; ``maintain`` reconnects 5 to 60 s later."""
         if rank in self._links:
             self._disconnect(self._links[rank])
             self._links[rank].failing_since = now
@@ -127,7 +98,7 @@ class Links:
         """Sends an encoded message to the peer ``rank``; returns False if it had to be discarded.
 
         With ``keep``, a message that can't be sent yet is stored until there is a connection, and
-        replaces any message stored earlier. ``now`` is the monotonic time in seconds.
+        replaces any message stored earlier.
         """
         link = self._links.get(rank)
         if link is None:
@@ -142,22 +113,18 @@ class Links:
 
     def dealers(self) -> list[tuple[int, sockets.Socket]]:
         """Returns (peer's rank, ZeroMQ socket) for each outgoing connection."""
-        return [(rank, route.dealer) for rank, link in self._links.items() for route in link.routes]
+        links = self._links.items()
+        return [(rank, dealer.socket) for rank, link in links for dealer in link.dealers]
 
     def maintain(self, ready: Mapping[object, int], now: float) -> bool:
         """Continues connecting to peers, logs failed handshakes, and replaces failed connections.
 
-        Args:
-            ready: The readable sockets, as the poller has returned them.
-            now: The time in seconds of a monotonic clock.
-
-        Returns:
-            Whether a peer has rejected this node's key.
+        ``ready`` is the result of the poller. Returns whether a peer has rejected this node's key.
         """
         denied = False
         for rank, link in self._links.items():
-            for monitor in [route.monitor for route in link.routes if route.monitor in ready]:
-                for event, value in failed_handshakes(monitor):
+            for dealer in [dealer for dealer in link.dealers if dealer.monitor in ready]:
+                for event, value in dealer.failed_handshakes():
                     if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                         denied = True
                     self._note_failure(link, self.hosts[rank].host_port, event, value)
@@ -171,15 +138,11 @@ class Links:
         return denied
 
     def close(self) -> None:
-        """Closes the connections to all peers."""
         for link in self._links.values():
             self._disconnect(link)
 
     def _connect(self, rank: int, link: _Link) -> None:
-        """Opens a socket to each address of the peer ``rank``, if its DNS lookup has just finished.
-
-        Otherwise it does nothing. A failed lookup is logged, and ``maintain`` repeats it later.
-        """
+        """Opens a socket to each address of the peer, if its DNS lookup has just finished."""
         if link.lookup is None or not link.lookup.done():
             return
         lookup = link.lookup
@@ -192,7 +155,6 @@ class Links:
             return
         for address in lookup.result():
             endpoint = sockets.endpoint(address, host.port)
-            monitor_address = sockets.monitor_address()
             dealer = sockets.dealer_socket(
                 self._context,
                 endpoint,
@@ -200,36 +162,27 @@ class Links:
                 self._dead_link_s,
                 self._own_key,
                 host.key,
-                monitor_address,
             )
-            monitor = sockets.monitor_socket(self._context, monitor_address)
-            self._poller.register(dealer, zmq.POLLIN)
-            self._poller.register(monitor, zmq.POLLIN)
-            link.routes.append(_Route(dealer, monitor))
+            self._poller.register(dealer.socket, zmq.POLLIN)
+            self._poller.register(dealer.monitor, zmq.POLLIN)
+            link.dealers.append(dealer)
 
-    def _disconnect(self, link: _Link, keep: _Route | None = None) -> None:
-        """Closes the sockets to all addresses of one peer, except those of the address ``keep``."""
-        for route in [route for route in link.routes if route is not keep]:
-            link.routes.remove(route)
-            self._poller.unregister(route.dealer)
-            self._poller.unregister(route.monitor)
-            route.dealer.disable_monitor()
-            route.monitor.close()
-            route.dealer.close(linger=sockets.LEAVE_LINGER_MS)
+    def _disconnect(self, link: _Link, keep: sockets.NetworkSocket | None = None) -> None:
+        for dealer in [dealer for dealer in link.dealers if dealer is not keep]:
+            link.dealers.remove(dealer)
+            self._poller.unregister(dealer.socket)
+            self._poller.unregister(dealer.monitor)
+            dealer.close(sockets.LEAVE_LINGER_MS)
 
     def _send_hello(self, link: _Link) -> None:
-        """Tries to send the introduction (HELLO) that waits for this peer; forgets it once sent."""
         if link.hello is not None and self._transmit(link, link.hello):
             link.hello = None
 
     def _transmit(self, link: _Link, frame: bytes) -> bool:
-        """Sends a frame over the first of a peer's addresses that works; returns whether one did.
-
-        On success, it closes the sockets to the other addresses and resets the failure counts.
-        """
-        for route in link.routes:
-            if sockets.try_to_send(route.dealer, [frame]):
-                self._disconnect(link, keep=route)
+        """Sends a frame over the first address that works, and closes the sockets to the others."""
+        for dealer in link.dealers:
+            if sockets.try_to_send(dealer.socket, [frame]):
+                self._disconnect(link, keep=dealer)
                 link.failing_since = None
                 link.redial_after_s = REDIAL_S
                 link.failed_handshakes = 0
@@ -237,10 +190,7 @@ class Links:
         return False
 
     def _note_failure(self, link: _Link, peer: str, event: int, value: int) -> None:
-        """Counts a failed handshake with ``peer`` (host:port), and logs the reason if it is known.
-
-        ``event`` and ``value`` come from ZeroMQ's socket monitor.
-        """
+        """Counts a failed handshake with ``peer``, and logs the reason if it is known."""
         self._rejections.handshakes_failed += 1
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self._own_key is not None:
             key = self._own_key.public

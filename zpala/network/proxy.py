@@ -37,13 +37,6 @@ HANGUP_S: Final = 0.1  # within this time, peers close their connections to a no
 # The protocol tells all peers within about a second that this node leaves.
 LEAVE_LIMIT_S: Final = 1.5
 
-_LEVELS: Final = {
-    "debug": logging.DEBUG,
-    "info": logging.INFO,
-    "warning": logging.WARNING,
-    "error": logging.ERROR,
-}
-
 _log = logging.getLogger(__name__)
 
 
@@ -57,23 +50,10 @@ class News(NamedTuple):
 class Proxy:
     """The thread that owns a node's network sockets, and exchanges its messages with the peers.
 
-    It passes incoming messages and timers to the gossip protocol, a state machine without I/O, and
-    carries out the actions that the protocol returns.
-
-    Args:
-        supervisor: The supervisor that is told if the thread fails.
-        protocol: The node's protocol. After ``start()``, only the proxy thread may use it and its
-            buffers, except for the buffers that an event lends to the training thread.
-        hosts: The addresses and public keys of the peers.
-        claim: This node's key and its listening socket, which the proxy takes over. Without a key,
-            nothing is encrypted.
-        dead_link_s: A connection that can't transmit for this many seconds is closed. It must be
-            longer than the longest exchange of parameters.
-        terminate: A function that ends this process as SIGTERM does. The proxy thread calls it.
-
-    Attributes:
-        events: The queue of the protocol's events for the training thread.
-        rejections: The counts of failed handshakes.
+    After ``start()``, only this thread may use ``protocol`` and its buffers, except for the buffers
+    that one of its ``events`` lends to the training thread. It takes over the socket of ``claim``.
+    ``dead_link_s`` must be longer than the longest exchange of parameters. When ``zpala stop``
+    stops the node, the thread calls ``terminate``, which ends the process as SIGTERM does.
     """
 
     def __init__(
@@ -99,7 +79,7 @@ class Proxy:
         os.set_blocking(self._wake_writer, False)
         self._left = False  # whether the protocol has told all peers that this node leaves
         # The proxy thread creates these, and no other thread uses them.
-        self._router: sockets.Socket
+        self._router: sockets.NetworkSocket
         self._links: Links
         self._gatekeeper: Gatekeeper
 
@@ -108,11 +88,7 @@ class Proxy:
         self._worker.start()
 
     def stop(self, limit_s: float = 10.0) -> None:
-        """Ends the proxy thread, which first tells the peers that this node leaves, if it hasn't.
-
-        Raises:
-            Error: The thread hasn't ended after ``limit_s`` seconds.
-        """
+        """Ends the proxy thread, which first tells the peers that this node leaves."""
         self._worker.stopping.set()
         self._wake()
         self._worker.join(limit_s)
@@ -129,15 +105,11 @@ class Proxy:
         self._wake()
 
     def _wake(self) -> None:
-        """Wakes the proxy thread from its wait for sockets, so that it sees new calls or a stop."""
-        with suppress(BlockingIOError):  # a full pipe ends it, too
+        with suppress(BlockingIOError):  # a full pipe wakes it, too
             os.write(self._wake_writer, b"\0")
 
     def change_hosts(self, hosts: HostList, topology: Topology) -> None:
-        """Queues the nodes and topology of an edited hosts.txt for the proxy thread to apply.
-
-        Any thread may call this.
-        """
+        """Queues the nodes and topology of an edited hosts.txt. Any thread may call this."""
         self._calls.append((self._on_hosts, (hosts, topology)))
 
     def news(self) -> News | None:
@@ -150,19 +122,12 @@ class Proxy:
         return []
 
     def _on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[events.Action]:
-        """Gives an edited hosts.txt to the key check, the connections and the gossip protocol.
-
-        Returns the actions that the protocol asks for in response.
-        """
         self._gatekeeper.allowed = {host.key for host in hosts}
         self._hosts = self._links.hosts = hosts
         return self._protocol.on_hosts(hosts, topology, now)
 
     def _run(self, worker: Worker) -> None:
-        """Runs the proxy thread: opens the sockets, and handles events until ``worker`` stops.
-
-        Then it tells the peers that this node leaves, and closes the sockets.
-        """
+        """Opens the sockets, handles events until ``worker`` stops, and then leaves the cluster."""
         encrypted = self._claim.key is not None
         with ExitStack() as stack:
             # One I/O thread moves 1 GB/s, but encrypts only 0.34 GB/s.
@@ -171,21 +136,18 @@ class Proxy:
             context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
             # ``context.term`` would wait forever for a socket whose setup has failed.
             stack.callback(context.destroy)
+            allowed_keys = {host.key for host in self._hosts}
+            self._gatekeeper = Gatekeeper(context, self.rejections, allowed_keys)
+            stack.callback(self._gatekeeper.socket.close, linger=0)
+            self._router = sockets.router_socket(
+                context, self._claim.listener, self._dead_link_s, self._claim.key
+            )
+            stack.callback(self._router.close, sockets.LEAVE_LINGER_MS)
             poller = zmq.Poller()
             poller.register(self._wake_reader, zmq.POLLIN)
-            allowed_keys = {host.key for host in self._hosts} if encrypted else None
-            self._gatekeeper = Gatekeeper(context, poller, self.rejections, allowed_keys)
-            stack.callback(self._gatekeeper.close)
-            self._router = sockets.router_socket(
-                context,
-                self._claim.listener,
-                self._dead_link_s,
-                self._claim.key,
-                self._gatekeeper.monitor_address,
-            )
-            stack.callback(self._router.close, linger=sockets.LEAVE_LINGER_MS)
-            stack.callback(self._router.disable_monitor)
-            poller.register(self._router, zmq.POLLIN)
+            poller.register(self._gatekeeper.socket, zmq.POLLIN)
+            poller.register(self._router.socket, zmq.POLLIN)
+            poller.register(self._router.monitor, zmq.POLLIN)
             self._links = Links(
                 context,
                 poller,
@@ -216,10 +178,10 @@ class Proxy:
         """
         deadline = time.monotonic() + HANGUP_S
         while (remaining_s := deadline - time.monotonic()) > 0:
-            if not self._router.poll(math.ceil(1000 * remaining_s)):
+            if not self._router.socket.poll(math.ceil(1000 * remaining_s)):
                 break
             with suppress(zmq.Again):
-                self._router.recv_multipart(zmq.DONTWAIT, copy=False)
+                self._router.socket.recv_multipart(zmq.DONTWAIT, copy=False)
 
     def _turn(self, poller: zmq.Poller) -> None:
         """Runs the event loop once: waits for messages, calls or timers, and handles them."""
@@ -232,10 +194,13 @@ class Proxy:
         while self._calls:
             method, arguments = self._calls.popleft()
             self._perform(method(*arguments, time.monotonic()))
-        self._gatekeeper.serve(ready)
+        if self._gatekeeper.socket in ready:
+            self._gatekeeper.answer()
+        if self._router.monitor in ready:
+            self.rejections.note_incoming(self._router, keyed=self._claim.key is not None)
         if self._links.maintain(ready, time.monotonic()):
             self._perform(protocol.on_denied(time.monotonic()))
-        if self._router in ready:
+        if self._router.socket in ready:
             self._read_router()
         for rank, dealer in self._links.dealers():
             if dealer in ready:
@@ -245,13 +210,10 @@ class Proxy:
         self._perform(protocol.on_cost(time.thread_time() - cpu_start_s, time.monotonic()))
 
     def _read_router(self) -> None:
-        """Reads up to ``MESSAGES_PER_TURN`` messages from incoming connections, and handles them.
-
-        The gossip protocol gets each request, heartbeat or decoding error.
-        """
+        """Passes the pending messages of incoming connections to the gossip protocol."""
         for _ in range(MESSAGES_PER_TURN):
             try:
-                routing_id, *frames = self._router.recv_multipart(zmq.DONTWAIT, copy=False)
+                routing_id, *frames = self._router.socket.recv_multipart(zmq.DONTWAIT, copy=False)
             except zmq.Again:
                 return
             link = routing_id.bytes
@@ -296,11 +258,7 @@ class Proxy:
         self._links.drop(rank, time.monotonic())
 
     def _perform(self, actions: Iterable[events.Action]) -> None:
-        """Carries out the gossip protocol's actions in order, and any that they cause in turn.
-
-        An action sends a message, connects, disconnects, logs, queues an event for the training
-        thread, or ends the process.
-        """
+        """Carries out the gossip protocol's actions in order, and any that they cause in turn."""
         todo = deque(actions)
         while todo:
             match todo.popleft():
@@ -319,14 +277,10 @@ class Proxy:
                     if isinstance(event, events.Drained | events.Fatal):
                         self._left = True
                 case events.Log(level, text):
-                    _log.log(_LEVELS[level], text)
+                    _log.log(logging.getLevelNamesMapping()[level.upper()], text)
 
     def _send_up(self, rank: int, message: m.UpMessage) -> Iterable[events.Action]:
-        """Sends a request or heartbeat to the peer ``rank`` over the outgoing connection.
-
-        If sending fails, it tells the gossip protocol, and returns the actions that this asks for.
-        Only a HELLO, this node's introduction, is stored until there is a connection.
-        """
+        """Sends over the outgoing connection, and returns the protocol's reaction to a failure."""
         now = time.monotonic()
         sent = self._links.send(rank, codec.encode(message), now, keep=isinstance(message, m.Hello))
         return () if sent else self._protocol.on_link_lost(None, rank, now)
@@ -334,16 +288,11 @@ class Proxy:
     def _send_down(
         self, link: bytes, message: m.DownMessage, payload: events.Payload | None
     ) -> Iterable[events.Action]:
-        """Sends a reply to a peer, with the parameter array that ``payload`` refers to, if any.
-
-        ``link`` is the ZeroMQ routing id of the peer's incoming connection. Afterwards the gossip
-        protocol learns that it may reuse the array, and whether sending has failed. The result is
-        the actions that the protocol then asks for.
-        """
+        """Replies over the incoming connection ``link``, and returns the protocol's reaction."""
         parts: list[Any] = [link, codec.encode(message)]
         if payload is not None:
             parts.append(self._protocol.payload_bytes(payload))
-        sent = sockets.try_to_send(self._router, parts)
+        sent = sockets.try_to_send(self._router.socket, parts)
         now = time.monotonic()
         # libzmq has its own copy of the payload, so the protocol may reuse the buffer.
         actions = [] if payload is None else self._protocol.on_sent(payload, now)

@@ -27,10 +27,11 @@ from __future__ import annotations
 
 import itertools
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import zmq
+from zmq.utils.monitor import parse_monitor_message
 
 from zpala.gossip.codec import DOWN_HEADER_MAX, UP_MAX
 from zpala.network.keys import SecretKey
@@ -52,19 +53,59 @@ _HANDSHAKES_FAILED: Final = (
 _monitor_ids = itertools.count()
 
 
+class NetworkSocket:
+    """A ZeroMQ socket to other nodes, with the ``monitor`` that reports its failed handshakes.
+
+    A connection that can't transmit for ``dead_link_s`` seconds is closed.
+    """
+
+    def __init__(
+        self, context: Context, socket_type: int, dead_link_s: float, options: dict[int, Any]
+    ) -> None:
+        self.socket = context.socket(socket_type)
+        common_options = {
+            zmq.LINGER: 0,
+            zmq.IPV6: 1,
+            zmq.HEARTBEAT_IVL: 0,
+            zmq.TCP_MAXRT: int(1000 * dead_link_s),
+            zmq.TCP_KEEPALIVE: 1,
+            zmq.TCP_KEEPALIVE_IDLE: 15,
+            zmq.TCP_KEEPALIVE_INTVL: 5,
+            zmq.TCP_KEEPALIVE_CNT: 3,
+            zmq.HANDSHAKE_IVL: _HANDSHAKE_MS,
+        }
+        for option, value in (common_options | options).items():
+            self.socket.setsockopt(option, value)
+        self.monitor = context.socket(zmq.PAIR)
+        self.monitor.setsockopt(zmq.LINGER, 0)
+        self.monitor.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq's I/O thread would wait
+        address = f"inproc://monitor-{next(_monitor_ids)}"
+        self.socket.monitor(address, _HANDSHAKES_FAILED)
+        self.monitor.connect(address)
+
+    def failed_handshakes(self) -> Iterator[tuple[int, int]]:
+        """Yields (event, error code) for each failed handshake since the last call.
+
+        The event is one of ``zmq.EVENT_HANDSHAKE_FAILED_*``. Depending on it, the code is an
+        authentication status such as 400, an errno or a ``zmq.PROTOCOL_ERROR_*``.
+        """
+        while self.monitor.poll(0):
+            event = parse_monitor_message(self.monitor.recv_multipart())
+            yield int(event["event"]), int(event["value"])
+
+    def close(self, linger_ms: int = 0) -> None:
+        """Closes both sockets. Queued messages get ``linger_ms`` to leave."""
+        self.socket.disable_monitor()
+        self.monitor.close()
+        self.socket.close(linger_ms)
+
+
 def listening_socket(host: str, port: int) -> socket.socket:
-    """Returns a TCP socket that listens on ``host`` and ``port``.
+    """Returns a TCP socket that listens on a numeric address, or on all if ``host`` is "*".
 
     With SO_REUSEADDR, a restarted node gets its port back at once. The kernel still rejects a
-    second *listening* socket, so only one of several processes that call this at the same instant
-    succeeds.
-
-    Args:
-        host: A numeric address, or "*" for all IPv4 and IPv6 addresses.
-        port: The port, or 0 to let the kernel choose one.
-
-    Raises:
-        OSError: The socket can't listen. ``EADDRINUSE`` means that the port is in use.
+    second *listening* socket with EADDRINUSE, so only one of several processes that call this at
+    the same instant succeeds.
     """
     if host == "*":
         host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
@@ -88,17 +129,8 @@ def router_socket(
     listener: socket.socket,
     dead_link_s: float = DEAD_LINK_S,
     own_key: SecretKey | None = None,
-    monitor: str | None = None,
-) -> Socket:
-    """Returns the ZeroMQ ROUTER socket on which a node accepts the connections of its peers.
-
-    Args:
-        listener: The listening TCP socket. The ROUTER takes it over.
-        dead_link_s: A connection that can't transmit for this many seconds is closed.
-        own_key: This node's key pair. If it is given, only keys that ``authentication.Gatekeeper``
-            allows can connect.
-        monitor: The address at which a ``monitor_socket`` receives failed handshakes.
-    """
+) -> NetworkSocket:
+    """Returns the ROUTER on which a node accepts connections. It takes over ``listener``."""
     host, port = listener.getsockname()[:2]
     options: dict[int, Any] = {
         zmq.ROUTER_MANDATORY: 1,
@@ -113,9 +145,9 @@ def router_socket(
             zmq.ZAP_DOMAIN: ZAP_DOMAIN,
             zmq.ZAP_ENFORCE_DOMAIN: 1,
         }
-    router = _network_socket(context, zmq.ROUTER, dead_link_s, monitor, options)
-    router.setsockopt(zmq.USE_FD, listener.detach())
-    router.bind(endpoint(host, port))
+    router = NetworkSocket(context, zmq.ROUTER, dead_link_s, options)
+    router.socket.setsockopt(zmq.USE_FD, listener.detach())
+    router.socket.bind(endpoint(host, port))
     return router
 
 
@@ -126,18 +158,11 @@ def dealer_socket(
     dead_link_s: float = DEAD_LINK_S,
     own_key: SecretKey | None = None,
     peer_key: str | None = None,
-    monitor: str | None = None,
-) -> Socket:
-    """Returns a ZeroMQ DEALER socket that connects and reconnects to one peer in the background.
+) -> NetworkSocket:
+    """Returns a DEALER that connects and reconnects to one peer's ``endpoint`` in the background.
 
-    Args:
-        address: The peer's endpoint, such as "tcp://10.0.0.2:5670".
-        payload_bytes: The size of the largest array that the peer may send.
-        dead_link_s: A connection that can't transmit for this many seconds is closed.
-        own_key: This node's key pair.
-        peer_key: The peer's public key. If both keys are given, the socket connects only to the
-            node with this key, and gives up when that node rejects ``own_key``.
-        monitor: The address at which a ``monitor_socket`` receives failed handshakes.
+    ``payload_bytes`` is the size of the largest array that the peer may send. With keys, it
+    connects only to the node with ``peer_key``, and gives up when that node rejects ``own_key``.
     """
     options: dict[int, Any] = {
         zmq.IMMEDIATE: 1,
@@ -154,57 +179,9 @@ def dealer_socket(
             zmq.CURVE_PUBLICKEY: bytes.fromhex(own_key.public),
             zmq.CURVE_SECRETKEY: own_key.secret,
         }
-    dealer = _network_socket(context, zmq.DEALER, dead_link_s, monitor, options)
-    dealer.connect(address)
+    dealer = NetworkSocket(context, zmq.DEALER, dead_link_s, options)
+    dealer.socket.connect(address)
     return dealer
-
-
-def _network_socket(
-    context: Context,
-    socket_type: int,
-    dead_link_s: float,
-    monitor: str | None,
-    options: dict[int, Any],
-) -> Socket:
-    """Creates an unconnected ZeroMQ socket with zpala's common TCP options and ``options``.
-
-    A connection that can't transmit for ``dead_link_s`` seconds is closed. Failed handshakes are
-    reported at the address ``monitor``.
-    """
-    new_socket = context.socket(socket_type)
-    common_options = {
-        zmq.LINGER: 0,
-        zmq.IPV6: 1,
-        zmq.HEARTBEAT_IVL: 0,
-        zmq.TCP_MAXRT: int(1000 * dead_link_s),
-        zmq.TCP_KEEPALIVE: 1,
-        zmq.TCP_KEEPALIVE_IDLE: 15,
-        zmq.TCP_KEEPALIVE_INTVL: 5,
-        zmq.TCP_KEEPALIVE_CNT: 3,
-        zmq.HANDSHAKE_IVL: _HANDSHAKE_MS,
-    }
-    for option, value in (common_options | options).items():
-        new_socket.setsockopt(option, value)
-    if monitor is not None:
-        new_socket.monitor(monitor, _HANDSHAKES_FAILED)
-    return new_socket
-
-
-def monitor_address() -> str:
-    """Returns a new in-process ZeroMQ address, at which a socket can report failed handshakes."""
-    return f"inproc://monitor-{next(_monitor_ids)}"
-
-
-def monitor_socket(context: Context, address: str) -> Socket:
-    """Returns a socket that receives the failed handshakes of the one with ``monitor=address``.
-
-    Close it after calling ``disable_monitor`` on the monitored socket.
-    """
-    new_socket = context.socket(zmq.PAIR)
-    new_socket.setsockopt(zmq.LINGER, 0)
-    new_socket.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq's I/O thread would wait for room
-    new_socket.connect(address)
-    return new_socket
 
 
 def thread_socket(address: str, *, bind: bool, timeout_s: float) -> Socket:

@@ -7,7 +7,7 @@ import socket
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -17,16 +17,14 @@ from zpala.gossip import codec
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Query, Reject, Status, Stop
-from zpala.network import sockets
-from zpala.network.authentication import explain_failure, failed_handshakes
-from zpala.network.dns import look_up
+from zpala.network import dns, sockets
+from zpala.network.authentication import explain_failure
 from zpala.network.keys import SecretKey
 
 THREADS = 32
 PROBE_S = 0.2  # time without a connection before the port is probed
 CONNECT_S = 2.0
 ANSWER_S = 3.0
-LOOKUP_S = 7.0
 
 
 class NoAnswer(StrEnum):
@@ -45,21 +43,13 @@ class NoAnswer(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One node's reply to ``zpala status`` or ``zpala stop``, or the reason why there is none.
-
-    Attributes:
-        host: The node that was asked.
-        status: The node's status, or None if it didn't send one.
-        round_trip_s: Seconds between the request and the answer.
-        problem: The reason why ``status`` is None.
-        advice: A message that explains the problem and what to do.
-    """
+    """One node's reply to ``zpala status`` or ``zpala stop``, or the reason why there is none."""
 
     host: Host
     status: Status | None = None
     round_trip_s: float = 0.0
-    problem: NoAnswer | None = None
-    advice: str = ""
+    problem: NoAnswer | None = None  # the reason why ``status`` is None
+    advice: str = ""  # explains the problem, and says what to do
 
 
 def ask(hosts: HostList, keys: Sequence[SecretKey] = ()) -> list[Answer]:
@@ -79,25 +69,23 @@ def ask_node(
 ) -> Answer:
     """Returns one node's status, or the reason why none of its addresses gave one.
 
-    Args:
-        key: The key pair to connect with, if the nodes have keys.
-        answer_s: Seconds to wait for an answer at each address of the node. Resolving its name may
-            take up to ``LOOKUP_S`` seconds more.
-        stop: The id of a run whose node shall stop, empty bytes for any run, or None to stop
-            nothing. The node answers first, and then ends as after SIGTERM.
+    It waits ``answer_s`` seconds at each address. ``stop`` is the id of a run whose node shall
+    stop, or empty for any run: the node answers first, and then ends as after SIGTERM.
     """
     if host.key is not None and key is None:
         advice = "no secret key of a line in hosts.txt; give --key, or run this on a node's machine"
         return Answer(host, problem=NoAnswer.NO_KEY, advice=advice)
-    try:
-        addresses = look_up(host.address).result(LOOKUP_S)
-    except (OSError, UnicodeError, TimeoutError):
+    if not (addresses := _addresses_of(host)):
         advice = f"the name {host.address} has no address; check hosts.txt and the DNS server"
         return Answer(host, problem=NoAnswer.UNKNOWN_NAME, advice=advice)
     question = codec.encode(Query() if stop is None else Stop(node=host.name, run=stop))
     failures = []
     for address in addresses:
-        answer = _ask_at(zmq.Context.instance(), host, address, key, question, answer_s)
+        endpoint = sockets.endpoint(address, host.port)
+        context: sockets.Context = zmq.Context.instance()
+        dealer = sockets.dealer_socket(context, endpoint, 0, CONNECT_S, key, host.key)
+        with closing(dealer):
+            answer = _converse(host, address, question, dealer, answer_s, keyed=key is not None)
         if answer.status is not None:
             return answer
         failures.append(answer)
@@ -112,62 +100,31 @@ def ask_node(
     )
 
 
-def _ask_at(
-    context: sockets.Context,
-    host: Host,
-    address: str,
-    key: SecretKey | None,
-    question: bytes,
-    answer_s: float,
-) -> Answer:
-    """Asks a node at one IP address for its status; returns that, or the reason for no answer.
-
-    ``question`` is the encoded request for the status or to stop. ``key`` is the key pair to
-    connect with, and ``answer_s`` is the timeout in seconds.
-    """
-    endpoint = sockets.endpoint(address, host.port)
-    monitor_address = sockets.monitor_address()
-    dealer = sockets.dealer_socket(context, endpoint, 0, CONNECT_S, key, host.key, monitor_address)
-    with closing(dealer), closing(sockets.monitor_socket(context, monitor_address)) as monitor:
-        try:
-            return _converse(
-                host, address, question, dealer, monitor, answer_s, keyed=key is not None
-            )
-        finally:
-            dealer.disable_monitor()
-
-
 def _converse(
     host: Host,
     address: str,
     question: bytes,
-    dealer: sockets.Socket,
-    monitor: sockets.Socket,
+    dealer: sockets.NetworkSocket,
     answer_s: float,
     *,
     keyed: bool,
 ) -> Answer:
-    """Sends a request over the socket ``dealer``; returns the node's status or why there is none.
-
-    ``question`` is the encoded request for the status or to stop. It waits about ``answer_s``
-    seconds for the connection and the reply. ``monitor`` receives the failed handshakes of
-    ``dealer``, and ``keyed`` says whether this side uses a key.
-    """
+    """Sends ``question`` to one address of the node, and waits for the answer or a problem."""
     asked_at: float | None = None
     advice = "the node is starting or hangs, or another program has its port; read its log.txt"
     silence = Answer(host, problem=NoAnswer.SILENT, advice=advice)
     probe_at = time.monotonic() + PROBE_S
     deadline = probe_at + answer_s
     while (now := time.monotonic()) < deadline:
-        if asked_at is None and sockets.try_to_send(dealer, [question]):
+        if asked_at is None and sockets.try_to_send(dealer.socket, [question]):
             asked_at = now
         if asked_at is None and now > probe_at:
             if (problem := _probe(host, address)) is not None:
                 return problem
             probe_at = deadline
-        if dealer.poll(20):
+        if dealer.socket.poll(20):
             try:
-                message = codec.decode_down(dealer.recv())
+                message = codec.decode_down(dealer.socket.recv())
             except codec.ProtocolError as error:
                 return Answer(host, problem=NoAnswer.OTHER_VERSION, advice=error.detail)
             if isinstance(message, Status):
@@ -180,32 +137,34 @@ def _converse(
                     NoAnswer.OTHER_VERSION if "version" in message.mine else NoAnswer.REJECTED
                 )
                 return Answer(host, problem=rejection, advice=message.mine)
-        with suppress(zmq.Again):
-            for event, value in failed_handshakes(monitor):
-                if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-                    advice = "its copy of hosts.txt doesn't contain this machine's public key"
-                    return Answer(host, problem=NoAnswer.KEY_REJECTED, advice=advice)
-                if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                    return Answer(
-                        host, problem=NoAnswer.KEY_MISMATCH, advice=explain_failure(value, keyed)
-                    )
-                # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
-                if asked_at is None and keyed and value != errno.EAGAIN:
-                    advice = "its key is not that of its line in hosts.txt; check the line"
-                    silence = Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=advice)
+        for event, value in dealer.failed_handshakes():
+            if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+                advice = "its copy of hosts.txt doesn't contain this machine's public key"
+                return Answer(host, problem=NoAnswer.KEY_REJECTED, advice=advice)
+            if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
+                return Answer(
+                    host, problem=NoAnswer.KEY_MISMATCH, advice=explain_failure(value, keyed)
+                )
+            # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
+            if asked_at is None and keyed and value != errno.EAGAIN:
+                advice = "its key is not that of its line in hosts.txt; check the line"
+                silence = Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=advice)
     return silence
 
 
 def is_closed(host: Host) -> bool:
     """Returns whether an address of the node refuses TCP connections, and none accepts them."""
-    try:
-        addresses = look_up(host.address).result(LOOKUP_S)
-    except (OSError, UnicodeError, TimeoutError):
-        return False
-    answers = [_probe(host, address) for address in addresses]
+    answers = [_probe(host, address) for address in _addresses_of(host)]
     return None not in answers and any(
         answer is not None and answer.problem is NoAnswer.PORT_CLOSED for answer in answers
     )
+
+
+def _addresses_of(host: Host) -> tuple[str, ...]:
+    try:
+        return dns.look_up(host.address).result(dns.LIMIT_S)
+    except (OSError, UnicodeError, TimeoutError):
+        return ()
 
 
 def _probe(host: Host, address: str) -> Answer | None:

@@ -7,31 +7,21 @@ files are executed: they are the user's own code, never a peer's.
 
 from __future__ import annotations
 
-import difflib
 import operator
 import runpy
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, list_names, suggest_names
 from zpala.gossip.topology import Topology
 from zpala.system.paths import decode_text, user_path
 from zpala.system.user_code.files import belongs_to_user, import_file
 
-NAMED_MAX = 8  # the most nodes that an error lists
-
 
 def load_topology(name_or_path: str, size: int) -> Topology:
-    """Loads the graph of which nodes are neighbours, and checks that it is symmetric and connected.
+    """Loads the graph of ``size`` nodes, and checks that it is symmetric and connected.
 
-    Args:
-        name_or_path: The name of a built-in topology, ``path/to/mine.py`` or
-            ``path/to/graph.edges``.
-        size: The number of nodes, at least 1.
-
-    Raises:
-        ConfigError: The file doesn't exist, its code fails, it doesn't support this size, or the
-            graph is unusable.
+    Raises ConfigError if the file is missing, its code fails, or the graph is unusable.
     """
     if size < 1:
         raise ConfigError(f"a topology needs at least one node, not {size}")
@@ -49,11 +39,9 @@ def load_topology(name_or_path: str, size: int) -> Topology:
                     f"is not one of {j}; neighbours({j}, {size}) has to contain {i} as well"
                 )
     if unreachable := _unreachable(adjacency):
-        more = f" and {len(unreachable) - NAMED_MAX} more" if len(unreachable) > NAMED_MAX else ""
-        named = ", ".join(map(str, unreachable[:NAMED_MAX])) + more
         raise ConfigError(
-            f"{path}: not connected for {size} nodes: no path leads from node 0 to {named}; "
-            "add an edge between the parts"
+            f"{path}: not connected for {size} nodes: no path leads from node 0 to "
+            f"{list_names(unreachable)}; add an edge between the parts"
         )
     return Topology(name_or_path, str(path), size, adjacency)
 
@@ -73,10 +61,6 @@ def shipped_topologies() -> dict[str, Path]:
 
 
 def _find(name_or_path: str) -> Path:
-    """Returns the file of a topology, given a built-in name or a .py or .edges path.
-
-    Raises ConfigError if there is no such topology.
-    """
     shipped = shipped_topologies()
     if name_or_path in shipped:
         return shipped[name_or_path]
@@ -88,11 +72,9 @@ def _find(name_or_path: str) -> Path:
                 f"{', '.join(shipped)}"
             )
         return path
-    similar = " or ".join(map(repr, difflib.get_close_matches(name_or_path, shipped, n=3)))
-    hint = f"did you mean {similar}? Choose" if similar else "choose"
     raise ConfigError(
-        f"unknown topology {name_or_path!r}; {hint} {', '.join(shipped)}, "
-        "or name your own file by its path; it ends in .py or .edges"
+        f"unknown topology {name_or_path!r}. {suggest_names(name_or_path, shipped)} "
+        "Or name your own file by its path; it ends in .py or .edges."
     )
 
 
@@ -120,11 +102,7 @@ def _load_function(path: Path) -> Callable[[int, int], Iterable[int]]:
 def _neighbours_of(
     path: Path, function: Callable[[int, int], Iterable[int]], index: int, size: int
 ) -> frozenset[int]:
-    """Calls a topology file's ``neighbours`` function, and returns the neighbours of one node.
-
-    ``index`` is the node's rank, and ``size`` is the number of nodes. Raises ConfigError, which
-    names the file ``path``, if the call fails or returns an invalid rank.
-    """
+    """Calls the ``neighbours`` function of the file ``path``, and checks its result."""
     call = f"neighbours({index}, {size})"
     try:
         neighbours = frozenset(map(operator.index, function(index, size)))

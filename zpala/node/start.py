@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode
-from zpala.network.discovery import hosts_at_start, is_file, meeting_place
+from zpala.network.discovery import meeting_place, read_hosts
 from zpala.network.topology_files import load_topology
 from zpala.node.attendance import Attendance, RunIsFinished
 from zpala.runs.directory import Resume
@@ -36,7 +36,7 @@ def start_node(
 ) -> int:
     """Runs ``zpala node``: trains as one node of a run until it ends, and returns the exit status.
 
-    ``peers`` is a hosts file or ``dns:NAME:PORT``. With ``dir:PATH`` or ``slurm:``, the nodes meet
+    ``peers`` is a hosts file. With ``dir:PATH`` or ``slurm:``, the nodes meet
     in the run directory.
     """
     end_on_signals()
@@ -52,7 +52,7 @@ def start_node(
             "are found."
         )
     _preload_workers(config)
-    text, hosts = hosts_at_start(peers, config.gossip.wait_for, config.gossip.start_timeout_s)
+    text, hosts = read_hosts(peers)
     load_topology(config.gossip.topology, len(hosts))
     from zpala.node.node import run_node  # This import is slow, so it comes after the checks.
 
@@ -62,7 +62,7 @@ def start_node(
         hosts_text=text,
         hosts_source=peers,
         # The path is absolute, because an environment may change the working directory.
-        hosts_file=peers.absolute() if is_file(peers) else None,
+        hosts_file=peers.absolute(),
         name=config.node.name,
         resume=resume,
         read_weights=_weights_reader(config),
