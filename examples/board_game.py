@@ -1,6 +1,7 @@
 """A board game of PettingZoo against a random opponent, with action masks. ``pip install "pettingzoo[classic]"``, then:
 
-    zpala launch -n 2 --env examples/board_game.py:make --env-arg game=connect_four_v3 --algorithm ppo --total-env-steps 500000
+    zpala launch -n 2 --env examples/board_game.py:make --env-arg game=connect_four_v3 \\
+        --algorithm ppo --total-env-steps 500000
 
 Other games: tictactoe_v3, chess_v6, go_v5.
 """

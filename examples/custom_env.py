@@ -1,10 +1,11 @@
-"""Your own environment, without registration: ``--env`` names a function that returns it, ``--env-arg`` sets its arguments.
+"""Your own environment: ``--env`` names a function that returns it, and ``--env-arg`` sets its arguments.
 
     cd examples && zpala launch -n 2 --env custom_env:make --env-arg length=7 --total-env-steps 40000 --num-steps 8
 
 ``zpala env check custom_env:make`` in the same folder reports problems of the environment.
 
-The agent starts in the middle of a corridor. The reward is 1 at the right end, else 0. Random actions have a mean return of 0.5.
+The agent starts in the middle of a corridor. The reward is 1 at the right end, else 0. Random actions have a mean
+return of 0.5.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ import numpy as np
 
 
 class Corridor(gymnasium.Env[np.ndarray, np.int64]):
-    """Observation f32[length]: one at the agent's cell. Actions: 0 left, 1 right. Truncated after ``4 * length`` steps."""
+    """A corridor with the actions 0 (left) and 1 (right).
+
+    The observation, f32[length], is 1 at the agent's cell. An episode is truncated after ``4 * length`` steps.
+    """
 
     def __init__(self, length: int) -> None:
         if length < 3:

@@ -2,8 +2,8 @@
 
     zpala launch -n 2 --network examples/custom_network.py:Residual --network-arg blocks=3 --total-env-steps 200000
 
-It can be any ``torch.nn.Module``. zpala creates it with the shape of an observation and the arguments, and adds the heads for policy and
-value.
+It can be any ``torch.nn.Module``. zpala creates it with the shape of an observation and the arguments, and adds the
+heads for policy and value.
 """
 
 from __future__ import annotations

@@ -20,7 +20,9 @@ from numpy.typing import NDArray
 
 
 class FallingFilm(gymnasium.Env[NDArray[np.float32], NDArray[np.float32]]):
-    """Adapts beacon's class ``shkadov``. Each jet sees the flow rate upstream, and the reward punishes waves downstream.
+    """Adapts beacon's class ``shkadov``.
+
+    Each jet sees the flow rate upstream, and the reward punishes waves downstream.
 
     Args:
         beacon: The folder of the clone.

@@ -53,7 +53,8 @@ class Classifier(lightning.LightningModule):
     def validation_step(self, batch: list[Tensor]) -> None:
         accuracy = (self.layers(batch[0]).argmax(1) == batch[1]).float().mean()
         print(
-            f"step {self.global_step}  accuracy {accuracy:.1%}  peers {average.gossip.peers}  distance {average.gossip.distance:.2g}"
+            f"step {self.global_step}  accuracy {accuracy:.1%}  "
+            f"peers {average.gossip.peers}  distance {average.gossip.distance:.2g}"
         )
 
     def configure_optimizers(self) -> torch.optim.Optimizer:

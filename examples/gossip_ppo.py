@@ -68,9 +68,8 @@ with zpala.Gossip(agent, optimizer, peers=options.peers) as gossip:
                 observation, reward, terminated, truncated, info = envs.step(actions[t].numpy())
                 done = terminated | truncated
                 rewards[t], dones[t] = torch.as_tensor(reward), torch.as_tensor(done)
-                for n in np.flatnonzero(
-                    truncated & ~terminated
-                ):  # a time limit ended the episode: add the value of what would follow
+                # a time limit ended the episode: add the value of what would follow
+                for n in np.flatnonzero(truncated & ~terminated):
                     rewards[t, n] += GAMMA * agent(torch.as_tensor(info["final_obs"][n]))[1]
                 episode_returns += reward
                 last_returns.extend(episode_returns[done])

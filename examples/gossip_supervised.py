@@ -58,5 +58,6 @@ with zpala.Gossip(model, optimizer, peers=options.peers) as gossip:
             scores = model(x[test])
         accuracy = (scores.argmax(1) == y[test]).float().mean()
         print(
-            f"step {step}  loss {loss(scores, y[test]):.4f}  accuracy {accuracy:.1%}  peers {gossip.peers}  distance {gossip.distance:.2g}"
+            f"step {step}  loss {loss(scores, y[test]):.4f}  accuracy {accuracy:.1%}  "
+            f"peers {gossip.peers}  distance {gossip.distance:.2g}"
         )

@@ -1,8 +1,11 @@
-"""Environments with the interface of ``gym``, which Gymnasium has replaced. ``pip install gym gym-sokoban "setuptools<81"``, then:
+"""Environments with the interface of ``gym``, which Gymnasium has replaced.
+
+After ``pip install gym gym-sokoban "setuptools<81"``:
 
     zpala launch -n 2 --env examples/old_gym.py:make --env-arg id=gym_sokoban:Sokoban-small-v0
 
-The id is PACKAGE:ID for an environment that is registered in gym or Gymnasium, or MODULE:CLASS. Further --env-arg are its arguments.
+The id is PACKAGE:ID for an environment that is registered in gym or Gymnasium, or MODULE:CLASS. Further --env-arg are
+its arguments.
 """
 
 from __future__ import annotations
@@ -16,7 +19,10 @@ from gymnasium import spaces
 
 
 class Converted(gymnasium.Env[Any, Any]):
-    """Adapts any version of gym's interface. ``step`` may return 4 or 5 values, and the seed may go to ``reset`` or to ``seed()``."""
+    """Adapts any version of gym's interface.
+
+    ``step`` may return 4 or 5 values, and the seed may go to ``reset`` or to ``seed()``.
+    """
 
     def __init__(self, env: Any, render_mode: str | None) -> None:
         self.env, self.render_mode = env, render_mode
@@ -76,7 +82,6 @@ def make(id: str, render_mode: str | None = None, **arguments: Any) -> gymnasium
         return Converted(found(**arguments), render_mode)
     registry = gymnasium if name in gymnasium.registry else importlib.import_module("gym")
     made = registry.make(name, disable_env_checker=True, **arguments)
-    env = Converted(
-        made.unwrapped, render_mode
-    )  # gym's own wrappers need the interface of its last version, and an old NumPy
+    # gym's own wrappers need the interface of its last version, and an old NumPy
+    env = Converted(made.unwrapped, render_mode)
     return gymnasium.wrappers.TimeLimit(env, made.spec.max_episode_steps) if made.spec.max_episode_steps else env

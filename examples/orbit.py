@@ -1,4 +1,6 @@
-"""A satellite learns to make its orbit circular. The N-body solver REBOUND owns the loop, and calls back after each of its steps.
+"""A satellite learns to make its orbit circular.
+
+The N-body solver REBOUND owns the loop, and calls back after each of its steps.
 
 pip install rebound
 zpala launch -n 1 --env examples/orbit.py:make --num-envs 2 --algorithm ppo --total-env-steps 50000
@@ -20,7 +22,7 @@ KICK = 0.02  # The largest change of velocity in one step, as a fraction of the 
 
 
 def look(solver: Any) -> tuple[NDArray[np.float32], float]:
-    """Returns the satellite's distance and its radial and tangential speeds, and a reward that punishes eccentricity."""
+    """Returns the satellite's distance, radial speed and tangential speed, and a reward that punishes eccentricity."""
     satellite = solver.particles[1]
     velocity = complex(satellite.vx, satellite.vy) / direction(satellite)
     return np.array(

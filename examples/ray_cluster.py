@@ -3,8 +3,9 @@
     pip install 'ray[tune]'
     python examples/ray_cluster.py examples/pong.toml --nodes 4 --run-dir /shared/pong --seed 1
 
-If a machine fails, Ray starts its node again on another one, where it takes the parameters of a running node. Nodes exchange parameters
-directly, not through Ray. --run-dir should be on a file system that all machines share. Further options are those of "zpala node".
+If a machine fails, Ray starts its node again on another one, where it takes the parameters of a running node. Nodes
+exchange parameters directly, not through Ray. --run-dir should be on a file system that all machines share. Further
+options are those of "zpala node".
 
 With several learning rates, Ray Tune trains one node with each of them:
 
@@ -36,7 +37,10 @@ END_S = 60.0  # time for the other nodes to end after the first one
 
 
 def hosts(group: PlacementGroup, port: int, public_keys: list[str]) -> str:
-    """Returns the text of hosts.txt with the current address of every bundle. A bundle may have none while Ray moves it."""
+    """Returns the text of hosts.txt with the current address of every bundle.
+
+    A bundle may have none while Ray moves it.
+    """
     machines = {machine["NodeID"]: machine["NodeManagerAddress"] for machine in ray.nodes()}
     places = placement_group_table(group)["bundles_to_node_id"]
     addresses = {bundle: machines.get(places[bundle], "moving.invalid") for bundle in sorted(places)}
@@ -71,9 +75,8 @@ def run_node(
         peers.write_text(hosts(group, port, public_keys))
         options = ("--peers", str(peers), "--name", f"n{bundle}", "--key", str(key), "--resume", "auto")
         command = ["node", str(settings), *options, *arguments]
-        with ChildProcess(
-            run_command, command, grace_s=END_S
-        ) as node:  # the node ends with this process, even after a kill
+        # the node ends with this process, even after a kill
+        with ChildProcess(run_command, command, grace_s=END_S) as node:
             while (status := node.wait(LOOK_S)) is None:
                 if (text := hosts(group, port, public_keys)) != peers.read_text():
                     peers.write_text(text)

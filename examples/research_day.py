@@ -1,9 +1,10 @@
-"""A day of research: a custom task with a curriculum, evaluations that keep the best model, fine-tuning, and a comparison.
+"""A day of research: a task with a curriculum, evaluations that keep the best model, fine-tuning, and a comparison.
 
     python examples/research_day.py --nodes 4
 
-A robot on a grid sees a target with its camera and senses its own position. First it learns to reach the target, which gets farther away as
-soon as 80 % of the episodes succeed. Then every move costs energy, and the best model learns to save it, with a frozen camera.
+A robot on a grid sees a target with its camera and senses its own position. First it learns to reach the target, which
+gets farther away as soon as 80 % of the episodes succeed. Then every move costs energy, and the best model learns to
+save it, with a frozen camera.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ MOVES = np.array([(0, 0), (0, 1), (1, 0), (0, -1), (-1, 0)])
 
 
 class Reach(gymnasium.Env[dict[str, np.ndarray], np.int64]):
-    """Actions: stay, or move to one of four neighbouring cells. The reward is 1 on the target, less the energy of all moves.
+    """Actions: stay, or move to one of four neighbouring cells.
+
+    The reward is 1 on the target, less the energy of all moves.
 
     Args:
         distance: how far the target is at most from the start, in cells along each axis.

@@ -45,8 +45,7 @@ if __name__ == "__main__":
     storage = JournalStorage(JournalFileBackend(f"{folder}.log"))
     study = optuna.create_study(storage=storage, study_name="sweep", direction="maximize", load_if_exists=True)
     if best:
-        zpala.plot(
-            [train(settings=study.best_params, seed=seed) for seed in range(2, 7)], f"{folder}/best.png"
-        )  # trials have seed 1
+        # trials have seed 1
+        zpala.plot([train(settings=study.best_params, seed=seed) for seed in range(2, 7)], f"{folder}/best.png")
     else:
         study.optimize(objective, n_trials=20, catch=zpala.TrainingFailed)

@@ -24,7 +24,7 @@ ByAgent = dict[str, Any]
 
 
 class TrafficLights(ParallelEnv, gymnasium.utils.EzPickle):
-    """Every 5 simulated seconds, each traffic light sees the vehicles on its own lanes and chooses which street has green.
+    """Every 5 simulated seconds, each traffic light sees the vehicles on its lanes and gives one street green.
 
     Args:
         seconds: Simulated length of an episode.
@@ -78,7 +78,7 @@ class TrafficLights(ParallelEnv, gymnasium.utils.EzPickle):
         return observations, rewards, terminations, truncations, {agent: dict(info) for agent in observations}
 
     def waiting_time(self) -> float:
-        """Return the mean number of seconds that a vehicle has stood still in this episode, in the grid or in front of it.
+        """Return the mean seconds that a vehicle has stood still in this episode, in the grid or in front of it.
 
         Vehicles that haven't arrived count, too. Otherwise, a policy could improve the mean by blocking a street.
         """
@@ -96,7 +96,10 @@ class TrafficLights(ParallelEnv, gymnasium.utils.EzPickle):
 
 
 def start_sumo(command: list[str], label: str) -> None:
-    """Start SUMO and connect to it. Unlike ``traci.start``, this prints only errors, and doesn't sleep for a second in every episode."""
+    """Start SUMO and connect to it.
+
+    Unlike ``traci.start``, this prints only errors, and doesn't sleep for a second in every episode.
+    """
     port = traci.getFreeSocketPort()
     process = subprocess.Popen([*command, "--remote-port", str(port)], stdout=subprocess.DEVNULL)
     with contextlib.redirect_stdout(None):

@@ -23,6 +23,7 @@ def neighbours(index: int, size: int) -> set[int]:
     dimensions = size.bit_length() - 1
     if size != 1 << dimensions:
         raise ValueError(
-            f"a hypercube needs a power of two, {1 << dimensions} or {2 << dimensions} nodes; 'exponential' takes any size"
+            f"a hypercube needs a power of two, {1 << dimensions} or {2 << dimensions} nodes; "
+            "'exponential' takes any size"
         )
     return {index ^ (1 << dimension) for dimension in range(dimensions)}
