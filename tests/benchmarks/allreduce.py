@@ -3,9 +3,10 @@
     python -m tests.benchmarks.allreduce curves --png curves.png
     python -m tests.benchmarks.allreduce step --mb 100
 
-``curves`` runs three examples, each in four processes on this machine. The stable-baselines3 example needs the extra ``bench``. For the
-all-reduce, ``AllReduce`` replaces ``zpala.Gossip`` and averages the gradients of every step over all processes (torch.distributed with
-gloo). The programs and their data stay the same. Both methods also run with one slow process, and with one process that is killed.
+``curves`` runs three examples, each in four processes on this machine. The stable-baselines3 example needs the extra
+``bench``. For the all-reduce, ``AllReduce`` replaces ``zpala.Gossip`` and averages the gradients of every step over all
+processes (torch.distributed with gloo). The programs and their data stay the same. Both methods also run with one slow
+process, and with one process that is killed.
 """
 
 from __future__ import annotations
@@ -48,13 +49,14 @@ COLOURS = {"zpala": "#0072B2", "all-reduce": "#D55E00"}
 FAULTS = {"none": "undisturbed", "slow": "one slow process", "killed": "one process killed"}
 SLEEP = 9.0  # the slow process sleeps this many times its CPU time
 START_TIMEOUT_S = 120.0
+# imported once for all processes
 PRELOADED = [
     "torch.distributed",
     "zpala.averaging.training_loop",
     "gymnasium",
     "sklearn.datasets",
     "torch._dynamo",
-]  # imported once for all processes
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +115,8 @@ class Outcome:
         return next(((seconds, steps) for seconds, steps, value in self.points if task.learned(value)), None)
 
 
-# ---- code of the child processes ---------------------------------------------------------------------------------------------------------
+# ---- code of the child processes
+# ---------------------------------------------------------------------------------------------------------
 
 
 class Disturbance:
@@ -133,7 +136,7 @@ class Disturbance:
 
 
 class AllReduce:
-    """Takes the place of ``zpala.Gossip``: all processes take the same steps, with the mean of their gradients and running statistics."""
+    """Replaces ``zpala.Gossip``: all processes take the same steps, with their mean gradients and statistics."""
 
     def __init__(
         self, rank: int, size: int, port: int, model: nn.Module, optimizer: torch.optim.Optimizer, **_: object
@@ -164,7 +167,10 @@ class AllReduce:
 
     @torch.no_grad()
     def _accumulated(self, _: Tensor) -> None:
-        """Averages all gradients in one message after the last one. This runs within ``backward()``, so clipping sees the mean."""
+        """Averages all gradients in one message after the last one.
+
+        This runs within ``backward()``, so clipping sees the mean.
+        """
         self._missing -= 1
         if self._missing:
             return
@@ -217,13 +223,13 @@ def run_example(
         with contextlib.redirect_stdout(Lines(pipe)):
             runpy.run_path(str(EXAMPLES / task.program), run_name="__main__")
     except Exception as error:
-        reason = (
-            re.sub(r" ?\[\S+\](:\d+)?", "", str(error)).partition(". ")[0].strip()
-        )  # without addresses and lines of code
+        # without addresses and lines of code
+        reason = re.sub(r" ?\[\S+\](:\d+)?", "", str(error)).partition(". ")[0].strip()
         pipe.send((time.monotonic(), f"failed {type(error).__name__}: {reason}"))
 
 
-# ---- curves ------------------------------------------------------------------------------------------------------------------------------
+# ---- curves
+# ----------------------------------------------------------------------------------------------------------------------
 
 
 def run(task: Task, kind: str, fault: str, size: int, limit_s: float) -> list[Outcome]:
@@ -276,7 +282,7 @@ def run(task: Task, kind: str, fault: str, size: int, limit_s: float) -> list[Ou
 
 
 def row(task: Task, runs: Sequence[Sequence[Outcome]], fault: str) -> str:
-    """Returns the median steps and seconds that the undisturbed processes needed to learn the task, or the reasons why they failed."""
+    """Returns the median steps and seconds in which the undisturbed processes learned the task, or why they failed."""
     outcomes = [outcome for outcomes in runs for outcome in (outcomes if fault == "none" else outcomes[:-1])]
     learned = [at for outcome in outcomes if (at := outcome.learned_at(task)) is not None]
     if len(learned) == len(outcomes):
@@ -338,11 +344,15 @@ def curves(options: argparse.Namespace) -> None:
         draw(found, options.png)
 
 
-# ---- the cost of a step ----------------------------------------------------------------------------------------------------------------
+# ---- the cost of a step
+# ----------------------------------------------------------------------------------------------------------------
 
 
 def time_steps(pipe: Connection, megabytes: float, seconds: float, hosts: str | None) -> None:
-    """Trains a linear layer with Adam. Sends the peak memory in MB, and the wall and CPU time of every ``gossip.step()`` in ms."""
+    """Trains a linear layer with Adam.
+
+    Sends the peak memory in MB, and the wall and CPU time of every ``gossip.step()`` in ms.
+    """
     torch.set_num_threads(1)
     width = round((megabytes * 1e6 / 4) ** 0.5)
     model = nn.Linear(width, width, bias=False)
@@ -396,13 +406,15 @@ def steps(options: argparse.Namespace) -> None:
         f"gossip.step() of a model of {options.mb:g} MB, two processes, {len(ms)} steps in {options.seconds:g} s each"
     )
     print(
-        f"median {statistics.median(ms):.2f} ms, mean {statistics.fmean(ms):.1f} ms, 99 % below {ms[int(0.99 * len(ms))]:.0f} ms, "
+        f"median {statistics.median(ms):.2f} ms, mean {statistics.fmean(ms):.1f} ms, "
+        f"99 % below {ms[int(0.99 * len(ms))]:.0f} ms, "
         f"longest {ms[-1]:.0f} ms (CPU time: {cpu_ms[-1]:.0f} ms)"
     )
     print(f"{sum(process['exchanges'] for process in together) / 2 / options.seconds:.2f} exchanges/s")
     print(f"steps without gossip: {sum(len(process['ms']) for process in alone)}")
     print(
-        f"peak memory {max(p['peak_mb'] for p in together):,.0f} MB, without gossip {max(p['peak_mb'] for p in alone):,.0f} MB"
+        f"peak memory {max(p['peak_mb'] for p in together):,.0f} MB, "
+        f"without gossip {max(p['peak_mb'] for p in alone):,.0f} MB"
     )
 
 

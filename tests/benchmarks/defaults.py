@@ -1,11 +1,13 @@
-"""Compares the returns of zpala's and stable-baselines3's defaults after the same number of env_steps. Needs the extra ``bench``.
+"""Compares the returns of zpala's and stable-baselines3's defaults after the same number of env_steps.
+
+Needs the extra ``bench``.
 
     pip install minigrid "gymnasium[mujoco]" "mujoco<3.4" && pip install --no-deps minatar
     python -m tests.benchmarks.defaults --seeds 1-5
 
-Both libraries get one PyTorch thread. The score is the mean return of 50 new episodes with sampled actions. The CPU time covers the whole
-process tree until training ends, including imports. Every run has its own process, and appends its result to the ``--out`` file at once.
-Runs that are already in that file are skipped.
+Both libraries get one PyTorch thread. The score is the mean return of 50 new episodes with sampled actions. The CPU
+time covers the whole process tree until training ends, including imports. Every run has its own process, and appends
+its result to the ``--out`` file at once. Runs that are already in that file are skipped.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.benchmarks.learning import ROOT, source_commit
+from tests.benchmarks.results import RESULTS, ROOT, append_result, read_results, source_commit
 
 EPISODES = 50
 RUN_LIMIT_S = 3 * 3600.0
@@ -32,7 +34,10 @@ EVALUATION_SEED = 1_000_000_007  # added to the seed, so that evaluation and tra
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A training task. ``wrapper`` is the observation wrapper for zpala, and ``flat_wrapper`` is the one for stable-baselines3."""
+    """A training task.
+
+    ``wrapper`` is the observation wrapper for zpala, and ``flat_wrapper`` is the one for stable-baselines3.
+    """
 
     environment: str
     algorithm: str
@@ -137,10 +142,6 @@ def table(rows: Sequence[dict[str, Any]]) -> str:
     return "\n".join(lines)
 
 
-def read(results: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in results.read_text().splitlines()] if results.exists() else []
-
-
 def seeds(text: str) -> list[int]:
     first, _, last = text.partition("-")
     return list(range(int(first), int(last or first) + 1))
@@ -155,17 +156,16 @@ def main() -> None:
         help=f"comma-separated tasks from {','.join(TASKS)}",
     )
     parser.add_argument("--seeds", type=seeds, default=[1], metavar="FIRST-LAST")
-    parser.add_argument("--out", type=Path, default=ROOT / "examples/docs/results/defaults.jsonl")
+    parser.add_argument("--out", type=Path, default=RESULTS / "defaults.jsonl")
     options = parser.parse_args()
     if unknown := set(options.tasks) - set(TASKS):
         parser.error(f"unknown task {min(unknown)!r}; the tasks are {', '.join(TASKS)}")
+    finished = {(row["task"], row["library"], row["seed"]) for row in read_results(options.out)}
     failed = False
     for seed in options.seeds:
         for name in options.tasks:
             for library in LIBRARIES:
-                if any(
-                    (row["task"], row["library"], row["seed"]) == (name, library, seed) for row in read(options.out)
-                ):
+                if (name, library, seed) in finished:
                     continue
                 try:
                     row = run(name, library, seed)
@@ -176,10 +176,9 @@ def main() -> None:
                         file=sys.stderr,
                     )
                     continue
-                with options.out.open("a") as file:
-                    file.write(json.dumps(row) + "\n")
+                append_result(options.out, row)
                 print(json.dumps(row), flush=True)
-    print(table([row for row in read(options.out) if row["task"] in options.tasks]))
+    print(table([row for row in read_results(options.out) if row["task"] in options.tasks]))
     sys.exit(failed)
 
 

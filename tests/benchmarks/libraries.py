@@ -1,11 +1,14 @@
-"""Measures the speed of zpala, stable-baselines3 and SBX with the same settings on one core. Needs Linux and the extra ``speed``.
+"""Measures the speed of zpala, stable-baselines3 and SBX with the same settings on one core.
+
+Needs Linux and the extra ``speed``.
 
     python -m tests.benchmarks.libraries
     python -m tests.benchmarks.libraries --tasks ppo-vectors sac-vectors --learners zpala sbx
 
-Every learner is a process of its own, and they run one after the other on the same core. ``stopwatch.py`` describes the measured window.
-Each measurement is appended to the data file, with the numbers of parameters and optimiser steps, which show whether the work was equal.
-At the end, the program prints Markdown tables. The first run takes some minutes longer, because it fills zpala's cache of compiled steps.
+Every learner is a process of its own, and they run one after the other on the same core. ``stopwatch.py`` describes the
+measured window. Each measurement is appended to the data file, with the numbers of parameters and optimiser steps,
+which show whether the work was equal. At the end, the program prints Markdown tables. The first run takes some minutes
+longer, because it fills zpala's cache of compiled steps.
 """
 
 from __future__ import annotations
@@ -28,18 +31,17 @@ import gymnasium
 import numpy as np
 from numpy.typing import NDArray
 
+from tests.benchmarks.nodes import LocalNodes
+from tests.benchmarks.results import RESULTS, ROOT, append_result
 from tests.benchmarks.sb3 import translate
 from tests.benchmarks.sb3_learner import make_environments
-from tests.benchmarks.speeds import node_program
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.diagnostics.bench import ENDLESS, machine, machine_text
-from zpala.network.binding import free_ports
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.simulators.atari import atari_vector
 from zpala.simulators.names import AtariGame, resolve
 
-ROOT = Path(__file__).parents[2]
 LIMIT_S = 300.0  # timeout of one process, in addition to its warm-up and window
 ENVIRONMENTS_S = 1.5  # duration of a measurement of the environments alone
 PACKAGES = ("stable-baselines3", "sbx-rl", "jax")
@@ -78,19 +80,18 @@ CHEETAH = {"environment.id": "HalfCheetah-v5"}
 PONG = {"environment.id": "PongNoFrameskip-v4", "environment.life_loss": False}
 REPLAY = {
     "algorithm.learning_starts": 101,  # within a rollout; at the end of one, the libraries would differ by an update
-    "algorithm.capacity": 2_000,  # a large buffer would dominate the memory, and only zpala takes all of it at the start
+    # a large buffer would dominate the memory, and only zpala takes all of it at the start
+    "algorithm.capacity": 2_000,
 }
 # min_train_frequency equals train_frequency, so that zpala makes no additional optimiser steps.
 SAC = REPLAY | {"algorithm.name": "sac", "algorithm.min_train_frequency": 1.0}
-DQN = (
-    REPLAY
-    | {
-        "algorithm.name": "dqn",
-        "algorithm.min_train_frequency": 4.0,
-        "algorithm.epsilon": 0.05,  # with 1, as at the start of a run, stable-baselines3 and SBX wouldn't use the network to act
-        "algorithm.double": False,
-    }
-)
+DQN = REPLAY | {
+    "algorithm.name": "dqn",
+    "algorithm.min_train_frequency": 4.0,
+    # with 1, as at the start of a run, stable-baselines3 and SBX wouldn't use the network to act
+    "algorithm.epsilon": 0.05,
+    "algorithm.double": False,
+}
 NO_A2C = {"sbx": "no A2C"}
 NOT_COMPILED = {"zpala-plain": "the same"}  # zpala never compiles networks for images
 TASKS = {
@@ -113,7 +114,8 @@ TASKS = {
         },
         {},
     ),
-    # The rollouts are a quarter of the preset's. The work per env_step is the same, and the slowest library needs less time for an update.
+    # The rollouts are a quarter of the preset's. The work per env_step is the same, and the slowest library needs less
+    # time for an update.
     "ppo-images": Task("PPO, Pong", PONG | {"preset": "ppo-atari", "algorithm.num_steps": 32}, NOT_COMPILED),
     "a2c-images": Task("A2C, Pong", PONG | {"preset": "a2c-atari"}, NOT_COMPILED | NO_A2C),
     "sac-images": Task(
@@ -166,14 +168,14 @@ def measure_learner(learner: str, config: Config, timing: Timing) -> Measurement
 def run_node(
     compiled: bool, config: Config, stopwatch: Mapping[str, object], folder: Path, timing: Timing
 ) -> Measurement:
-    """Runs ``zpala node`` in ``folder``, and returns its numbers of parameters and optimiser steps, and its log lines about compiling."""
+    """Runs a node, and returns its numbers of parameters and optimiser steps, and its log lines about compiling."""
     (folder / "run.toml").write_text(config.to_toml(), encoding="utf-8")
-    (folder / "hosts.txt").write_text(f"n0 127.0.0.1:{free_ports(1)[0]}\n", encoding="utf-8")
     arguments = ", ".join(f"{name}={value!r}" for name, value in stopwatch.items())
     callback = f"tests.benchmarks.stopwatch:NodeStopwatch(budget={config.run.total_env_steps}, {arguments})"
-    program = node_program(folder, "n0", "--callback", callback, "--set", f"node.compile={json.dumps(compiled)}")
-    output = run_pinned(program.command, timing)
-    checkpoint = load_checkpoint(program.metrics.parent)
+    options = [str(folder / "run.toml"), "--callback", callback, "--set", f"node.compile={json.dumps(compiled)}"]
+    with LocalNodes() as nodes:
+        output = run_pinned([sys.executable, "-m", "zpala", *nodes.arguments(0), *options], timing)
+        checkpoint = load_checkpoint(nodes.directory(0))
     return {
         "parameters": sum(array.size for array in checkpoint.model.values()),
         "optimizer_steps": checkpoint.state["optimizer_steps"],
@@ -214,7 +216,7 @@ def pinned(core: int) -> Iterator[None]:
 
 
 def measure_environments(config: Config, core: int) -> Measurement:
-    """Returns the speed of the environments with random actions: without any library, and with the wrappers of stable-baselines3."""
+    """Returns the speed of the environments with random actions, bare and in the wrappers of stable-baselines3."""
     num_envs = config.environment.num_envs
     with pinned(core), closing(make_environments(translate(config))) as wrapped:
         actions = np.array([[wrapped.action_space.sample() for _ in range(num_envs)] for _ in range(1000)])
@@ -227,7 +229,7 @@ def measure_environments(config: Config, core: int) -> Measurement:
 
 @contextmanager
 def bare_environments(config: Config) -> Iterator[Step]:
-    """Yields the fastest way to step the environments: ALE's own vector environment for an Atari game, and otherwise a loop."""
+    """Yields the fastest way to step the environments: ALE's vector environment for Atari, and otherwise a loop."""
     settings = config.environment
     game = resolve(settings.id)
     if isinstance(game, AtariGame):
@@ -305,7 +307,10 @@ def speed_text(env_steps_per_s: float) -> str:
 
 
 def measure_task(task: Task, learners: Sequence[str], timing: Timing) -> Iterator[tuple[str, Measurement]]:
-    """Yields the measurement of the environments, and that of each learner. A failed learner is reported, and the others still run."""
+    """Yields the measurement of the environments, and that of each learner.
+
+    A failed learner is reported, and the others still run.
+    """
     config = task_config(task)
     yield "environments", measure_environments(config, timing.core)
     for learner in learners:
@@ -333,9 +338,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--warmup", type=float, default=2.0, help="seconds between the first update and the window (default: 2)"
     )
     parser.add_argument("--seconds", type=float, default=6.0, help="shortest duration of the window (default: 6)")
-    parser.add_argument(
-        "--out", type=Path, default=ROOT / "examples/docs/results/libraries.jsonl", help="the data file"
-    )
+    parser.add_argument("--out", type=Path, default=RESULTS / "libraries.jsonl", help="the data file")
     options = parser.parse_args(arguments)
     facts = machine()
     facts["versions"] |= installed_versions()
@@ -348,8 +351,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for learner, measurement in measure_task(TASKS[task], options.learners, timing):
             measurements[task, learner] = measurement
             print(task, learner, json.dumps(measurement), file=sys.stderr)
-            with options.out.open("a", encoding="utf-8") as file:
-                print(json.dumps({"task": task, "learner": learner, **measurement, "machine": facts}), file=file)
+            append_result(options.out, {"task": task, "learner": learner, **measurement, "machine": facts})
     print(markdown(measurements, options.tasks, options.learners))
     print(f"\n{machine_text(facts)}")
     expected = {

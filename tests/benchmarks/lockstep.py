@@ -1,14 +1,16 @@
-"""Measures whether SAC needs fewer env_steps with more machines. The nodes run in lock step in one process, without a network.
+"""Measures whether SAC needs fewer env_steps with more machines.
+
+The nodes run in lock step in one process, without a network.
 
     python -m tests.benchmarks.lockstep 4 --env HalfCheetah-v5 --seed 1 --steps 20000
     python -m tests.benchmarks.lockstep 4 --shared            # each node learns from the transitions of all
     python -m tests.benchmarks.lockstep 1                     # one machine
 
-Every node has one environment. The nodes divide the run as in ``zpala node``: each of N makes ``--ratio`` optimiser steps per env_step of
-all nodes, with 1/N of the batch. They average in random pairs, and the learning rate grows with N; ``--factor 2`` fixes that growth.
-All nodes compute in one batch of matrices, so that eight of them cost less than eight processes.
-The benchmark ignores wall time: with a slow simulator, the env_steps of one machine determine it. Every evaluation prints one JSON row with
-the env_steps per node and the mean return of the nodes' mean policy.
+Every node has one environment. The nodes divide the run as in ``zpala node``: each of N makes ``--ratio`` optimiser
+steps per env_step of all nodes, with 1/N of the batch. They average in random pairs, and the learning rate grows with
+N; ``--factor 2`` fixes that growth. All nodes compute in one batch of matrices, so that eight of them cost less than
+eight processes. The benchmark ignores wall time: with a slow simulator, the env_steps of one machine determine it.
+Every evaluation prints one JSON row with the env_steps per node and the mean return of the nodes' mean policy.
 """
 
 from __future__ import annotations
@@ -60,7 +62,10 @@ def mean_square(vectors: Tensor) -> float:
 
 
 def draw(outputs: Tensor) -> tuple[Tensor, Tensor]:
-    """Samples actions in [-1, 1] from the policy's means and log standard deviations. Returns them with their log-probabilities."""
+    """Samples actions in [-1, 1] from the policy's means and log standard deviations.
+
+    Returns them with their log-probabilities.
+    """
     mean, log_deviation = outputs.chunk(2, -1)
     log_deviation = log_deviation.clamp(-20, 2)
     noise = torch.randn_like(mean)
@@ -122,7 +127,10 @@ class Nodes:
 
     @torch.no_grad()
     def average(self, rng: np.random.Generator) -> Tensor:
-        """Random pairs of nodes average; with an odd number, one node doesn't. Returns each node's partner, itself if it has none."""
+        """Random pairs of nodes average; with an odd number, one node doesn't.
+
+        Returns each node's partner, itself if it has none.
+        """
         order = rng.permutation(self.count)
         partner = np.arange(self.count)
         for one, other in zip(order[::2], order[1::2], strict=False):
@@ -191,9 +199,8 @@ def main() -> None:
     factor, square_moved = StepFactor(momentum=0.9), 0.0
     batch = math.ceil(options.batch / count)
     optimiser_steps = 0
-    memory = np.zeros(
-        (count, options.steps, 2 * width + action + 2), np.float32
-    )  # observation, action, reward, terminated, next observation
+    # observation, action, reward, terminated, next observation
+    memory = np.zeros((count, options.steps, 2 * width + action + 2), np.float32)
     stored = torch.from_numpy(memory)
     observations = np.stack(
         [each.reset(seed=1_000 * options.seed + number)[0] for number, each in enumerate(environments)]

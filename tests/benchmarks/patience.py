@@ -3,9 +3,9 @@
     python -m tests.benchmarks.patience slow runs/slow
     python -m tests.benchmarks.patience outage runs/outage
 
-``slow`` takes 80 minutes. It runs every command with a simulator that needs 2 minutes to start, 20 s per step and 15 minutes
-per episode. ``outage`` takes 15 minutes. It trains twice, and in one of the runs the simulators' server is away for ten minutes.
-Both write the output of each command to the given folder, with the time of every line.
+``slow`` takes 80 minutes. It runs every command with a simulator that needs 2 minutes to start, 20 s per step and 15
+minutes per episode. ``outage`` takes 15 minutes. It trains twice, and in one of the runs the simulators' server is away
+for ten minutes. Both write the output of each command to the given folder, with the time of every line.
 """
 
 from __future__ import annotations
@@ -55,18 +55,8 @@ def command(folder: Path, name: str, *arguments: str, interrupt_after_s: float |
 def slow(folder: Path) -> None:
     """Runs all commands with the slow simulator. Those that don't depend on each other run at the same time."""
     settings = ["--env", SLOW, "--algorithm", "ppo", "--num-envs", "2", "--set", "algorithm.num_steps=8"]
-    run = [
-        "-n",
-        "2",
-        "--total-env-steps",
-        "384",
-        "--eval-every",
-        "64",
-        "--set",
-        "run.eval_episodes=2",
-        "--run-dir",
-        "run",
-    ]
+    run = ["-n", "2", "--total-env-steps", "384", "--run-dir", "run"]
+    run += ["--eval-every", "64", "--set", "run.eval_episodes=2"]
     with ThreadPoolExecutor(4) as beside:
         beside.submit(command, folder, "check", "env", "check", SLOW)
         beside.submit(command, folder, "bench", "bench", *settings)
@@ -81,16 +71,9 @@ def outage(folder: Path) -> None:
     """Trains with and without an outage, and prints what the outage cost."""
 
     def train(name: str) -> float:
-        environment = [
-            "--env",
-            f"{SIMULATORS}:Client",
-            "--env-arg",
-            f"away={folder / name}.away",
-            "--env-arg",
-            f"steps={folder / name}.steps",
-        ]
+        files = ["--env-arg", f"away={folder / name}.away", "--env-arg", f"steps={folder / name}.steps"]
         run = ["-n", "2", "--algorithm", "ppo", "--num-envs", "2", "--total-env-steps", "8192", "--run-dir", name]
-        return command(folder, name, "launch", *environment, *run)
+        return command(folder, name, "launch", "--env", f"{SIMULATORS}:Client", *files, *run)
 
     with ThreadPoolExecutor(2) as beside:
         control, interrupted = beside.submit(train, "control"), beside.submit(train, "outage")
@@ -103,9 +86,8 @@ def outage(folder: Path) -> None:
         last_rows = [
             json.loads(path.read_text().splitlines()[-1]) for path in (folder / name).glob("nodes/*/metrics.jsonl")
         ]
-        print(
-            f"{name}: the simulators made {simulated:,} steps, and the nodes counted {sum(row['env_steps'] for row in last_rows):,}"
-        )
+        counted = sum(row["env_steps"] for row in last_rows)
+        print(f"{name}: the simulators made {simulated:,} steps, and the nodes counted {counted:,}")
     print(f"An outage of {OUTAGE_S:.0f} s cost {interrupted.result() - control.result():.0f} s.")
 
 

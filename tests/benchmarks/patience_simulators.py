@@ -1,4 +1,7 @@
-"""The simulators of ``tests.benchmarks.patience``. They sleep instead of computing, so several commands can run beside each other."""
+"""The simulators of ``tests.benchmarks.patience``.
+
+They sleep instead of computing, so several commands can run beside each other.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ EPISODE_STEPS = 45  # 15 minutes
 
 
 class Slow(gymnasium.Env[Any, Any]):
-    """A simulator that needs 2 minutes to start, 20 s per step and 15 minutes per episode. It doesn't declare the end of its episodes."""
+    """A simulator that needs 2 minutes to start, 20 s per step and 15 minutes per episode.
+
+    It doesn't declare the end of its episodes.
+    """
 
     metadata = {"render_modes": ["rgb_array"], "render_fps": 5}  # noqa: RUF012 - Gymnasium's interface
     observation_space = gymnasium.spaces.Box(0.0, 1.0, (1,))
@@ -47,7 +53,10 @@ class Slow(gymnasium.Env[Any, Any]):
 
 
 class Client(gymnasium.Wrapper[Any, Any, Any, Any]):
-    """CartPole with 0.1 s per step, on a server that is away while the file ``away`` exists. Each step appends a line to ``steps``."""
+    """CartPole with 0.1 s per step, on a server that is away while the file ``away`` exists.
+
+    Each step appends a line to ``steps``.
+    """
 
     def __init__(self, away: str, steps: str) -> None:
         self._away, self._steps = Path(away), Path(steps)

@@ -4,10 +4,10 @@
     python -m tests.benchmarks.same_run hopper --nodes 8 --trouble slow
     python -m tests.benchmarks.same_run hopper --nodes 4 --round-trip-ms 10 --env-steps 20000
 
-Real nodes start a second apart on this machine, and their simulators sleep in every step. The program counts env_steps per node, which
-are proportional to the time if each node has a machine of its own. The speed-up compares the first points at which the mean curves of the
-seeds reach 80 % of one node's final return. Several nodes may need more env_steps for that than one node makes. ``--more-env-steps``
-lengthens their runs.
+Real nodes start a second apart on this machine, and their simulators sleep in every step. The program counts env_steps
+per node, which are proportional to the time if each node has a machine of its own. The speed-up compares the first
+points at which the mean curves of the seeds reach 80 % of one node's final return. Several nodes may need more
+env_steps for that than one node makes. ``--more-env-steps`` lengthens their runs.
 
 Runs are appended to the data file, and those that it has already are not repeated. ``--picture`` draws the curves.
 """
@@ -15,12 +15,8 @@ Runs are appended to the data file, and those that it has already are not repeat
 from __future__ import annotations
 
 import argparse
-import json
-import signal
-import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -28,19 +24,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from tests.benchmarks.learning import source_commit
-from tests.benchmarks.new_rows import NewRows
+from tests.benchmarks.nodes import LocalNodes, batch_counts, learning_curve, time_spent
+from tests.benchmarks.results import ROOT, Result, append_result, read_results, source_commit
 from tests.benchmarks.slow_simulator import SLOWNESS_VARIABLE
-from tests.end_to_end.processes import ZPALA, Process, Processes
-from tests.faults.bad_link import BadLink
-from zpala.network.binding import free_ports
-from zpala.runs.metrics_log import read_rows
 
 HERE = Path(__file__).resolve().parent
 NEAR = 0.8  # share of one node's final return that a curve must reach
 GRID_POINTS = 200  # number of points in a curve
 START_GAP_S = 1.0
-SILENCE_LIMIT_S = 900.0  # longest time without a row of metrics
 SLOWNESS = 10  # factor by which the slow node's steps take longer
 SUMMED = ("time_s", "env_steps", "simulating_s", "learning_s", "waiting_s")
 TROUBLES = ("slow", "killed", "joining")
@@ -48,8 +39,6 @@ KILLED_AT = 0.4  # share of the run's env_steps after which the node is killed
 BACK_AT = 0.5  # the killed node restarts, or half of the nodes join
 PICTURE_STEP_S = 0.1  # duration of a simulator's step that the picture assumes
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7")
-
-Result = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +48,8 @@ class Task:
     Attributes:
         options: The options of ``zpala node``.
         env_steps: The env_steps of all nodes at which the run is stopped. Schedules follow the budget of ``options``.
-        step_ms: The duration of a step with several nodes. A node's simulators sleep in parallel. 0 leaves the environment as it is.
+        step_ms: The duration of a step with several nodes. A node's simulators sleep in parallel. 0 leaves the
+            environment as it is.
         alone_step_ms: The same for one node. Only algorithms that learn in spare time need it.
     """
 
@@ -75,13 +65,13 @@ PPO = ("--preset", "ppo-mujoco")
 FEW_STEPS = (*PPO, "--set", "algorithm.minibatch_size=256", "--set", "algorithm.lr=1e-3")
 A2C = (str(HERE / "minatar.toml"), "--total-env-steps", "1000000")
 DQN = (str(HERE / "minatar-dqn.toml"), "--total-env-steps", "100000")
-SUMO = (str(HERE.parent / "traffic_lights.toml"), "--total-env-steps", "1000000", "--eval-every", "1000000")
+SUMO = (str(ROOT / "examples/traffic_lights.toml"), "--total-env-steps", "1000000", "--eval-every", "1000000")
 TASKS = {
     "hopper": Task("Hopper-v4", PPO, 250_000, 0.0),
     "walker2d": Task("Walker2d-v4", PPO, 250_000, 0.0),
     "halfcheetah": Task("HalfCheetah-v4", PPO, 250_000, 0.0),
     "reacher": Task("Reacher-v5", FEW_STEPS, 50_000, 150.0),
-    "traffic-lights": Task(f"{HERE.parent}/traffic_lights.py:TrafficLights", SUMO, 50_000, 0.0),
+    "traffic-lights": Task(f"{ROOT}/examples/traffic_lights.py:TrafficLights", SUMO, 50_000, 0.0),
     "breakout-a2c": Task("MinAtar/Breakout-v1", A2C, 100_000, 4.0),
     "invaders-a2c": Task("MinAtar/SpaceInvaders-v1", A2C, 100_000, 4.0),
     "breakout-dqn": Task("MinAtar/Breakout-v1", DQN, 20_000, 400.0, alone_step_ms=50.0),
@@ -102,143 +92,40 @@ class Arm:
     round_trip_ms: float = 0.0
 
 
-def write_hosts(folder: Path, extras: Sequence[str], round_trip_ms: float, stack: ExitStack) -> list[int]:
-    """Writes a hosts.txt whose lines end with ``extras``, and returns the nodes' ports. ``stack`` ends the links that delay messages."""
-    ports = free_ports(len(extras))
-    lines = []
-    for rank, (port, extra) in enumerate(zip(ports, extras, strict=True)):
-        public_port = port
-        if round_trip_ms:
-            link = stack.enter_context(BadLink(("127.0.0.1", port)))
-            link.delay_s = round_trip_ms / 2000
-            public_port = link.port
-        lines.append(f"n{rank} 127.0.0.1:{public_port} {extra}\n")
-    (folder / "hosts.txt").write_text("".join(lines))
-    return ports
-
-
-class LocalCluster:
-    """The nodes of one run in ``folder``. ``stack`` ends them."""
-
-    def __init__(self, arm: Arm, seed: int, folder: Path, stack: ExitStack) -> None:
-        self.nodes: dict[int, Process] = {}
-        self._arm = arm
-        self._seed = seed
-        self._ports = write_hosts(folder, [""] * arm.nodes, arm.round_trip_ms, stack)
-        self._processes = stack.enter_context(closing(Processes(folder)))
-
-    def start(self, ranks: Sequence[int]) -> None:
-        """Starts the nodes that don't run, one after the other."""
-        arm = self._arm
-        for rank in sorted(set(ranks) - self.nodes.keys()):
-            is_slow = arm.trouble == "slow" and rank == arm.nodes - 1
-            variables = {SLOWNESS_VARIABLE: str(SLOWNESS)} if is_slow else {}
-            self.nodes[rank] = self._processes(*self._arguments(rank, len(ranks)), cwd=None, command=ZPALA, **variables)
-            time.sleep(START_GAP_S)
-
-    def kill(self, rank: int) -> None:
-        if rank in self.nodes:
-            self.nodes.pop(rank).send(signal.SIGKILL)
-
-    def check(self) -> None:
-        """Raises RuntimeError if a node has ended."""
-        for node in self.nodes.values():
-            node.read_on()
-            if not node.running():
-                raise RuntimeError(f"a node has ended early:\n{node.text}")
-
-    def _arguments(self, rank: int, wait_for: int) -> list[object]:
-        task, step_ms = TASKS[self._arm.task], self._arm.step_ms
-        environment = ["--env", task.env]
-        if step_ms:
-            environment = ["--env", f"{HERE}/slow_simulator.py:slow", "--workers", "0"]
-            environment += ["--env-arg", f"id={task.env}", "--env-arg", f"step_s={step_ms / 1000}"]
-        place = [
-            "--peers",
-            "hosts.txt",
-            "--name",
-            f"n{rank}",
-            "--listen",
-            f"127.0.0.1:{self._ports[rank]}",
-            "--wait-for",
-            wait_for,
-        ]
-        run = ["--run-dir", "run", "--resume", "auto", "--seed", self._seed, "--set", "run.log_interval_s=0.5"]
-        return ["node", *task.options, *environment, *place, *run]
+def start(nodes: LocalNodes, arm: Arm, seed: int, count: int) -> None:
+    """Starts those of the first ``count`` nodes that don't run, one after the other."""
+    task = TASKS[arm.task]
+    environment = ["--env", task.env]
+    if arm.step_ms:
+        environment = ["--env", f"{HERE}/slow_simulator.py:slow", "--workers", "0"]
+        environment += ["--env-arg", f"id={task.env}", "--env-arg", f"step_s={arm.step_ms / 1000}"]
+    run = ["--wait-for", count, "--resume", "auto", "--seed", seed, "--set", "run.log_interval_s=0.5"]
+    for rank in sorted(set(range(count)) - nodes.running.keys()):
+        is_slow = arm.trouble == "slow" and rank == arm.nodes - 1
+        variables = {SLOWNESS_VARIABLE: str(SLOWNESS)} if is_slow else {}
+        nodes.start(rank, *task.options, *environment, *run, **variables)
+        time.sleep(START_GAP_S)
 
 
 def train(arm: Arm, seed: int) -> Result:
-    """Makes one run. Returns its curve, with rows of seconds, env_steps of all nodes and return, and the time that each node has spent."""
-    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        folder = Path(name)
-        cluster = LocalCluster(arm, seed, folder, stack)
-        cluster.start(range(arm.nodes // 2 if arm.trouble == "joining" else arm.nodes))
-        first_node = NewRows(folder / "run/nodes/n0")
-        curve = []
+    """Makes one run, and returns its curve and the time that each node has spent."""
+    with LocalNodes([""] * arm.nodes, arm.round_trip_ms) as nodes:
+        start(nodes, arm, seed, arm.nodes // 2 if arm.trouble == "joining" else arm.nodes)
         progress = 0.0
-        deadline = time.monotonic() + SILENCE_LIMIT_S
         while progress < 1.0:
-            time.sleep(0.5)
-            cluster.check()
-            for row in first_node.read():
-                deadline = time.monotonic() + SILENCE_LIMIT_S
-                progress = row["cluster_env_steps"] / arm.env_steps
-                if "charts/cluster_return" in row:
-                    curve.append(
-                        (round(row["time_s"], 1), row["cluster_env_steps"], round(row["charts/cluster_return"], 2))
-                    )
-            if time.monotonic() > deadline:
-                raise RuntimeError(f"the first node has stopped learning:\n{cluster.nodes[0].text}")
+            progress = nodes.next_rows()[-1]["cluster_env_steps"] / arm.env_steps
             if progress >= BACK_AT:
-                cluster.start(range(arm.nodes))
+                start(nodes, arm, seed, arm.nodes)
             elif progress >= KILLED_AT and arm.trouble == "killed":
-                cluster.kill(arm.nodes - 1)
-        spent = [time_spent(folder / f"run/nodes/n{rank}") for rank in range(arm.nodes)]
-        batches = [batch_counts(folder / f"run/nodes/n{rank}") for rank in range(arm.nodes)]
-    thinned = curve[: -1 : max(1, len(curve) // GRID_POINTS)] + curve[-1:]
+                nodes.kill(arm.nodes - 1)
+        rows_by_node = [nodes.rows(rank) for rank in range(arm.nodes)]
     return {
         "arm": asdict(arm),
         "seed": seed,
         "commit": source_commit(),
-        "spent": spent,
-        "batches": batches,
-        "curve": thinned,
-    }
-
-
-def time_spent(node_directory: Path) -> dict[str, float]:
-    """Returns a node's counters, and the seconds for which it has simulated, learned and waited for peers."""
-    rows = list(read_rows(node_directory / "metrics.jsonl"))
-    updates = np.diff([0, *(row["updates"] for row in rows)]).clip(min=0)
-
-    def seconds(part: str) -> float:
-        return float(np.dot(updates, [row.get(f"time/{part}_ms", 0.0) for row in rows])) / 1000
-
-    last: dict[str, Any] = rows[-1]
-    lock_s = last.get("gossip/staleness_wait_s", 0.0)
-    spent = {
-        "simulating_s": seconds("env_step") + seconds("inference"),
-        "learning_s": seconds("learn") - lock_s,
-        "waiting_s": seconds("gossip") + lock_s,
-        "replay_ratio": float(np.median([row.get("losses/replay_ratio", 0.0) for row in rows])),
-        "exchanges": last.get("gossip/exchanges", 0),
-        "sent_mb": last.get("gossip/sent_mb", 0.0),
-        **{name: last[name] for name in ("time_s", "env_steps", "updates")},
-    }
-    return {name: round(value, 1) for name, value in spent.items()}
-
-
-def batch_counts(node_directory: Path) -> dict[str, int]:
-    """Returns the env_steps that a node has learned from, and the greatest ages in its batches. It is empty if they were not shared."""
-    rows: list[Any] = [row for row in read_rows(node_directory / "metrics.jsonl") if "batch/env_steps" in row]
-    if not rows:
-        return {}
-    return {
-        "updates": rows[-1]["updates"],
-        "cluster_env_steps": rows[-1]["cluster_env_steps"],
-        "learned_env_steps": rows[-1]["batch/learned_env_steps"],
-        "part_age_max": max(row["batch/part_age_max"] for row in rows),
-        "policy_age_max": max(row["batch/policy_age_max"] for row in rows),
+        "spent": [time_spent(rows) for rows in rows_by_node],
+        "batches": [batch_counts(rows) for rows in rows_by_node],
+        "curve": learning_curve(rows_by_node[0], GRID_POINTS),
     }
 
 
@@ -257,7 +144,10 @@ def env_steps_until(results: Sequence[Result], level: float) -> float | None:
 
 
 def level_to_reach(returns: NDArray[Any]) -> float:
-    """Returns 80 % of the last of ``returns``. If that return is negative, it is 80 % of the way from the lowest one."""
+    """Returns 80 % of the last of ``returns``.
+
+    If that return is negative, it is 80 % of the way from the lowest one.
+    """
     start = 0.0 if returns[-1] > 0 else returns.min()
     return float(start + NEAR * (returns[-1] - start))
 
@@ -286,7 +176,7 @@ def table(arms: dict[Arm, list[Result]]) -> str:
 
 
 def draw(arms: dict[Arm, list[Result]], picture: Path) -> None:
-    """Draws each arm's mean curve, and its seeds as thin lines, over the time that four slow simulators per machine would need."""
+    """Draws each arm's mean curve and its seeds, over the time that four slow simulators per machine would need."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(6.4, 3.6), dpi=110, layout="constrained")
@@ -316,14 +206,11 @@ def draw(arms: dict[Arm, list[Result]], picture: Path) -> None:
 
 def stored_or_trained(arm: Arm, seed: int, file: Path) -> Result:
     """Returns the run from ``file``, or makes it and appends it."""
-    file.touch()
-    for line in file.read_text(encoding="utf-8").splitlines():
-        result: Result = json.loads(line)
+    for result in read_results(file):
         if (result["arm"], result["seed"]) == (asdict(arm), seed):
             return result
     result = train(arm, seed)
-    with file.open("a", encoding="utf-8") as stream:
-        print(json.dumps(result), file=stream)
+    append_result(file, result)
     return result
 
 

@@ -1,6 +1,9 @@
-"""Trains stable-baselines3 or SBX, which has the same interface. ``sb3.py`` translates zpala's settings into the ``Recipe``.
+"""Trains stable-baselines3 or SBX, which has the same interface.
 
-``libraries.py`` runs this file as a process. It imports very little from zpala, so its memory and start time are the library's own.
+``sb3.py`` translates zpala's settings into the ``Recipe``.
+
+``libraries.py`` runs this file as a process. It imports very little from zpala, so its memory and start time are the
+library's own.
 """
 
 from __future__ import annotations
@@ -42,17 +45,14 @@ class Recipe:
     total_timesteps: int
 
 
-def make_environments(recipe: Recipe, *, subprocesses: bool = False) -> Any:
-    """Returns the ``VecEnv`` of the recipe. Call this before PyTorch has threads, because ``subprocesses`` are forked."""
+def make_environments(recipe: Recipe) -> Any:
+    """Returns the ``VecEnv`` of the recipe."""
     from stable_baselines3.common.env_util import make_atari_env, make_vec_env
-    from stable_baselines3.common.vec_env import SubprocVecEnv, VecFrameStack
+    from stable_baselines3.common.vec_env import VecFrameStack
 
-    arguments = dict(recipe.environments)
-    if subprocesses:
-        arguments |= {"vec_env_cls": SubprocVecEnv, "vec_env_kwargs": {"start_method": "fork"}}
     if recipe.atari:
-        return VecFrameStack(make_atari_env(**arguments), n_stack=4)
-    return make_vec_env(**arguments)
+        return VecFrameStack(make_atari_env(**recipe.environments), n_stack=4)
+    return make_vec_env(**recipe.environments)
 
 
 def make_sb3(recipe: Recipe, environments: Any) -> Any:
@@ -117,7 +117,10 @@ def count_sbx(model: Any) -> dict[str, int]:
 
 
 def measure(library: str, recipe: Recipe, stopwatch: Stopwatch) -> dict[str, int]:
-    """Trains ``library``, "sb3" or "sbx", with one thread until the stopwatch has finished. Returns the counts of ``count_sb3``."""
+    """Trains ``library``, "sb3" or "sbx", with one thread until the stopwatch has finished.
+
+    Returns the counts of ``count_sb3``.
+    """
     import torch
     from stable_baselines3.common.callbacks import BaseCallback
 
@@ -137,7 +140,7 @@ def measure(library: str, recipe: Recipe, stopwatch: Stopwatch) -> dict[str, int
 
 
 def main(library: str, recipe: str, stopwatch: str, counts: str) -> None:
-    """``recipe`` and ``stopwatch`` are the arguments of these classes as JSON. ``counts`` is the path for the result of ``measure``."""
+    """Writes the result of ``measure`` to the file ``counts``. ``recipe`` and ``stopwatch`` are arguments as JSON."""
     counted = measure(library, Recipe(**json.loads(recipe)), Stopwatch(**json.loads(stopwatch)))
     Path(counts).write_text(json.dumps(counted), encoding="utf-8")
 

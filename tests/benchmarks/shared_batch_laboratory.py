@@ -1,12 +1,14 @@
-"""Measures whether PPO's nodes keep one machine's return per env_step. They run in lock step in one process, without a network.
+"""Measures whether PPO's nodes keep one machine's return per env_step.
+
+They run in lock step in one process, without a network.
 
     pip install jax envpool
     python -m tests.benchmarks.shared_batch_laboratory run Hopper-v4 --arms central shared --seeds 1001 1002
     python -m tests.benchmarks.shared_batch_laboratory report
 
-The settings are those of the preset ``ppo-mujoco``. As in zpala, every node has its own model, optimiser and observation normaliser,
-and every environment has its own reward scale. JAX only makes the runs quick. ``run`` appends one JSON object per run to ``--out``,
-and skips the runs that are there already.
+The settings are those of the preset ``ppo-mujoco``. As in zpala, every node has its own model, optimiser and
+observation normaliser, and every environment has its own reward scale. JAX only makes the runs quick. ``run`` appends
+one JSON object per run to ``--out``, and skips the runs that are there already.
 """
 
 from __future__ import annotations
@@ -45,7 +47,8 @@ class Arm(NamedTuple):
         divides: Whether each node learns only from its own steps, with its share of every minibatch.
         lost: The probability that a node lacks the part of another node.
         late: The probability that a part of another node enters the next batch instead.
-        absent: The action of a node that misses every second update: "copies" a peer's state, or "averages" its old one.
+        absent: The action of a node that misses every second update: "copies" a peer's state, or "averages" its old
+            one.
         shares_reward_scale: Whether all environments have one reward scale.
     """
 
@@ -125,9 +128,8 @@ class Simulation:
         self._rng = rng
         self._return = np.zeros(arm.envs)
         self._discounted = np.zeros(arm.envs)
-        self._reward_sums = np.outer(
-            [1e-4, 0.0, 1e-4], np.ones(arm.envs)
-        )  # sums of 1, R and R^2 of the discounted returns R
+        # sums of 1, R and R^2 of the discounted returns R
+        self._reward_sums = np.outer([1e-4, 0.0, 1e-4], np.ones(arm.envs))
 
     def collect(self, networks: Any, sums: Array) -> Array:
         """Returns each node's part [N, steps, columns]: observation, action, log-probability, value and return."""
@@ -175,7 +177,10 @@ class Simulation:
 
 
 def make_update(unravel: Any, size: int, arm: Arm) -> Any:
-    """Returns the compiled function that makes the optimiser steps of one update on all nodes. Observations have ``size`` numbers."""
+    """Returns the compiled function that makes the optimiser steps of one update on all nodes.
+
+    Observations have ``size`` numbers.
+    """
     import jax
     import jax.numpy as jnp
 
@@ -229,7 +234,7 @@ def random_pairs(rng: np.random.Generator, nodes: int) -> Array:
 
 
 def plan_steps(rng: np.random.Generator, arm: Arm, counts: list[int]) -> tuple[Array, ...]:
-    """Returns for each optimiser step and node: the minibatch, whether the node makes the step, and its partner afterwards."""
+    """Returns for each optimiser step and node: the minibatch, whether the node makes the step, and its partner."""
     size = MINIBATCH // arm.nodes if arm.divides else MINIBATCH
     length = EPOCHS * BATCH // MINIBATCH * (2 if arm.late else 1)
     indices = np.zeros((length, arm.nodes, size), np.int32)
@@ -327,8 +332,8 @@ def train(task: str, arm: Arm, seed: int, env_steps: int) -> dict[str, float]:
 def ratio_interval(pairs: list[Array]) -> Array:
     """Returns the 5th percentile, the value and the 95th percentile of a ratio of two arms, as [3, measures].
 
-    ``pairs`` has each task's results as [seeds, 2 arms, measures]. The ratio is the mean, over the tasks, of the ratio of the arms'
-    means. The percentiles come from a bootstrap over each task's seeds.
+    ``pairs`` has each task's results as [seeds, 2 arms, measures]. The ratio is the mean, over the tasks, of the ratio
+    of the arms' means. The percentiles come from a bootstrap over each task's seeds.
     """
 
     def ratio(samples: list[Array]) -> Array:

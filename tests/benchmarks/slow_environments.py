@@ -1,25 +1,18 @@
-"""CartPole and Pong with a fixed time per step, so that the environments limit the speed of a node.
+"""CartPole with a fixed time per step, so that the environments limit the speed of a node.
 
-zpala node --env tests/benchmarks/slow_environments.py:cartpole --env-arg step_s=0.004
-ZPALA_BENCH_SLOWNESS=5 zpala node --env tests/benchmarks/slow_environments.py:pong
-
-All environments of a node sleep together, once per step. The environment variable slows down a single node. An argument can't do
-that, because environment arguments must be equal on all nodes of a run.
+All environments of a node sleep together, once per step.
 """
 
 from __future__ import annotations
 
-import os
 import random
 import time
 from pathlib import Path
 from typing import Any
 
 import gymnasium
-from ale_py.vector_env import AtariVectorEnv
-from gymnasium.vector import AutoresetMode, VectorEnv, VectorWrapper
+from gymnasium.vector import VectorEnv, VectorWrapper
 
-SLOWNESS_VARIABLE = "ZPALA_BENCH_SLOWNESS"
 CARTPOLE = f"{Path(__file__).resolve()}:cartpole"
 LONGEST = 100.0  # the longest step, as a multiple of the mean step
 
@@ -30,14 +23,15 @@ class Slowed(VectorWrapper):
     Args:
         seconds: The mean duration of a step.
         pareto: The shape (above 1) of the Pareto distribution of the durations. With 0, all steps take equally long.
-        real_time: Whether the time since the last step counts towards the duration, as for a robot or a free-running simulator.
+        real_time: Whether the time since the last step counts towards the duration, as for a robot or a free-running
+            simulator.
     """
 
     def __init__(
         self, env: VectorEnv[Any, Any, Any], seconds: float, pareto: float = 0.0, real_time: bool = False
     ) -> None:
         super().__init__(env)
-        self._seconds = seconds * float(os.environ.get(SLOWNESS_VARIABLE, "1"))
+        self._seconds = seconds
         self._pareto = pareto
         self._real_time = real_time
         self._due_at = 0.0
@@ -58,12 +52,4 @@ def cartpole(
         step_s,
         pareto,
         real_time,
-    )
-
-
-def pong(num_envs: int, step_s: float = 0.02) -> VectorEnv[Any, Any, Any]:
-    """Returns slow Pong environments with raw rewards. Reward clipping is left to the algorithm."""
-    same_step = AutoresetMode.SAME_STEP
-    return Slowed(
-        AtariVectorEnv("pong", num_envs, num_threads=1, autoreset_mode=same_step, reward_clipping=False), step_s
     )

@@ -17,7 +17,10 @@ LEDGER_VARIABLE = "BENCH_LEDGER"  # names the file to which ``Sleeping`` appends
 
 
 class Sleeping(gymnasium.Wrapper[Any, Any, Any, Any]):
-    """The environment ``id``, which sleeps in every step. Unlike ``slow``, it never makes up for a pause, so it suits timing."""
+    """The environment ``id``, which sleeps in every step.
+
+    Unlike ``slow``, it never makes up for a pause, so it suits timing.
+    """
 
     def __init__(self, id: str, step_s: float) -> None:
         super().__init__(gymnasium.make(id))
@@ -38,7 +41,10 @@ class _Slow(gymnasium.Wrapper[Any, Any, Any, Any]):
         self._free_at = 0.0
 
     def step(self, action: Any) -> tuple[Any, Any, bool, bool, dict[str, Any]]:
-        """Sleeps until the next step is due, then steps the environment. Steps are due every ``step_s``, so late wake-ups don't add up."""
+        """Sleeps until the next step is due, then steps the environment.
+
+        Steps are due every ``step_s``, so late wake-ups don't add up.
+        """
         now = time.perf_counter()
         self._free_at = max(self._free_at, now - self._step_s) + self._step_s
         time.sleep(max(0.0, self._free_at - now))

@@ -15,7 +15,10 @@ COMPILER_WAIT_S = 5.0  # wait after each update while the node compiles
 
 
 class Reading(NamedTuple):
-    """The state of a learner at the end of an update. ``time_s`` is that of the monotonic clock, which all processes share."""
+    """The state of a learner at the end of an update.
+
+    ``time_s`` is that of the monotonic clock, which all processes share.
+    """
 
     env_steps: int
     time_s: float
@@ -23,7 +26,9 @@ class Reading(NamedTuple):
 
 
 class Stopwatch:
-    """Times whole updates. The first update that learns is followed by a warm-up, and the warm-up by the measured window.
+    """Times whole updates.
+
+    The first update that learns is followed by a warm-up, and the warm-up by the measured window.
 
     Warm-up and window both end with an update, so each has at least one.
 
@@ -99,6 +104,9 @@ class NodeStopwatch(Callback):
 
 
 def peak_bytes() -> int:
-    """Returns the highest resident memory of this process so far. The result of ``getrusage`` may be that of its parent instead."""
+    """Returns the highest resident memory of this process so far.
+
+    The result of ``getrusage`` may be that of its parent instead.
+    """
     (kibibytes,) = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text(encoding="utf-8"))
     return 1024 * int(kibibytes)

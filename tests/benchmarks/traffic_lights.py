@@ -1,11 +1,13 @@
-"""Compares zpala with stable-baselines3 on the traffic lights of examples/traffic_lights.toml. Needs the extras sumo, bench and plot.
+"""Compares zpala with stable-baselines3 on the traffic lights of examples/traffic_lights.toml.
+
+Needs the extras sumo, bench and plot.
 
     python -m tests.benchmarks.traffic_lights
 
-Both libraries train with the settings of that run file and with one process per simulation, one after the other. They save a model after
-every update. A model's time counts from the start of the command, so it includes imports and the start of SUMO. Afterwards, the models
-and three baseline controls are evaluated on the same traffic, which no training has seen. The results go to a JSON file, and the figure to
-a PNG beside it.
+Both libraries train with the settings of that run file and with one process per simulation, one after the other. They
+save a model after every update. A model's time counts from the start of the command, so it includes imports and the
+start of SUMO. Afterwards, the models and three baseline controls are evaluated on the same traffic, which no training
+has seen. The results go to a JSON file, and the figure to a PNG beside it.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import sumolib
@@ -30,20 +32,20 @@ from stable_baselines3.common.policies import ActorCriticPolicy
 
 import zpala
 from examples.traffic_lights import GRID, ByAgent, TrafficLights
+from tests.benchmarks.results import RESULTS, ROOT, Result
 from zpala.config.precedence import load_config
 from zpala.diagnostics.bench import machine, machine_text
 from zpala.runs.checkpoints import load_checkpoint
 
-ROOT = Path(__file__).resolve().parents[2]
 CONTROLS = ("fixed-time", "random", "busier street")
 LIBRARIES = ("zpala", "stable-baselines3")
 THRESHOLDS = {"half": 1 / 2, "a third": 1 / 3}  # shares of the waiting time with fixed-time signals
 FIRST_TRAFFIC_SEED = 1_000_000
-SPACING = 1.3  # Each evaluated model has trained this many times as long as the one before, because evaluations are expensive.
+# Each evaluated model has trained this many times as long as the one before, because evaluations are expensive.
+SPACING = 1.3
 SNAPSHOT_S = 285  # This is the middle of a fixed-time phase, when its queues have their mean length.
 STANDING_SPEED = 0.1  # m/s, as in SUMO
 TRAINING_TIMEOUT_S = 1800
-Result = dict[str, Any]
 
 
 class Model(NamedTuple):
@@ -101,7 +103,10 @@ def spaced(models: Sequence[Model]) -> list[Model]:
 
 
 def policy_of(name: str, path: Path | None) -> Callable[[ByAgent], ByAgent]:
-    """Return a control, or the model in ``path``, as a function from observations to actions by agent. Models don't explore."""
+    """Return a control, or the model in ``path``, as a function from observations to actions by agent.
+
+    Models don't explore.
+    """
     if name == "fixed-time":
         return lambda observations: dict.fromkeys(observations, 0)
     if name == "random":
@@ -124,7 +129,10 @@ def policy_of(name: str, path: Path | None) -> Callable[[ByAgent], ByAgent]:
 
 
 def evaluate(name: str, path: Path | None, episodes: int) -> Result:
-    """Run ``episodes`` of fresh traffic. Return the mean waiting time, and x, y and speed of all vehicles at one moment."""
+    """Run ``episodes`` of fresh traffic.
+
+    Return the mean waiting time, and x, y and speed of all vehicles at one moment.
+    """
     torch.set_num_threads(1)
     policy = policy_of(name, path)
     waiting_times = []
@@ -148,9 +156,8 @@ def compare(seeds: Sequence[int], env_steps: int, episodes: int, folder: Path) -
     facts = machine()
     models = {}
     for index, seed in enumerate(seeds):
-        for library in (
-            LIBRARIES if index % 2 == 0 else reversed(LIBRARIES)
-        ):  # A drift of the machine's speed then cancels.
+        # The order alternates, so that a drift of the machine's speed cancels.
+        for library in LIBRARIES if index % 2 == 0 else reversed(LIBRARIES):
             models[library, seed] = spaced(train(library, seed, env_steps, folder / f"{library}-{seed}"))
             print(f"{library}, seed {seed}: trained in {models[library, seed][-1].seconds:.0f} s", flush=True)
 
@@ -207,7 +214,7 @@ def report(result: Result) -> str:
 
 
 def draw(result: Result, file: Path) -> None:
-    """Draw the grid with fixed-time signals and with the learned policy, and the waiting time over the time of training."""
+    """Draw the grid with fixed-time signals and with the learned policy, and the waiting time during training."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(11.5, 4), dpi=120, layout="constrained")
@@ -256,7 +263,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3], help="seeds of the training")
     parser.add_argument("--env-steps", type=int, default=24_576, help="budget of each run")
     parser.add_argument("--episodes", type=int, default=3, help="episodes of each evaluation")
-    parser.add_argument("--out", type=Path, default=ROOT / "examples" / "docs" / "results" / "traffic-lights.json")
+    parser.add_argument("--out", type=Path, default=RESULTS / "traffic-lights.json")
     parser.add_argument("--redraw", action="store_true", help="only report and draw the results in --out")
     options = parser.parse_args()
     if not options.redraw:

@@ -2,8 +2,8 @@
 
     python -m tests.benchmarks.traffic_lights_sb3 RUN_FILE FOLDER
 
-RUN_FILE has all settings, also the defaults. After every update, the policy is saved in FOLDER under its number of env_steps.
-This file does not import zpala, because the time of imports is measured, too.
+RUN_FILE has all settings, also the defaults. After every update, the policy is saved in FOLDER under its number of
+env_steps. This file does not import zpala, because the time of imports is measured, too.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from examples.traffic_lights import TrafficLights
 
 
 class Simulations(SB3VecEnvWrapper):
-    """SuperSuit's adapter, with the two things that it loses: the seed, and that episodes are truncated rather than terminated."""
+    """SuperSuit's adapter, with the two things that it loses: the seed, and that episodes are truncated."""
 
     def seed(self, seed: int) -> None:
         self.first_seed = seed * self.num_envs  # SuperSuit adds the index of the process.

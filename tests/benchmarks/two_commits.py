@@ -2,11 +2,12 @@
 
     python -m tests.benchmarks.two_commits ../before . cartpole halfcheetah
 
-The runs are too short to gain by compiling, so that is off. The machine must do nothing else. The tasks ``halfcheetah`` and ``sumo`` need
-the packages ``mujoco``, ``eclipse-sumo`` and ``sumo-rl``.
+The runs are too short to gain by compiling, so that is off. The machine must do nothing else. The tasks ``halfcheetah``
+and ``sumo`` need the packages ``mujoco``, ``eclipse-sumo`` and ``sumo-rl``.
 
-On a virtual machine, equal runs may differ by a third. ``--together`` runs both checkouts at once on one core, so that they meet the same
-noise, and counts CPU seconds. That suits only tasks without workers: ``cartpole``, ``halfcheetah`` and ``pong``.
+On a virtual machine, equal runs may differ by a third. ``--together`` runs both checkouts at once on one core, so that
+they meet the same noise, and counts CPU seconds. That suits only tasks without workers: ``cartpole``, ``halfcheetah``
+and ``pong``.
 """
 
 from __future__ import annotations
@@ -16,24 +17,15 @@ import os
 import statistics
 import subprocess
 import sys
-import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
-from zpala.network.binding import free_ports
-from zpala.runs.metrics_log import read_rows
+from tests.benchmarks.nodes import LocalNodes
 
-UNEVEN = (
-    "--env",
-    "tests/benchmarks/uneven_simulator.py:Uneven",
-    "--env-arg",
-    "id=Pendulum-v1",
-    "--env-arg",
-    "step_s=0.002",
-)
+SIMULATOR = f"{Path(__file__).resolve().with_name('uneven_simulator.py')}:Uneven"
+UNEVEN = ("--env", SIMULATOR, "--env-arg", "id=Pendulum-v1", "--env-arg", "step_s=0.002")
 # The env_steps and the arguments of each task.
 TASKS = {
     "halfcheetah": (14_336, ["--preset", "ppo-mujoco", "--env", "HalfCheetah-v5"]),
@@ -50,15 +42,13 @@ TASKS = {
 def speed(checkout: Path, task: str, by_cpu: bool) -> float:
     """Returns the env_steps per second, or per CPU second, of one run with the code in ``checkout``."""
     env_steps, arguments = TASKS[task]
-    with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "hosts.txt").write_text(f"n0 127.0.0.1:{free_ports(1)[0]}\n")
-        place = ["--peers", f"{folder}/hosts.txt", "--run-dir", f"{folder}/run"]
+    with LocalNodes() as nodes:
         settings = ["--total-env-steps", str(env_steps), "--set", "node.compile=false"]
-        command = [sys.executable, "-m", "zpala", "node", *arguments, *place, *settings]
+        command = [sys.executable, "-m", "zpala", *nodes.arguments(0), *arguments, *settings]
         subprocess.run(
             command, cwd=checkout, env={**os.environ, "PYTHONPATH": str(checkout)}, capture_output=True, check=True
         )
-        rows: list[Any] = list(read_rows(Path(folder, "run/nodes/n0/metrics.jsonl")))
+        rows = nodes.rows(0)
     intervals_s = np.diff([0.0, *(row["time_s"] for row in rows)])
     shares = [row["system/cpu_share"] if by_cpu else 1.0 for row in rows]
     return float(rows[-1]["env_steps"] / np.dot(intervals_s, shares))

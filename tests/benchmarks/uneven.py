@@ -3,13 +3,13 @@
     python -m tests.benchmarks.uneven speed --seconds 90
     python -m tests.benchmarks.uneven learning --seeds 1 2 3
 
-Both append one JSON object per run to ``--out``. ``speed`` needs the extra ``bench``, and a machine that does nothing else.
+Both append one JSON object per run to ``--out``. ``speed`` needs the extra ``bench``, and a machine that does nothing
+else.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 import zpala
+from tests.benchmarks.results import append_result
 from tests.benchmarks.uneven_simulator import Uneven
 
 SIMULATORS = Path(__file__).resolve().with_name("uneven_simulator.py")
@@ -138,7 +139,10 @@ def speed(trainer: str, seconds: float) -> dict[str, object]:
 
 
 def learning(name: str, uneven: bool, seed: int) -> dict[str, object]:
-    """Trains with steps that take no time, in lock step, or with uneven ones. Returns the mean return of each quarter of the run."""
+    """Trains with steps that take no time, in lock step, or with uneven ones.
+
+    Returns the mean return of each quarter of the run.
+    """
     task = TASKS[name]
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "returns")
@@ -159,11 +163,6 @@ def learning(name: str, uneven: bool, seed: int) -> dict[str, object]:
     return {"task": name, "steps": "uneven" if uneven else "even", "seed": seed, "returns": means}
 
 
-def _append(path: Path, result: Mapping[str, object]) -> None:
-    with path.open("a") as file:
-        file.write(json.dumps(result) + "\n")
-
-
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("experiment", choices=["speed", "learning"])
@@ -175,12 +174,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     if options.experiment == "speed":
         for trainer in options.trainers:
-            _append(options.out, speed(trainer, options.seconds))
+            append_result(options.out, speed(trainer, options.seconds))
         return
     for name in options.tasks:
         for seed in options.seeds:
             for uneven in (False, True):
-                _append(options.out, learning(name, uneven, seed))
+                append_result(options.out, learning(name, uneven, seed))
 
 
 if __name__ == "__main__":

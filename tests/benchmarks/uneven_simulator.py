@@ -18,7 +18,8 @@ class Uneven(gymnasium.Wrapper[Any, Any, Any, Any]):
     """A step takes ``step_s`` seconds, and a random ``SLOW_SHARE`` of the steps take ``SLOW_FACTOR`` times as long.
 
     Args:
-        calls: A file that gets a line for every call: its name, its monotonic start time, and the seconds that it sleeps.
+        calls: A file that gets a line for every call: its name, its monotonic start time, and the seconds that it
+            sleeps.
     """
 
     def __init__(self, id: str, step_s: float, reset_s: float = 0.0, calls: str = "") -> None:
@@ -45,10 +46,12 @@ class Uneven(gymnasium.Wrapper[Any, Any, Any, Any]):
 
 
 class Solver(gymnasium.Env[Any, Any]):
-    """In each of 20 steps, action 0 guesses for a reward of 0.5. Action 1 runs a solver that takes ``SLOW_FACTOR`` times as long.
+    """In each of 20 steps, action 0 guesses for a reward of 0.5.
 
-    The observation shows whether the problem is hard, as a fifth of them are. Then the solver earns 3, otherwise nothing. Rewards are
-    noisy. The best policy has a mean return of 20; one that avoids slow steps has 10.
+    Action 1 runs a solver that takes ``SLOW_FACTOR`` times as long.
+
+    The observation shows whether the problem is hard, as a fifth of them are. Then the solver earns 3, otherwise
+    nothing. Rewards are noisy. The best policy has a mean return of 20; one that avoids slow steps has 10.
     """
 
     observation_space = gymnasium.spaces.Discrete(2)
@@ -80,8 +83,8 @@ class Solver(gymnasium.Env[Any, Any]):
 class Roads(gymnasium.Env[Any, Any]):
     """The first action chooses a road for the next 10 steps. The safe road earns 0.5 per step.
 
-    On the other road, a random ``SLOW_SHARE`` of the steps are slow and earn 20, and the others nothing. That road is better, with a mean
-    return of 10 against 5, but only if the rewards of slow steps reach the first action.
+    On the other road, a random ``SLOW_SHARE`` of the steps are slow and earn 20, and the others nothing. That road is
+    better, with a mean return of 10 against 5, but only if the rewards of slow steps reach the first action.
     """
 
     observation_space = gymnasium.spaces.Box(0, 1, (3,), np.float32)

@@ -1,10 +1,9 @@
-"""Runs the comparisons with other software for a short time, without checking speeds."""
+"""Runs the benchmarks for a short time, without checking speeds."""
 
 from __future__ import annotations
 
 import importlib.util
 import json
-import math
 import sys
 from dataclasses import replace
 from functools import partial
@@ -12,56 +11,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-import torch
 
-from tests.benchmarks import allreduce, cluster, exchange, libraries, sb3, stopwatch
-from tests.benchmarks.cluster_rivals import Ring
-from tests.benchmarks.pairs import orders, ratio
-from zpala.config.options import parse_assignment
+from tests.benchmarks import allreduce, learning, libraries, same_run, sb3, stopwatch
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
-
-TINY = ["environment.num_envs=2", "environment.args.step_s=0.001", "network.hidden_sizes=[8]", "node.device=cpu"]
-
-
-def test_the_interval_of_a_ratio() -> None:
-    # By hand: the logarithms of 1, 2, 4 have mean ln 2 and deviation ln 2; t for 2 degrees of freedom is 4.303.
-    found = ratio([1.0, 4.0, 4.0], [1.0, 1.0, 2.0])
-    factor = 2.0 ** (4.303 / math.sqrt(3))
-    assert (found.median, found.low, found.high) == pytest.approx((2.0, 2.0 / factor, 2.0 * factor))
-    assert "".join(orders(3)) == "ABBAAB"
-
-
-def test_gossip_over_shared_memory_averages_each_message_once(tmp_path: Path) -> None:
-    x, y = torch.tensor([1.0, 2.0]), torch.tensor([3.0, 6.0])
-    first, second = Ring(tmp_path, 0, 2, x, 16), Ring(tmp_path, 1, 2, y, 16)
-    first.updated()  # nothing to read yet
-    second.updated()
-    second.updated()  # the first one sent nothing new
-    first.updated()
-    assert y.tolist() == [2.0, 4.0]
-    assert x.tolist() == [2.0, 4.0]  # of [1, 2] and of [3, 6], which the second one sent before it averaged
-    assert (first.exchanges, second.exchanges) == (1, 1)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(180)
-@pytest.mark.parametrize("rival", ["sync", "shm"])
-def test_a_rival_learns(rival: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster, "WARMUP_S", 0.2)
-    config = load_config(None, cluster.DEFAULTS | dict(map(parse_assignment, TINY)), {})
-    (speed,) = cluster.measure_cluster(rival, config, 1, 1.0, 0.5)  # one process, because each imports torch
-    assert speed.sps > 0
-    assert speed.exchanges_per_s > 0
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(180)
-def test_an_exchange_is_compared(capsys: pytest.CaptureFixture[str]) -> None:
-    exchange.main(["--size", "5000", "--pairs", "1", "--seconds", "0.5", "--keys", "--json"])
-    found = json.loads(capsys.readouterr().out)["exchange_ms"]
-    assert found.keys() == {"zpala", "tcp", "gloo"}
-    assert all(ms > 0 for (ms,) in found.values())
 
 
 @pytest.mark.parametrize(("restart_at", "window_at"), [(None, 56.0), (58.0, 62.0)])
@@ -105,12 +58,8 @@ def test_the_libraries_do_the_same_work(
     if importlib.util.find_spec("sbx"):
         learners.append("sbx")
     out = tmp_path / "libraries.jsonl"
-    assert (
-        libraries.main(
-            ["--tasks", "dqn-vectors", "--learners", *learners, "--warmup", "0", "--seconds", "0.1", "--out", str(out)]
-        )
-        == 0
-    )
+    timing = ["--warmup", "0", "--seconds", "0.1"]
+    assert libraries.main(["--tasks", "dqn-vectors", "--learners", *learners, *timing, "--out", str(out)]) == 0
     parameters = (6 + 1) * 256 + (256 + 1) * 256 + (256 + 1) * 3  # Acrobot has 6 observations and 3 actions
     work = f" {parameters:,}; {64 // 4} |"
     assert "| DQN, Acrobot |" + work * len(learners) in capsys.readouterr().out.splitlines()
@@ -126,3 +75,30 @@ def test_a_killed_process_ends_an_allreduce_but_not_gossip() -> None:
     survivor, _ = allreduce.run(task, "zpala", "killed", 2, 60.0)
     assert not survivor.error
     assert survivor.points[-1][1] > task.killed_after
+
+
+@pytest.mark.slow
+def test_a_run_that_is_too_short_is_unsolved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A policy that has hardly learned may balance CartPole's pole by chance, but it doesn't swing up Pendulum."""
+    monkeypatch.setattr(learning, "TASKS", {"pendulum": replace(learning.TASKS["pendulum"], nodes=1, budget=2000)})
+    out = tmp_path / "results.jsonl"
+    options = ["--task", "pendulum", "--algorithms", "ppo", "--seeds", "1", "--games", "2"]
+    assert learning.main([*options, "--json", str(out)]) == 1
+    result = json.loads(out.read_text())
+    assert -3300 < result["returns"]["n0"] < -250
+    assert not result["solved"]
+
+
+def test_the_worst_node_decides_and_where_a_task_must_stay_unsolved_the_best() -> None:
+    task = learning.TASKS["masked_cartpole"]
+    assert learning.is_solved(task, task.variants["lstm"], {"n0": 400.0, "n1": 500.0})
+    assert not learning.is_solved(task, task.variants["lstm"], {"n0": 399.0, "n1": 500.0})
+    assert learning.is_solved(task, task.variants["mlp"], {"n0": 40.0, "n1": 400.0})
+
+
+def test_the_files_of_all_tasks_exist() -> None:
+    words = [word for task in learning.TASKS.values() for variant in task.variants.values() for word in variant.options]
+    words += [word for task in same_run.TASKS.values() for word in (task.env, *task.options)]
+    files = [word.partition(":")[0] for word in words if word.startswith("/")]
+    assert files
+    assert not [file for file in files if not Path(file).is_file()]

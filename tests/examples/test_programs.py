@@ -54,18 +54,8 @@ def test_the_hosts_file_gives_four_nodes_to_four_times_the_same_command(processe
     peers.write_text(text)
     node, option, file, run_file = command_in("hosts.localhost.txt", "zpala")
     assert (node, option, file) == ("node", "--peers", "examples/hosts.localhost.txt")
-    command = (
-        node,
-        option,
-        peers,
-        ROOT / run_file,
-        *SMALL[2:],
-        "--total-env-steps",
-        "30_000",
-        "--run-dir",
-        processes.folder / "run",
-    )
-    nodes = [processes(*command) for _ in range(4)]
+    small = (*SMALL[2:], "--total-env-steps", "30_000", "--run-dir", processes.folder / "run")
+    nodes = [processes(node, option, peers, ROOT / run_file, *small) for _ in range(4)]
     assert [process.end(50.0) for process in nodes] == [0, 0, 0, 0], "\n".join(process.text for process in nodes)
     assert {process.wait_for(r"127.0.0.1:(\d+): line \d ").group(1) for process in nodes} == set(map(str, ports))
     for process in nodes:
@@ -171,17 +161,8 @@ def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(
     command = command_in("custom_algorithm.py", "zpala")
     assert "examples/custom_algorithm.py:Reinforce" in command
     run = processes.folder / "run"
-    small = (
-        "--total-env-steps",
-        "40_000",
-        "--set",
-        "algorithm.baseline=true",
-        "--set",
-        "run.log_interval_s=0.5",
-        "--run-dir",
-        run,
-    )
-    done = processes(*command, *small, cwd=ROOT)
+    small = ("--total-env-steps", "40_000", "--set", "algorithm.baseline=true", "--set", "run.log_interval_s=0.5")
+    done = processes(*command, *small, "--run-dir", run, cwd=ROOT)
     assert done.end(55.0) == 0, done.text
     done.wait_for(r"2 nodes learn CartPole-v1 \(custom_algorithm.py:Reinforce,")
     for name in ("n0", "n1"):

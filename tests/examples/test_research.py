@@ -1,4 +1,7 @@
-"""The examples of a day of research and of a search for settings, with small budgets. Their parts have quick tests of their own."""
+"""The examples of a day of research and of a search for settings, with small budgets.
+
+Their parts have quick tests of their own.
+"""
 
 from __future__ import annotations
 

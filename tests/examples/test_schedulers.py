@@ -27,8 +27,8 @@ EXAMPLES = ROOT / "examples"
 OBSTACLE = namespaces.obstacle()
 PATH = f"{Path(ZPALA[0]).parent}:{os.environ['PATH']}"
 LIMIT_S = 150.0
-# These nodes hardly need the CPU. Their steps vary: with equal steps, updates keep their order forever, and a node has taken two
-# differences from other peers before a certain peer offers its model. That pair would never average directly.
+# These nodes hardly need the CPU. Their steps vary: with equal steps, updates keep their order forever, and a node has
+# taken two differences from other peers before a certain peer offers its model. That pair would never average directly.
 SLOW = ("--env", CARTPOLE, "--env-arg", "step_s=0.05", "--env-arg", "pareto=3")
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -64,21 +64,8 @@ class Pods:
         name, address, host = f"{self._switch.name}{number}", f"10.97.32.{number + 1}", f"zpala-{ordinal}"
         self._namespaces.append(name)
         run("ip", "netns", "add", name)
-        run(
-            "ip",
-            "link",
-            "add",
-            "eth0",
-            "netns",
-            name,
-            "type",
-            "veth",
-            "peer",
-            "name",
-            f"pod{number}",
-            "netns",
-            self._switch.name,
-        )
+        peer = ("peer", "name", f"pod{number}", "netns", self._switch.name)
+        run("ip", "link", "add", "eth0", "netns", name, "type", "veth", *peer)
         run("ip", "-n", self._switch.name, "link", "set", f"pod{number}", "master", "pods", "up")
         for words in (f"addr add {address}/24 dev eth0", "link set lo up", "link set eth0 up"):
             run("ip", "-n", name, *words.split())
@@ -192,9 +179,8 @@ def tree(pid: int) -> list[int]:
     return [pid, *(found for child in children(pid) for found in tree(child))]
 
 
-@pytest.mark.filterwarnings(
-    "ignore:Exception ignored:pytest.PytestUnraisableExceptionWarning"
-)  # Ray leaves sockets open
+# Ray leaves sockets open
+@pytest.mark.filterwarnings("ignore:Exception ignored:pytest.PytestUnraisableExceptionWarning")
 def test_ray_starts_a_node_elsewhere_when_its_machine_fails(
     processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,12 +188,13 @@ def test_ray_starts_a_node_elsewhere_when_its_machine_fails(
         monkeypatch.setenv(f"RAY_{name}", value)
     cluster_utils = pytest.importorskip("ray.cluster_utils", reason="install the extra ray")
     memory = {"object_store_memory": 80 * 2**20}
+    # The default address would be that of the machine.
     head = {
         "num_cpus": 0,
         "include_dashboard": False,
         "node_ip_address": "127.0.0.5",
         **memory,
-    }  # by default, the machine's address
+    }
     cluster = cluster_utils.Cluster(initialize_head=True, head_node_args=head)
     try:
         machines = [cluster.add_node(num_cpus=2, node_ip_address=f"127.0.0.{number}", **memory) for number in (2, 3, 4)]

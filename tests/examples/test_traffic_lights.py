@@ -33,9 +33,8 @@ def waiting_time(lights: Any, seed: int | None) -> float:
     return float(infos["0"]["waiting_time"])
 
 
-@pytest.mark.filterwarnings(
-    "ignore:The old environment creation API:DeprecationWarning"
-)  # pettingzoo.test uses it itself
+# pettingzoo.test uses it itself
+@pytest.mark.filterwarnings("ignore:The old environment creation API:DeprecationWarning")
 def test_the_lights_follow_the_parallel_api_and_print_nothing(
     traffic_lights: Any, capfd: pytest.CaptureFixture[str]
 ) -> None:

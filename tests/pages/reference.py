@@ -1,7 +1,7 @@
-"""Generates the manual's tables of settings, commands, exit statuses and foreign names from the code that declares them.
+"""Generates the manual's tables of settings, commands, exit statuses and foreign names from the code.
 
-``python -m tests.pages.reference`` replaces everything below ``MARK`` in their pages. The tables are committed, so that the pages
-can be read without building the site.
+``python -m tests.pages.reference`` replaces everything below ``MARK`` in their pages. The tables are committed, so that
+the pages can be read without building the site.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ def settings() -> list[str]:
 
 
 def commands() -> list[str]:
-    """Returns a section for each command. The options of settings, which three commands share, have one table at the end."""
+    """Returns a section for each command.
+
+    The options of settings, which three commands share, have one table at the end.
+    """
     by_name = dict(_leaves("zpala", get_command(app)))
     shared = {
         parameter.name: parameter
@@ -72,7 +75,7 @@ def exit_statuses() -> list[str]:
 
 
 def foreign_names() -> list[str]:
-    """Returns a row for each setting that other libraries name differently, and a list of their names without a counterpart."""
+    """Returns a row for each setting that other libraries name differently, and their names without a counterpart."""
     names_by_counterpart: dict[tuple[str, str], list[str]] = {}
     for name, counterpart in COUNTERPARTS.items():
         names_by_counterpart.setdefault((counterpart.setting, counterpart.difference), []).append(f"`{name}`")

@@ -85,7 +85,10 @@ def test_a_start_page(processes: Processes, name: str) -> None:
 
 @pytest.mark.slow
 def test_several_machines_and_the_scripts(processes: Processes, tmp_path: Path) -> None:
-    """The launcher starts lines of this machine without ssh. The script of the page on ONNX reads the policy that is exported here."""
+    """The launcher starts lines of this machine without ssh.
+
+    The script of the page on ONNX reads the policy that is exported here.
+    """
     processes.hosts(2)
     launch, *others = block_commands(MANUAL["start/several-machines.md"])
     options = ["--total-env-steps", "2000", "--eval-every", "1200"]

@@ -38,7 +38,10 @@ def write_for_ever(node: Path, first: int) -> None:
 
 
 def kill_while_writing(node: Path, kills: int, rng: random.Random) -> int:
-    """Kills a writer ``kills`` times at random moments, and returns how many kills interrupted a write. Raises if a checkpoint is lost."""
+    """Kills a writer ``kills`` times at random moments, and returns how many kills interrupted a write.
+
+    Raises if a checkpoint is lost.
+    """
     interrupted, written = 0, 0
     for _ in range(kills):
         command = [sys.executable, "-m", "tests.soak.checkpoints", "--write", str(node), "--first", str(written + 1)]

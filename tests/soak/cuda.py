@@ -2,20 +2,21 @@
 
     python -m tests.soak.cuda --json cuda.json
     python -m tests.soak.cuda --checks-only
-    python -m tests.soak.cuda --device cpu      # the same script where there is no GPU: small, and a tape in place of CUDA graphs
+    python -m tests.soak.cuda --device cpu      # without a GPU: small, and with a tape in place of CUDA graphs
 
-==========  ===============================================================================================================================
+==========  ============================================================================================================
 graphs      for every algorithm, replaying a recorded graph equals eager execution, within rounding (exactly on the CPU)
 exchange    a node on the device and one on the CPU, two real processes, average and end close to each other
 overlap     how much slower an update is with a snapshot after every update and a neighbour's delta after every tenth
 compute     milliseconds for acting and for an update, by number of environments, with and without graphs
-pong        env_steps/s of a node that learns Pong, compared with the stepping rate of its environments alone, on all cores
-==========  ===============================================================================================================================
+pong        env_steps/s of a node that learns Pong, compared with that of its environments alone, on all cores
+==========  ============================================================================================================
 
-The script prints one JSON document. It also writes the document to ``--json`` after every part, so a stopped run keeps its results so far.
+The script prints one JSON document. It also writes the document to ``--json`` after every part, so a stopped run keeps
+its results so far.
 
-The exit status is 1 if a check failed, 2 if the checks ran on the CPU, and 0 otherwise. The document lists missed goals and the parts that
-were skipped for lack of time. Neither counts as a failure.
+The exit status is 1 if a check failed, 2 if the checks ran on the CPU, and 0 otherwise. The document lists missed goals
+and the parts that were skipped for lack of time. Neither counts as a failure.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ class CheckFailed(Exception):
 
 
 def graphs(device: torch.device) -> dict[str, Any]:
-    """Compares replay with eager execution. Returns the largest relative parameter distance and the recorded graphs of each case."""
+    """Compares replay with eager execution.
+
+    Returns the largest relative parameter distance and the recorded graphs of each case.
+    """
     result: dict[str, Any] = {}
     for case, (_, _, given, _, expected) in CASES.items():
         if device.type == "cpu" and "lstm" in case:
@@ -71,7 +75,8 @@ def graphs(device: torch.device) -> dict[str, Any]:
         result[case] = {"distance": distance, "actions_differ": actions_differ, "recorded": dict(executor.recorded)}
         if set(executor.recorded) != expected or executor.refused:
             raise CheckFailed(
-                f"{case}: recorded {sorted(executor.recorded)}, refused {sorted(executor.refused)}, not {sorted(expected)}"
+                f"{case}: recorded {sorted(executor.recorded)}, refused {sorted(executor.refused)}, "
+                f"not {sorted(expected)}"
             )
         if not distance <= (TOLERANCE if device.type == "cuda" else 0.0) or actions_differ:
             raise CheckFailed(

@@ -14,7 +14,7 @@ import torch
 from ale_py.vector_env import AtariVectorEnv
 from gymnasium.vector import AutoresetMode
 
-from tests.benchmarks.speeds import measure_nodes
+from tests.benchmarks.nodes import LocalNodes, time_spent
 from tests.rl.tape import TapeRecorder
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -152,23 +152,36 @@ def pong(device: torch.device) -> dict[str, Any]:
     for num_envs in (256, 512) if cuda else (8,):
         with _alone(num_envs) as stepping_rate:
             before = stepping_rate(seconds / 2)
-            (speed,) = measure_nodes(_config(device, num_envs, graphs=True), 1, seconds=seconds, warmup_s=warmup_s)
+            speed, spent = _node_speed(_config(device, num_envs, graphs=True), warmup_s, seconds)
             after = stepping_rate(seconds / 2)
-        ratio = speed.sps / ((before + after) / 2.0)
+        ratio = speed / ((before + after) / 2.0)
         name = f"{num_envs} environments"
         result[name] = {
-            "sps": round(speed.sps),
+            "sps": round(speed),
             "stepping_alone": [round(before), round(after)],
             "ratio": round(ratio, 4),
-            "stages_ms": {stage: round(each, 3) for stage, each in speed.stages_ms.items()},
+            "spent": spent,
         }
         goals[f"{name}: {ALONE_GOAL:g} of the environments' rate"] = ratio >= ALONE_GOAL
     return {**result, "goals": goals}
 
 
+def _node_speed(config: Config, warmup_s: float, seconds: float) -> tuple[float, dict[str, float]]:
+    """Returns a node's env_steps/s over ``seconds`` after a warm-up, and how it has spent all its time."""
+    with LocalNodes() as nodes:
+        (nodes.folder / "run.toml").write_text(config.to_toml(), encoding="utf-8")
+        nodes.start(0, "run.toml", "--total-env-steps", 10**12, "--set", "run.log_interval_s=0.5")
+        while (first := nodes.next_rows()[-1])["time_s"] < warmup_s:
+            pass
+        while (last := nodes.next_rows()[-1])["time_s"] < first["time_s"] + seconds:
+            pass
+        speed = (last["env_steps"] - first["env_steps"]) / (last["time_s"] - first["time_s"])
+        return speed, time_spent(nodes.rows(0))
+
+
 @contextmanager
 def _alone(num_envs: int) -> Iterator[Callable[[float], float]]:
-    """Yields a function that steps the environments with random actions on all cores for N seconds, and returns the env_steps/s."""
+    """Yields a function that steps the environments randomly on all cores for N seconds, and returns env_steps/s."""
     cores = len(os.sched_getaffinity(0))
     environments = AtariVectorEnv(
         "pong", num_envs, num_threads=cores, autoreset_mode=AutoresetMode.SAME_STEP, reward_clipping=False

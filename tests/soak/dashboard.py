@@ -3,9 +3,9 @@
     pip install playwright && playwright install chromium && npm install axe-core
     python -m tests.soak.dashboard --axe node_modules/axe-core/axe.min.js --out pictures
 
-``--browser /usr/bin/chromium`` uses an installed browser. The page must show both faults within 6 s, load nothing from other hosts, and fit
-its width. axe-core must find no serious problem at two widths, in light and dark mode. The script prints the size of the page and saves
-screenshots. The exit status is 1 if a check failed.
+``--browser /usr/bin/chromium`` uses an installed browser. The page must show both faults within 6 s, load nothing from
+other hosts, and fit its width. axe-core must find no serious problem at two widths, in light and dark mode. The script
+prints the size of the page and saves screenshots. The exit status is 1 if a check failed.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
-"""Tests environments of other packages. Each must pass ``zpala env check``, a short training run with two nodes, and an evaluation.
+"""Tests environments of other packages.
+
+Each must pass ``zpala env check``, a short training run with two nodes, and an evaluation.
 
     xvfb-run -a python tests/soak/environments.py [WORD...]
 
-The script prints the table of examples/docs/reference/environments.md, or only the rows that contain one of the words. It reports and skips
-missing packages. ``python -m`` fails here, because jssenv installs its own package ``tests``.
+The script prints the table of examples/docs/reference/environments.md, or only the rows that contain one of the words.
+It reports and skips missing packages. ``python -m`` fails here, because jssenv installs its own package ``tests``.
 """
 
 from __future__ import annotations

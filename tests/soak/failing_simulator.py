@@ -62,7 +62,6 @@ class FailingSimulator(gymnasium.Env[np.ndarray, np.int64]):
             raise ConnectionError("the simulator has closed the connection")
         if fault == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
-        signal.pthread_sigmask(
-            signal.SIG_BLOCK, signal.valid_signals()
-        )  # like native code, which no signal handler interrupts
+        # like native code, which no signal handler interrupts
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         time.sleep(100_000)

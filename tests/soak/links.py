@@ -2,8 +2,9 @@
 
     python -m tests.soak.links --down 20 90 --silent 20 90
 
-The test needs root and iproute2. The hosts are network namespaces, and nothing outside them is changed. Each runs a real ``zpala node``
-behind a link of ``--mbit`` Mbit/s. The model is so large that an exchange takes a good part of a second.
+The test needs root and iproute2. The hosts are network namespaces, and nothing outside them is changed. Each runs a
+real ``zpala node`` behind a link of ``--mbit`` Mbit/s. The model is so large that an exchange takes a good part of a
+second.
 
 The test checks these conditions after every fault:
 
@@ -30,7 +31,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.benchmarks.new_rows import NewRows
+from tests.benchmarks.nodes import NewRows
 from tests.end_to_end.processes import ZPALA, Process, Processes, vector
 from tests.faults import namespaces
 from tests.faults.namespaces import Cable
@@ -115,7 +116,8 @@ class Play:
             for name, host in zip("ab", cable.hosts, strict=True)
         ]
 
-    # ---- monitoring -------------------------------------------------------------------------------------------------------------------
+    # ---- monitoring
+    # ------------------------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
         now = time.monotonic()
@@ -137,7 +139,8 @@ class Play:
         until = time.monotonic() + seconds
         self.wait(lambda: time.monotonic() >= until, seconds + 1.0)
 
-    # ---- the faults -------------------------------------------------------------------------------------------------------------------
+    # ---- the faults
+    # ------------------------------------------------------------------------------------------------------------------
 
     def busy(self) -> dict[str, Any]:
         """Runs without a fault, while exchanges keep the link busy."""
@@ -161,9 +164,8 @@ class Play:
                 if count == 0:
                     self.violations.append("reset: there was no connection")
                 result["connections"].append(count)
-                healed.append(
-                    self._healed("reset", more=2)
-                )  # one exchange may be applied before the reset and reported after it
+                # one exchange may be applied before the reset and reported after it
+                healed.append(self._healed("reset", more=2))
             result["healed_s"] = healed
         return result
 
@@ -204,7 +206,10 @@ class Play:
 
     @contextmanager
     def _part(self, what: str, deads: int) -> Iterator[dict[str, Any]]:
-        """Checks both nodes after one part of the test. ``deads`` is the expected total number of "is dead" log lines."""
+        """Checks both nodes after one part of the test.
+
+        ``deads`` is the expected total number of "is dead" log lines.
+        """
         now = time.monotonic()
         before = [(node.deads, node.restarts, node.env_steps) for node in self.nodes]
         for node in self.nodes:
@@ -225,7 +230,8 @@ class Play:
         if any(result["restarts"]):
             self.violations.append(f"{what}: somebody is taken for a new process")
 
-    # ---- the whole test ---------------------------------------------------------------------------------------------------------------
+    # ---- the whole test
+    # ---------------------------------------------------------------------------------------------------------------
 
     def play(self, down: list[float], silent: list[float]) -> dict[str, Any]:
         assert self.wait(lambda: all(node.exchanges >= 2 for node in self.nodes), STARTED_S), "the nodes do not average"

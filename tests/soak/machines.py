@@ -20,7 +20,7 @@ from tests.faults.machines import Computer, Site, site, wait_until
 from tests.runs.test_record import untrained
 
 LIMIT_S = 400.0
-SETTINGS = ("--preset", "cartpole", "--set", "run.log_interval_s=0.1", "--start-timeout", "300")
+SETTINGS = ("--preset", "cartpole", "--set", "run.log_interval_s=0.1", "--set", "gossip.start_timeout_s=300")
 
 
 def start_by_hand(place: Site, processes: Processes, *options: object) -> None:

@@ -3,7 +3,8 @@
     python -m tests.soak.meeting --nodes 64
     python -m tests.soak.meeting --nodes 8 --late 30
 
-The processes only meet and connect. With ``--late``, a process sees another's files only that many seconds after it could first have.
+The processes only meet and connect. With ``--late``, a process sees another's files only that many seconds after it
+could first have.
 """
 
 from __future__ import annotations
@@ -108,10 +109,12 @@ def main() -> None:
                 process.kill()
                 process.join()
     print(
-        f"{options.nodes} processes in {len(set(runs))} run(s) knew each other {max(met_at) - started:.1f} s after the last start"
+        f"{options.nodes} processes in {len(set(runs))} run(s) knew each other "
+        f"{max(met_at) - started:.1f} s after the last start"
     )
     print(
-        f"opened and renamed files per second: {sum(meeting) / (max(met_at) - began):.0f} until then, {sum(lasting) / COUNTED_S:.0f} later"
+        f"opened and renamed files per second: {sum(meeting) / (max(met_at) - began):.0f} until then, "
+        f"{sum(lasting) / COUNTED_S:.0f} later"
     )
 
 

@@ -3,19 +3,20 @@
     python -m tests.soak.murder --minutes 15 --faults 200
     python -m tests.soak.murder --minutes 30 --faults 62 --nodes 32 --step-ms 100   # throughput with slow environments
 
-Every node is a separate ``zpala node`` process on localhost. At most ``--down`` nodes are dead, stopped or still rejoining at the same
-time. Disconnecting nodes needs root. The test checks these conditions:
+Every node is a separate ``zpala node`` process on localhost. At most ``--down`` nodes are dead, stopped or still
+rejoining at the same time. Disconnecting nodes needs root. The test checks these conditions:
 
-* The env_steps of every running node keep growing. A stall may last at most twice as long as it takes to detect a dead peer.
+* The env_steps of every running node keep growing. A stall may last at most twice as long as it takes to detect a dead
+  peer.
 * A restarted node averages within 10 s after it adopts a peer's parameters, and within 25 s after its start.
 * No node exits unless it was killed. The metrics and the checkpoints are readable, and memory does not grow.
 * The run still learns after the faults: every node reaches a mean return of 475.
 
 It prints the results as one JSON document. The exit status is 1 if a check failed.
 
-With ``--step-ms`` the environments run in real time, so that a dead node doesn't speed up the others. The nominal rate is one step per
-``--step-ms``. ``throughput`` is the share of that rate that the cluster reaches from the first fault until the last node is back. ``calm``
-is the share in the minute before the faults.
+With ``--step-ms`` the environments run in real time, so that a dead node doesn't speed up the others. The nominal rate
+is one step per ``--step-ms``. ``throughput`` is the share of that rate that the cluster reaches from the first fault
+until the last node is back. ``calm`` is the share in the minute before the faults.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from typing import Any
 
 import numpy as np
 
-from tests.benchmarks.new_rows import NewRows
+from tests.benchmarks.nodes import NewRows
 from tests.benchmarks.slow_environments import CARTPOLE
 from tests.end_to_end.processes import Process, Processes
 from zpala.errors import ExitCode
@@ -92,7 +93,8 @@ class Life:
 class Soak:
     """Runs the nodes and injects the faults.
 
-    ``folder`` gets hosts.txt and the run directories. ``settings`` apply to all nodes, and have the form SECTION.FIELD=VALUE.
+    ``folder`` gets hosts.txt and the run directories. ``settings`` apply to all nodes, and have the form
+    SECTION.FIELD=VALUE.
     """
 
     def __init__(self, folder: Path, nodes: int, down: int, seed: int, step_s: float, settings: Sequence[str]) -> None:
@@ -116,24 +118,16 @@ class Soak:
         for index in range(nodes):
             self.start(f"n{index}", first=True)
 
-    # ---- actions ----------------------------------------------------------------------------------------------------------------------
+    # ---- actions
+    # ------------------------------------------------------------------------------------------------------------------
 
     def start(self, name: str, first: bool = False) -> None:
         number = self._numbers[name]
         self._numbers[name] += 1
         run = f"run{number}"
         # Each process gets an empty run directory. Without --resume auto, it would take that as the wish for a new run.
-        arguments = (
-            "--name",
-            name,
-            "--run-dir",
-            run,
-            "--resume",
-            "auto",
-            "--total-env-steps",
-            "1000000000",
-            "--set=gossip.max_staleness=64",
-        )
+        arguments = ["--name", name, "--run-dir", run, "--resume", "auto", "--total-env-steps", "1000000000"]
+        arguments += ["--set", "gossip.max_staleness=64"]
         node = ("node", "--peers", self.hosts, "--preset", "cartpole", *arguments, "--set", "run.log_interval_s=0.5")
         slow = (*REAL_TIME, "--env-arg", f"step_s={self.step_s}") if self.step_s else ()
         process = self.processes(
@@ -199,7 +193,8 @@ class Soak:
                 life.process.send(signal.SIGCONT)
                 life.stopped, life.moved_at = False, now
 
-    # ---- monitoring -------------------------------------------------------------------------------------------------------------------
+    # ---- monitoring
+    # ------------------------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
         for life in list(self.present.values()):
@@ -256,10 +251,14 @@ class Soak:
     def at(self) -> str:
         return f"{time.monotonic() - self.began:.1f} s:"
 
-    # ---- the whole test ---------------------------------------------------------------------------------------------------------------
+    # ---- the whole test
+    # ---------------------------------------------------------------------------------------------------------------
 
     def wait(self, condition: Any, limit_s: float, what: str) -> bool:
-        """Polls the nodes until ``condition()`` is true. After ``limit_s`` seconds, records a violation and returns False."""
+        """Polls the nodes until ``condition()`` is true.
+
+        After ``limit_s`` seconds, records a violation and returns False.
+        """
         until = time.monotonic() + limit_s
         while not condition():
             if time.monotonic() > until:
@@ -281,7 +280,8 @@ class Soak:
         reached = target_minutes > 0 and self.wait(
             lambda: all(life.games >= 100 and life.mean_return >= TARGET for life in self.present.values()),
             60 * target_minutes,
-            f"every node has a mean return of {TARGET:g}: { {name: life.mean_return for name, life in self.present.items()} }",
+            f"every node has a mean return of {TARGET:g}: "
+            f"{ {name: life.mean_return for name, life in self.present.items()} }",
         )
         result = self.end(minutes, faults, time.monotonic() - started if reached else None)
         if calm is None:

@@ -2,10 +2,12 @@
 
     python -m tests.soak.simulators --minutes 30
 
-The simulators sleep, so the machine stays nearly idle. Each starts a program in a session of its own. The results are printed as one JSON
-document. The exit status is 1 if a node ended early, a process is left, the memory grew, or the task was not learned.
+The simulators sleep, so the machine stays nearly idle. Each starts a program in a session of its own. The results are
+printed as one JSON document. The exit status is 1 if a node ended early, a process is left, the memory grew, or the
+task was not learned.
 
-The nominal rate is one step per ``STEP_S`` for every instance. A hang costs ``TIMEOUT_S`` of it, and every fault the start of a worker.
+The nominal rate is one step per ``STEP_S`` for every instance. A hang costs ``TIMEOUT_S`` of it, and every fault the
+start of a worker.
 """
 
 from __future__ import annotations
@@ -63,16 +65,8 @@ def memory_mb(pids: list[int]) -> int:
 def start_node(folder: Path, rank: int) -> subprocess.Popen[bytes]:
     simulator = Path(__file__).with_name("failing_simulator.py")
     command = [sys.executable, "-m", "zpala", "node", "--peers", "hosts.txt", "--name", f"n{rank}", "--run-dir", "run"]
-    command += [
-        "--env",
-        f"{simulator}:FailingSimulator",
-        "--env-arg",
-        f"folder={folder}",
-        "--algorithm",
-        "a2c",
-        "--lr",
-        "0.002",
-    ]
+    command += ["--env", f"{simulator}:FailingSimulator", "--env-arg", f"folder={folder}"]
+    command += ["--algorithm", "a2c", "--lr", "0.002"]
     command += ["--num-envs", str(NUM_ENVS), "--workers", str(NUM_ENVS), "--total-env-steps", "1000000000"]
     command += ["--set", f"environment.timeout_s={TIMEOUT_S}", "--set", "run.log_interval_s=2"]
     with (folder / f"n{rank}.txt").open("wb") as output:

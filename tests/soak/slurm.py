@@ -1,9 +1,12 @@
 """One run of eight nodes on a real Slurm with room for four, which nobody watches while everything goes wrong.
 
-    python -m tests.soak.slurm --picture examples/docs/results/slurm.png      # as root; needs MuJoCo, and takes 40 minutes
+    python -m tests.soak.slurm --picture examples/docs/results/slurm.png
 
-The jobs have three minutes, and Slurm lets a requeued job wait for two. A rival's jobs are in the queue, a node is killed, a machine
-goes down, and for a minute the rival takes the whole cluster. Three undisturbed runs on this machine follow, for comparison.
+It needs root and MuJoCo, and takes 40 minutes.
+
+The jobs have three minutes, and Slurm lets a requeued job wait for two. A rival's jobs are in the queue, a node is
+killed, a machine goes down, and for a minute the rival takes the whole cluster. Three undisturbed runs on this machine
+follow, for comparison.
 """
 
 from __future__ import annotations
@@ -66,7 +69,10 @@ def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, i
         return running
 
     def at(share: float, fault: str, cause: Callable[[str, str], object]) -> None:
-        """Causes a fault once ``share`` of the budget is spent, and two jobs run. ``cause`` gets a node's name and its machine."""
+        """Causes a fault once ``share`` of the budget is spent, and two jobs run.
+
+        ``cause`` gets a node's name and its machine.
+        """
         wait_until(lambda: len(sample()) > 1 and newest_row(run)["cluster_env_steps"] > share * BUDGET, 1800.0)
         running = sample()
         faults[fault] = samples[-1][0]
@@ -81,7 +87,8 @@ def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, i
     cluster.run(f"for _ in 1 2 3; do {rival}; done", user="eve")
     print(
         cluster.run(
-            f"zpala launch {TASK} --env-arg step_s={STEP_S} --seed {seed} --run-dir run -n 8 --slurm '-c 4 -t 3' --detach"
+            f"zpala launch {TASK} --env-arg step_s={STEP_S} --seed {seed} --run-dir run -n 8 "
+            "--slurm '-c 4 -t 3' --detach"
         )
     )
     cluster.run(f"for _ in 1 2; do {rival}; done", user="eve")
