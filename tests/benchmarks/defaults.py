@@ -1,6 +1,6 @@
 """Compares the returns of zpala's and stable-baselines3's defaults after the same number of env_steps.
 
-Needs the extra ``bench``.
+Needs the dependency group ``bench``.
 
     pip install minigrid "gymnasium[mujoco]" "mujoco<3.4" && pip install --no-deps minatar
     python -m tests.benchmarks.defaults --seeds 1-5

@@ -1,6 +1,6 @@
 """Measures the speed of zpala, stable-baselines3 and SBX with the same settings on one core.
 
-Needs Linux and the extra ``speed``.
+Needs Linux and the dependency group ``speed``.
 
     python -m tests.benchmarks.libraries
     python -m tests.benchmarks.libraries --tasks ppo-vectors sac-vectors --learners zpala sbx
@@ -343,7 +343,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     facts = machine()
     facts["versions"] |= installed_versions()
     if "stable-baselines3" not in facts["versions"]:
-        parser.error("stable-baselines3 isn't installed: pip install -c constraints.txt '.[speed]'")
+        parser.error("stable-baselines3 isn't installed: pip install -c constraints.txt --group speed")
 
     timing = Timing(max(os.sched_getaffinity(0)), options.warmup, options.seconds)
     measurements = {}

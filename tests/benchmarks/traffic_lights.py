@@ -1,6 +1,6 @@
 """Compares zpala with stable-baselines3 on the traffic lights of examples/traffic_lights.toml.
 
-Needs the extras sumo, bench and plot.
+Needs the dependency groups ``sumo`` and ``bench``, and the extra ``plot``.
 
     python -m tests.benchmarks.traffic_lights
 

@@ -3,8 +3,8 @@
     python -m tests.benchmarks.uneven speed --seconds 90
     python -m tests.benchmarks.uneven learning --seeds 1 2 3
 
-Both append one JSON object per run to ``--out``. ``speed`` needs the extra ``bench``, and a machine that does nothing
-else.
+Both append one JSON object per run to ``--out``. ``speed`` needs the dependency group ``bench``, and a machine that
+does nothing else.
 """
 
 from __future__ import annotations

@@ -52,7 +52,7 @@ def test_settings_that_stable_baselines3_lacks_are_refused() -> None:
 def test_the_libraries_do_the_same_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    pytest.importorskip("stable_baselines3", reason="needs the extra speed")
+    pytest.importorskip("stable_baselines3", reason="needs the dependency group speed")
     monkeypatch.setattr(libraries, "ENVIRONMENTS_S", 0.05)
     learners = ["zpala-plain", "sb3"]
     if importlib.util.find_spec("sbx"):

@@ -26,9 +26,9 @@ ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
 
 
-def needs(module: str, extra: str) -> pytest.MarkDecorator:
+def needs(module: str, group: str) -> pytest.MarkDecorator:
     """Skips a test where ``module`` is not installed, without importing it."""
-    return pytest.mark.skipif(find_spec(module) is None, reason=f"needs the extra {extra}")
+    return pytest.mark.skipif(find_spec(module) is None, reason=f"needs the dependency group {group}")
 
 
 def command_in(file: str, program: str) -> list[str]:
@@ -110,7 +110,7 @@ def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
                 3.2,
                 "loss",
             ),
-            marks=[needs("transformers", extra="trainers"), pytest.mark.timeout(180)],
+            marks=[needs("transformers", group="trainers"), pytest.mark.timeout(180)],
         ),
         pytest.param(
             Task(
@@ -119,7 +119,7 @@ def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
                 r"step (?P<steps>\d+)  accuracy (?P<value>\S+)%  peers 1 ",
                 goal=80.0,
             ),
-            marks=[needs("lightning", extra="trainers"), pytest.mark.timeout(180)],
+            marks=[needs("lightning", group="trainers"), pytest.mark.timeout(180)],
         ),
         pytest.param(
             Task(
@@ -128,7 +128,7 @@ def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
                 r"(?s).*peers +\| 1 .*ep_rew_mean +\| (?P<value>\S+) .*total_timesteps +\| (?P<steps>\S+)",
                 goal=40.0,
             ),
-            marks=needs("stable_baselines3", extra="bench"),
+            marks=needs("stable_baselines3", group="bench"),
         ),
     ],
     ids=lambda task: task.program,

@@ -13,13 +13,15 @@ from zpala.runs.metrics_log import read_rows
 
 ROOT = Path(__file__).resolve().parents[2]
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("name", "nodes", "options"),
     [
         ("cartpole", 2, ["--total-env-steps", "6000", "--set", "run.log_interval_s=0.5"]),
-        pytest.param("pong", 1, ["--total-env-steps", "160", "--num-envs", "2"], marks=pytest.mark.slow),
-        pytest.param("breakout", 2, ["--total-env-steps", "160", "--num-envs", "2"], marks=pytest.mark.slow),
+        ("pong", 1, ["--total-env-steps", "160", "--num-envs", "2"]),
+        ("breakout", 2, ["--total-env-steps", "160", "--num-envs", "2"]),
     ],
 )
 def test_a_run_file_runs_and_is_evaluated(tmp_path: Path, name: str, nodes: int, options: list[str]) -> None:
@@ -39,7 +41,6 @@ def test_a_run_file_runs_and_is_evaluated(tmp_path: Path, name: str, nodes: int,
         assert document["max_distance"] <= 0.01
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_the_agents_of_simple_spread_beat_random_actions(tmp_path: Path) -> None:
     from mpe2 import simple_spread_v4  # it imports pygame and SciPy

@@ -13,7 +13,10 @@ from xml.etree import ElementTree
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("sumo_rl") is None, reason="needs the extra sumo")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(find_spec("sumo_rl") is None, reason="needs the dependency group sumo"),
+]
 
 
 @pytest.fixture

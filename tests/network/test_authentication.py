@@ -230,6 +230,7 @@ def test_a_node_without_keys_logs_once_that_others_have_some(
     pair.more(3)
 
 
+@pytest.mark.slow
 def test_a_wrong_key_in_one_hosts_file_is_logged_on_both_nodes_and_can_be_corrected(
     make_key: Callable[[], SecretKey], make_pair: Callable[..., Pair], caplog: pytest.LogCaptureFixture
 ) -> None:

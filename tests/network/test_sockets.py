@@ -151,12 +151,14 @@ def test_the_limit_of_a_dealer_is_exact(router: tuple[Socket, int], dealer: Sock
     monitor.close()
 
 
+@pytest.mark.slow
 def test_a_connection_that_sends_nothing_is_closed(router: tuple[Socket, int]) -> None:
     with socket.create_connection(("127.0.0.1", router[1]), timeout=10) as silent:
         while silent.recv(1000):  # libzmq's own greeting, then the end
             pass
 
 
+@pytest.mark.slow
 def test_a_missing_peer_is_retried_within_a_second(dial: Dial, open_socket: Callable[[int], Socket]) -> None:
     """Sooner at first.
 
