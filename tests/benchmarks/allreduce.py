@@ -3,7 +3,7 @@
     python -m tests.benchmarks.allreduce curves --png curves.png
     python -m tests.benchmarks.allreduce step --mb 100
 
-``curves`` runs three examples, each in four processes on this machine. The stable-baselines3 example needs the extra
+``curves`` runs three examples, each in four processes on this machine. The stable-baselines3 example needs the group
 ``bench``. For the all-reduce, ``AllReduce`` replaces ``zpala.Gossip`` and averages the gradients of every step over all
 processes (torch.distributed with gloo). The programs and their data stay the same. Both methods also run with one slow
 process, and with one process that is killed.
