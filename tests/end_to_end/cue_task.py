@@ -1,4 +1,4 @@
-"""A task with a known best return in several spaces, and a wrapper and a network for it. The nodes import this module."""
+"""A task with a known best return in several spaces, and a wrapper and a network for it. Nodes import them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Cues(gymnasium.Env[Any, Any]):
     Args:
         observations: "box", "dict" or "discrete".
         actions: "discrete" or "continuous".
-        offset: Is added to the numbers of an observation. With a large one, only normalised observations can be learned from.
+        offset: Is added to every observation. With a large one, learning needs normalised observations.
         cues: The cues of every episode. By default they are random.
     """
 
@@ -79,7 +79,7 @@ class Cues(gymnasium.Env[Any, Any]):
 
 
 class Mirrored(gymnasium.ActionWrapper[Any, Any, Any]):
-    """Exchanges the best actions of the two cues, so a policy fails if only training or only its use has this wrapper."""
+    """Exchanges the best actions of the two cues, so a policy fails unless both training and its use have it."""
 
     def action(self, action: Any) -> Any:
         return 2 * FIRST_ACTION + 1 - action if isinstance(self.action_space, spaces.Discrete) else -action

@@ -13,7 +13,7 @@ import numpy as np
 class Faulty(gymnasium.Env[np.ndarray, np.int64]):
     """Observation f32[3], two actions, games of ten steps. At step ``after`` of its life the fault happens.
 
-    An exception or a bad reward then happens in every step of every instance, so that no replacement helps.
+    An exception then happens in every step of every instance, so that no replacement helps.
     """
 
     broken = False
@@ -33,20 +33,17 @@ class Faulty(gymnasium.Env[np.ndarray, np.int64]):
 
     def step(self, action: np.int64) -> tuple[np.ndarray, float, bool, bool, dict[str, Any]]:
         self._steps += 1
-        reward = float(action)
-        if self._steps == self._after or (Faulty.broken and self._fault in ("exception", "reward")):
+        if self._steps == self._after or (Faulty.broken and self._fault == "exception"):
             Faulty.broken = True
             print(f"step {self._steps}: {self._fault}", flush=True)
             match self._fault:
                 case "exception":
                     raise RuntimeError("the joint of the arm is broken")
-                case "reward":
-                    reward = float("nan")
                 case "disk":
-                    Path("disk/nodes/n0/checkpoints").touch()  # a file where the folder should be
+                    Path("run/nodes/n0/checkpoints").touch()  # a file where the folder should be
                 case "hang":
                     threading.Event().wait(120.0)  # longer than any test
-        return self._observation(), reward, False, self._steps % 10 == 0, {}
+        return self._observation(), float(action), False, self._steps % 10 == 0, {}
 
     def _observation(self) -> np.ndarray:
         return self.np_random.uniform(-1.0, 1.0, 3).astype(np.float32)

@@ -1,8 +1,7 @@
 """``zpala`` with a learner that hangs on request: ``hanging_learner.py FILE node --peers ...``.
 
-SIGUSR2 says that its next update hangs, another one that it goes on. FILE holds the way: ``free`` waits in C and lets go of the GIL, as for
-a device that does not answer; ``held`` waits in C and does not; ``stop`` stops the whole process, as a machine that is paused, until
-SIGCONT.
+After SIGUSR2, its next update hangs in the way that FILE names. ``free`` waits in C without the GIL, as for a device
+that doesn't answer, until another SIGUSR2. ``stop`` stops the whole process, like a paused machine, until SIGCONT.
 """
 
 from __future__ import annotations
@@ -23,8 +22,6 @@ def hang(kind: str) -> None:
     match kind:
         case "free":
             ctypes.CDLL(None).pause()  # until a signal
-        case "held":
-            ctypes.PyDLL(None).pause()
         case "stop":
             os.kill(os.getpid(), signal.SIGSTOP)
         case _:

@@ -37,12 +37,12 @@ SMALL = (
     "--set",
     "run.log_interval_s=0.25",
 )
-# At most 2,000 env_steps per second and node on any machine, so that a small budget outlasts what a test does meanwhile.
+# At most 2,000 env_steps per second and node on any machine, so that a small budget outlasts the test.
 PACED = ("--env", CARTPOLE, "--env-arg", "step_s=0.002")
 
 
 def start(command: Sequence[str], stdout: int, stderr: int, cwd: Path, variables: Mapping[str, str]) -> ChildProcess:
-    """Runs ``command`` in a child. Most nodes are copies of the fork server: importing PyTorch once halves the time of these tests.
+    """Runs ``command`` in a child. Most nodes are copies of the fork server, which has imported PyTorch.
 
     ``variables`` of libraries need an interpreter of their own, because the libraries read them when they are imported.
     """
@@ -79,7 +79,7 @@ class Process:
             pass
 
     def wait_for(self, pattern: str, limit_s: float = LIMIT_S, *, after: int = 0) -> re.Match[str]:
-        """The match in the first line that has ``pattern``, now or within ``limit_s`` seconds; the first ``after`` lines do not count."""
+        """Waits for a line with ``pattern``, and returns the match. The first ``after`` lines don't count."""
         deadline = time.monotonic() + limit_s
         read = after
         while True:
@@ -135,7 +135,7 @@ class Processes:
     def __call__(
         self, *arguments: object, cwd: Path | None = None, command: Sequence[str] = ZPALA, **variables: str
     ) -> Process:
-        """``zpala`` with ``arguments``; ``variables`` of the environment besides the inherited ones that are not zpala's."""
+        """Starts ``zpala`` with ``arguments``, and with additional environment ``variables``."""
         process = Process([*command, *map(str, arguments)], cwd or self.folder, variables)
         self._started.append(process)
         return process

@@ -1,4 +1,4 @@
-"""Simulators whose observations tell who made each step, and a PPO that saves its first update. The nodes import this module."""
+"""Simulators whose observations identify each step, and a PPO that saves its first update. Nodes import them."""
 
 from __future__ import annotations
 

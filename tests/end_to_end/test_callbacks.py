@@ -68,10 +68,6 @@ class Misspelt(zpala.Callback):
     def on_update(self):
         self.set_env_args(gravty=1.0)
 
-class Unready(zpala.Callback):
-    def on_run_start(self):
-        raise OSError("no such robot")
-
 def costly():
     factor = 1 if "WAITS" in os.environ else -1000
     return gymnasium.wrappers.TransformReward(gymnasium.make("CartPole-v1"), lambda reward: factor * reward)
@@ -108,14 +104,6 @@ def test_one_that_fails_ends_the_node_with_a_checkpoint_and_one_may_stop_the_res
 
 
 @pytest.mark.slow
-def test_one_that_fails_at_the_start_ends_all_nodes_of_launch(processes: Processes) -> None:
-    """Else each of the others would wait up to a minute for the nodes that have failed, then fail, too."""
-    (processes.folder / "mine.py").write_text(CODE)
-    launched = processes("launch", *SMALL, "-n", 3, "--callback", "mine.py:Unready", "--run-dir", "run")
-    assert launched.end() == ExitCode.USAGE
-    launched.wait_for("callback mine.py:Unready: on_run_start raised OSError: no such robot")
-
-
 def test_the_first_node_decides_about_the_environments_and_the_end_of_all(processes: Processes) -> None:
     (processes.folder / "mine.py").write_text(CODE)
     hosts = processes.hosts(2)

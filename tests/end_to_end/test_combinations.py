@@ -1,4 +1,4 @@
-"""Features against each other: every pair of choices occurs in one of a few runs, and each run must keep the same promises."""
+"""Every pair of features occurs in one of a few runs, and each run must keep the same promises."""
 
 from __future__ import annotations
 
@@ -51,6 +51,8 @@ ALGORITHMS: dict[str, dict[str, Any]] = {
     "sac": REPLAY,
     "own": {},
 }
+# The algorithms of a family share their code for observations, actions and networks.
+FAMILIES = {"a2c": "policy gradient", "ppo": "policy gradient", "nstep_q": "Q-learning", "dqn": "Q-learning"}
 
 
 class Combination(NamedTuple):
@@ -88,7 +90,10 @@ class Combination(NamedTuple):
         return not (self.network == "own" and self.observations == "dict" and self.normalized)
 
     def pairs(self) -> set[tuple[object, object]]:
-        return set(itertools.combinations(zip(self._fields, self, strict=True), 2))
+        """Returns its pairs of choices. For most of them, the algorithms of one family count as one."""
+        choices = self._asdict() | {"algorithm": FAMILIES.get(self.algorithm, self.algorithm)}
+        own_pairs = {(self.algorithm, (name, choices[name])) for name in ("workers", "nodes", "resumed")}
+        return {*itertools.combinations(choices.items(), 2), *own_pairs}
 
 
 CHOICES: dict[str, tuple[Any, ...]] = {
@@ -111,7 +116,7 @@ def supported(rows: Iterable[Iterable[Any]]) -> list[Combination]:
 
 
 def draw_combinations() -> list[Combination]:
-    """A greedy covering array: of some random candidates, the one with the most new pairs is taken, until none has a new pair."""
+    """Returns a greedy covering array: it takes the candidate with the most new pairs, until none has any."""
     rng = random.Random(1)
     candidates = supported([rng.choice(values) for values in CHOICES.values()] for _ in range(2_000))
     new_pairs = {candidate: candidate.pairs() for candidate in candidates}

@@ -12,7 +12,7 @@ from zpala.runs.checkpoints import load_checkpoint
 
 @pytest.mark.slow
 def test_one_node_has_the_weights_and_all_keep_what_is_frozen(processes: Processes) -> None:
-    """The node that has them is not the first in the list. Counters are new. After resuming, the same parameters are frozen."""
+    """The second node has them. Counters are new. After resuming, the same parameters are frozen."""
     old_steps = 10_000  # more than the new run can have, which ends some hundred env_steps after its budget
     normalised = "--set", "network.normalize_observations=true"
     first = processes.node(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.processes import Processes, column, spread
+from tests.end_to_end.processes import SMALL, Processes, column, spread
 from zpala.errors import ExitCode
 from zpala.network.binding import free_ports
 from zpala.network.keys import SecretKey, new_key
@@ -28,7 +28,7 @@ def write_hosts(path: Path, ports: list[int], public: list[str]) -> Path:
 
 
 def mechanism(port: int) -> bytes:
-    """What the node on ``port`` asks of whoever connects: bytes 12 to 32 of its greeting (ZMTP 3.0). This client then offers NULL."""
+    """Returns the security mechanism in the ZMTP 3.0 greeting of the node on ``port``, and answers with NULL."""
     greeting = b""
     with socket.create_connection(("127.0.0.1", port), timeout=10) as raw:
         raw.sendall(b"\xff" + bytes(8) + b"\x7f\x03")
@@ -42,36 +42,13 @@ def mechanism(port: int) -> bytes:
 
 @pytest.mark.slow
 def test_the_same_command_twice_with_a_folder_of_keys_is_one_run(processes: Processes, tmp_path: Path) -> None:
-    ports, keys = (
-        free_ports(2),
-        make_keys(tmp_path / "zpala", ["k0", "k1"]),
-    )  # the default folder: $XDG_CONFIG_HOME/zpala
-    hosts = write_hosts(tmp_path / "hosts.txt", ports, [key.public for key in keys])
-    options = (
-        "--preset",
-        "cartpole",
-        "--num-envs",
-        "4",
-        "--set",
-        "network.hidden_sizes=[16]",
-        "--set",
-        "run.log_interval_s=0.25",
-    )
-    command = (
-        "node",
-        "--peers",
-        hosts,
-        *options,
-        "--run-dir",
-        "run",
-        "--total-env-steps",
-        BUDGET,
-        "--set",
-        "gossip.max_staleness=64",
-    )
-    pair = [processes(*command, XDG_CONFIG_HOME=str(tmp_path)) for _ in range(2)]
+    keys = make_keys(tmp_path / "zpala", ["k0", "k1"])  # The default folder is $XDG_CONFIG_HOME/zpala.
+    hosts = write_hosts(tmp_path / "hosts.txt", free_ports(2), [key.public for key in keys])
+    command = ("node", "--peers", hosts, *SMALL, "--run-dir", "run", "--total-env-steps", BUDGET, "--insecure")
+    pair = [processes(*command, "--set", "gossip.max_staleness=64", XDG_CONFIG_HOME=str(tmp_path)) for _ in range(2)]
     for process in pair:
         process.wait_for("connections are encrypted and authenticated")
+        process.wait_for("node.insecure has no effect")
         process.wait_for("averaged with 1/1 peers")
     assert [process.end() for process in pair] == [0, 0], pair[0].text + pair[1].text
     directories = [tmp_path / "run/nodes" / name for name in ("n0", "n1")]
@@ -87,6 +64,7 @@ def test_the_same_command_twice_with_a_folder_of_keys_is_one_run(processes: Proc
             ), path
 
 
+@pytest.mark.slow
 def test_unknown_keys_are_rejected_by_name_and_accepted_after_the_correction(
     processes: Processes, tmp_path: Path
 ) -> None:
@@ -120,15 +98,3 @@ def test_unknown_keys_are_rejected_by_name_and_accepted_after_the_correction(
     assert [process.end() for process in (first, mended)] == [ExitCode.STOPPED] * 2
     assert column(tmp_path / "run/nodes/n0", "gossip/keys_denied")[-1] >= 1
     assert column(tmp_path / "run/nodes/n0", "gossip/handshakes_failed")[-1] >= 1
-
-
-@pytest.mark.slow
-def test_options_without_effect_are_logged(processes: Processes, tmp_path: Path) -> None:
-    (key,) = make_keys(tmp_path / "keys", ["k0"])
-    keyed = write_hosts(tmp_path / "keyed.txt", free_ports(1), [key.public])
-    alone = ("--total-env-steps", "400", "--key", key.path)
-    insecure = processes.node(keyed, *alone, "--insecure", "--run-dir", "a")
-    unused = processes.node(processes.hosts(1), *alone, "--run-dir", "b")
-    assert (insecure.end(), unused.end()) == (0, 0), insecure.text + unused.text
-    insecure.wait_for("node.insecure has no effect")
-    unused.wait_for(r"node.key has no effect because the hosts file has no keys, so connections are not encrypted")

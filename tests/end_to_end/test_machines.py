@@ -211,16 +211,12 @@ def assert_stranger_is_rejected(machine: Computer, desk: Desk, processes: Proces
     assert stranger.text.count("key rejected") == 3, stranger.text
 
 
-def test_a_run_survives_its_launcher_the_link_a_node_and_a_machine(
-    tmp_path: Path,
-    processes: Processes,
-) -> None:
+def test_a_run_survives_its_launcher_the_link_a_node_and_a_machine(tmp_path: Path, processes: Processes) -> None:
     survive_everything(tmp_path, processes, cut_s=0.0)
 
 
 def test_a_detached_run_of_a_script_is_stopped_and_gets_its_missing_machine(
-    tmp_path: Path,
-    processes: Processes,
+    tmp_path: Path, processes: Processes
 ) -> None:
     with site(tmp_path, 2) as place:
         first, second = place.machines
@@ -287,7 +283,8 @@ def test_machines_with_their_own_users_pythons_and_modules(
         place.boot()
         desk = Desk(place, processes)
         names = ("USER", "WHICH", "LOADED", "LICENCE", "TOKEN", "SSH_AUTH_SOCK")
-        note = f"import os\nopen(os.path.expanduser('~/seen'), 'w').write(repr([os.environ.get(name) for name in {names}]))\n"
+        seen = f"repr([os.environ.get(name) for name in {names}])"
+        note = f"import os\nopen(os.path.expanduser('~/seen'), 'w').write({seen})\n"
         warn = "import warnings\nwarnings.warn('old ' + 'solver')\n"
         (desk.folder / "env.py").write_text(
             f"{note}{warn}import gymnasium\nmake = lambda: gymnasium.make('CartPole-v1')\n"
@@ -314,10 +311,7 @@ def test_machines_with_their_own_users_pythons_and_modules(
         assert launcher.text.count("old solver") == 1, launcher.text
 
 
-def test_the_problems_of_all_machines_are_reported_together(
-    tmp_path: Path,
-    processes: Processes,
-) -> None:
+def test_the_problems_of_all_machines_are_reported_together(tmp_path: Path, processes: Processes) -> None:
     with site(tmp_path, 9) as place:
         password, changed, bare, other, hanging, taken, full, walled, lacking = place.machines
         desk = Desk(place, processes)

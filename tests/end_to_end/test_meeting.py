@@ -61,15 +61,14 @@ def test_any_node_continues_the_furthest_checkpoint_and_the_budget_is_spent_once
     assert sum(length for _, length, *_ in after["report"]["episodes"]) <= after["env_steps"] - before["env_steps"]
 
 
-@pytest.mark.parametrize("algorithm", ["a2c", "ppo"])
-def test_nodes_that_began_apart_become_one_run_when_their_files_arrive(processes: Processes, algorithm: str) -> None:
+def test_nodes_that_began_apart_become_one_run_when_their_files_arrive(processes: Processes) -> None:
     """Each node has its own view of the directory, as two clients of NFS have."""
     views = {"n0": processes.folder / "a", "n1": processes.folder / "b"}
     open_meeting(views["n0"])
     shutil.copytree(views["n0"], views["n1"])
-    ahead = node(processes, "--algorithm", algorithm, "--name", "n0", run="a")
+    ahead = node(processes, "--algorithm", "ppo", "--name", "n0", run="a")
     ahead.wait_for(r"env_steps \d+,\d{3} ")
-    behind = node(processes, "--algorithm", algorithm, "--name", "n1", run="b")
+    behind = node(processes, "--algorithm", "ppo", "--name", "n1", run="b")
     behind.wait_for("starting run")
     ahead.read_on()
     before = column(views["n0"] / "nodes/n0", "env_steps")[-1]

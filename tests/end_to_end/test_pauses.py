@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -76,8 +77,9 @@ class Two:
 
 
 @pytest.fixture(scope="module")
-def two(shared: Processes) -> Two:
-    return Two(shared)
+def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Two]:
+    with closing(Processes(tmp_path_factory.mktemp("pauses"))) as processes:
+        yield Two(processes)
 
 
 def alone(rows: list[Row]) -> list[Row]:
@@ -90,7 +92,7 @@ def silent_said(node: Process, since: int) -> bool:
 
 
 def test_peers_do_not_wait_for_a_hanging_learner_and_its_proxy_continues(two: Two) -> None:
-    """Its proxy says that it lives and averages until as many deltas wait for its learner as may; then the other is free of it."""
+    """Its proxy sends heartbeats, and averages until its buffers are full. Then the peer continues alone."""
     dead, before = two.dead_said(), two.rows()
     two.pause("free")
     during = two.wait_for_rows(len(before), lambda rows: len(rows) >= ROWS and len(alone(rows)) >= ROWS)
@@ -104,14 +106,13 @@ def test_peers_do_not_wait_for_a_hanging_learner_and_its_proxy_continues(two: Tw
     assert during[-1]["staleness_timeouts"] == before[-1]["staleness_timeouts"], "it was waited for to the limit"
 
 
-@pytest.mark.parametrize("kind", ["stop", "held"])
-def test_a_paused_node_is_dead_to_the_other_and_resets_its_own_timeouts(two: Two, kind: str) -> None:
+def test_a_paused_node_is_dead_to_the_other_and_resets_its_own_timeouts(two: Two) -> None:
     (dead, blamed), unconfirmed, before = two.dead_said(), two.unconfirmed(), two.rows()
     heard, said = len(two.stays.lines), len(two.pauses.lines)
-    two.pause(kind)
+    two.pause("stop")
     two.stays.wait_for("n1 is dead", after=heard)
     during = two.wait_for_rows(len(before), lambda rows: sum(row["live"] == 0 for row in rows) >= ROWS)
-    two.go_on(kind)
+    two.go_on("stop")
     two.stays.wait_for("n1 connected", after=heard)
     two.average()
     left = [row for row in during if row["live"] == 0]

@@ -85,6 +85,7 @@ def test_a_killed_deterministic_run_ends_as_if_nothing_had_happened(
     assert one.model["inputs.normalizer.origin"].all()
 
 
+@pytest.mark.slow
 def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_damaged_checkpoint(
     processes: Processes,
 ) -> None:
@@ -102,9 +103,8 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
         node.send(number)
         assert node.end(20.0) == ExitCode.STOPPED
     before = [load_checkpoint(directory).state for directory in directories]
-    waiting = processes.node(
-        hosts, "--name", "n0", "--resume", "must"
-    )  # for n1, which doesn't come: nothing is learned, nothing lost
+    # It waits for n1, which doesn't come: nothing is learned, and nothing is lost.
+    waiting = processes.node(hosts, "--name", "n0", "--resume", "must")
     waiting.wait_for("resuming from")
     waiting.send(signal.SIGTERM)
     assert waiting.end(20.0) == ExitCode.STOPPED

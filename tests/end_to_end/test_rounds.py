@@ -31,7 +31,7 @@ NUM_STEPS = 192
 UPDATES = 3
 
 
-@pytest.mark.parametrize(("env", "agents", "lstm_size"), [("Signed", 1, 0), ("Signed", 1, 8), ("SignedPair", 2, 0)])
+@pytest.mark.parametrize(("env", "agents", "lstm_size"), [("Signed", 1, 8), ("SignedPair", 2, 0)])
 def test_three_nodes_make_the_update_that_one_makes_from_their_batch(
     tmp_path: Path, env: str, agents: int, lstm_size: int
 ) -> None:

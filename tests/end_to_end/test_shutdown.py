@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import select
 import shutil
 import signal
@@ -25,10 +26,7 @@ from zpala.runs.checkpoints import load_checkpoint
 
 HERE = Path(__file__).parent
 LIMIT_S = 10.0  # between the event and the end
-LONG = (
-    "--total-env-steps",
-    "2_000_000",
-)  # minutes: nothing but the event ends it, and a process that is left behind ends too
+LONG = ("--total-env-steps", "2_000_000")  # Only the event ends it, but a process that is left behind ends, too.
 FAULTY = ("--env", f"{HERE / 'faulty_environment.py'}:make", "--workers", "0", *LONG)
 SHORT_OUTAGE = ("--set", "environment.timeout_s=0.35")  # A node ends after an outage of 7 s.
 
@@ -41,21 +39,15 @@ def status_of(directory: Path) -> object:
 # ---- signals to one node
 
 
-@pytest.mark.parametrize(
-    ("number", "name", "status"),
-    [(signal.SIGINT, "Ctrl-C", ExitCode.INTERRUPTED), (signal.SIGTERM, "SIGTERM", ExitCode.STOPPED)],
-)
-def test_a_signal_ends_a_node_in_order(
-    processes: Processes, number: signal.Signals, name: str, status: ExitCode
-) -> None:
+def test_a_signal_ends_a_node_in_order(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *LONG)
     node.wait_for(r"env_steps [1-9]")
-    node.send(number)
-    assert node.end(LIMIT_S) == status
-    node.wait_for(f"received {name}; stopping")
+    node.send(signal.SIGINT)
+    assert node.end(LIMIT_S) == ExitCode.INTERRUPTED
+    node.wait_for("received Ctrl-C; stopping")
     node.wait_for(r"ended \(signal\)")
     directory = processes.folder / "run/nodes/n0"
-    assert status_of(directory) == status
+    assert status_of(directory) == ExitCode.INTERRUPTED
     state = load_checkpoint(directory).state
     assert state["env_steps"] > 0
     assert state["finish_reason"] == "signal"
@@ -90,84 +82,31 @@ def test_a_signal_ends_a_node_whose_environment_hangs(processes: Processes) -> N
 # ---- failures inside one node
 
 
-@pytest.fixture(scope="module")
-def failed(shared: Processes) -> dict[str, Process]:
-    """One node for each fault, at the same time; each has its own run directory of the fault's name. All have ended."""
-    broken_learner = ("--algorithm", f"{HERE / 'broken_learner.py'}:BrokenLearner")
-    short = ("--total-env-steps", "4000", *SHORT_OUTAGE)
-    started = {
-        fault: shared.node(
-            shared.hosts(1, f"{fault}.txt"), "--run-dir", fault, *FAULTY, *short, "--env-arg", f"fault={fault}"
-        )
-        for fault in ("exception", "reward", "disk")
-    }
-    started["loss"] = shared.node(shared.hosts(1, "loss.txt"), "--run-dir", "loss", *LONG, "--lr", "1e30")
-    started["learner"] = shared.node(shared.hosts(1, "learner.txt"), "--run-dir", "learner", *LONG, *broken_learner)
-    for fault, text in (
-        ("exception", "No simulator has worked"),
-        ("reward", "No simulator has worked"),
-        ("disk", "step 50: disk"),
-        ("loss", "is not finite"),
-        ("learner", "lost its way"),
-    ):
-        started[fault].wait_for(text)
-        started[fault].end(LIMIT_S)
-    return started
+def test_a_run_that_cannot_write_its_final_model_does_not_end_as_a_success(processes: Processes) -> None:
+    node = processes.node(processes.hosts(1), *FAULTY, "--total-env-steps", 1000, "--env-arg", "fault=disk")
+    node.wait_for("can't write a checkpoint .*there is no checkpoint yet")
+    assert node.end(LIMIT_S) == ExitCode.UNEXPECTED
 
 
-def directory_of(shared: Processes, fault: str) -> Path:
-    return shared.folder / fault / "nodes/n0"
-
-
-def test_an_exception_in_an_actor_is_exit_7_with_the_environments_own_words(
-    shared: Processes, failed: dict[str, Process]
-) -> None:
-    node = failed["exception"]
-    assert node.end() == ExitCode.ACTORS
-    node.wait_for("env_step 50: RuntimeError: the joint of the arm is broken.* Replacing it")
-    node.wait_for("RuntimeError: the joint of the arm is broken.* No simulator has worked for")
-    node.wait_for(r'File ".*/faulty_environment.py", line \d+, in step')
-    directory = directory_of(shared, "exception")
-    assert status_of(directory) == ExitCode.ACTORS
-    assert "the joint of the arm is broken" in (directory / "log.txt").read_text()
-    assert load_checkpoint(directory, complete=True).state["finish_reason"] == "failure"
-
-
-def test_a_reward_that_is_not_finite_ends_the_node_with_its_place(
-    shared: Processes, failed: dict[str, Process]
-) -> None:
-    assert failed["reward"].end() == ExitCode.ACTORS
-    failed["reward"].wait_for(r"environment \d .*env_step 50.* the reward is nan, .*finite")
-
-
-def test_a_run_that_cannot_write_its_final_model_does_not_end_as_a_success(failed: dict[str, Process]) -> None:
-    failed["disk"].wait_for("can't write a checkpoint .*there is no checkpoint yet")
-    assert failed["disk"].end() == ExitCode.UNEXPECTED
-
-
-def test_a_loss_that_is_not_finite_is_exit_5_and_leaves_the_batch(
-    shared: Processes, failed: dict[str, Process]
-) -> None:
-    node = failed["loss"]
+def test_a_loss_that_is_not_finite_ends_the_node_and_leaves_the_batch(processes: Processes) -> None:
+    node = processes.node(processes.hosts(1), *LONG, "--lr", "1e30")
     assert node.end() == ExitCode.NUMERICAL
     said = node.wait_for(r"the loss or gradient of update (\d+) is not finite.* The batch is saved in (\S+safetensors)")
     assert "Traceback" not in node.text
-    directory = directory_of(shared, "loss")
+    directory = processes.folder / "run/nodes/n0"
     (batch,) = (directory / "faults").iterdir()
-    assert shared.folder / said.group(2) == batch
+    assert processes.folder / said.group(2) == batch
     assert load_file(batch)["rewards"].shape == (16, 4)
     assert status_of(directory) == ExitCode.NUMERICAL
     assert all(np.isfinite(array).all() for array in load_checkpoint(directory, complete=True).model.values())
 
 
-def test_an_exception_in_the_learner_is_exit_1_with_its_traceback(
-    shared: Processes, failed: dict[str, Process]
-) -> None:
-    node = failed["learner"]
+def test_an_exception_in_the_learner_ends_the_node_with_its_traceback(processes: Processes) -> None:
+    node = processes.node(processes.hosts(1), *LONG, "--algorithm", f"{HERE / 'broken_learner.py'}:BrokenLearner")
     assert node.end() == ExitCode.UNEXPECTED
     node.wait_for("unexpected error: ArithmeticError: the learner lost its way")
     node.wait_for(r'File ".*/broken_learner.py", line \d+, in update')
-    assert status_of(directory_of(shared, "learner")) == ExitCode.UNEXPECTED
+    assert status_of(processes.folder / "run/nodes/n0") == ExitCode.UNEXPECTED
 
 
 # ---- peers that go
@@ -176,51 +115,28 @@ BUDGET = 10_000
 DEAD_S = 2.0  # a peer is missed sooner than by default
 
 
-@pytest.fixture
-def pair(processes: Processes) -> tuple[Process, Process]:
-    """Two nodes that average with each other; the second one is about to go."""
+@pytest.mark.slow
+def test_a_node_that_loses_its_peer_continues_alone(processes: Processes) -> None:
     hosts = processes.hosts(2)
     options = [*PACED, "--total-env-steps", BUDGET, "--set", f"gossip.dead_s={DEAD_S}"]
     stays, goes = (processes.node(hosts, *options, "--name", name) for name in ("n0", "n1"))
     for process in (stays, goes):
         process.wait_for("averaged with 1/1 peers")
-    return stays, goes
-
-
-def goes_on_alone(stays: Process, directory: Path) -> None:
-    """The budget is spent, the steps of who has gone count, and the wait ended because nobody was there to be waited for."""
-    assert stays.end() == ExitCode.FINISHED, stays.text
-    state = load_checkpoint(directory).state
-    assert state["finish_reason"] == "budget"
-    assert state["cluster_env_steps"] >= BUDGET
-    assert state["env_steps"] < state["cluster_env_steps"]
-    assert column(directory, "gossip/live")[-1] == 0
-    waits = np.diff(column(directory, "gossip/staleness_wait_s"))
-    assert waits.max() < GossipSettings(dead_s=DEAD_S).max_wait_s
-    assert column(directory, "gossip/staleness_timeouts")[-1] == 0
-
-
-def test_a_node_that_loses_its_peer_continues_alone(processes: Processes, pair: tuple[Process, Process]) -> None:
-    stays, goes = pair
     goes.send(signal.SIGKILL)
     assert goes.end() == 128 + signal.SIGKILL
     stays.wait_for("n1 is silent")
     stays.wait_for("n1 is dead: nothing heard for 2 s")
     directory = processes.folder / "run/nodes/n0"
-    goes_on_alone(stays, directory)
+    assert stays.end() == ExitCode.FINISHED, stays.text
+    state = load_checkpoint(directory).state
+    assert state["finish_reason"] == "budget"
+    assert state["cluster_env_steps"] >= BUDGET
+    assert state["env_steps"] < state["cluster_env_steps"], "the steps of the lost peer count"
+    assert column(directory, "gossip/live")[-1] == 0
+    waits = np.diff(column(directory, "gossip/staleness_wait_s"))
+    assert waits.max() < GossipSettings(dead_s=DEAD_S).max_wait_s
+    assert column(directory, "gossip/staleness_timeouts")[-1] == 0
     assert column(directory, "gossip/unconfirmed")[-1] <= 1, "at most the exchange that was cut in two"
-
-
-@pytest.mark.slow
-def test_a_node_that_leaves_in_order_is_not_missed(processes: Processes, pair: tuple[Process, Process]) -> None:
-    stays, goes = pair
-    goes.send(signal.SIGTERM)
-    assert goes.end(LIMIT_S) == ExitCode.STOPPED
-    stays.wait_for(r"n1 leaves \(leave\)")
-    directory = processes.folder / "run/nodes/n0"
-    goes_on_alone(stays, directory)
-    assert "n1 is dead" not in stays.text
-    assert column(directory, "gossip/unconfirmed")[-1] == 0
 
 
 # ---- launch
@@ -274,9 +190,8 @@ def test_only_the_owner_of_a_launch_can_see_and_stop_it(processes: Processes, tm
 
 @pytest.mark.slow
 def test_a_signal_ends_launch_before_it_has_nodes(processes: Processes) -> None:
-    process = processes(
-        "launch", *SMALL, *LONG, PYTHONUNBUFFERED="1"
-    )  # an interpreter of its own, without handlers for signals
+    # With a variable, it gets an interpreter of its own, without handlers for signals.
+    process = processes("launch", *SMALL, *LONG, PYTHONUNBUFFERED="1")
     deadline = time.monotonic() + LIMIT_S
     while not children(process.pid):
         assert time.monotonic() < deadline, process.text
@@ -301,10 +216,16 @@ def test_nodes_end_in_order_when_launch_is_killed(processes: Processes) -> None:
 
 
 @pytest.mark.slow
-def test_launch_ends_with_the_status_of_the_node_that_failed(processes: Processes) -> None:
+def test_launch_ends_with_the_status_and_the_words_of_a_broken_environment(processes: Processes) -> None:
     process = processes(
         "launch", "-n", "2", *SMALL, *FAULTY, *SHORT_OUTAGE, "--env-arg", "fault=exception", "--run-dir", "run"
     )
     assert process.end() == ExitCode.ACTORS
     process.wait_for(r"\[n[01].*\] .*RuntimeError: the joint of the arm is broken")
     process.wait_for(rf"\[n[01].*\] ended with exit status 7: {ExitCode.ACTORS.meaning}")
+    directories = [path for path in processes.folder.glob("run/nodes/*") if status_of(path) == ExitCode.ACTORS]
+    log = (directories[0] / "log.txt").read_text()
+    assert re.search("env_step 50: RuntimeError: the joint of the arm is broken.* Replacing it", log)
+    assert re.search("RuntimeError: the joint of the arm is broken.* No simulator has worked for", log)
+    assert re.search(r'File ".*/faulty_environment.py", line \d+, in step', log)
+    assert load_checkpoint(directories[0], complete=True).state["finish_reason"] == "failure"

@@ -16,9 +16,8 @@ pytestmark = pytest.mark.slow
 def test_a_node_with_images_has_a_thread_for_every_core(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
     arguments = ("node", "--peers", processes.hosts(1), "--env", "ALE/Pong-v5", "--num-envs", 1)
-    node = processes(
-        *arguments, PYTHONUNBUFFERED="1"
-    )  # with a variable it is not forked: it imports PyTorch itself, as a user's node does
+    # With a variable, it is not forked: it imports PyTorch itself, as a user's node does.
+    node = processes(*arguments, PYTHONUNBUFFERED="1")
     assert int(node.wait_for(r"(\d+) thread\(s\)").group(1)) == available_cores()
 
 
@@ -37,7 +36,8 @@ def test_the_cores_of_a_simulator_decide_its_threads_and_their_number_for_each_s
 ) -> None:
     (tmp_path / "cores.py").write_text(ONE_THREAD)
     cores = available_cores()
-    options = f"--env cores.py:make --algorithm ppo --set algorithm.num_steps=4 --set environment.cores=1 --num-envs {cores + 2}"
+    options = "--env cores.py:make --algorithm ppo --set algorithm.num_steps=4 --set environment.cores=1"
+    options += f" --num-envs {cores + 2}"
     launcher = processes(
         "launch", "-n", 1, *options.split(), "--total-env-steps", 50, "--seeds", "1,3", OMP_NUM_THREADS="2"
     )

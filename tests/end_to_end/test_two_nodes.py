@@ -27,7 +27,7 @@ FILES = {
 
 
 def run_twice(processes: Processes, budget: int, *options: str) -> tuple[list[Process], list[Path]]:
-    """The same command twice, to its end; the processes in the order of the lines that they took, and their directories."""
+    """Runs one command twice, and returns the ended processes and their directories in the order of the ranks."""
     hosts = processes.hosts(2)
     command = ("--total-env-steps", budget, "--set", "gossip.max_staleness=64", *options)
     pair = [processes.node(hosts, *command), processes.node(hosts, *command)]

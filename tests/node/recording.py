@@ -21,7 +21,7 @@ class Call(NamedTuple):
 
 
 class Recorder(A2C):
-    """A2C. After update number ``turned_at`` (from 1) its parameters are turned round: it has diverged from all others."""
+    """A2C, which diverges from all peers: it negates its parameters after update number ``turned_at`` (from 1)."""
 
     turned_at = 0
 

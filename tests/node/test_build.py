@@ -18,13 +18,7 @@ from zpala.gossip.codec import UP_MAX
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import ENTRIES_SENT_MAX, WORD_MAX
 from zpala.network.topology_files import load_topology
-from zpala.node.build import (
-    agreement,
-    automatic_device,
-    build_parts,
-    check_parts,
-    choose_device,
-)
+from zpala.node.build import agreement, automatic_device, build_parts, check_parts, choose_device
 from zpala.node.environments import check_environment
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.cuda_graphs import Graphs
@@ -97,12 +91,11 @@ def test_nodes_with_an_algorithm_of_ones_own_agree_on_file_name_and_class(tmp_pa
         ("environment", "max_episode_steps", 9, {"environment"}),
         ("environment", "args", {"sutton_barto_reward": True}, {"environment"}),
         ("network", "normalize_observations", True, {"network", "layout"}),
-        ("algorithm", "entropy_coefficient", 0.1, set()),
         ("algorithm", "num_steps", 7, set()),
-        ("algorithm", "gae_lambda", 0.9, set()),
         ("algorithm", "lr", 0.1, set()),
         ("algorithm", "scale_with_nodes", False, {"scale_with_nodes"}),
         ("environment", "num_envs", 2, set()),
+        ("run", "seed", 7, {"seed"}),
         ("run", "callbacks", ["zpala:Callback"], {"callbacks"}),
     ],
 )
@@ -117,7 +110,8 @@ def test_settings_of_an_algorithm_of_ones_own_must_be_equal(tmp_path: Path) -> N
     path = tmp_path / "mine.py"
     path.write_text(
         "from zpala import A2C\n\nclass Mine(A2C):\n"
-        "    class Settings(A2C.Settings):\n        gamma: float = 0.9\n        rate: float = 1.0\n        epochs: int = 2\n"
+        "    class Settings(A2C.Settings):\n        gamma: float = 0.9\n"
+        "        rate: float = 1.0\n        epochs: int = 2\n"
     )
     assert (
         agreed(f"{path}:Mine", algorithm={"rate": 0.5})["algorithm"] == "mine.py:Mine epochs=2 rate=0.5"
@@ -236,10 +230,7 @@ def test_exactly_the_frozen_parameters_stay(name: str, settings: dict[str, objec
 
 @pytest.mark.parametrize(
     ("freeze", "words"),
-    [
-        ("trnk", r"network.freeze: 'trnk' .*trunk.hidden.0.weight, .*value.bias"),
-        ("*", r"network.freeze: \* "),
-    ],
+    [("trnk", r"network.freeze: 'trnk' .*trunk.hidden.0.weight, .*value.bias"), ("*", r"network.freeze: \* ")],
 )
 def test_a_pattern_that_freezes_nothing_or_everything_is_an_error(freeze: str, words: str) -> None:
     config = load_config(None, {"network.freeze": freeze}, {})

@@ -1,4 +1,4 @@
-"""Environments at different speeds: every step is learned from once, with the right successor, LSTM state and n-step target."""
+"""At any speeds, every step is learned from once, with the right successor, LSTM state and n-step target."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ def test_the_log_file_has_time_level_thread_and_the_traceback(
 
 
 def silence_logging(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Does the worst that ``logging.config.dictConfig`` and ``logging.disable`` can do to zpala, without their effect on other tests."""
+    """Does the worst that ``logging.config.dictConfig`` and ``logging.disable`` can do to zpala, for one test."""
     monkeypatch.setattr(logging.root, "level", logging.WARNING)
     monkeypatch.setattr(logging.root.manager, "disable", logging.CRITICAL)
     for name in ("zpala", LOG.name, log_error.__module__):

@@ -17,17 +17,17 @@ import pytest
 from safetensors.numpy import load_file
 
 from tests.end_to_end.processes import alive
-from zpala.config.sections import RunConfig
+from zpala.config.precedence import load_config
 from zpala.node import evaluation
 from zpala.node.evaluation import Evaluations
 from zpala.results.evaluate import Evaluation, Score
 from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint
-from zpala.simulators.instances import numbered_instances
+from zpala.runs.directory import NodeDirectory
 from zpala.system.child_process import start_fork_server
 
 
 def play(node: Connection, path: Path, episodes: int, args: dict[str, Any], instances: object) -> None:
-    """Replaces the child's work. The model's only parameter is its return; -1 fails, -2 hangs, and -3 takes three seconds."""
+    """Replaces the child's work. The model's only parameter is its return; -1 fails, -2 hangs, and -3 is slow."""
     value = float(load_file(path / "model.safetensors")["w"][0])
     time.sleep(0.1)  # The node lowers the priority.
     (path.parents[1] / "arguments").write_text(
@@ -81,25 +81,16 @@ def model() -> Model:
 @pytest.fixture
 def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
     monkeypatch.setattr(evaluation, "_play", play)
+    start_fork_server("zpala.node.evaluation")
     made = []
 
     def factory(node: str = "n0", limit_s: float = 6.0, env_steps: int = 0, **settings: object) -> Evaluations:
-        directory = tmp_path / "nodes" / node
-        run = RunConfig.model_validate({"eval_every": 100, **settings})
-        folder = CheckpointFolder(directory / "checkpoints", node, 1.0)
-        instances = numbered_instances(0, run.eval_episodes, directory, evaluation=True)
-        made.append(
-            Evaluations(
-                run,
-                directory,
-                folder,
-                model,
-                limit_s=limit_s,
-                instances=instances,
-                env_steps=env_steps,
-                start_method=start_fork_server("zpala.node.evaluation"),
-            )
-        )
+        directory = NodeDirectory(tmp_path, tmp_path / "nodes" / node, node)
+        directory.path.mkdir(parents=True, exist_ok=True)
+        run = {f"run.{name}": value for name, value in {"eval_every": 100, **settings}.items()}
+        config = load_config(None, {"environment.workers": 1, "environment.timeout_s": limit_s / 10, **run}, {})
+        folder = CheckpointFolder(directory.checkpoints_path, node, 1.0)
+        made.append(Evaluations(config, directory, 0, folder, model, env_steps))
         return made[-1]
 
     yield factory
@@ -121,7 +112,6 @@ def best(node: Path) -> float:
 @pytest.mark.slow
 def test_the_best_model_is_kept_and_patience_counts_the_others(make: Make, model: Model, tmp_path: Path) -> None:
     node = tmp_path / "nodes/n0"
-    node.mkdir(parents=True)
     evaluations = make(eval_patience=2, eval_args={"size": [1, None], "name": "a b"}, eval_episodes=3)
     found = []
     for env_steps, model.value in ((50, 9.0), (100, 3.0), (150, 9.0), (200, 5.0), (300, 4.0)):
@@ -137,7 +127,6 @@ def test_the_best_model_is_kept_and_patience_counts_the_others(make: Make, model
 
     # Another node continues after this one has died, with the best of both.
     other = tmp_path / "nodes/n1"
-    other.mkdir()
     follower = make("n1", env_steps=450)
     model.value = 4.5
     assert evaluate(follower, 499) is None, "the one at 400 has been made"
@@ -153,7 +142,6 @@ def test_a_metric_chooses_the_best_model_and_an_absent_one_is_reported(
     make: Make, model: Model, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = tmp_path / "nodes/n0"
-    node.mkdir(parents=True)
     model.value = 5.0
     evaluate(make(), 100)
     model.best_by = "min env/cost"  # as after resuming with another measure
@@ -177,7 +165,6 @@ def test_a_metric_chooses_the_best_model_and_an_absent_one_is_reported(
 @pytest.mark.slow
 def test_a_return_with_other_arguments_is_no_measure(make: Make, model: Model, tmp_path: Path) -> None:
     node = tmp_path / "nodes/n0"
-    node.mkdir(parents=True)
     for level, model.value in ((1, 9.0), (1, 8.0), (2, 5.0), (2, 4.0)):
         model.task = f"level {level}"
         evaluate(make(eval_args={"level": level}), 100)
@@ -188,7 +175,6 @@ def test_a_return_with_other_arguments_is_no_measure(make: Make, model: Model, t
 def test_one_that_fails_or_hangs_costs_a_warning(
     make: Make, model: Model, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (tmp_path / "nodes/n0").mkdir(parents=True)
     model.value = -1.0
     assert evaluate(make(), 100) is None
     assert "the evaluation at 100 env_steps failed: its process ended with exit status 7" in caplog.text
@@ -205,7 +191,6 @@ def test_one_that_fails_or_hangs_costs_a_warning(
 def test_one_that_makes_progress_has_no_time_limit_and_the_wait_is_explained(
     make: Make, model: Model, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "nodes/n0").mkdir(parents=True)
     monkeypatch.setattr("zpala.system.waiting.FIRST_NOTICE_S", 0.0)
     monkeypatch.setattr("zpala.system.waiting.NOTICE_INTERVAL_S", 1.0)
     caplog.set_level(logging.INFO, "zpala")
@@ -216,7 +201,6 @@ def test_one_that_makes_progress_has_no_time_limit_and_the_wait_is_explained(
 
 def test_only_the_first_node_evaluates_one_at_a_time_and_none_is_left(make: Make, model: Model, tmp_path: Path) -> None:
     node = tmp_path / "nodes/n0"
-    node.mkdir(parents=True)
     model.value = -2.0
     evaluations = make(limit_s=60.0)
     evaluations.updated(100, first=False)

@@ -9,15 +9,18 @@ import pytest
 
 from tests.rl.rollouts import network_of, spec
 from zpala.errors import ConfigError
-from zpala.node.init_from import Weights, were_replaced_by_peer
+from zpala.node.init_from import Weights
 from zpala.rl.models.networks import Network
 from zpala.runs.record import Record
 
 RECORD = Record(task="", settings={}, spaces={}, versions={}, sources={}, objects={})
+CRITIC = "critic.hidden.0,critic.hidden.1"
+TRUNK = "trunk.hidden.0,trunk.hidden.1"
 
 
 def network(inputs: int = 3, actions: int = 2, **options: object) -> Network:
-    return network_of(spec((inputs,), num_actions=actions), name="mlp", hidden_sizes=(4, 4), **options)  # type: ignore[arg-type]
+    environment = spec((inputs,), num_actions=actions)
+    return network_of(environment, name="mlp", hidden_sizes=(4, 4), **options)  # type: ignore[arg-type]
 
 
 def weights(of: Network) -> Weights:
@@ -33,26 +36,18 @@ def test_an_equal_network_takes_everything() -> None:
     assert all(np.array_equal(tensor, old.parameters[name]) for name, tensor in chosen.items())
 
 
-def test_parameters_of_another_start_are_told_from_learned_ones() -> None:
-    initial = weights(network()).chosen(network(), ())
-    learned = {name: tensor + 0.05 for name, tensor in initial.items()}
-    other = network_of(spec(), seed=2, name="mlp", hidden_sizes=(4, 4))
-    assert not were_replaced_by_peer(learned, initial)
-    assert were_replaced_by_peer(dict(other.named_parameters()), initial)
-
-
 @pytest.mark.parametrize(
     ("new", "wrong", "parts"),
     [
-        ({"actions": 5}, "policy.bias 2 -> 5, policy.weight 2x4 -> 5x4", "critic,trunk,value"),
+        ({"actions": 5}, "policy.bias 2 -> 5, policy.weight 2x4 -> 5x4", f"{CRITIC},{TRUNK},value"),
         (
             {"inputs": 9},
             "critic.hidden.0.weight 4x3 -> 4x9, trunk.hidden.0.weight 4x3 -> 4x9",
             "critic.hidden.1,policy,trunk.hidden.1,value",
         ),
-        ({"heads": "action_values"}, "advantage.bias missing -> 2, .*critic.hidden.0.bias 4 -> missing", "trunk"),
-        ({"separate_critic": False}, "critic.hidden.0.bias 4 -> missing", "policy,trunk,value"),
-        ({"normalize_observations": True}, "inputs.normalizer.origin missing -> 3", "critic,policy,trunk,value"),
+        ({"heads": "action_values"}, "advantage.bias missing -> 2, .*critic.hidden.0.bias 4 -> missing", TRUNK),
+        ({"separate_critic": False}, "critic.hidden.0.bias 4 -> missing", f"policy,{TRUNK},value"),
+        ({"normalize_observations": True}, "inputs.normalizer.origin missing -> 3", f"{CRITIC},policy,{TRUNK},value"),
     ],
 )
 def test_parts_that_do_not_fit_are_named_with_both_shapes_and_the_others_can_be_taken(

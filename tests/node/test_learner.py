@@ -26,7 +26,7 @@ from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network.binding import claim_rank, free_ports
 from zpala.network.topology_files import load_topology
 from zpala.node.build import build_collector, build_parts
-from zpala.node.learner import _save_batch, train
+from zpala.node.learner import Learner, _save_batch
 from zpala.node.metrics import Report
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds
@@ -45,7 +45,7 @@ SMALL: dict[str, object] = {
 
 
 class Node:
-    """One node of a run, a thread: all that ``zpala node`` has but its files. It trains until all nodes have had ``enough``."""
+    """A node without files, in a thread. It trains until all nodes have had ``enough``."""
 
     def __init__(
         self, rank: int, hosts: HostList, folder: Path, over: Sequence[threading.Event], **settings: object
@@ -96,22 +96,16 @@ class Node:
             ProcessControl(supervisor, interrupted),
         )
 
-        def log(row: object) -> None:
+        def report_work() -> None:
             if self.enough(self):
                 self.over[self.rank].set()
 
+        learner = Learner(self.config, collector, connection, None, self.folder, report_work)
         try:
             with connection as self.port:
                 self.port.join(30.0)
                 with pytest.raises(Interrupted):
-                    train(
-                        self.config,
-                        collector,
-                        self.port,
-                        report,
-                        log=log,
-                        faults=self.folder,
-                    )
+                    learner.train(updated=lambda: False)
         finally:
             collector.pool.close()
             claim.close()
@@ -123,7 +117,7 @@ class Node:
 
 
 def told(node: Node) -> int:
-    """How often the algorithm was told of an adoption; every one lay between an update, or the start, and the beginning of a rollout."""
+    """Returns how often the algorithm was told of an adoption, which must never happen within an update."""
     names = [call.name for call in node.calls]
     for index, name in enumerate(names):
         if name == "adopted":

@@ -10,6 +10,7 @@ import pytest
 
 from zpala.config.measures import Measure
 from zpala.gossip.events import View
+from zpala.gossip.messages import EpisodeMeans, Progress
 from zpala.node.metrics import Report, gossip_row
 from zpala.rl.learning.algorithm import Statistics
 from zpala.runs.metrics_log import format_line
@@ -80,8 +81,8 @@ def test_metrics_of_targets_are_of_the_same_episodes_as_the_return() -> None:
         report,
         (Episode(0, 0.0, 1, {"env/is_success": float(number >= 90)} if number % 2 else {}) for number in range(100)),
     )
-    assert report.newest_metrics(20) == ((0.5, 10), (0.0, 0))
-    assert report.newest_metrics(100) == ((0.1, 50), (0.0, 0))
+    assert report.progress(0, 0, 20).episodes.metrics == ((0.5, 10), (0.0, 0))
+    assert report.progress(0, 0, 100).episodes.metrics == ((0.1, 50), (0.0, 0))
 
 
 def test_for_targets_a_crashed_episode_counts_as_the_worst_so_far_also_after_resuming() -> None:
@@ -92,7 +93,8 @@ def test_for_targets_a_crashed_episode_counts_as_the_worst_so_far_also_after_res
     record(before, [Episode(0, -1.0, 1, crashed=True)] * 2)
     report = Report(1, 1.0, 0.0, targets)
     report.load_state(json.loads(json.dumps(before.state(1.0))), 1, 1)
-    assert report.newest_metrics(10) == ((-120.0, 10), (-18.0, 10))
+    means = report.progress(0, 0, 10).episodes
+    assert (means.metrics, means.crashes) == (((-120.0, 10), (-18.0, 10)), 2)
     row = report.row(1.0, env_steps=1, updates=1)
     assert (row["charts/episodic_return"], row["charts/crashed_share"], row["env/waiting"]) == (-98.02, 0.02, 10.0)
     assert "return -98.0 (2 % crashed)" in format_line(row)
@@ -139,15 +141,14 @@ def test_stages_are_milliseconds_per_update() -> None:
 
 def test_the_newest_episodes_are_this_nodes_share_of_the_clusters() -> None:
     report = Report(1, 1.0, 0.0)
-    assert report.newest(25) == (0.0, 0)
+    assert report.progress(1, 2, 25) == Progress(updates=1, env_steps=2)
     record(report, (Episode(0, float(number), 1) for number in range(200)))
-    assert report.newest(25) == (sum(range(175, 200)) / 25, 25)
-    assert report.newest() == (sum(range(100, 200)) / 100, 100)
+    assert report.progress(1, 2, 25) == Progress(1, 2, EpisodeMeans(187.0, 25))
 
 
 def test_distance_duration_and_speed_are_missing_until_they_are_measured() -> None:
     measured = {"gossip/consensus_distance": 0.0, "gossip/exchange_ms_p50": 2.0, "charts/cluster_SPS": 50.0}
-    connection = mock.Mock(view=View(), staleness_limit=mock.Mock(waited_s=0.0, waited_for=()))
+    connection = mock.Mock(view=View(), view_before_leave=None, staleness_limit=mock.Mock(waited_s=0.0, waited_for=()))
     assert not measured.keys() & gossip_row(connection, 1.0, 10).keys()
     connection.view = View(exchanges=1, exchange_p50_s=0.002, cluster_rate=50.0)
     assert measured.items() <= gossip_row(connection, 1.0, 10).items()

@@ -12,12 +12,9 @@ import pytest
 
 from zpala.config.precedence import load_config
 from zpala.node.replay_keeping import ReplayKeeping
-from zpala.rl.action_spaces import Discrete
-from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.checkpoints import CheckpointFolder, Content
 
 GB = 10**9
-PONG = EnvironmentSpec("ALE/Pong-v5", (4, 84, 84), np.dtype(np.uint8), Discrete(6), 4, True, "pong")
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +24,7 @@ def disk_of_100_gb(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def keeping(node: Path, keep_replay: object = "auto", *, deterministic: bool = False) -> ReplayKeeping:
     settings = {"algorithm.name": "dqn", "algorithm.capacity": 10**6, "algorithm.keep_replay": keep_replay}
-    return ReplayKeeping(load_config(None, {**settings, "run.deterministic": deterministic}, {}), node, now=0.0)
+    return ReplayKeeping(load_config(None, {**settings, "run.deterministic": deterministic}, {}), node)
 
 
 def write(node: Path, reward: float | None) -> Path:
@@ -37,16 +34,23 @@ def write(node: Path, reward: float | None) -> Path:
     )
 
 
-def test_a_large_buffer_is_written_only_after_long_collecting(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    auto = keeping(tmp_path)
-    auto.announce(PONG)
-    assert "the replay buffer grows to 7." in caplog.text
-    assert auto.admit(10**7, now=0.0)
-    assert [auto.admit(GB, now) for now in (300.0, 600.0, 900.0, 1200.0)] == [False, True, False, True]
-    assert not auto.admit(60 * GB, now=1e9)
+def test_a_slow_write_is_repeated_only_much_later_or_at_the_end(tmp_path: Path) -> None:
+    auto, always, deterministic = keeping(tmp_path), keeping(tmp_path, True), keeping(tmp_path, deterministic=True)
+    assert auto.admits(GB, now=0.0, final=False)
+    for policy in (auto, always, deterministic):
+        policy.written(began=0.0, now=10.0)
+    assert [auto.admits(GB, now, final=False) for now in (509.0, 511.0)] == [False, True]
+    assert auto.admits(GB, now=11.0, final=True)
+    assert always.admits(GB, now=11.0, final=False)
+    assert deterministic.admits(GB, now=11.0, final=False)
+
+
+def test_a_buffer_that_would_fill_the_disk_is_written_only_on_request(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert not keeping(tmp_path).admits(60 * GB, now=0.0, final=True)
     assert "the disk has only 100 GB free" in caplog.text
-    assert keeping(tmp_path, True).admit(60 * GB, now=0.0)
-    assert keeping(tmp_path, deterministic=True).admit(GB, now=0.0)
+    assert keeping(tmp_path, True).admits(60 * GB, now=0.0, final=False)
 
 
 def test_one_buffer_stays_on_the_disk_until_there_is_a_newer_one(

@@ -59,6 +59,7 @@ class NodeSpeed:
 def bench(config: Config, *, as_json: bool = False) -> int:
     """Trains one node briefly, prints its speed and its bottleneck, and returns the exit status."""
     from zpala.node.node import StopTraining, run_node  # Only this function needs PyTorch.
+    from zpala.node.preparation import Peers
 
     facts = machine()  # This comes first, because the measurement increases the load.
     stopwatch = Stopwatch()
@@ -75,15 +76,8 @@ def bench(config: Config, *, as_json: bool = False) -> int:
         tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder,
         waiting_for("the measurement"),
     ):
-        status = run_node(
-            endless(config, Path(folder, "run")),
-            hosts=parse_hosts(hosts_text, "hosts.txt"),
-            hosts_text=hosts_text,
-            hosts_source=Path("hosts.txt"),
-            hosts_file=None,
-            name="n0",
-            watch=watch,
-        )
+        peers = Peers(parse_hosts(hosts_text, "hosts.txt"), hosts_text, Path("hosts.txt"))
+        status = run_node(endless(config, Path(folder, "run")), peers, watch=watch)
     if status == ExitCode.FINISHED and stopwatch.speed is None:
         raise Error("a callback has stopped the measurement. Add --set 'run.callbacks=[]'.")
     return status

@@ -101,6 +101,9 @@ class Roll:
             awaits_peer=any(peer.has_changed and peer.missed_since is not None for peer in present),
         )
 
+    def present(self) -> list[Entry]:
+        return [peer.entry for peer in self.peers.values() if _is_present(peer)]
+
     def unreachable(self) -> list[Entry]:
         """Returns the nodes that keep giving signs of life, and that this node should have met."""
         return [
@@ -203,7 +206,7 @@ class Attendance:
         """Returns the ranks of the nodes that share this one's machine and job, with its own."""
         own = self._entry
         with self._lock:
-            entries = [peer.entry for peer in self._roll.peers.values() if _is_present(peer)]
+            entries = self._roll.present()
         near = [entry for entry in entries if (entry.machine, entry.job) == (own.machine, own.job)]
         return sorted(entry.rank for entry in (own, *near))
 
@@ -219,8 +222,7 @@ class Attendance:
         while time.monotonic() < deadline:
             self.hosts()
             with self._lock:
-                entries = [peer.entry for peer in self._roll.peers.values() if _is_present(peer)]
-            stepped = [entry for entry in entries if entry.cluster_env_steps]
+                stepped = [entry for entry in self._roll.present() if entry.cluster_env_steps]
             if not stepped or any(entry.answers for entry in stepped):
                 return
             check()

@@ -19,7 +19,7 @@ from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import WORD_MAX
 from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
-from zpala.node.collectors import Collector, FirstReady, LockStep
+from zpala.node.collectors import Collector, FirstReady, LockStep, new_rollout
 from zpala.node.metrics import Report
 from zpala.node.shared_batch import Sharing
 from zpala.rl.compatibility import refuse_combinations
@@ -31,7 +31,6 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network, build_network
 from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.registry import ALGORITHMS, build_algorithm, find_algorithm
-from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import torch_seed
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system.allocation import lacks_gpu
@@ -72,24 +71,14 @@ def choose_device(config: NodeConfig, node: int) -> torch.device:
     return device
 
 
-def check_deterministic(config: Config, nodes: int) -> None:
-    """Raises ConfigError for a deterministic run of several nodes, whose timing always varies."""
-    if config.run.deterministic and nodes > 1:
-        raise ConfigError(
-            f"run.deterministic: true works only with one node, not with {nodes}. Start one node, "
-            "or use false."
-        )
-
-
 @dataclass(frozen=True, slots=True)
 class Parts:
     """A node's algorithm, with its network and optimiser, and the vectors that peers average."""
 
     algorithm: Algorithm
     flat: FlatParameters
-    vectors: Mapping[str, torch.Tensor]
+    vectors: Mapping[str, torch.Tensor]  # the parameters, and the optimiser's state
     schema: Schema
-    network: str
 
 
 def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.device) -> Parts:
@@ -111,16 +100,12 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
     algorithm.reuse_activations = (
         device.type == "cpu" and algorithm.ONE_STEP and config.algorithm.name in ALGORITHMS
     )
-    if device.type == "cuda" and _uses_cuda_graphs(config):
+    # Only built-in code is known to support CUDA graphs.
+    is_built_in = config.algorithm.name in ALGORITHMS and config.network.name in NETWORK_NAMES
+    if device.type == "cuda" and config.node.cuda_graphs and is_built_in:
         algorithm.executor = Graphs(CudaRecorder(device), flat.learning)
     vectors = {"parameters": flat.parameters, **optimizer.state}
-    return Parts(
-        algorithm,
-        flat,
-        vectors,
-        Schema(flat.entries, flat.numel, flat.trainable_from),
-        network.describe(),
-    )
+    return Parts(algorithm, flat, vectors, Schema(flat.entries, flat.numel, flat.trainable_from))
 
 
 def check_parts(config: Config, spec: EnvironmentSpec) -> Network:
@@ -133,15 +118,6 @@ def check_parts(config: Config, spec: EnvironmentSpec) -> Network:
         check_functions(config.algorithm)
         return _build_network(config, spec, device)
     return build_parts(config, spec, 0, device).algorithm.network
-
-
-def _uses_cuda_graphs(config: Config) -> bool:
-    """Returns whether to use CUDA graphs. Only built-in code is known to support them."""
-    return (
-        config.node.cuda_graphs
-        and config.algorithm.name in ALGORITHMS
-        and config.network.name in NETWORK_NAMES
-    )
 
 
 def _build_network(config: Config, spec: EnvironmentSpec, device: torch.device) -> Network:
@@ -188,16 +164,8 @@ def build_collector(
 ) -> Collector:
     """Creates the rollout, and the collector that fills it with environment steps."""
     settings = config.environment
-    device = algorithm.device
     columns = spec.columns(settings.num_envs)
-    rollout = Rollout(
-        spec,
-        config.algorithm.num_steps,
-        columns,
-        pinned=device.type == "cuda",
-        extra=algorithm.per_step(),
-        device=device,
-    )
+    rollout = new_rollout(algorithm, spec, config.algorithm.num_steps, columns)
     if min(settings.worker_count, settings.num_envs) < 2 or config.run.deterministic:
         return LockStep(algorithm, rollout, report)
     if not algorithm.SUPPORTS_UNEVEN_STEPS:
@@ -210,9 +178,21 @@ def build_collector(
     return FirstReady(algorithm, rollout, report)
 
 
-def _without_folder(value: object) -> object:
-    """Shortens ``path/to/file.py:Name`` to ``file.py:Name``. Returns other values unchanged."""
-    return file_label(value) if isinstance(value, str) else value
+def _algorithm_field(algorithm: AlgorithmSettings) -> str:
+    """Returns the algorithm's name, with the settings that a custom algorithm has added."""
+    inherited = {
+        name
+        for algorithm_class in ALGORITHMS.values()
+        for base in algorithm_class.Settings.__mro__
+        if issubclass(base, AlgorithmSettings) and isinstance(algorithm, base)
+        for name in base.model_fields
+    }
+    words = [algorithm.label]
+    for name in sorted(type(algorithm).model_fields.keys() - inherited):
+        value = getattr(algorithm, name)
+        # The folder of a file may differ between machines.
+        words.append(f"{name}={file_label(value) if isinstance(value, str) else value!r}")
+    return " ".join(words)
 
 
 def _source_fields(config: Config) -> dict[str, str]:
@@ -221,17 +201,11 @@ def _source_fields(config: Config) -> dict[str, str]:
     They cover environment, wrappers, network and algorithm. Callbacks and schedules may differ
     between nodes, so their files are left out.
     """
-    files = source_files(
-        [
-            config.environment.id,
-            *config.environment.wrappers,
-            config.network.name,
-            config.algorithm.name,
-        ]
-    )
+    environment = config.environment
+    names = [environment.id, *environment.wrappers, config.network.name, config.algorithm.name]
     fields: dict[str, str] = {}
     others = []
-    for name, path in files.items():
+    for name, path in source_files(names).items():
         field = name.encode()[-WORD_MAX:].decode(errors="ignore")
         digest = checksum(path)[:8]
         if len(fields) < NAMED_SOURCES_MAX and field not in fields:
@@ -260,20 +234,6 @@ def agreement(
     their batch.
     """
     algorithm = config.algorithm
-    built_in = {
-        base
-        for algorithm_class in ALGORITHMS.values()
-        for base in algorithm_class.Settings.__mro__
-        if issubclass(base, AlgorithmSettings)
-    }
-    inherited = {
-        name for base in built_in if isinstance(algorithm, base) for name in base.model_fields
-    }
-    # A custom algorithm may add settings, and all of those must be equal.
-    added_names = sorted(type(algorithm).model_fields.keys() - inherited)
-    added_settings = [
-        f"{name}={_without_folder(getattr(algorithm, name))!r}" for name in added_names
-    ]
     targets = [f"{target.measure} {target.value}" for target in config.run.targets]
     batch = "each node's own"
     if sharing is not None:
@@ -286,10 +246,10 @@ def agreement(
         "zpala": exact_version(),
         **spec.agreement(),
         "spaces": "; ".join(spec.spaces.values()),
-        "network": parts.network,
+        "network": parts.algorithm.network.describe(),
         "frozen parameters": " ".join(sorted(config.network.freeze)),
         "layout": parts.schema.fingerprint,
-        "algorithm": " ".join([algorithm.label, *added_settings]),
+        "algorithm": _algorithm_field(algorithm),
         **_source_fields(config),
         "callbacks": ", ".join(callbacks) or "none",
         "gamma": repr(algorithm.gamma),

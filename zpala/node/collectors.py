@@ -16,6 +16,7 @@ from zpala.node.episode_order import EpisodeOrder
 from zpala.node.metrics import Report
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.rollout import Rollout
+from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.step_queue import StepQueue
 from zpala.simulators.episodes import Episode
 from zpala.simulators.pool import Group, Pool
@@ -24,6 +25,12 @@ from zpala.system.threads import POLL_INTERVAL_S
 # A collector calls this before every wait. The arguments are the env_steps of the rollout so far,
 # and a function that returns the seconds until the wait would end.
 Meanwhile = Callable[[int, Callable[[], float]], None]
+
+
+def new_rollout(algorithm: Algorithm, spec: EnvironmentSpec, rows: int, columns: int) -> Rollout:
+    device = algorithm.device
+    is_pinned = device.type == "cuda"
+    return Rollout(spec, rows, columns, pinned=is_pinned, extra=algorithm.per_step(), device=device)
 
 
 class Collector(ABC):
@@ -39,7 +46,7 @@ class Collector(ABC):
         self.algorithm = algorithm
         self.rollout = rollout  # The algorithm learns from it.
         self.buffer = rollout  # The pool writes into it.
-        self._report = report
+        self.report = report
         self._order = EpisodeOrder(rollout.num_envs // rollout.spec.agents)
         self._valid_share = 1.0  # the share of the last rollout's cells that were env_steps
 
@@ -54,7 +61,7 @@ class Collector(ABC):
 
     def release_episodes(self) -> None:
         """Gives the callbacks the episodes that wait for an earlier one, which won't end now."""
-        self._report.ended += self._order.restart()
+        self.report.ended += self._order.restart()
 
     def collect(self, progress: float, meanwhile: Meanwhile) -> None:
         """Chooses actions and steps the environments until ``rollout`` is full.
@@ -76,14 +83,14 @@ class Collector(ABC):
 
     def without_lock_step(self) -> FirstReady:
         """Returns a collector that takes over the pool between two rollouts, for a shared batch."""
-        successor = FirstReady(self.algorithm, self.rollout, self._report)
+        successor = FirstReady(self.algorithm, self.rollout, self.report)
         successor.attach(self.pool)
         successor._order = self._order  # noqa: SLF001 - it is a ``Collector``, too
         return successor
 
     def _record(self, episodes: Sequence[Episode]) -> None:
         in_order = self._order.step(episodes, self.pool.down() if episodes else ())
-        self._report.episodes(episodes, in_order)
+        self.report.episodes(episodes, in_order)
 
     @abstractmethod
     def _fill(self, progress: float, meanwhile: Callable[[int], None]) -> None:
@@ -104,7 +111,7 @@ class LockStep(Collector):
         algorithm = self.algorithm
         pool = self.pool
         rollout = self.buffer
-        report = self._report
+        report = self.report
         batches = [pool.groups] if pool.uses_workers else [[group] for group in pool.groups]
 
         def wait(groups: Sequence[Group], rows: int) -> None:
@@ -162,7 +169,7 @@ class FirstReady(Collector):
     def receive_steps(self, wait_s: float = POLL_INTERVAL_S) -> int:
         """Adds finished steps to ``queue`` unless it is full, and returns the number of cells."""
         cells = 0
-        with self._report.timed("env_step"):
+        with self.report.timed("env_step"):
             if not self._finished:
                 ready = self.pool.recv(wait_s)
                 self._record(ready.episodes)
@@ -181,7 +188,7 @@ class FirstReady(Collector):
                 self.send_actions(progress)
                 meanwhile(min(cells, self.rollout.valid.numel()))
             cells += self.receive_steps()
-        with self._report.timed("env_step"):
+        with self.report.timed("env_step"):
             self.queue.fill_rollout()
 
     def _step(self, idle: Sequence[Group], progress: float) -> None:
@@ -196,7 +203,7 @@ class FirstReady(Collector):
         start, stop = idle[0].columns.start, idle[-1].columns.stop
         if algorithm.device.type == "cuda":  # Every other shape would need its own CUDA graph.
             start, stop = 0, width
-        with self._report.timed("inference"):
+        with self.report.timed("inference"):
             busy = torch.ones(width, dtype=torch.bool)
             for group in idle:
                 busy[group.columns] = False
@@ -212,5 +219,5 @@ class FirstReady(Collector):
             for group in idle:
                 first, last = group.columns.start, group.columns.stop
                 current.set_actions(0, first, last, actions[first - start : last - start])
-        with self._report.timed("env_step"):
+        with self.report.timed("env_step"):
             self.pool.send(idle, current.action(0, 0, width), row)

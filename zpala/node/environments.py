@@ -1,22 +1,15 @@
-"""Prepares a node's simulators: the trial before the run, and the indices of their instances."""
+"""Tries a node's environment before the run."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.node.resume import earlier_record
 from zpala.runs.directory import Resume
 from zpala.simulators.create import is_vector
-from zpala.simulators.instances import (
-    BLOCK,
-    EVALUATION_MAX,
-    TRAINING_MAX,
-    Instance,
-    numbered_instances,
-)
+from zpala.simulators.instances import BLOCK, TRAINING_MAX
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.trial import Trial, find_format, try_environment
 from zpala.system.tuning import share_of_cores
@@ -83,19 +76,6 @@ def check_environment(
         settings = config.with_workers(trial.workers).environment.with_args(config.run.eval_args)
         _check_evaluation(settings, trial, rank, has_worked)
     return trial
-
-
-def evaluation_instances(config: Config, rank: int, folder: Path) -> list[Instance]:
-    """Returns a unique index and a directory in ``folder`` for each evaluation environment.
-
-    ``run.eval_envs`` sets their number. With worker processes, the default is one, because such a
-    simulator may be large or need a licence.
-    """
-    settings = config.environment
-    default = 1 if settings.worker_count else min(settings.num_envs, EVALUATION_MAX)
-    return numbered_instances(
-        BLOCK * rank + TRAINING_MAX, config.run.eval_envs or default, folder, evaluation=True
-    )
 
 
 def _check_evaluation(

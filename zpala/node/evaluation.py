@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from zpala.config.measures import Measure
-from zpala.config.sections import RunConfig
+from zpala.config.sections import Config
 from zpala.node.metrics import Row
 from zpala.results.evaluate import Evaluation, Played, PlayOptions, evaluate_runs
 from zpala.runs.checkpoints import (
@@ -34,6 +34,7 @@ from zpala.runs.checkpoints import (
     evaluated_score,
     task_of,
 )
+from zpala.runs.directory import NodeDirectory
 from zpala.runs.metrics_log import (
     EVAL,
     EVAL_CRASHED,
@@ -42,8 +43,14 @@ from zpala.runs.metrics_log import (
     format_evaluation,
 )
 from zpala.runs.ranking import best_of, is_measured
-from zpala.simulators.instances import Instance
-from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod
+from zpala.simulators.instances import (
+    BLOCK,
+    EVALUATION_MAX,
+    TRAINING_MAX,
+    Instance,
+    numbered_instances,
+)
+from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod, start_fork_server
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.waiting import Notices
 
@@ -65,31 +72,36 @@ _log = logging.getLogger(__name__)
 class Evaluations:
     """Evaluates copies of the model in a child process during training, and keeps the best one.
 
-    Use it only in the main thread. The process is killed after ``limit_s`` without a sign of life.
-    It gives them while it waits for a simulator, so an evaluation may take any time. All counts
-    ``env_steps`` are those of all nodes.
+    Use it only in the main thread. The process gives signs of life while it waits for a simulator,
+    so an evaluation may take any time. All counts ``env_steps`` are those of all nodes.
     """
 
     def __init__(
         self,
-        run: RunConfig,
-        node: Path,
+        config: Config,
+        directory: NodeDirectory,
+        rank: int,
         folder: CheckpointFolder,
         capture: Callable[[], Content],
-        *,
-        limit_s: float,
-        instances: Sequence[Instance],
         env_steps: int = 0,
-        start_method: StartMethod = "spawn",
     ) -> None:
-        self._run = run
-        self._node = node
+        self._run = run = config.run
+        self._nodes = directory.path.parent
         self._folder = folder
         self._capture = capture
-        self._instances = instances
-        self._limit_s = limit_s
-        self._start_method = start_method
-        self._output = node / "evaluation.txt"
+        settings = config.environment
+        # A simulator that needs worker processes may be large, or need a licence.
+        default_envs = 1 if settings.worker_count else min(settings.num_envs, EVALUATION_MAX)
+        self._instances = numbered_instances(
+            BLOCK * rank + TRAINING_MAX,
+            run.eval_envs or default_envs,
+            directory.instances_path,
+            evaluation=True,
+        )
+        self._limit_s = settings.start_limit_s
+        # The workers' fork server has already imported PyTorch.
+        self._start_method: StartMethod = start_fork_server() if settings.worker_count else "spawn"
+        self._output = directory.path / "evaluation.txt"
         self._progress = (0, 0)  # the episodes and env_steps of the running evaluation
         self._working_directory = Path.cwd()  # Environments may change it for a time.
         self._intervals_passed = env_steps // run.eval_every if run.eval_every else 0
@@ -121,9 +133,7 @@ class Evaluations:
                 content = self._capture()
             except Exception as error:
                 # An environment doesn't answer, or the GPU is lost. The learner will notice, too.
-                _log.warning(
-                    "can't copy the model for an evaluation (%s: %s)", type(error).__name__, error
-                )
+                _log.warning("can't copy the model for an evaluation (%r)", error)
                 return
             self._thread = threading.Thread(
                 target=self._evaluate, args=(content, env_steps), name="evaluation", daemon=True
@@ -141,10 +151,8 @@ class Evaluations:
     @property
     def out_of_patience(self) -> bool:
         """Whether the last ``run.eval_patience`` evaluations have found no better model."""
-        return (
-            self._run.eval_patience is not None
-            and self._without_improvement >= self._run.eval_patience
-        )
+        patience = self._run.eval_patience
+        return patience is not None and self._without_improvement >= patience
 
     def finish(self, env_steps: int, interrupted: Callable[[], bool]) -> None:
         """Waits for the running evaluation, then runs a last one if it is due at ``env_steps``."""
@@ -199,11 +207,8 @@ class Evaluations:
             self._results.append({**row, EVAL_ENV_STEPS: env_steps})
         except Exception as error:  # An evaluation never ends a run.
             if not self._stopped:
-                _log.warning(
-                    "the evaluation at %s env_steps failed: %s. Training continues",
-                    f"{env_steps:,}",
-                    error,
-                )
+                text = "the evaluation at %s env_steps failed: %s. Training continues"
+                _log.warning(text, f"{env_steps:,}", error)
         finally:
             if path is not None:
                 shutil.rmtree(path, ignore_errors=True)
@@ -224,7 +229,7 @@ class Evaluations:
             )
             return "not compared"
         # The best checkpoint may belong to another node, which evaluated before this one did.
-        best = best_checkpoint(self._node.parent.iterdir(), measure)
+        best = best_checkpoint(self._nodes.iterdir(), measure)
         best_score = evaluated_score(best) if best and task_of(best) == task else None
         if best and best_score:
             outcomes = {best: best_score["outcomes"], path: score["outcomes"]}

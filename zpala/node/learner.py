@@ -15,9 +15,8 @@ from safetensors.numpy import save_file
 from zpala.averaging.connection import Connection
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, Error, ExitCode
-from zpala.gossip.messages import EndReason, EpisodeMeans, Progress
+from zpala.gossip.messages import EndReason, Progress
 from zpala.node.collectors import Collector
-from zpala.node.metrics import Report, Row
 from zpala.node.scaling import StepScaling, scales_with_nodes
 from zpala.node.shared_batch import SharedBatch, Sharing
 from zpala.rl.learning.algorithm import Statistics, learn_from
@@ -34,114 +33,15 @@ class _RunIsOverError(Exception):
     """Ends a rollout from which the node would never learn."""
 
 
-def train(
-    config: Config,
-    collector: Collector,
-    connection: Connection,
-    report: Report,
-    *,
-    log: Callable[[Row], None],
-    faults: Path,
-    environment_share: float = 1.0,
-    sharing: Sharing | None = None,
-    updated: Callable[[Progress], EndReason | None] = lambda progress: None,
-    working: Callable[[], None] = lambda: None,
-) -> tuple[EndReason, Progress]:
+class Learner:
     """Averages with peers, collects a rollout and learns from it, in a loop until the run ends.
 
-    The run ends when all nodes together have made ``run.total_env_steps`` steps, or have reached a
-    target score. The collector must have a pool.
-
-    Args:
-        log: Is called with a row of metrics whenever one is due.
-        faults: The folder in which a batch is saved if its loss is not finite.
-        environment_share: This node's number of environments, as a fraction of ``num_envs``.
-        sharing: The batch that the nodes collect together, or None if each learns from its own.
-        updated: Is called after every update, before the next rollout, and may restart the
-            environments. Returns a reason to end training now, or None to continue.
-        working: Is called as a sign of life during a long rollout or update.
-
-    Returns:
-        The reason why training has ended (one of ``FINISH_REASONS``), and the progress.
-
-    Raises:
-        ConfigError: The algorithm ignores action masks.
-        Interrupted: A signal or the memory limit has ended training.
-        Error: The loss or its gradient is not finite, the peers have rejected this node, or another
-            thread of the node has failed.
-    """
-    learner = Learner(config, collector, connection, report, faults, environment_share, sharing)
-    budget = config.run.total_env_steps
-
-    def log_if_due() -> None:
-        now = time.monotonic()
-        if report.due(now):
-            env_steps = learner.env_steps + learner.rollout_env_steps
-            log(report.row(now, env_steps=env_steps, updates=learner.updates))
-
-    def report_work() -> None:
-        log_if_due()
-        working()
-
-    learner.report_work = report_work
-    with reminders(lambda training_s: learner.tell_of_long_update()):
-        return _repeat_updates(learner, connection, report, budget, log_if_due, updated)
-
-
-def _repeat_updates(
-    learner: Learner,
-    connection: Connection,
-    report: Report,
-    budget: int,
-    log_if_due: Callable[[], None],
-    updated: Callable[[Progress], EndReason | None],
-) -> tuple[EndReason, Progress]:
-    """Runs the loop of ``train``, and returns its result."""
-    stop_reason: EndReason | None = None
-
-    while True:  # One pass is one update.
-        # Average the parameters with those of the peers.
-        staleness = learner.average()
-
-        # End training if the run is over.
-        cluster_env_steps = connection.view.other_env_steps + learner.env_steps
-        if connection.view.finish_reason:
-            return EndReason(connection.view.finish_reason), learner.progress
-        if stop_reason is not None:
-            return stop_reason, learner.progress
-        if cluster_env_steps >= budget:
-            return EndReason.BUDGET, learner.progress
-
-        # Collect a rollout, and learn from it.
-        learner.follow_schedules(cluster_env_steps / budget)
-        try:
-            rollout = learner.collect_rollout()
-        except _RunIsOverError:
-            return EndReason(connection.view.finish_reason), learner.progress
-        if rollout is None:
-            continue
-        statistics = learner.learn(rollout)
-
-        # Report the update.
-        report.updated(statistics, learner.lr, staleness, learner.step_factor)
-        log_if_due()
-        stop_reason = updated(Progress(learner.updates, learner.env_steps))
-
-
-class Learner:
-    """Performs the stages of an update: averaging with peers, collecting a rollout, and learning.
-
-    The nodes either collect each batch together, and all learn from it (``SharedBatch``). Or each
+    The nodes either collect each batch together, and all learn from it (``sharing``). Or each
     learns from its own steps, and ``StepScaling`` adapts its learning rate to the number of nodes.
 
-    Attributes:
-        env_steps: The number of this process's environment steps that have entered a batch.
-        rollout_env_steps: The estimated number of further steps, in the current rollout.
-        report_work: Is called several times a second during a long rollout or update.
-        updates: The number of updates that this process has made.
-        progress: The progress that the peers were told last.
-        step_factor: The factor by which the learning rate grows because peers average with this
-            node.
+    ``config`` has the run's number of environments, not this node's. A batch whose loss is not
+    finite is saved in the folder ``faults``. ``report_work`` is called after every update, and
+    several times a second during a long rollout or update.
     """
 
     def __init__(
@@ -149,24 +49,25 @@ class Learner:
         config: Config,
         collector: Collector,
         connection: Connection,
-        report: Report,
-        faults: Path,
-        environment_share: float,
         sharing: Sharing | None,
+        faults: Path,
+        report_work: Callable[[], None],
     ) -> None:
-        self.env_steps = 0
-        self.rollout_env_steps = 0
-        self.report_work: Callable[[], None] = lambda: None
-        self.updates = 0
-        self.progress = Progress()
-        self.step_factor = 1.0
+        self.collector = collector
+        self.connection = connection
+        self.report = collector.report
+        self.updates = 0  # All counters leave out the node's earlier processes.
+        self.env_steps = 0  # the steps that have entered a batch
+        self.rollout_env_steps = 0  # an estimate of the further steps, in the current rollout
+        self.progress = Progress()  # the counters that the peers were told last
         self._config = config
-        self._collector = collector
-        self._connection = connection
-        self._report = report
         self._faults = faults
+        self._report_work = report_work
         self._algorithm = collector.algorithm
+        run_columns = collector.rollout.spec.columns(config.environment.num_envs)
+        environment_share = collector.rollout.num_envs / run_columns
         self._scaling = StepScaling(config, self._algorithm, environment_share)
+        self._step_factor = 1.0  # the learning rate's multiplier
         self._sharing = sharing
         self._shared: SharedBatch | None = None
         self._learns_meanwhile = self._algorithm.LEARNS_MEANWHILE and not config.run.deterministic
@@ -179,19 +80,62 @@ class Learner:
         self._algorithm.optimizer.after_step = self._attend_if_due
 
     @property
-    def lr(self) -> float:
-        """The learning rate of the current update."""
-        return self.step_factor * self._scheduled_lr
+    def cluster_env_steps(self) -> int:
+        return self.connection.view.other_env_steps + self.env_steps
 
-    def average(self) -> int:
-        """Averages the parameters with peers, between two updates.
+    @property
+    def used_budget(self) -> float:
+        """The fraction of ``run.total_env_steps`` that all nodes have used, at most 1."""
+        return min(self.cluster_env_steps / self._config.run.total_env_steps, 1.0)
 
-        Returns the number of updates since a peer's parameters last arrived. If that number has
-        reached its limit (``gossip.max_staleness``), it first waits for a peer.
+    def train(self, updated: Callable[[], bool]) -> EndReason:
+        """Makes updates until the run is over, and returns why it is.
+
+        ``updated`` is called after every update. It may restart the environments, and returns true
+        to end the run.
+
+        Raises:
+            Interrupted: A signal or the memory limit has ended training.
+            Error: The loss is not finite, the algorithm ignores action masks, the peers have
+                rejected this node, or another thread has failed.
         """
-        connection = self._connection
+        is_stopped = False
+        with reminders(lambda training_s: self._tell_of_long_update()):
+            while True:
+                staleness = self._average()
+
+                if reason := self.connection.view.finish_reason:
+                    return EndReason(reason)
+                if is_stopped:
+                    return EndReason.STOP
+                if self.cluster_env_steps >= self._config.run.total_env_steps:
+                    return EndReason.BUDGET
+
+                self._follow_schedules()
+                try:
+                    rollout = self._collect_rollout()
+                except _RunIsOverError:
+                    return EndReason(self.connection.view.finish_reason)
+                if rollout is None:
+                    continue
+                statistics = self._learn(rollout)
+
+                self.report.updated(statistics, self._lr, staleness, self._step_factor)
+                self._report_work()
+                is_stopped = updated()
+
+    @property
+    def _lr(self) -> float:
+        return self._step_factor * self._scheduled_lr
+
+    def _average(self) -> int:
+        """Averages with peers, and returns the updates since a peer's parameters last arrived.
+
+        If that number has reached ``gossip.max_staleness``, it first waits for a peer.
+        """
+        connection = self.connection
         self.progress = self._current_progress()
-        with self._report.timed("gossip"):
+        with self.report.timed("gossip"):
             staleness = connection.boundary(self.progress)
         if self._adoptions < connection.adoptions:
             # The parameters and the optimiser's state were replaced by those of another node.
@@ -201,41 +145,36 @@ class Learner:
             self._scaling.adopted()
         return staleness
 
-    def follow_schedules(self, run_progress: float) -> None:
-        """Sets the learning rate and the position of the other schedules for the next update.
+    def _follow_schedules(self) -> None:
+        self._run_progress = self.used_budget
+        self._scheduled_lr = value_at(self._config.algorithm.lr, self._run_progress)
 
-        ``run_progress`` is the used fraction of ``run.total_env_steps``.
-        """
-        self._run_progress = run_progress
-        self._scheduled_lr = value_at(self._config.algorithm.lr, run_progress)
-
-    def collect_rollout(self) -> Rollout | None:
-        """Returns the next rollout, or None if a peer's model has replaced this node's meanwhile.
-
-        It also sets the learning rate's multiplier, ``step_factor``.
-        """
-        connection = self._connection
+    def _collect_rollout(self) -> Rollout | None:
+        """Returns the next rollout, or None if a peer's model has replaced this node's in it."""
+        connection = self.connection
+        sharing = self._sharing
         nodes = 1 + connection.view.live + connection.view.joining
         self._attend_at = time.monotonic() + LONG_UPDATE_S
-        if self._sharing is not None and self._shared is None and self._needs_sharing(nodes):
-            self._collector = collector = self._collector.without_lock_step()
-            self._shared = SharedBatch(self._sharing, collector, connection, self._report)
+        if sharing is not None and self._shared is None:
+            has_whole_batch = self.collector.rollout.num_envs == sharing.columns
+            if max(nodes, sharing.hosts) > 1 or not has_whole_batch:
+                self.collector = collector = self.collector.without_lock_step()
+                self._shared = SharedBatch(sharing, collector, connection)
         if self._shared is not None:
             return self._collect_shared(self._shared)
         if scales_with_nodes(self._config):
             self._algorithm.nodes = nodes
-        self.step_factor = self._scaling.begin(connection)
-        self._collector.collect(self._run_progress, self._learn_meanwhile)
-        self.rollout_env_steps = self._collector.rollout.valid_steps()
-        return self._collector.rollout
+        self._step_factor = self._scaling.begin(connection)
+        self.collector.collect(self._run_progress, self._learn_meanwhile)
+        self.rollout_env_steps = self.collector.rollout.valid_steps()
+        return self.collector.rollout
 
-    def learn(self, rollout: Rollout) -> Statistics:
-        """Makes one update from ``rollout``."""
+    def _learn(self, rollout: Rollout) -> Statistics:
         self._collected_at = time.monotonic()
         if self._shared is not None:
-            self._connection.keep_state()
-        with self._report.timed("learn"):
-            statistics = learn_from(self._algorithm, rollout, self.lr, self._run_progress)
+            self.connection.keep_state()
+        with self.report.timed("learn"):
+            statistics = learn_from(self._algorithm, rollout, self._lr, self._run_progress)
         self._check_finite(statistics.finite, rollout)
         if self._shared is None:
             self._scaling.end()
@@ -247,54 +186,48 @@ class Learner:
         self.rollout_env_steps = 0
         self._collected_at = math.inf
         self.updates += 1
-        self._collector.carry()
-        self._connection.updated(self._algorithm.optimizer.steps)
+        self.collector.carry()
+        self.connection.updated(self._algorithm.optimizer.steps)
         return statistics
 
-    def tell_of_long_update(self) -> None:
+    def _tell_of_long_update(self) -> None:
         """Logs a notice if the current update takes long. Any thread may call it."""
         waited_s = time.monotonic() - self._collected_at
         if waited_s >= FIRST_NOTICE_S:
-            tell(f"update {self._report.updates(self.updates) + 1} to finish ({waited_s:.0f} s)")
+            tell(f"update {self.report.updates(self.updates) + 1} to finish ({waited_s:.0f} s)")
 
     # ---- called by the collector and the algorithm -----------------------------------------------
 
     def _collect_shared(self, shared: SharedBatch) -> Rollout | None:
         def meanwhile(own_env_steps: int) -> None:
             self.rollout_env_steps = own_env_steps
-            if self._connection.view.finish_reason:
+            if self.connection.view.finish_reason:
                 raise _RunIsOverError
             self._attend_if_due()
 
-        self.step_factor = 1.0
+        self._step_factor = 1.0
         rollout = shared.collect(self.progress, self._run_progress, meanwhile)
         self.rollout_env_steps = shared.own_env_steps
         if rollout is None:  # The peers have these steps, and no update of this node follows.
             self.env_steps += self.rollout_env_steps
             self.rollout_env_steps = 0
-        # The peers' steps of the last round were not known when this one began.
-        cluster_env_steps = self._connection.view.other_env_steps + self.env_steps
-        self.follow_schedules(min(1.0, cluster_env_steps / self._config.run.total_env_steps))
+        self._follow_schedules()  # The peers' steps of the last round were not known before.
         return rollout
 
     def _learn_meanwhile(self, rollout_env_steps: int, time_left: Callable[[], float]) -> None:
-        """Attends to peers and the user while the environments step, and learns if it can.
-
-        ``rollout_env_steps`` counts the steps of the rollout so far. ``time_left`` returns the
-        seconds until the environments need new actions.
-        """
+        """Attends to peers and the user while the environments step, and learns if it can."""
         if time.monotonic() >= self._attend_at:
             self.rollout_env_steps = rollout_env_steps
             self._attend()
-            if self._connection.view.finish_reason:
+            if self.connection.view.finish_reason:
                 raise _RunIsOverError
-        rollout = self._collector.rollout
-        self._report.collecting(self.updates, self.env_steps, rollout, rollout_env_steps)
+        rollout = self.collector.rollout
+        self.report.collecting(self.updates, self.env_steps, rollout, rollout_env_steps)
         if not self._learns_meanwhile:
             return
-        with self._report.timed("learn"):
+        with self.report.timed("learn"):
             finite = self._algorithm.learn_meanwhile(
-                rollout_env_steps, self.lr, self._run_progress, time_left
+                rollout_env_steps, self._lr, self._run_progress, time_left
             )
         self._check_finite(finite, rollout)
 
@@ -303,17 +236,10 @@ class Learner:
         if self._shared is not None:
             return
         self._scaling.end()
-        self._connection.average(self.progress)
-        self._scaling.begin(self._connection)
+        self.connection.average(self.progress)
+        self._scaling.begin(self.connection)
 
     # ---- helpers ---------------------------------------------------------------------------------
-
-    def _needs_sharing(self, nodes: int) -> bool:
-        """Returns whether the run's batch has other columns than this node's rollout."""
-        sharing = self._sharing
-        return sharing is not None and (
-            max(nodes, sharing.hosts) > 1 or self._collector.rollout.num_envs != sharing.columns
-        )
 
     def _attend_if_due(self) -> None:
         if time.monotonic() >= self._attend_at:
@@ -322,17 +248,13 @@ class Learner:
     def _attend(self) -> None:
         """Serves the peers and reports the progress, in the middle of a long rollout or update."""
         self.progress = self._current_progress()
-        self._connection.serve(self.progress, self.rollout_env_steps)
-        self.report_work()
+        self.connection.serve(self.progress, self.rollout_env_steps)
+        self._report_work()
         self._attend_at = time.monotonic() + POLL_INTERVAL_S
 
     def _current_progress(self) -> Progress:
-        """Returns this process's counters and recent episode statistics, for the peers."""
-        episodes = self._connection.view.return_share
-        return_mean, return_count = self._report.newest(episodes)
-        metrics = self._report.newest_metrics(episodes)
-        means = EpisodeMeans(return_mean, return_count, metrics, self._report.crashes(episodes))
-        return Progress(self.updates, self.env_steps, means)
+        episodes = self.connection.view.return_share
+        return self.report.progress(self.updates, self.env_steps, episodes)
 
     def _check_finite(self, finite: bool, rollout: Rollout) -> None:
         """Saves the last batch and raises Error, unless loss and gradient were ``finite``."""
@@ -341,7 +263,6 @@ class Learner:
             raise Error(_save_batch(batch, self._faults, self.updates), ExitCode.NUMERICAL)
 
     def _check_actions(self, rollout: Rollout) -> None:
-        """Raises ConfigError if the rollout has an action that its action mask forbids."""
         if rollout.has_illegal_actions():
             raise ConfigError(
                 f"algorithm.name: {self._config.algorithm.label} has chosen an action that the "

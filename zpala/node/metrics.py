@@ -9,15 +9,14 @@ import logging
 import math
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Any, NamedTuple
 
 from zpala.averaging.connection import Connection
 from zpala.config.measures import RETURN, Measure
-from zpala.gossip.events import View
-from zpala.gossip.messages import MetricMean
+from zpala.gossip.messages import EpisodeMeans, MetricMean, Progress
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.rollout import Rollout
 from zpala.simulators.episode_metrics import MetricFilter, metric_means
@@ -103,7 +102,7 @@ class Report:
         self._worst: dict[str, float] = {}
         self._filter = MetricFilter(measure.name for measure in targets if measure.name != RETURN)
         self._warned = False
-        self.ended: list[Episode] = []  # the episodes since the caller last cleared this list
+        self.ended: list[Episode] = []  # the episodes that the callbacks haven't seen
         self.watch: Callable[[Totals], None] | None = None  # ``collecting`` calls it
         self._stopwatches: dict[str, _Stopwatch] = defaultdict(_Stopwatch)
         self._staleness: list[int] = []
@@ -132,10 +131,9 @@ class Report:
 
     def state(self, now: float) -> dict[str, Any]:
         """Returns the training time, last episodes and worst scores, as JSON for a checkpoint."""
-        episodes = [list(episode) for episode in self._episodes]
         return {
             "time_s": round(self._before_s + self.elapsed_s(now), 3),
-            "episodes": episodes,
+            "episodes": [list(episode) for episode in self._episodes],
             "fair_episodes": [list(episode) for episode in self._fair_episodes],
             "worst": dict(self._worst),
         }
@@ -162,14 +160,13 @@ class Report:
         The first are for this node's metrics. The others are for the targets and ``self.ended``.
         """
         for episode in ended:
-            self._episodes.append(
-                self._summary(episode.return_, episode.length, episode.metrics, episode.crashed)
-            )
+            self._episodes.append(self._summary_of(episode))
         for episode in in_order:
             self.ended.append(episode)
-            self._add(
-                self._summary(episode.return_, episode.length, episode.metrics, episode.crashed)
-            )
+            self._add(self._summary_of(episode))
+
+    def _summary_of(self, episode: Episode) -> _EpisodeSummary:
+        return self._summary(episode.return_, episode.length, episode.metrics, episode.crashed)
 
     def _summary(
         self, return_: float, length: int, metrics: Mapping[str, float], crashed: bool
@@ -183,35 +180,28 @@ class Report:
             if (merit := episode.merit(measure)) is not None:
                 self._worst[str(measure)] = min(merit, self._worst.get(str(measure), math.inf))
 
-    def _last_episodes(self, count: int) -> Iterator[_EpisodeSummary]:
-        """Returns at most ``count`` of the last episodes, the newest one first."""
-        return islice(reversed(self._fair_episodes), count)
+    def take_episodes(self) -> list[Episode]:
+        """Removes and returns the episodes that the callbacks haven't seen."""
+        episodes = self.ended
+        self.ended = []
+        return episodes
 
-    def newest(self, count: int = EPISODES) -> tuple[float, int]:
-        """Returns the mean raw return of at most ``count`` last episodes, and their number."""
-        returns = [episode.return_ for episode in self._last_episodes(count)]
-        mean = sum(returns) / len(returns) if returns else 0.0
-        return mean, len(returns)
+    def progress(self, updates: int, env_steps: int, count: int) -> Progress:
+        """Returns these counters for the peers, with the means of the last ``count`` episodes.
 
-    def crashes(self, count: int = EPISODES) -> int:
-        """Returns the number of crashed episodes among the last ``count``."""
-        return len([episode for episode in self._last_episodes(count) if episode.crashed])
-
-    def newest_metrics(self, count: int) -> tuple[MetricMean, ...]:
-        """Returns the mean merit of the last ``count`` episodes for each target.
-
-        A crashed episode counts as the worst one so far.
+        For the targets, a crashed episode counts as the worst one so far.
         """
-        means = []
+        episodes = list(islice(reversed(self._fair_episodes), count))
+        metrics = []
         for measure in self._targets:
             worst = self._worst.get(str(measure))
-            merits = [
-                worst if episode.crashed else episode.merit(measure)
-                for episode in self._last_episodes(count)
-            ]
+            merits = [worst if episode.crashed else episode.merit(measure) for episode in episodes]
             known = [merit for merit in merits if merit is not None]
-            means.append(MetricMean(sum(known) / len(known), len(known)) if known else MetricMean())
-        return tuple(means)
+            metrics.append(MetricMean(_mean(known), len(known)))
+        mean_return = _mean([episode.return_ for episode in episodes])
+        crashes = sum(episode.crashed for episode in episodes)
+        means = EpisodeMeans(mean_return, len(episodes), tuple(metrics), crashes)
+        return Progress(updates, env_steps, means)
 
     def check_targets(self) -> None:
         """Warns once if the run should end at a target value of a metric that episodes lack."""
@@ -258,9 +248,7 @@ class Report:
         self._update_metrics = {
             "charts/learning_rate": learning_rate,
             "gossip/step_factor": round(step_factor, 4),
-        }
-        self._update_metrics |= {
-            f"losses/{name}": value for name, value in statistics.named.items()
+            **{f"losses/{name}": value for name, value in statistics.named.items()},
         }
         self._staleness.append(staleness)
 
@@ -283,32 +271,29 @@ class Report:
         env_steps = max(env_steps, self._last_env_steps)
         self._measure_speed(now, env_steps)
         cpu_s = time.process_time()
-        return_count = len(self._episodes)
+        episodes = self._episodes
         row: Row = {
             "time_s": round(self._before_s + self.elapsed_s(now), 3),
             "env_steps": self.env_steps(env_steps),
             "frames": self.env_steps(env_steps) * self._frame_skip,
             "updates": self.updates(updates),
             "charts/SPS": _rounded_speed(self._sps),
-            "charts/episodic_return_count": return_count,
+            "charts/episodic_return_count": len(episodes),
             **self._update_metrics,
             **self.shared_batch,
             "system/cpu_share": round((cpu_s - self._last_cpu_s) / elapsed_s, 3),
             "system/rss_mb": round(used_bytes() / 1e6, 1),
         }
-        if return_count == EPISODES:
+        if len(episodes) == EPISODES:
             self.check_targets()
-        if return_count:
-            total_return = sum(episode.return_ for episode in self._episodes)
-            row["charts/episodic_return"] = round(total_return / return_count, 3)
-            crashes = len([episode for episode in self._episodes if episode.crashed])
-            row["charts/crashed_share"] = round(crashes / return_count, 4)
-            total_length = sum(episode.length for episode in self._episodes)
-            row["charts/episodic_length"] = round(total_length / return_count, 1)
-            means = metric_means(episode.metrics for episode in self._episodes)
-            row |= {name: float(f"{mean:.6g}") for name, mean in means.items()}
+        if episodes:
+            returns, lengths, metrics, crashes = zip(*episodes, strict=True)
+            row["charts/episodic_return"] = round(_mean(returns), 3)
+            row["charts/crashed_share"] = round(_mean(crashes), 4)
+            row["charts/episodic_length"] = round(_mean(lengths), 1)
+            row |= {name: float(f"{mean:.6g}") for name, mean in metric_means(metrics).items()}
         if self._staleness:
-            row["gossip/staleness_mean"] = round(sum(self._staleness) / len(self._staleness), 2)
+            row["gossip/staleness_mean"] = round(_mean(self._staleness), 2)
             row["gossip/staleness_max"] = max(self._staleness)
         if interval_updates := updates - self._last_updates:
             row |= {
@@ -338,17 +323,13 @@ class Report:
         self._sps = self._growth / span_s
 
 
+def _mean(values: Sequence[float]) -> float:
+    return sum(values) / len(values) if values else 0.0
+
+
 def _rounded_speed(per_second: float) -> float:
     """Rounds to one decimal, or to three digits for a slow simulator."""
     return round(per_second, 1) if per_second >= 10 else float(f"{per_second:.3g}")
-
-
-def cluster_return_row(view: View) -> Row:
-    """Returns two metrics of all nodes' last episodes: mean return and fraction of crashes."""
-    return {
-        "charts/cluster_return": round(view.return_mean, 3),
-        "charts/cluster_crashed_share": round(view.crashed_share, 4),
-    }
 
 
 def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
@@ -376,8 +357,11 @@ def gossip_row(connection: Connection, elapsed_s: float, env_steps: int) -> Row:
         "gossip/handshakes_failed": connection.proxy.rejections.handshakes_failed,
         "phase": view.phase,
     }
-    if view.return_count:
-        row |= cluster_return_row(view)
+    # The nodes of a run end one after the other, but the last row should cover all of them.
+    complete = connection.view_before_leave or view
+    if complete.return_count:
+        row["charts/cluster_return"] = round(complete.return_mean, 3)
+        row["charts/cluster_crashed_share"] = round(complete.crashed_share, 4)
     if view.cluster_rate:
         row["charts/cluster_SPS"] = _rounded_speed(view.cluster_rate)
     if view.exchanges:

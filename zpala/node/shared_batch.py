@@ -27,8 +27,7 @@ from zpala.gossip.hosts import NODE_ENVS_MAX
 from zpala.gossip.messages import PartId, Progress
 from zpala.gossip.parts import NEWS_INTERVAL_S
 from zpala.gossip.rounds import Rounds
-from zpala.node.collectors import FirstReady
-from zpala.node.metrics import Report
+from zpala.node.collectors import FirstReady, new_rollout
 from zpala.node.scaling import scales_with_nodes
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.rollout import Rollout
@@ -116,14 +115,12 @@ def plan_sharing(
 class SharedBatch:
     """Collects this node's part of every batch, and packs the parts of all nodes into a rollout."""
 
-    def __init__(
-        self, sharing: Sharing, collector: FirstReady, connection: Connection, report: Report
-    ) -> None:
+    def __init__(self, sharing: Sharing, collector: FirstReady, connection: Connection) -> None:
         self.own_env_steps = 0  # the env_steps in this node's part of the last ``collect``
         self._sharing = sharing
         self._collector = collector
         self._connection = connection
-        self._report = report
+        self._report = collector.report
         self._columns = collector.buffer.num_envs
         self._rounds = Rounds(sharing.rank, self._columns, sharing.batch, sharing.shortest)
         self._rollout: Rollout | None = None
@@ -288,13 +285,8 @@ class SharedBatch:
 
     def _rollout_with(self, num_steps: int) -> Rollout:
         if self._rollout is None or self._rollout.num_steps != num_steps:
-            algorithm = self._collector.algorithm
-            self._rollout = Rollout(
-                self._collector.buffer.spec,
-                num_steps,
-                self._sharing.columns,
-                pinned=algorithm.device.type == "cuda",
-                extra=algorithm.per_step(),
-                device=algorithm.device,
+            collector = self._collector
+            self._rollout = new_rollout(
+                collector.algorithm, collector.buffer.spec, num_steps, self._sharing.columns
             )
         return self._rollout

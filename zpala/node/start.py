@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 import os
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode
@@ -23,9 +21,6 @@ from zpala.system.signals import end_on_signals
 from zpala.system.stdio import print_result
 from zpala.system.user_code.files import FROZEN_VARIABLE
 
-if TYPE_CHECKING:
-    from zpala.node.init_from import Weights
-
 
 def start_node(
     config: Config,
@@ -36,8 +31,7 @@ def start_node(
 ) -> int:
     """Runs ``zpala node``: trains as one node of a run until it ends, and returns the exit status.
 
-    ``peers`` is a hosts file. With ``dir:PATH`` or ``slurm:``, the nodes meet
-    in the run directory.
+    ``peers`` is a hosts file. With ``dir:PATH`` or ``slurm:``, the nodes meet in the run directory.
     """
     end_on_signals()
     check_wandb(config)
@@ -54,19 +48,11 @@ def start_node(
     _preload_workers(config)
     text, hosts = read_hosts(peers)
     load_topology(config.gossip.topology, len(hosts))
-    from zpala.node.node import run_node  # This import is slow, so it comes after the checks.
+    from zpala.node.node import run_node  # These imports are slow, so they follow the checks.
+    from zpala.node.preparation import Peers
 
-    return run_node(
-        config,
-        hosts=hosts,
-        hosts_text=text,
-        hosts_source=peers,
-        # The path is absolute, because an environment may change the working directory.
-        hosts_file=peers.absolute(),
-        name=config.node.name,
-        resume=resume,
-        read_weights=_weights_reader(config),
-    )
+    # The path is absolute, because an environment may change the working directory.
+    return run_node(config, Peers(hosts, text, peers, peers.absolute()), resume)
 
 
 def _attend(config: Config, run: Path, resume: Resume, environ: Mapping[str, str]) -> int:
@@ -86,18 +72,10 @@ def _attend(config: Config, run: Path, resume: Resume, environ: Mapping[str, str
     try:
         _preload_workers(config)
         from zpala.node.node import run_node
+        from zpala.node.preparation import Peers
 
-        exit_code = run_node(
-            config.with_run(directory=run),
-            hosts=attendance.hosts(),
-            hosts_text="",
-            hosts_source=run,
-            hosts_file=None,
-            name=None,
-            resume=Resume.AUTO,
-            read_weights=_weights_reader(config),
-            attendance=attendance,
-        )
+        peers = Peers(attendance.hosts(), "", run, attendance=attendance)
+        exit_code = run_node(config.with_run(directory=run), peers, Resume.AUTO)
     finally:
         attendance.close(exit_code)
     return exit_code
@@ -119,14 +97,6 @@ def _preload_workers(config: Config) -> None:
     has_trial = FOLLOWED_VARIABLE in os.environ and FROZEN_VARIABLE not in os.environ
     if is_user_code and config.environment.workers != 0 and not has_trial:
         start_fork_server("zpala.simulators.worker")
-
-
-def _weights_reader(config: Config) -> Callable[[], Weights] | None:
-    if config.run.init_from is None:
-        return None
-    from zpala.node.init_from import weights
-
-    return partial(weights, config.run.init_from)
 
 
 def check_wandb(config: Config) -> None:
