@@ -10,7 +10,7 @@ import pytest
 
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError, SecurityError
-from zpala.node.attendance import Attendance, Roll, RunIsFinished, topology_of
+from zpala.node.attendance import Attendance, PeerTable, RunIsFinished, topology_of
 from zpala.runs.meeting import Entry, Listing, Meeting
 
 Attend = Callable[..., Attendance]
@@ -103,17 +103,17 @@ def test_a_folder_that_others_can_write_is_refused_and_so_are_other_runs_and_top
 
 def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
     own = entry(1)
-    roll = Roll(size=8, patience_s=PATIENCE_S)
+    table = PeerTable(size=8, patience_s=PATIENCE_S)
     for other in (entry(0), entry(3), entry(9)):
-        roll.take(other, own, now=1000.0)
-    hosts = roll.hosts(own)
+        table.record(other, own, now=1000.0)
+    hosts = table.hosts(own)
     assert (len(hosts), hosts.present) == (10, frozenset({0, 1, 3, 9}))
     assert [sorted(topology_of(hosts).neighbours(rank)) for rank in (1, 2)] == [[0, 3, 9], []]
     for other in (entry(0, beat=1), entry(3), entry(9, beat=1, exit_code=75)):
-        roll.take(other, own, now=1001.0 + PATIENCE_S)
-    assert roll.hosts(own).present == frozenset({0, 1})
-    roll.take(entry(3, start=2), own, now=1002.0 + PATIENCE_S)
-    assert roll.hosts(own).present == frozenset({0, 1, 3})
+        table.record(other, own, now=1001.0 + PATIENCE_S)
+    assert table.hosts(own).present == frozenset({0, 1})
+    table.record(entry(3, start=2), own, now=1002.0 + PATIENCE_S)
+    assert table.hosts(own).present == frozenset({0, 1, 3})
 
 
 @pytest.mark.parametrize(
@@ -140,8 +140,8 @@ def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
 def test_of_two_live_nodes_that_never_connect_exactly_one_gives_up(
     own: Entry, other: Entry, lives: bool, gives_up: bool
 ) -> None:
-    roll = Roll(size=2, patience_s=PATIENCE_S)
+    table = PeerTable(size=2, patience_s=PATIENCE_S)
     for beat, now in enumerate((0.0, PATIENCE_S - 1, PATIENCE_S + 1)):
-        assert not roll.unreachable()
-        roll.take(other.model_copy(update={"beat": beat if lives else 0}), own, now)
-    assert bool(roll.unreachable()) == roll.hosts(own).awaits_peer == gives_up
+        assert not table.unreachable()
+        table.record(other.model_copy(update={"beat": beat if lives else 0}), own, now)
+    assert bool(table.unreachable()) == table.hosts(own).awaits_peer == gives_up

@@ -102,7 +102,7 @@ def evaluate(evaluations: Evaluations, env_steps: int) -> object:
     """The mean return of the evaluation at ``env_steps``, None without one."""
     evaluations.updated(env_steps, first=True)
     evaluations.finish(env_steps, lambda: False)
-    return evaluations.news().get("eval/return")
+    return evaluations.take_result().get("eval/return")
 
 
 def best(node: Path) -> float:
@@ -149,7 +149,7 @@ def test_a_metric_chooses_the_best_model_and_an_absent_one_is_reported(
     model.value = 3.0
     evaluations.updated(100, first=True)
     evaluations.finish(100, lambda: False)
-    assert evaluations.news()["eval/env/cost"] == 6.0
+    assert evaluations.take_result()["eval/env/cost"] == 6.0
     model.value = 4.0
     evaluate(evaluations, 200)
     assert evaluations.out_of_patience

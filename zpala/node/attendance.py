@@ -64,7 +64,7 @@ class _Peer:
     missed_since: float | None = None  # since when this node should have been connected to it
 
 
-class Roll:
+class PeerTable:
     """Judges the other nodes by their entries. It has no I/O, and gets the time as an argument.
 
     ``size`` is the number of nodes that a launcher has submitted. A node counts as dead after
@@ -76,7 +76,7 @@ class Roll:
         self._size = size
         self._patience_s = patience_s
 
-    def take(self, entry: Entry, own: Entry, now: float) -> None:
+    def record(self, entry: Entry, own: Entry, now: float) -> None:
         """Records that ``entry`` was read at the time ``now``, by the process ``own``."""
         peer = self.peers.get(entry.rank)
         if peer is None or peer.entry.start != entry.start:
@@ -162,7 +162,7 @@ class Attendance:
         goal = [settings.total_env_steps, list(map(str, settings.targets)), settings.eval_patience]
         self._goal = digest(goal)[:12]
         self._patience_s = max(2 * config.gossip.start_timeout_s, 3 * BEAT_S)
-        self._roll = Roll(facts.nodes, self._patience_s)
+        self._table = PeerTable(facts.nodes, self._patience_s)
         self._lock = threading.Lock()
         self._proxy: Proxy | None = None
         self._hosts: HostList | None = None  # the list that the proxy has
@@ -199,14 +199,14 @@ class Attendance:
         with self._lock:
             with suppress(OSError):  # The thread reports it.
                 self._read_entries(self._meeting.listing(), everything=True)
-            self._hosts = self._roll.hosts(self._entry)
+            self._hosts = self._table.hosts(self._entry)
             return self._hosts
 
     def local_ranks(self) -> list[int]:
         """Returns the ranks of the nodes that share this one's machine and job, with its own."""
         own = self._entry
         with self._lock:
-            entries = self._roll.present()
+            entries = self._table.present()
         near = [entry for entry in entries if (entry.machine, entry.job) == (own.machine, own.job)]
         return sorted(entry.rank for entry in (own, *near))
 
@@ -214,7 +214,7 @@ class Attendance:
         """Returns whether another node has made an update."""
         self.hosts()
         with self._lock:
-            return any(peer.entry.cluster_env_steps for peer in self._roll.peers.values())
+            return any(peer.entry.cluster_env_steps for peer in self._table.peers.values())
 
     def await_checkpoints(self, check: Callable[[], None]) -> None:
         """Waits for nodes that are just ending, if none trains on. ``check`` may end the wait."""
@@ -222,7 +222,7 @@ class Attendance:
         while time.monotonic() < deadline:
             self.hosts()
             with self._lock:
-                stepped = [entry for entry in self._roll.present() if entry.cluster_env_steps]
+                stepped = [entry for entry in self._table.present() if entry.cluster_env_steps]
             if not stepped or any(entry.answers for entry in stepped):
                 return
             check()
@@ -283,7 +283,7 @@ class Attendance:
             try:
                 with self._lock:
                     if not self._closed.is_set():
-                        self._look(beats=poll % round(BEAT_S / POLL_S) == 0)
+                        self._poll(beats=poll % round(BEAT_S / POLL_S) == 0)
             except SecurityError as error:
                 self._end_once(ExitCode.SECURITY, str(error))
             except OSError as error:
@@ -291,7 +291,7 @@ class Attendance:
                     _log.warning("new nodes may not find this one: %s", error)
                 has_warned = True
 
-    def _look(self, *, beats: bool) -> None:
+    def _poll(self, *, beats: bool) -> None:
         """Acts on the folder's news. With ``beats``, it also gives a sign of life."""
         own = self._entry
         listing = self._meeting.listing()
@@ -303,7 +303,7 @@ class Attendance:
         if has_peer:
             self._entry = own.model_copy(update={"has_met": True})
         self._read_entries(listing, everything=beats and own.answers and not has_peer)
-        if self._proxy is not None and (hosts := self._roll.hosts(self._entry)) != self._hosts:
+        if self._proxy is not None and (hosts := self._table.hosts(self._entry)) != self._hosts:
             self._hosts = hosts
             self._proxy.change_hosts(hosts, topology_of(hosts))
         knows_of_finish = news is not None and bool(news.status.condition.finish_reason)
@@ -312,7 +312,7 @@ class Attendance:
             self._end_once(ExitCode.INTERRUPTED, "zpala stop ends this node")
         elif listing.is_finished(self._goal) and not knows_of_finish:
             self._end_once(ExitCode.FINISHED, "other nodes have finished the run")
-        elif not self._entry.has_met and (unreachable := self._roll.unreachable()):
+        elif not self._entry.has_met and (unreachable := self._table.unreachable()):
             self._end_once(ExitCode.NETWORK, self._describe(unreachable))
         if beats:
             self._update(status="" if news is None else codec.encode(news.status).hex())
@@ -320,12 +320,12 @@ class Attendance:
     def _read_entries(self, listing: Listing, *, everything: bool) -> None:
         """Reads the entries of new processes, or with ``everything`` of all that haven't ended."""
         for rank, start in listing.starts.items():
-            peer = self._roll.peers.get(rank)
+            peer = self._table.peers.get(rank)
             is_new = peer is None or peer.entry.start < start
             may_change = everything and peer is not None and peer.entry.exit_code is None
             is_due = rank != self._entry.rank and (is_new or may_change)
             if is_due and (entry := self._meeting.read(rank, start)) is not None:
-                self._roll.take(entry, self._entry, time.monotonic())
+                self._table.record(entry, self._entry, time.monotonic())
 
     def _update(self, **fields: object) -> None:
         fields |= {"beat": self._entry.beat + 1, "cluster_env_steps": self.cluster_env_steps}

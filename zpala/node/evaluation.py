@@ -140,12 +140,12 @@ class Evaluations:
             )
             self._thread.start()
 
-    def news(self) -> Row:
+    def take_result(self) -> Row:
         """Removes and returns the metrics of the oldest finished evaluation, or an empty row."""
         return self._results.popleft() if self._results else {}
 
     @property
-    def has_news(self) -> bool:
+    def has_result(self) -> bool:
         return bool(self._results)
 
     @property
@@ -168,7 +168,7 @@ class Evaluations:
                 episodes, steps = self._progress
                 played = f"{episodes} of {self._run.eval_episodes} episodes, {steps:,} env_steps"
                 notices.tell(f"the last evaluation ({played}; its log is {self._output})", now)
-            self._thread.join(0.1)
+            self._thread.join(POLL_INTERVAL_S)
 
     def stop(self) -> None:
         """Ends a running evaluation without a result."""

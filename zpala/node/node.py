@@ -46,7 +46,7 @@ from zpala.node.shared_batch import plan_sharing
 from zpala.node.shutdown import Ending, exit_code_of, log_error
 from zpala.rl.learning.algorithm import start_run
 from zpala.rl.seeding import environment_seeds, seed_process
-from zpala.runs.checkpoints import CheckpointFolder, Content
+from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, Content
 from zpala.runs.directory import STOP_REQUEST, Resume, create_node_directory
 from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.metrics_log import EVAL, MetricsLog
@@ -90,7 +90,7 @@ def run_node(
         if (attendance := peers.attendance) is not None:
             attendance.end = ending.stop
             stack.callback(lambda: attendance.close(ending.exit_code))
-            stack.push(ending.take)
+            stack.push(ending.record_error)
         node = Node(Setup(config, peers, resume, stack), console, ending, stack)
         node.report.watch = watch
         reason = node.train()
@@ -153,21 +153,13 @@ class Node:
         stack.callback(self._stop_environments)
         if config.run.wandb is not None:
             stack.callback(WandbUpload(directory.path, config.run.wandb).close)
-        stack.push(ending.take)
+        stack.push(ending.record_error)
 
-        # Continue from the checkpoint, if there is one.
-        history = History()
+        # Restore the state, and start the environments.
         replay = ReplayKeeping(config, directory.path)
-        if earlier is not None:
-            history = restore(earlier, config, setup.record, setup.parts, self.report)
-            algorithm.load_replay_state(replay.load(earlier.path, setup.record.task))
+        history = History() if earlier is None else self._restore(earlier, replay)
         note_as_trusted(setup.record)
         self._record = add_revision(directory.path, setup.record)
-        if earlier is not None and history.resumed is not None:
-            args = history.resumed.decision.args
-            self._callbacks.load_state(earlier.state.get("callbacks", {}), args)
-
-        # Start the environments.
         self._compiler = build_compiler(config, setup.spec, algorithm.flat, self._interrupted)
         if self._compiler is not None:
             algorithm.executor = self._compiler
@@ -223,23 +215,34 @@ class Node:
         )
         stack.callback(self._evaluations.stop)
 
+    def _restore(self, checkpoint: Checkpoint, replay: ReplayKeeping) -> History:
+        """Continues from this node's own checkpoint."""
+        setup = self._setup
+        history = restore(checkpoint, self._config, setup.record, setup.parts, self.report)
+        setup.parts.algorithm.load_replay_state(replay.load(checkpoint.path, setup.record.task))
+        self._restore_callbacks(checkpoint, history)
+        return history
+
     def _continue_meeting(self, attendance: Attendance, history: History) -> History:
         """Loads the furthest checkpoint of any node, in case this one finds no live peer."""
         setup = self._setup
         attendance.await_checkpoints(self._check)
-        furthest = furthest_checkpoint(setup.run, setup.earlier)
-        if furthest is not None:
+        if (furthest := furthest_checkpoint(setup.run, setup.earlier)) is not None:
             history = restore(furthest, self._config, setup.record, setup.parts, None)
             self.report.forget_episodes()
-        run_id = attendance.run_id
-        record = history.resumed or RunRecord(run_id=run_id, rank=0, incarnation=0, counts=())
-        if furthest is not None:
+            self._restore_callbacks(furthest, history)
             pool = self._collector.pool
-            self._callbacks.load_state(furthest.state.get("callbacks", {}), record.decision.args)
             pool.set_args(self._callbacks.arguments)
             if setup.earlier is None and furthest.wrapper_states:
                 pool.load_state(furthest.wrapper_states[0])
+        run_id = attendance.run_id
+        record = history.resumed or RunRecord(run_id=run_id, rank=0, incarnation=0, counts=())
         return replace(history, resumed=replace(record, run_id=run_id))
+
+    def _restore_callbacks(self, checkpoint: Checkpoint, history: History) -> None:
+        if history.resumed is not None:
+            args = history.resumed.decision.args
+            self._callbacks.load_state(checkpoint.state.get("callbacks", {}), args)
 
     def _build_connection(self, history: History) -> Connection:
         """Creates the link that averages the model with the peers. It doesn't open it yet."""
@@ -418,7 +421,7 @@ class Node:
             self._callbacks.call("on_checkpoint", self._announced)
         self._evaluations.updated(learner.cluster_env_steps, self._connection.view.first)
         # A row holds one evaluation, so results would queue up if rows were less frequent.
-        if self._evaluations.has_news:
+        if self._evaluations.has_result:
             self.report.request_row()
         if self._evaluations.out_of_patience:
             self._connection.end_run(EndReason.PATIENCE)
@@ -453,7 +456,9 @@ class Node:
             gossip["charts/cluster_return"] = own["charts/episodic_return"]
             gossip["charts/cluster_crashed_share"] = own["charts/crashed_share"]
         row = dict(
-            self._callbacks.row({"node": self._name, **own, **gossip, **self._evaluations.news()})
+            self._callbacks.row(
+                {"node": self._name, **own, **gossip, **self._evaluations.take_result()}
+            )
         )
         # The monitor keeps older values, because evaluations are less frequent than rows.
         self._setup.monitor.row = {**self._setup.monitor.row, **row}
@@ -501,8 +506,8 @@ class Node:
                 self._attendance.finish()
             self._evaluations.finish(learner.cluster_env_steps, self._interrupted)
             row = {name: value for name, value in monitor.row.items() if not name.startswith(EVAL)}
-            while news := self._evaluations.news():
-                monitor.row = {**row, **news}
+            while result := self._evaluations.take_result():
+                monitor.row = {**row, **result}
                 self._metrics.log(monitor.row)
         if saver.failed and ending.exit_code in (*FINISHED_CODES, ExitCode.MEMORY):
             # Without the checkpoint, a script must not take the run for complete.

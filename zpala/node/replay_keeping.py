@@ -59,18 +59,18 @@ class ReplayKeeping:
         if source is None and self._setting is None:
             return {}
         if self._setting is False:
-            return _empty("algorithm.keep_replay is false")
+            return _start_empty("algorithm.keep_replay is false")
         if source is None:
-            return _empty(f"no checkpoint contains one. With {_ALWAYS}, all checkpoints do")
+            return _start_empty(f"no checkpoint contains one. With {_ALWAYS}, all checkpoints do")
         if self._setting == "auto" and task_of(source) != task:
-            return _empty(
+            return _start_empty(
                 "the environment has changed, so the saved rewards may be wrong. To use them, "
                 f"resume with {_ALWAYS}"
             )
         try:
             state = load_file(verified_replay(source))
         except RunDirectoryError as error:
-            return _empty(str(error))
+            return _start_empty(str(error))
         if source.name != checkpoint.name:
             text = "%s doesn't contain the replay buffer: continuing with that of %s"
             _log.warning(text, checkpoint, source)
@@ -93,6 +93,6 @@ class ReplayKeeping:
         return fits
 
 
-def _empty(reason: str) -> Mapping[str, Tensor]:
+def _start_empty(reason: str) -> Mapping[str, Tensor]:
     _log.warning("starting with an empty replay buffer: %s", reason)
     return {}

@@ -45,7 +45,10 @@ class Ending:
         self.abandoned = False  # A thread hangs in an environment, and would block a normal exit.
         # This file counts as SIGTERM. ``zpala stop`` writes it if the node's port doesn't answer.
         self.stop_file: Path | None = None
-        self._request: tuple[int, str] | None = None  # the exit status and cause of ``stop``
+        # The exit status of an early end, and its cause. A signal or ``stop`` replaces them.
+        self.early_status = int(ExitCode.MEMORY)
+        self.cause = "memory limit"
+        self._is_stopped = False
         self._next_look_at = 0.0
         self._signalled_at = 0.0
         self._timer: threading.Timer | None = None
@@ -64,11 +67,11 @@ class Ending:
         traceback: TracebackType | None,
     ) -> bool:
         """Sets the exit status, and logs and suppresses any exception but ``RunDirectoryError``."""
-        self.take(error_type, error, traceback)
+        self.record_error(error_type, error, traceback)
         if isinstance(error, Exception) and not isinstance(error, RunDirectoryError | Interrupted):
             log_error(error)
         elif error is not None and self.signal is not None:
-            moment = "" if self._request else " before the run started"
+            moment = "" if self._is_stopped else " before the run started"
             _log.log(self.level, "%s%s", self.cause, moment)
         if self.abandoned:
             for stream in (sys.stdout, sys.stderr):
@@ -81,7 +84,7 @@ class Ending:
             signal.signal(number, handler)
         return error is not None and not isinstance(error, RunDirectoryError)
 
-    def take(
+    def record_error(
         self,
         error_type: type[BaseException] | None,
         error: BaseException | None,
@@ -94,20 +97,6 @@ class Ending:
             self.exit_code = exit_code_of(error)
 
     @property
-    def early_status(self) -> int:
-        """The exit status of a node that a signal, ``stop`` or else its memory limit has ended."""
-        if self._request is not None:
-            return self._request[0]
-        return int(ExitCode.MEMORY) if self.signal is None else exit_status_after(self.signal)
-
-    @property
-    def cause(self) -> str:
-        """The reason for ``early_status``, for the log."""
-        if self._request is not None:
-            return self._request[1]
-        return "memory limit" if self.signal is None else f"received {signal_name(self.signal)}"
-
-    @property
     def level(self) -> int:
         """The level at which to log ``cause``."""
         is_failure = self.early_status in (ExitCode.NETWORK, ExitCode.SECURITY)
@@ -115,7 +104,10 @@ class Ending:
 
     def stop(self, exit_code: int, cause: str) -> None:
         """Ends the node as SIGTERM does, but with ``exit_code``. Any thread may call it."""
-        self._request = self._request or (int(exit_code), cause)
+        if not self._is_stopped:
+            self._is_stopped = True
+            self.early_status = int(exit_code)
+            self.cause = cause
         os.kill(os.getpid(), signal.SIGTERM)
 
     def is_requested(self, now: float) -> bool:
@@ -148,6 +140,9 @@ class Ending:
         if self.signal is None:
             self.signal = number
             self._signalled_at = now
+            if not self._is_stopped:
+                self.early_status = exit_status_after(number)
+                self.cause = f"received {signal_name(number)}"
             if self.preparing:
                 self.exit_code = self.early_status
                 self.end_within(PREPARATION_LIMIT_S)
