@@ -171,6 +171,7 @@ def test_a_signal_to_launch_ends_all_in_order(processes: Processes, number: sign
     assert "killed" not in process.text
 
 
+@pytest.mark.slow
 def test_only_the_owner_of_a_launch_can_see_and_stop_it(processes: Processes, tmp_path: Path) -> None:
     process, pids = launch(processes)
     without_keys = tmp_path / "ports.txt"

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 
 from zpala.averaging.connection import JOIN_MARGIN_S, Connection
 from zpala.averaging.model import LiveModel
@@ -254,6 +255,7 @@ class Node:
         versions = [f"{package} {version}" for package, version in setup.record.versions.items()]
         targets = [target.measure.merit(target.value) for target in config.run.targets]
         vectors = {**parts.vectors, "reward scale": self._reward_scale.vector}
+        terminate = partial(_terminate, setup.claim.listener.fileno())
         return Connection(
             setup.claim,
             Cluster(
@@ -268,7 +270,7 @@ class Node:
             Goal(config.run.total_env_steps, targets),
             replace(history, starts_anew=setup.starts_anew),
             LiveModel(parts.schema, vectors, parts.flat.averaged),
-            ProcessControl(self._supervisor, self._interrupted, self._terminate),
+            ProcessControl(self._supervisor, self._interrupted, terminate),
             hosts_file=setup.peers.file,
         )
 
@@ -289,12 +291,6 @@ class Node:
         """Lets ``zpala stop`` reach the node while its port is silent. A meeting does that, too."""
         if self._attendance is None:
             self._ending.stop_file = self._directory.path / STOP_REQUEST
-
-    def _terminate(self) -> None:
-        """Sends SIGTERM to this process, for ``zpala stop``."""
-        # That command takes the closed port as the sign of the end, so it stays open until then.
-        os.dup(self._setup.claim.listener.fileno())
-        os.kill(os.getpid(), signal.SIGTERM)
 
     # ---- environments ----------------------------------------------------------------------------
 
@@ -542,3 +538,12 @@ def _gossip_settings(setup: Setup) -> GossipSettings:
         return gossip
     limit_s = gossip.start_timeout_s + setup.config.environment.start_limit_s
     return gossip.model_copy(update={"start_timeout_s": limit_s})
+
+
+def _terminate(listener: int) -> None:
+    """Sends SIGTERM to this process, and keeps the descriptor ``listener`` open until its end.
+
+    ``zpala stop`` takes the closed port as the sign of the end.
+    """
+    os.dup(listener)
+    os.kill(os.getpid(), signal.SIGTERM)
