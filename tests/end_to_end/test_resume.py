@@ -46,7 +46,7 @@ DQN = ("--algorithm", "dqn", "--total-env-steps", "2400", "--set", "algorithm.ca
 @pytest.mark.parametrize(
     "options",
     [
-        ("--total-env-steps", "3200"),
+        ("--total-env-steps", "3200"),  # At its first checkpoint, some episodes wait for an earlier one.
         pytest.param((*DQN, "--set", "algorithm.learning_starts=200"), marks=pytest.mark.slow),
     ],
     ids=["a2c", "dqn"],

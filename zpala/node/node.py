@@ -408,6 +408,10 @@ class Node:
         self._reward_scale.read(self._collector.pool.states())
         if self._attendance is not None:
             self._attendance.cluster_env_steps = learner.cluster_env_steps
+        saves = self._saver.due(self.report.updates(learner.updates))
+        restarts = saves and self._config.run.deterministic
+        if restarts:  # A run that resumes from this checkpoint would never see these episodes.
+            self._collector.release_episodes()
         self._callbacks.updated(self.report.take_episodes(), learner.used_budget)
         if self._compiler is not None:
             self._compiler.updated(time.monotonic())
@@ -421,11 +425,11 @@ class Node:
             self.report.request_row()
         if self._evaluations.out_of_patience:
             self._connection.end_run(EndReason.PATIENCE)
-        if self._saver.due(self.report.updates(learner.updates)):
+        if saves:
             self._callbacks.keep_state()
             self._saver.save()
-            if self._config.run.deterministic:
-                self._restart_environments()
+        if restarts:
+            self._restart_environments()
         return self._callbacks.stopped
 
     def _report_work(self) -> None:
