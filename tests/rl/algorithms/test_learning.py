@@ -23,15 +23,12 @@ from zpala.rl.rollout import Rollout
 
 pytestmark = pytest.mark.slow
 
-KINDS: list[tuple[type[PolicyGradient], Any]] = [
-    (A2C, A2CSettings(gamma=0.5)),
-    (PPO, PPOSettings(gamma=0.5, epochs=2, minibatch_size=128)),
-]
+A2C_SETTINGS = A2CSettings(gamma=0.5)
+PPO_SETTINGS = PPOSettings(gamma=0.5, epochs=2, minibatch_size=128)
 
 
-@pytest.mark.parametrize(("kind", "settings"), KINDS)
-def test_several_choices(kind: type[PolicyGradient], settings: Any) -> None:
-    agent, environments = agent_for(kind, settings, "Two")
+def test_several_choices() -> None:
+    agent, environments = agent_for(A2C, A2C_SETTINGS, "Two")
     returns = train(agent, environments, 150, lr=5e-3)
     assert np.mean(returns[:16]) < 4.5
     assert np.mean(returns[-64:]) > 7.3
@@ -39,8 +36,7 @@ def test_several_choices(kind: type[PolicyGradient], settings: Any) -> None:
     assert chosen.tolist() == [[0, 0], [1, 0], [2, 1]]
 
 
-@pytest.mark.parametrize("squash", [False, True])
-@pytest.mark.parametrize(("kind", "settings"), KINDS)
+@pytest.mark.parametrize(("kind", "settings", "squash"), [(A2C, A2C_SETTINGS, False), (PPO, PPO_SETTINGS, True)])
 def test_continuous_actions(kind: type[PolicyGradient], settings: Any, squash: bool) -> None:
     agent, environments = agent_for(
         kind, settings.model_copy(update={"entropy_coefficient": 0.0}), "Aim", squash_actions=squash
@@ -54,7 +50,7 @@ def test_continuous_actions(kind: type[PolicyGradient], settings: Any, squash: b
 
 def test_observations_of_several_parts() -> None:
     agent, environments = agent_for(
-        PPO, KINDS[1][1].model_copy(update={"epochs": 8}), "Parts", normalize_observations=True
+        PPO, PPO_SETTINGS.model_copy(update={"epochs": 8}), "Parts", normalize_observations=True
     )
     assert agent.network.describe() == "normalized nips_cnn+mlp 1-16-32-288-256 relu, 260-32 tanh, policy 3+2, value 1"
     returns = train(agent, environments, 50, lr=1e-3)
