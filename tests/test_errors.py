@@ -20,7 +20,7 @@ from zpala.errors import ExitCode, describe_status
         (zpala.UnsupportedEnvironment("what to do"), 2),
         (zpala.RunDirectoryError("what to do"), 2),
         (zpala.NetworkError("what to do"), 3),
-        (zpala.SecurityError("what to do"), 4),
+        (zpala.SecurityError("what to do"), 3),
         (zpala.EnvironmentFailed("what to do"), 7),
     ],
 )

@@ -477,7 +477,7 @@ def train(
     file = None if run_file is None else Path(run_file)
     default_nodes = 1
     if resume:
-        config, default_nodes = resumed_launch(file, overrides, {}, trust=trust)
+        config, default_nodes = resumed_launch(file, overrides, trust=trust)
     else:
         config = load_config(file, overrides)
     machines = Machines(

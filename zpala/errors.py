@@ -15,13 +15,10 @@ class ExitCode(IntEnum):
     UNEXPECTED = 1
     USAGE = 2
     NETWORK = 3
-    SECURITY = 4
     NUMERICAL = 5
     ACTORS = 7
     DUPLICATE = 8
-    CUDA = 9
     TARGET_MISSED = 10
-    MEMORY = 11
     STOPPED = 75
     HANGUP = 129
     INTERRUPTED = 130
@@ -36,7 +33,8 @@ FINISHED_CODES = (ExitCode.FINISHED, ExitCode.TARGET_MISSED)
 _MEANINGS = {
     ExitCode.FINISHED: "success: budget used, target reached or command completed",
     ExitCode.UNEXPECTED: (
-        "unexpected error, with traceback, or the final checkpoint can't be written"
+        "failure whose cause is in the log: an exception, too little memory, a missing or broken "
+        "GPU, or a final checkpoint that can't be written"
     ),
     ExitCode.USAGE: (
         "invalid input: option, run file, topology, environment, run directory, or settings that "
@@ -44,22 +42,13 @@ _MEANINGS = {
     ),
     ExitCode.NETWORK: (
         "network: port in use, no line for this machine in hosts.txt, another run on these "
-        "addresses, or start timeout"
-    ),
-    ExitCode.SECURITY: (
-        "security: keys missing although other machines can connect, or a key file that is "
-        "unsafe or not that of hosts.txt"
+        "addresses, start timeout, or keys that are missing, unsafe or refused"
     ),
     ExitCode.NUMERICAL: "numerical: loss or gradient is not finite",
     ExitCode.ACTORS: "environment: an environment failed or timed out",
     ExitCode.DUPLICATE: "duplicate: this node is already running elsewhere",
-    ExitCode.CUDA: "CUDA: device missing, lost or out of memory",
     ExitCode.TARGET_MISSED: (
         "target missed: budget used before the target was reached; the final checkpoint is saved"
-    ),
-    ExitCode.MEMORY: (
-        "memory: the node exceeded node.max_memory_mb, or little memory was free; the final "
-        "checkpoint is saved"
     ),
     ExitCode.STOPPED: (
         "stopped by zpala stop, SIGTERM or SIGUSR1, with a checkpoint if it has trained; to "
@@ -156,7 +145,7 @@ class SecurityError(Error):
     could connect without keys, and ``--insecure`` was not given.
     """
 
-    exit_code = ExitCode.SECURITY
+    exit_code = ExitCode.NETWORK
 
 
 class EnvironmentFailed(Error):

@@ -48,6 +48,6 @@ def test_a_key_file_that_others_may_read_is_a_security_error(run: Run, tmp_path:
     run("keys", "new", "--dir", str(tmp_path), "--name", "n0")
     (tmp_path / "n0.key").chmod(0o640)
     status, out, err = run("keys", "show", str(tmp_path))
-    assert (status, out, err.count("\n")) == (ExitCode.SECURITY, "", 1)
+    assert (status, out, err.count("\n")) == (ExitCode.NETWORK, "", 1)
     assert f"zpala: {tmp_path / 'n0.key'}: " in err
     assert "chmod 600" in err

@@ -42,7 +42,7 @@ def start(arguments: Sequence[str], console: Console) -> int:
     assert arguments[0] == "node"
     name = arguments[arguments.index("--name") + 1]
     run = Path(arguments[arguments.index("--run-dir") + 1])
-    assert "ZPALA_LR" not in os.environ
+    assert "ZPALA_RESUME" not in os.environ
     assert (run / "hosts.txt").read_text().count("127.0.0.1:") == 2
     plan = json.loads((run.parent / "plan.json").read_text())[name]
     _log.info("%s builds", name)

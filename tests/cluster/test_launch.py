@@ -44,7 +44,7 @@ def start(config: Config, *, verbose: bool = False) -> tuple[int, str]:
 
 
 def test_nodes_that_finish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("ZPALA_LR", "0.1")  # part of the configuration already: the children must not read it again
+    monkeypatch.setenv("ZPALA_RESUME", "never")  # The launcher decides this for its nodes.
     status, text = start(configure(tmp_path, n0=0, n1=0))
     assert status == 0
     assert "is here" not in text, "INFO lines are for the log files"

@@ -39,7 +39,7 @@ CASES = {  # one for each stage of a node's start; the tests of each check have 
         "", NETWORK, ("hosts.txt", "line 2", "STRANGER"), hosts="# one\nn0 127.0.0.1:STRANGER\n"
     ),
     "address that others reach": Case(
-        "--listen 0.0.0.0:PORT0 --name n0", ExitCode.SECURITY, ("hosts.txt", "--insecure")
+        "--listen 0.0.0.0:PORT0 --name n0", ExitCode.NETWORK, ("hosts.txt", "--insecure")
     ),
     "replay beyond the memory": Case(
         "--algorithm dqn --set algorithm.capacity=100_000_000 --set node.max_memory_mb=1500",

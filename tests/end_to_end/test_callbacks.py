@@ -88,7 +88,7 @@ def test_one_that_fails_ends_the_node_with_a_checkpoint_and_one_may_stop_the_res
     failed = processes.node(hosts, "--callback", "mine.py:Count(fail=7)")
     assert failed.end() == ExitCode.UNEXPECTED
     failed.wait_for(r"callback mine.py:Count\(fail=7\): on_update raised ValueError: broken \(.*mine.py:18\)")
-    stopped = processes.node(hosts, "--callback", "mine.py:Count(stop=20)", "--resume", "must")
+    stopped = processes.node(hosts, "--callback", "mine.py:Count(stop=20)", "--resume", "auto")
     assert stopped.end() == ExitCode.FINISHED
     printed = [
         line for node in (failed, stopped) for line in node.lines if line.startswith(("started", "saved", "ended"))
@@ -121,7 +121,7 @@ def test_the_first_node_decides_about_the_environments_and_the_end_of_all(proces
         "--callback",
         "mine.py:Gravity(1.0)",
         "--resume",
-        "must",
+        "auto",
     )
     assert resumed.end() == ExitCode.UNEXPECTED
     resumed.wait_for("gravity 12.5")

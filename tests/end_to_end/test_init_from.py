@@ -22,7 +22,7 @@ def test_one_node_has_the_weights_and_all_keep_what_is_frozen(processes: Process
     old = load_checkpoint(processes.folder / "old/nodes/n0").model
     hosts = processes.hosts(2)
     options = *normalised, "--freeze", "trunk,inputs", "--set", "algorithm.lr=1e-5"
-    for budget, resume in ((1000, "never"), (3000, "must")):
+    for budget, resume in ((1000, "never"), (3000, "auto")):
         nodes = [
             processes.node(hosts, "--name", name, *options, *more, "--total-env-steps", budget, "--resume", resume)
             for name, more in (("n0", ()), ("n1", ("--init-from", "old/nodes")))

@@ -340,7 +340,7 @@ def test_the_problems_of_all_machines_are_reported_together(tmp_path: Path, proc
             options = ("--env", "env.py:make", *SETTINGS, "--python", f"~/{ODD_NAME}")
             command = ("launch", "--peers", "../hosts.txt", *options)
             began = time.monotonic()
-            text = desk.result(*command, status=ExitCode.SECURITY)
+            text = desk.result(*command, status=ExitCode.NETWORK)
             print(f"after {time.monotonic() - began:.1f} s: {text}")
         problems = text.split("\n* ")
         for name, words in (

@@ -69,7 +69,7 @@ def test_a_killed_deterministic_run_ends_as_if_nothing_had_happened(
     wait_for_checkpoints(processes.folder / "b/nodes/n0", 1)
     killed.send(signal.SIGKILL)
     assert killed.end() == 128 + signal.SIGKILL
-    resumed = processes.node(processes.folder / "b.txt", *options, "--run-dir", "b", "--resume", "must")
+    resumed = processes.node(processes.folder / "b.txt", *options, "--run-dir", "b", "--resume", "auto")
     assert [undisturbed.end(), resumed.end()] == [ExitCode.FINISHED] * 2
     resumed.wait_for("resuming from b/nodes/n0/checkpoints/0")
     one, other = (load_checkpoint(processes.folder / run / "nodes/n0", complete=True) for run in ("a", "b"))
@@ -104,12 +104,12 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
         assert node.end(20.0) == ExitCode.STOPPED
     before = [load_checkpoint(directory).state for directory in directories]
     # It waits for n1, which doesn't come: nothing is learned, and nothing is lost.
-    waiting = processes.node(hosts, "--name", "n0", "--resume", "must")
+    waiting = processes.node(hosts, "--name", "n0", "--resume", "auto")
     waiting.wait_for("resuming from")
     waiting.send(signal.SIGTERM)
     assert waiting.end(20.0) == ExitCode.STOPPED
     assert load_checkpoint(directories[0]).state == before[0]
-    other = processes.node(hosts, "--name", "n0", "--resume", "must", "--algorithm", "ppo")
+    other = processes.node(hosts, "--name", "n0", "--resume", "auto", "--algorithm", "ppo")
     other.wait_for(r"algorithm\.name can't change when resuming")
     assert other.end(20.0) == ExitCode.USAGE
     assert json.loads((directories[0] / "run.json").read_text())["exit_code"] == ExitCode.USAGE
@@ -157,10 +157,7 @@ def test_zpala_stop_ends_all_nodes_with_checkpoints_and_the_same_commands_contin
     assert len(list(processes.folder.glob("runs/CartPole*"))) == 1
 
 
-def test_resume_without_a_checkpoint_or_a_directory(processes: Processes) -> None:
-    hosts = processes.hosts(1)
-    without = processes.node(hosts, "--resume", "must")
-    nowhere = processes("node", "--peers", hosts, "--resume", "auto")
-    assert [without.end(), nowhere.end()] == [ExitCode.USAGE] * 2
-    without.wait_for("no checkpoint yet")
+def test_resume_without_a_directory(processes: Processes) -> None:
+    nowhere = processes("node", "--peers", processes.hosts(1), "--resume", "auto")
+    assert nowhere.end() == ExitCode.USAGE
     nowhere.wait_for("--run-dir")

@@ -156,7 +156,7 @@ def test_a_file_without_keys_asks_for_none() -> None:
 
 def test_a_node_rejected_for_its_key_before_the_start_stops_with_both_keys() -> None:
     (fatal,) = fatals(keyed().on_down(1, REJECT, None, 0.2))
-    assert fatal.exit_code == 4
+    assert fatal.exit_code == 3
     for part in (
         "n1 (10.0.0.2:5000) rejected this node",
         "the key of n0",

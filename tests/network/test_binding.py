@@ -151,7 +151,7 @@ def test_a_port_open_to_other_machines_needs_keys_or_insecure(claim: Claimer, po
     hosts = hosts_of(f"10.9.8.6:{ports[0]}")
     with pytest.raises(SecurityError, match="--insecure") as caught:
         claim(hosts, machine=machine(own=("10.9.8.6",)))
-    assert caught.value.exit_code == 4
+    assert caught.value.exit_code == 3
     assert f"10.9.8.6:{ports[0]}" in str(caught.value)
     assert "'zpala keys new'" in str(caught.value)
     for listen in ("*", "0.0.0.0", "[::]", "10.9.8.6", f"*:{ports[1]}"):
@@ -187,7 +187,7 @@ def test_a_key_that_is_not_that_of_the_line_is_rejected_and_both_are_named(
     hosts = hosts_of("# nodes", f"a 127.0.0.1:{ports[0]} {keys[0].public}", f"b 127.0.0.1:{ports[1]} {keys[1].public}")
     with pytest.raises(SecurityError) as caught:
         claim(hosts, name="a", keys=keys[1:2])
-    assert caught.value.exit_code == 4
+    assert caught.value.exit_code == 3
     for part in (
         "line 2 of the hosts file (a)",
         keys[0].public,

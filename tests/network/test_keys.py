@@ -31,7 +31,7 @@ def key(tmp_path: Path) -> SecretKey:
 def refusal(path: Path) -> str:
     with pytest.raises(SecurityError) as caught:
         read_key(path)
-    assert caught.value.exit_code == 4
+    assert caught.value.exit_code == 3
     text = str(caught.value)
     assert text.startswith(f"{path}: ")
     assert "\n" not in text

@@ -151,7 +151,7 @@ def test_a_missing_cuda_device_has_its_own_exit_status() -> None:
     config = load_config(None, {"node.device": "cuda:77"}, {})
     with pytest.raises(Error, match=r"^node\.device: cuda:77") as caught:
         choose_device(config.node, 0)
-    assert caught.value.exit_code == ExitCode.CUDA
+    assert caught.value.exit_code == ExitCode.UNEXPECTED
 
 
 def test_the_nodes_of_a_machine_take_its_gpus_in_turn() -> None:
@@ -164,7 +164,7 @@ def test_the_nodes_of_a_machine_take_its_gpus_in_turn() -> None:
     ("settings", "replays"),
     [
         ({}, True),
-        ({"node.cuda_graphs": False}, False),
+        ({"node.compile": False}, False),
         ({"algorithm.name": "examples/custom_algorithm.py:Reinforce"}, False),
     ],
 )

@@ -178,13 +178,13 @@ def test_a_node_starts_anew_if_it_is_told_to_or_leaves_an_earlier_run() -> None:
 
 def test_launch_resumes_with_as_many_nodes_as_the_run_had_last() -> None:
     run = start_run(launch_command(3))
-    config, nodes = resumed_launch(Path("runs/latest"), {}, {}, trust=True)
+    config, nodes = resumed_launch(Path("runs/latest"), {}, trust=True)
     assert (config.run.directory, nodes) == (run, 3)
 
 
 def test_launch_does_not_resume_a_run_of_several_machines() -> None:
     with pytest.raises(ConfigError, match="zpala node of n0"):
-        resumed_launch(start_run(command()), {}, {}, trust=True)
+        resumed_launch(start_run(command()), {}, trust=True)
 
 
 def test_a_launch_on_other_machines_returns_to_a_finished_run_until_it_has_all_files() -> None:

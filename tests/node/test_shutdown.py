@@ -10,7 +10,6 @@ import textwrap
 import time
 
 import pytest
-import torch
 
 from zpala.errors import ConfigError, EnvironmentFailed, Error, ExitCode
 from zpala.node.shutdown import Ending, exit_code_of, log_error
@@ -74,8 +73,6 @@ def test_a_second_signal_ends_the_process_at_once() -> None:
     [
         (Error("x", ExitCode.NUMERICAL), ExitCode.NUMERICAL),
         (KeyError("x"), ExitCode.UNEXPECTED),
-        (torch.OutOfMemoryError("x"), ExitCode.CUDA),
-        (torch.AcceleratorError("x"), ExitCode.CUDA),
     ],
 )
 def test_exit_statuses(error: BaseException, status: ExitCode) -> None:

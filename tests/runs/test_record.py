@@ -88,6 +88,12 @@ def test_a_stored_object_changes_with_its_values_and_not_with_its_pickle() -> No
     assert first.task == slower.task != longer.task
 
 
+def test_a_setting_that_a_later_version_adds_is_no_difference() -> None:
+    record = record_with()
+    later = record.model_copy(update={"settings": record.settings | {"network.added": 1, "run.seed": 2}})
+    assert record.differences(later) == {"run.seed": (1, 2)}
+
+
 def test_only_a_change_adds_a_revision(tmp_path: Path) -> None:
     assert newest_record(tmp_path) is None
     numbers = [add_revision(tmp_path, record_with(algorithm__gamma=gamma)).revision for gamma in (0.9, 0.9, 0.5, 0.9)]
@@ -221,7 +227,7 @@ def test_another_format_is_refused_with_the_version_that_wrote_it(
         lambda: load_policy(run),
         lambda: read_runs([run]),
         lambda: choose_run(command, Resume.UNFINISHED),
-        lambda: settings_for_resuming(run, {}, {}, trust=False),
+        lambda: settings_for_resuming(run, {}, trust=False),
     ):
         with pytest.raises(RunDirectoryError, match=rf"zpala {re.escape(__version__)}\S* wrote this in {age} format"):
             read()

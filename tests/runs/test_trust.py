@@ -88,7 +88,7 @@ def test_a_sent_run_is_not_resumed(name: str, value: object) -> None:
     section, _, field = name.partition(".")
     (run / "config.toml").write_text(toml_document({section: {field: value}}))
     with pytest.raises(RunDirectoryError, match=f"{name}.*--trust"):
-        settings_for_resuming(run, {}, {}, trust=False)
+        settings_for_resuming(run, {}, trust=False)
     assert not Path("marker").exists()
 
 
@@ -115,7 +115,7 @@ def test_an_own_run_needs_no_trust_in_a_later_process() -> None:
     run = untrained(Path("run"), environment__args={"sutton_barto_reward": True})
     trust._noted.clear()
     zpala.load_policy(run)
-    assert settings_for_resuming(run, {}, {}, trust=False).environment.args == {"sutton_barto_reward": True}
+    assert settings_for_resuming(run, {}, trust=False).environment.args == {"sutton_barto_reward": True}
     forget_notes()
     with pytest.raises(RunDirectoryError, match="--trust"):
         zpala.load_policy(run)

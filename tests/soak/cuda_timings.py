@@ -39,7 +39,7 @@ def _config(device: torch.device, num_envs: int, *, graphs: bool = False) -> Con
         "environment.num_envs": num_envs,
         "algorithm.num_steps": STEPS,
         "node.device": device.type,
-        "node.cuda_graphs": graphs and cuda,
+        "node.compile": graphs and cuda,
     }
     return load_config(None, settings, {})
 

@@ -52,7 +52,7 @@ def test_a_child_gets_streams_directory_and_variables(
     start_method: StartMethod, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     preload_nodes()
-    monkeypatch.setenv("ZPALA_LR", "0.1")
+    monkeypatch.setenv("ZPALA_RESUME", "never")
     monkeypatch.setenv("SET_AFTER_THE_SERVER_STARTED", "yes")
     options: dict[str, Any] = {
         "stdout": subprocess.PIPE,
@@ -66,7 +66,7 @@ def test_a_child_gets_streams_directory_and_variables(
         assert [stream.read() for stream in (child.stdout, child.stderr) if stream] == [b"to stdout\n", b"to stderr\n"]
     assert cwd == str(tmp_path)
     assert (environment["LICENCE"], environment["SET_AFTER_THE_SERVER_STARTED"]) == ("7", "yes")
-    assert not {"ZPALA_LR", "PYTHONSAFEPATH"} & environment.keys()
+    assert not {"ZPALA_RESUME", "PYTHONSAFEPATH"} & environment.keys()
     assert inherited_start_method is None
 
 

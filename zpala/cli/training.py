@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 from pathlib import Path
@@ -40,7 +39,7 @@ def node(
             envvar="ZPALA_RESUME",
             help="unfinished: continue this node's last run with the same settings if it was "
             "stopped or killed. never: start a new run. auto: resume the newest checkpoint in "
-            "--run-dir if there is one; must: fail if there is none.",
+            "--run-dir if there is one.",
         ),
     ] = Resume.UNFINISHED,
     *,
@@ -181,7 +180,7 @@ def launch(
         from zpala.node.resume import resumed_launch
     default_nodes = 4
     if resume:
-        settings, default_nodes = resumed_launch(run_file, overrides, os.environ, trust=trust)
+        settings, default_nodes = resumed_launch(run_file, overrides, trust=trust)
     else:
         settings = load_config(run_file, overrides)
     machines = Machines(

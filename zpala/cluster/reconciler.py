@@ -33,7 +33,7 @@ APART_S = 120.0  # Two nodes that train this long without hearing of each other 
 TRIES_MAX = 5  # number of attempts to signal or release a node, or to fetch its last files
 KILLED = 128 + signal.SIGKILL
 STOPPED_CODES = (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED)
-SETUP_CODES = (ExitCode.USAGE, ExitCode.NETWORK, ExitCode.SECURITY)  # They would hit every node.
+SETUP_CODES = (ExitCode.USAGE, ExitCode.NETWORK)  # They would hit every node.
 
 
 class Stage(Enum):

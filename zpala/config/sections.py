@@ -234,12 +234,9 @@ class NodeConfig(Section):
     )
     compile: bool | Literal["auto"] = Field(
         "auto",
-        description="Compile the steps of acting and learning on the CPU, with shipped "
-        "algorithms and the mlp; needs a C++ compiler. auto: after 30 s of training, and not "
-        "with run.deterministic.",
-    )
-    cuda_graphs: bool = Field(
-        True, description="Use CUDA graphs on a GPU, with shipped algorithms and networks."
+        description="Compile the steps of acting and learning, with shipped algorithms and "
+        "networks. On the CPU this needs the mlp and a C++ compiler, and auto compiles after 30 s "
+        "of training, but not with run.deterministic. A GPU uses CUDA graphs unless this is false.",
     )
     num_envs: int | None = Field(
         None,

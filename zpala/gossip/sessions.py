@@ -375,8 +375,7 @@ class Sessions:
                 f"{node.host.name} is {reject.mine}, here it is {reject.yours}; use the same "
                 "hosts.txt on all machines"
             )
-            exit_code = ExitCode.SECURITY if reject.code == "key" else ExitCode.NETWORK
-            self._fail_or_warn(rank, reject.code, text, exit_code)
+            self._fail_or_warn(rank, reject.code, text, ExitCode.NETWORK)
 
     def _on_newer_process_known(self, member: Member, known: int, now: float) -> None:
         """Handles a peer's claim that a process with the incarnation ``known`` has this rank.

@@ -285,7 +285,7 @@ class Attendance:
                     if not self._closed.is_set():
                         self._poll(beats=poll % round(BEAT_S / POLL_S) == 0)
             except SecurityError as error:
-                self._end_once(ExitCode.SECURITY, str(error))
+                self._end_once(error.exit_code, str(error))
             except OSError as error:
                 if not has_warned:
                     _log.warning("new nodes may not find this one: %s", error)

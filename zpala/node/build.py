@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 
 from zpala.config.sections import Config, NodeConfig
-from zpala.errors import ConfigError, Error, ExitCode
+from zpala.errors import ConfigError, Error
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import WORD_MAX
@@ -63,8 +63,7 @@ def choose_device(config: NodeConfig, node: int) -> torch.device:
     if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
         raise Error(
             f"node.device: {name} is not available: this machine has {torch.cuda.device_count()} "
-            "CUDA device(s). Use --device cpu.",
-            ExitCode.CUDA,
+            "CUDA device(s). Use --device cpu."
         )
     if device.index is not None:
         torch.cuda.set_device(device)  # Streams, graphs and pinned memory use the current device.
@@ -102,7 +101,7 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
     )
     # Only built-in code is known to support CUDA graphs.
     is_built_in = config.algorithm.name in ALGORITHMS and config.network.name in NETWORK_NAMES
-    if device.type == "cuda" and config.node.cuda_graphs and is_built_in:
+    if device.type == "cuda" and config.node.compile is not False and is_built_in:
         algorithm.executor = Graphs(CudaRecorder(device), flat.learning)
     vectors = {"parameters": flat.parameters, **optimizer.state}
     return Parts(algorithm, flat, vectors, Schema(flat.entries, flat.numel, flat.trainable_from))

@@ -81,7 +81,7 @@ def build_compiler(
     if wanted is False or (wanted == "auto" and config.run.deterministic):
         return None
     if flat.parameters.device.type != "cpu" or spec.images:
-        if wanted is True:
+        if wanted is True and flat.parameters.device.type == "cpu":
             _log.info(
                 "training continues without compiling its steps: only networks for vectors on the "
                 "CPU gain by it"

@@ -509,7 +509,7 @@ class Node:
             while result := self._evaluations.take_result():
                 monitor.row = {**row, **result}
                 self._metrics.log(monitor.row)
-        if saver.failed and ending.exit_code in (*FINISHED_CODES, ExitCode.MEMORY):
+        if saver.failed and ending.exit_code in FINISHED_CODES:
             # Without the checkpoint, a script must not take the run for complete.
             ending.exit_code = int(ExitCode.UNEXPECTED)
         self._directory.record(reason=reason, checkpoint=saver.last)

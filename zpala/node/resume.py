@@ -127,11 +127,7 @@ def choose_run(command: Command, resume: Resume) -> Path:
 
 
 def resumed_launch(
-    argument: Path | None,
-    overrides: Mapping[str, object],
-    environ: Mapping[str, str],
-    *,
-    trust: bool,
+    argument: Path | None, overrides: Mapping[str, object], *, trust: bool
 ) -> tuple[Config, int]:
     """Returns the settings and the number of nodes of the run that ``zpala launch --resume`` names.
 
@@ -156,9 +152,7 @@ def resumed_launch(
     run = run.resolve()  # The link runs/latest may change.
     if run.is_relative_to(Path.cwd()):
         run = run.relative_to(Path.cwd())
-    config = settings_for_resuming(
-        run, {**overrides, "run.directory": str(run)}, environ, trust=trust
-    )
+    config = settings_for_resuming(run, {**overrides, "run.directory": str(run)}, trust=trust)
     return config, nodes
 
 

@@ -220,9 +220,7 @@ def all_checkpoints(run: Path) -> list[Path]:
 def find_checkpoint(run: Path, node: str, resume: Resume) -> Checkpoint | None:
     """Loads the checkpoint from which ``node`` resumes. Returns None if it doesn't resume."""
     path = node_path(run, node)
-    if resume is Resume.NEVER:
-        return None
-    if resume is Resume.AUTO and not checkpoint_paths(path / "checkpoints"):
+    if resume is Resume.NEVER or not checkpoint_paths(path / "checkpoints"):
         return None
     return load_checkpoint(path, complete=True)
 

@@ -46,7 +46,7 @@ class Ending:
         # This file counts as SIGTERM. ``zpala stop`` writes it if the node's port doesn't answer.
         self.stop_file: Path | None = None
         # The exit status of an early end, and its cause. A signal or ``stop`` replaces them.
-        self.early_status = int(ExitCode.MEMORY)
+        self.early_status = int(ExitCode.UNEXPECTED)
         self.cause = "memory limit"
         self._is_stopped = False
         self._next_look_at = 0.0
@@ -99,7 +99,7 @@ class Ending:
     @property
     def level(self) -> int:
         """The level at which to log ``cause``."""
-        is_failure = self.early_status in (ExitCode.NETWORK, ExitCode.SECURITY)
+        is_failure = self.early_status in (ExitCode.UNEXPECTED, ExitCode.NETWORK)
         return logging.ERROR if is_failure else logging.WARNING
 
     def stop(self, exit_code: int, cause: str) -> None:
@@ -152,13 +152,7 @@ class Ending:
 
 
 def exit_code_of(error: BaseException) -> int:
-    match error:
-        case Error():
-            return error.exit_code
-        case torch.OutOfMemoryError() | torch.AcceleratorError():
-            return ExitCode.CUDA
-        case _:
-            return ExitCode.UNEXPECTED
+    return error.exit_code if isinstance(error, Error) else ExitCode.UNEXPECTED
 
 
 def log_error(error: Exception) -> None:

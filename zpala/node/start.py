@@ -40,7 +40,7 @@ def start_node(
     if run is not None:
         with written_by_owner():
             return _attend(config, run, resume, environ)
-    if resume in (Resume.AUTO, Resume.MUST) and config.run.directory is None:
+    if resume is Resume.AUTO and config.run.directory is None:
         raise ConfigError(
             f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints "
             "are found."
@@ -57,7 +57,7 @@ def start_node(
 
 def _attend(config: Config, run: Path, resume: Resume, environ: Mapping[str, str]) -> int:
     """Runs a node that meets the others in the directory ``run``, and returns its exit status."""
-    if resume in (Resume.NEVER, Resume.MUST):
+    if resume is Resume.NEVER:
         raise ConfigError(
             f"--resume {resume}: a node continues the run in {run} if there is one, and else "
             "starts it. Leave out the option."

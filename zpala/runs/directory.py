@@ -67,7 +67,6 @@ class Resume(StrEnum):
     UNFINISHED = "unfinished"  # continue the last run with these settings, unless it has finished
     NEVER = "never"
     AUTO = "auto"  # resume from the newest checkpoint in the run directory, if there is one
-    MUST = "must"  # like AUTO, but a missing checkpoint is an error
 
 
 @dataclass(frozen=True, slots=True)

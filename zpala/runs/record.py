@@ -116,8 +116,14 @@ class Record(BaseModel, frozen=True):
         return {name: file.checksum for name, file in (self.data | self.sources).items()}
 
     def differences(self, now: Record) -> Differences:
-        """Returns (old, new) for each entry of ``learning`` that differs in the record ``now``."""
-        return _differences(self.learning(), now.learning())
+        """Returns (old, new) for each entry of ``learning`` that differs in the record ``now``.
+
+        A setting that only one record has doesn't count, so a run continues with a later version
+        of zpala that has more settings.
+        """
+        one_sided = self.settings.keys() ^ now.settings.keys()
+        differences = _differences(self.learning(), now.learning())
+        return {name: values for name, values in differences.items() if name not in one_sided}
 
     def edited_files(self) -> list[str]:
         """Returns the paths of the user's files that have changed since they were recorded."""

@@ -87,10 +87,8 @@ def settings_for_playing(
     return config
 
 
-def settings_for_resuming(
-    run: Path, overrides: Mapping[str, object], environ: Mapping[str, str], *, trust: bool
-) -> Config:
-    """Returns the config.toml of ``run``, changed by ``overrides`` and ``ZPALA_*`` variables."""
+def settings_for_resuming(run: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
+    """Returns the config.toml of ``run``, changed by ``overrides``."""
     check_run_format(run)
     source = file_source(run / "config.toml")
     # zpala launch --peers keeps a record in the run directory itself. Otherwise any node's record
@@ -98,7 +96,7 @@ def settings_for_resuming(
     directories = [run, *sorted(run.glob("nodes/*"))]
     record = next(filter(None, map(newest_record, directories)), None)
     settings = _admitted(source.values, record, overrides, run, trust)
-    return load_config(Source(source.name, settings, source.places), overrides, environ)
+    return load_config(Source(source.name, settings, source.places), overrides)
 
 
 def _admitted(

@@ -138,6 +138,6 @@ def test_a_name_that_only_ssh_knows_gets_its_address(tmp_path: Path, monkeypatch
 def test_only_named_variables_are_exported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LICENCE", "here")
     assert exported(["LICENCE", "FLAGS=a=b", "EMPTY="]) == {"LICENCE": "here", "FLAGS": "a=b", "EMPTY": ""}
-    for text in ("NOT_SET_HERE", "A,B", "ZPALA_LR=1"):
+    for text in ("NOT_SET_HERE", "A,B", "ZPALA_RESUME=never"):
         with pytest.raises(ConfigError, match="--export"):
             exported([text])

@@ -82,7 +82,7 @@ def test_a_run_outlives_its_jobs_and_belongs_to_its_owner(cluster: SlurmCluster)
 
     # Another member of the group can read the run, but neither joins nor stops it.
     assert "belongs to another user" in cluster.run(
-        "zpala node --peers dir:runs/a", user="eve", status=ExitCode.SECURITY
+        "zpala node --peers dir:runs/a", user="eve", status=ExitCode.NETWORK
     )
     assert "refused" in cluster.run("zpala stop runs/a", user="eve", status=ExitCode.NETWORK)
     assert cluster.run("find runs/a/ -writable", user="eve") == ""

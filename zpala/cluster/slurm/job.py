@@ -42,7 +42,7 @@ ASK_S = 600.0  # longest pause between two questions for the time limit, which m
 RETRY_S = 10.0
 REQUEUE_S = 600.0  # longest time for which a requeue is tried while Slurm doesn't answer
 # Another start would end in the same way.
-FINAL_CODES = (ExitCode.NETWORK, ExitCode.SECURITY, ExitCode.NUMERICAL)
+FINAL_CODES = (ExitCode.NETWORK, ExitCode.NUMERICAL)
 
 
 class JobNote(BaseModel):
