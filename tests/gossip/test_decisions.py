@@ -25,7 +25,7 @@ def newest(cluster: VirtualCluster) -> set[Decision]:
 
 
 def test_the_lowest_live_rank_decides_and_all_follow_over_several_hops_through_deaths_and_restarts() -> None:
-    cluster = VirtualCluster(7, topology=ring(7), settings=GossipSettings(topology="ring"))
+    cluster = VirtualCluster(7, periods=0.5, topology=ring(7), settings=GossipSettings(topology="ring"))
     assert cluster.run(10.0, cluster.all_started)
     cluster.run(5.0)
     assert decide(cluster) == [0]
@@ -47,7 +47,7 @@ def test_the_lowest_live_rank_decides_and_all_follow_over_several_hops_through_d
 
 
 def test_of_two_decisions_at_the_same_time_one_wins_everywhere() -> None:
-    cluster = VirtualCluster(4, topology=ring(4), settings=GossipSettings(topology="ring"))
+    cluster = VirtualCluster(4, periods=0.5, topology=ring(4), settings=GossipSettings(topology="ring"))
     assert cluster.run(10.0, cluster.all_started)
     for rank in (0, 2):
         node = cluster.nodes[rank]

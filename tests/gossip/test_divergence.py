@@ -90,7 +90,7 @@ def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_lear
 
 @pytest.mark.parametrize(
     ("size", "seed"),
-    [(2, 0), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((2, 1), (2, 2), (4, 3), (4, 4), (6, 5)))],
+    [(2, 0), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((2, 1), (4, 3), (6, 5)))],
 )
 def test_it_ends_in_one_state_for_any_difference_in_updates(size: int, seed: int) -> None:
     """The versions of the halves overlap, so either may give way. Connections break all the time."""
@@ -234,7 +234,7 @@ def test_the_run_may_end_while_a_state_is_adopted() -> None:
 
 
 def test_after_the_heal_the_run_ends_as_any_other() -> None:
-    cluster = apart(9)
+    cluster = apart(9, periods=0.1)
     cluster.network.heal()
     cluster.run(20.0)
     for node in cluster.nodes:

@@ -83,7 +83,7 @@ def test_a_node_does_not_join_a_run_that_it_has_finished() -> None:
                 )  # ``COUNTS`` has the processes before
             super().__init__(identity=identity, history=history, **arguments)
 
-    cluster = VirtualCluster(3, 1, protocol_class=Repeated, periods=0.05)
+    cluster = VirtualCluster(3, 1, protocol_class=Repeated, periods=0.2)
     cluster.run(10.0)
     assert [node.fatal is None for node in cluster.nodes] == [False, False, True]
     assert cluster.nodes[0].fatal is not None
@@ -101,7 +101,13 @@ class Anew(Protocol):
 def test_a_node_that_starts_anew_joins_late_but_never_rejoins_its_old_run(topology: Callable[[int], Topology]) -> None:
     late = [0.0, 0.0, 0.0, 5.0]
     cluster = VirtualCluster(
-        4, 1, protocol_class=Anew, topology=topology(4), settings=GossipSettings(wait_for=3), start_times=late
+        4,
+        1,
+        protocol_class=Anew,
+        periods=0.2,
+        topology=topology(4),
+        settings=GossipSettings(wait_for=3),
+        start_times=late,
     )
     cluster.run(10.0)
     assert len(cluster.learning()) == 4
@@ -116,7 +122,7 @@ def test_a_node_that_starts_anew_joins_late_but_never_rejoins_its_old_run(topolo
 
 
 def test_a_node_that_has_lost_its_files_rejoins_with_one_warning() -> None:
-    cluster = VirtualCluster(3, 1)
+    cluster = VirtualCluster(3, 1, periods=0.2)
     cluster.run(5.0)
     cluster.kill(0)
     again = cluster.restart(0)

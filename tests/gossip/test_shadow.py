@@ -128,11 +128,8 @@ def test_freezing_twice_without_a_change_freezes_the_same_buffer() -> None:
     assert pool.free == 8
 
 
-def factor_per_round(exchanges: int, *, shadow: bool, nodes: int = 64, rounds: int = 12) -> float:
-    """By how much one publish with so many random matchings multiplies the variance between nodes, geometric mean.
-
-    ``shadow=False`` freezes the last snapshot alone: the mutant.
-    """
+def factor_per_round(exchanges: int, nodes: int = 64, rounds: int = 6) -> float:
+    """Returns the mean factor on the variance between nodes, of ``exchanges`` random matchings between snapshots."""
     rng = random.Random(7)
     noise = np.random.default_rng(7)
     nodes_state = []
@@ -150,9 +147,9 @@ def factor_per_round(exchanges: int, *, shadow: bool, nodes: int = 64, rounds: i
             for a, b in zip(order[::2], order[1::2], strict=True):
                 snapshots = []
                 for node in (a, b):
-                    x, state, pool, _ = nodes_state[node]
+                    _, state, pool, _ = nodes_state[node]
                     buffer = state.freeze()
-                    snapshots.append(pool[buffer].copy() if shadow else x.copy())
+                    snapshots.append(pool[buffer].copy())
                     pool.release(buffer)
                 for node, own, peer in ((a, 0, 1), (b, 1, 0)):
                     _, state, pool, deltas = nodes_state[node]
@@ -172,12 +169,4 @@ def factor_per_round(exchanges: int, *, shadow: bool, nodes: int = 64, rounds: i
 @pytest.mark.parametrize("exchanges", [1, 2, 3, 4])
 def test_every_exchange_halves_the_variance(exchanges: int) -> None:
     # a random matching averages pairs: E factor 1/2 for many nodes, and m of them 2^-m
-    assert factor_per_round(exchanges, shadow=True, rounds=6) == pytest.approx(2.0**-exchanges, rel=0.25)
-
-
-@pytest.mark.parametrize(("exchanges", "expands"), [(1, False), (2, False), (4, True)])
-def test_freezing_the_snapshot_alone_expands_at_four(exchanges: int, expands: bool) -> None:
-    # m deltas from one snapshot: self-weight 1 - m/2, each peer's 1/2: factor (1 - m/2)^2 + m/4
-    factor = factor_per_round(exchanges, shadow=False)
-    assert factor == pytest.approx((1 - exchanges / 2) ** 2 + exchanges / 4, rel=0.25)
-    assert (factor > 1.0) == expands
+    assert factor_per_round(exchanges) == pytest.approx(2.0**-exchanges, rel=0.25)

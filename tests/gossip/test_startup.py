@@ -175,7 +175,7 @@ def test_a_running_node_only_mentions_a_newcomer_that_disagrees() -> None:
         assert sum("do not agree" in log.text for log in node.logs) == 1
 
 
-def two_runs(left: int, right: int, periods: Iterable[float] | float = 0.1, apart_s: float = 40.0) -> VirtualCluster:
+def two_runs(left: int, right: int, periods: Iterable[float] | float = 0.4, apart_s: float = 40.0) -> VirtualCluster:
     """Two clusters that cannot see each other start; then they meet."""
     size = left + right
     cluster = VirtualCluster(size, 10, settings=GossipSettings(start_timeout_s=1.0), periods=periods)
@@ -189,7 +189,7 @@ def two_runs(left: int, right: int, periods: Iterable[float] | float = 0.1, apar
 
 
 def test_two_runs_that_began_at_the_same_time_become_one() -> None:
-    cluster = two_runs(2, 2, apart_s=8.0)
+    cluster = two_runs(2, 2, periods=0.1, apart_s=8.0)
     one_run(cluster)
     assert cluster.nodes[0].protocol.run_id[4] == 0  # the older one
     assert {node.learner.view.live for node in cluster.nodes if node.learner.view} == {3}
@@ -233,7 +233,7 @@ def test_two_runs_of_several_nodes_reject_each_other_and_continue() -> None:
 @pytest.mark.parametrize("slower", [0, 1])
 def test_of_two_lone_nodes_the_one_that_has_learned_less_stops(slower: int) -> None:
     """Their start times are by the clocks of two machines, so they don't count."""
-    nodes = two_runs(1, 1, periods=[0.1 + 0.1 * (rank == slower) for rank in range(2)]).nodes
+    nodes = two_runs(1, 1, periods=[0.8 if rank == slower else 0.4 for rank in range(2)]).nodes
     stopped = nodes[slower].fatal
     assert stopped is not None
     assert stopped.exit_code == 3

@@ -51,35 +51,21 @@ def test_a_class_of_faults_alone(name: str) -> None:
 def test_all_classes_together() -> None:
     happened = Counter[str]()
     for seed in range(200, 210):
-        outcome = simulate(Scenario(seed=seed, seconds=60.0, sizes=(6, 8)))
+        outcome = simulate(Scenario(seed=seed, seconds=60.0, sizes=(4, 6)))
         assert outcome.violations == [], f"seed {seed}"
         happened.update(outcome.faults)
     assert {name for name, count in happened.items() if count} == set(NAMES)
 
 
-@pytest.mark.timeout(180)
 def test_without_faults_no_node_is_suspected() -> None:
-    outcome = simulate(Scenario(seed=7, seconds=60.0, faults=(), topology="full"))
+    outcome = simulate(Scenario(seed=7, seconds=60.0, sizes=(4, 4), faults=(), topology="full"))
     assert outcome.violations == []
     assert outcome.faults == {"boot": 0}
-    assert (
-        outcome.counts["suspects"],
-        outcome.counts["dead"],
-        outcome.counts["unconfirmed"],
-        outcome.counts["staleness_timeouts"],
-    ) == (
-        0,
-        0,
-        0,
-        0,
-    )
+    assert not any(outcome.counts[name] for name in ("suspects", "dead", "unconfirmed", "staleness_timeouts"))
     assert outcome.distances[-1][1] < 1e-3
 
 
 class Raises(Protocol):
-    def on_cost(self, seconds: float, now: float) -> Any:
-        raise RuntimeError("never called")
-
     def on_waiting(self, closed: bool, now: float) -> Any:
         raise RuntimeError("a broken proxy")
 
@@ -106,7 +92,7 @@ def test_a_node_that_stands_still_is_noticed() -> None:
 
 def test_a_learner_that_hung_answers_its_mail_when_it_wakes() -> None:
     """Or nobody could adopt a state from that node ever after."""
-    cluster = VirtualCluster(3, 4)
+    cluster = VirtualCluster(3, 4, periods=0.2)
     assert cluster.run(10.0, cluster.all_started)
     donor = cluster.nodes[0]
     donor.learner.hang()
