@@ -233,7 +233,7 @@ def bare_environments(config: Config) -> Iterator[Step]:
     settings = config.environment
     game = resolve(settings.id)
     if isinstance(game, AtariGame):
-        with closing(atari_vector(game.rom, settings.num_envs, 1, settings.atari_settings())) as vector:
+        with closing(atari_vector(game.rom, settings.num_envs, 1, settings)) as vector:
             vector.reset(seed=config.run.seed)
             yield vector.step
         return

@@ -13,6 +13,7 @@ from zpala.rl.algorithms.sac import SACSettings
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.off_policy import ReplaySettings
 from zpala.rl.learning.policy_gradient import PolicyGradientSettings
+from zpala.simulators import atari
 from zpala.simulators.names import AtariGame, resolve
 
 
@@ -132,7 +133,6 @@ def _gymnasium_arguments(config: Config) -> dict[str, Any]:
 
 
 def _atari_arguments(config: Config, game: AtariGame) -> dict[str, Any]:
-    atari = config.environment.atari_settings()
     name = "".join(word.capitalize() for word in game.rom.split("_"))
     return {
         "env_id": f"ale_py:ALE/{name}-v5",
@@ -140,13 +140,13 @@ def _atari_arguments(config: Config, game: AtariGame) -> dict[str, Any]:
         "seed": config.run.seed,
         "env_kwargs": {
             "frameskip": 1,
-            "repeat_action_probability": atari.sticky_action_probability,
-            "full_action_space": atari.full_action_space,
-            "max_num_frames_per_episode": atari.max_episode_frames,
+            "repeat_action_probability": config.environment.sticky_action_probability,
+            "full_action_space": False,
+            "max_num_frames_per_episode": atari.EPISODE_FRAMES_MAX,
         },
         "wrapper_kwargs": {
-            "noop_max": atari.noop_max,
-            "frame_skip": atari.frame_skip,
+            "noop_max": atari.NOOP_MAX,
+            "frame_skip": atari.FRAME_SKIP,
             "terminal_on_life_loss": False,
             "clip_reward": config.algorithm.clip_rewards,
         },

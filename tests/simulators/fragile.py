@@ -1,4 +1,4 @@
-"""Simulators that crash at a chosen moment. Files in a folder count the instances and faults, so that workers can take part."""
+"""Simulators that crash at a chosen moment. Files count the instances and faults, so that workers can take part."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Fragile(gymnasium.Env[np.ndarray, np.int64]):
     """Shows its generation (0: the first instance), its step and its ``level``. Every step pays 1.
 
     Args:
-        faults: For each generation of the instance ``victim``, a fault and its place: "create", "reset N", "step N" or "close".
+        faults: A fault and its place ("create", "reset N", "step N", "close") for each generation of ``victim``.
         program: Whether each instance starts a program in a new session, which ``close`` forgets.
     """
 
@@ -117,21 +117,19 @@ class Counter(gymnasium.Wrapper[Any, Any, Any, Any]):
 
 
 class Buggy(gymnasium.Env[np.ndarray, np.int64]):
-    """Every instance raises in step ``step`` of each episode, in its second reset, or with the probability ``chance`` in every step."""
+    """Raises in step ``step`` of each episode, or with the probability ``chance`` in any step."""
 
     observation_space = gymnasium.spaces.Box(0.0, 1.0, (1,), np.float32)
     action_space = gymnasium.spaces.Discrete(2)
 
-    def __init__(self, step: int = 0, second_reset: bool = False, chance: float = 0.0, length: int = 60) -> None:
-        self._bad_step, self._second_reset, self._chance, self._length = step, second_reset, chance, length
+    def __init__(self, step: int = 0, chance: float = 0.0, length: int = 60) -> None:
+        self._bad_step, self._chance, self._length = step, chance, length
         self._steps = 0
 
     def reset(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
     ) -> tuple[np.ndarray, dict[str, Any]]:
         super().reset(seed=seed)
-        if self._second_reset and self._steps:
-            raise KeyError("a bug")
         self._steps = 0
         return np.zeros(1, np.float32), {}
 

@@ -25,7 +25,7 @@ def started(
     options: Options = Options(),  # noqa: B008 - it is frozen
     **settings: Any,
 ) -> Pool:
-    """Returns a pool whose first observations are in ``row.next_observation``. ``settings`` are those of [environment]."""
+    """Returns a started pool. ``settings`` are those of [environment]."""
     config = EnvironmentConfig(**{"id": env_id, "num_envs": num_envs, "workers": 0, **settings})
     pool = Pool(
         config, instances or numbered_instances(0, num_envs, temporary_folder()), seeds or range(num_envs), options

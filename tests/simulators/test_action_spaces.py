@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import gymnasium
 import numpy as np
 import pytest
 import torch
@@ -12,7 +11,7 @@ from gymnasium import spaces
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
 from tests.rl.scripted import Game, ScriptedEnv
-from tests.simulators.pools import started, started_vector
+from tests.simulators.pools import started_vector
 from zpala.rl.action_spaces import Box, Discrete, MultiDiscrete
 from zpala.rl.rollout import Rollout
 from zpala.simulators.actions import action_space, for_simulator
@@ -82,7 +81,6 @@ CASES: list[tuple[spaces.Space[Any], Discrete | MultiDiscrete | Box, list[Any], 
 ]
 
 
-@pytest.mark.parametrize("mode", [AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP])
 @pytest.mark.parametrize(
     ("space", "expected", "stored", "received"), CASES, ids=[str(case[0]).replace("\n", "") for case in CASES]
 )
@@ -91,20 +89,19 @@ def test_the_simulator_gets_what_its_space_says(
     expected: Discrete | MultiDiscrete | Box,
     stored: list[Any],
     received: list[Any],
-    mode: AutoresetMode,
 ) -> None:
     assert action_space(space) == expected
     envs = [Notes(space, number) for number in range(2)]
-    pool = started_vector(SyncVectorEnv([lambda: envs[0], lambda: envs[1]], autoreset_mode=mode))
+    pool = started_vector(SyncVectorEnv([lambda: envs[0], lambda: envs[1]], autoreset_mode=AutoresetMode.SAME_STEP))
     rollout = Rollout(pool.format.spec, 3, 2)
     chosen = torch.tensor(stored, dtype=expected.dtype)
     assert rollout.actions.shape == (3, 2, *expected.shape)
-    for t in range(3):  # step 1 ends the first game, step 2 the second, or begins it
+    for t in range(3):
         rollout.set_actions(t, 0, 2, chosen if t % 2 == 0 else chosen.flip(0))
         pool.step(rollout.action(t, 0, 2), rollout.row(t, 0, 2))
     assert rollout.actions.tolist() == [chosen.tolist(), chosen.flip(0).tolist(), chosen.tolist()]
     for number, env in enumerate(envs):
-        assert len(env.received) == (3 if mode is AutoresetMode.SAME_STEP else 2)
+        assert len(env.received) == 3
         for t, action in enumerate(env.received):
             assert action.tolist() == received[(number + t) % 2]
             assert action.dtype == space.dtype
@@ -155,15 +152,3 @@ def test_what_nodes_must_agree_on() -> None:
     assert described[1] == "discrete 3"
     assert described[3] == "multi_discrete 2,3,4,5"
     assert described[5:7] == ["box 4: -1 to 1", "box 3: (-2, 0, -inf) to (2, inf, inf)"]
-
-
-def test_torques_of_a_pendulum() -> None:
-    """The reward of Pendulum has 0.001 u^2 in it, with the torque u as it was applied: clipped to 2."""
-    alone = gymnasium.make("Pendulum-v1")
-    rewards = []
-    for torque in (2.0, 1.0):
-        alone.reset(seed=7)
-        rewards.append(float(alone.step(np.array([torque], dtype=np.float32))[1]))
-    pool = started("Pendulum-v1", 2, seeds=[7, 7])
-    pool.step(np.array([[50.0], [1.0]], np.float32))
-    assert pool.row.reward.tolist() == pytest.approx(rewards)

@@ -22,7 +22,7 @@ HERE = "tests.simulators.test_episode_metrics"
 
 
 class Reporting(ScriptedEnv):
-    """Three steps, then two: reports its step in every step, and at the end of every second episode whether it succeeded."""
+    """Has episodes of 3 and 2 steps. It reports the step every time, and success at the end of the shorter ones."""
 
     def __init__(self) -> None:
         super().__init__(0, [Game(3, True, False), Game(2, False, True)])

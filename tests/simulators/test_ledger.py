@@ -327,12 +327,12 @@ def test_the_others_go_on_while_one_is_down(make_pool: MakePool, workers: int) -
 @pytest.mark.parametrize("penalty", [None, PENALTY])
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_an_absent_server_costs_only_its_absence(make_pool: MakePool, layout: Layout, penalty: float | None) -> None:
-    world = World(away(3.0, 603.0), instant_but_steps, penalty)
-    episodes = play(make_pool(world, layout), world, 25)
-    resumed_at = min(time for point, time in world.calls.items() if point.call is Call.FIRST_RESET and time >= 603)
-    assert resumed_at <= 603 + LONGEST_PAUSE_S + SLACK_S
+    world = World(away(3.0, 63.0), instant_but_steps, penalty)
+    episodes = play(make_pool(world, layout, timeout_s=30.0), world, 25)
+    resumed_at = min(time for point, time in world.calls.items() if point.call is Call.FIRST_RESET and time >= 63)
+    assert resumed_at <= 63 + LONGEST_PAUSE_S + SLACK_S
     for environment in range(layout.num_envs):
-        assert max(times_of(world, Call.STEP, environment)) > 603
+        assert max(times_of(world, Call.STEP, environment)) > 63
         assert sum(episode.crashed for episode in episodes if episode.environment == environment) <= 1
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import signal
+import sys
 import threading
 import time
 from pathlib import Path
@@ -15,8 +17,12 @@ import psutil
 import pytest
 
 from examples import orbit
+from tests.end_to_end.processes import Processes
 from tests.simulators.pools import started
+from tests.system.test_child_process import must_end
 from zpala import LoopEnv
+from zpala.errors import ExitCode
+from zpala.runs.checkpoints import load_checkpoint
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.trial import try_environment
 
@@ -114,3 +120,36 @@ def test_a_solver_gets_a_worker_and_is_replaced_when_it_hangs(tmp_path: Path) ->
         episodes += pool.step(ACTION[None])
     assert [(episode.length, episode.crashed) for episode in episodes] == [(1, True), (orbit.STEPS, False)]
     assert not psutil.pid_exists(int(ledger.read_text()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [0, 2])
+def test_ctrl_c_leaves_a_checkpoint_and_no_thread_or_process(processes: Processes, workers: int) -> None:
+    """Without workers, the solvers' threads are the node's own, so the test looks at them when it exits."""
+    script = processes.folder / "watched.py"
+    script.write_text(
+        "import atexit, runpy, threading\n"
+        "atexit.register(lambda: print('threads:', *(thread.name for thread in threading.enumerate())))\n"
+        "runpy.run_module('zpala', run_name='__main__')\n"
+    )
+    environment = ("--env", f"{orbit.__file__}:make", "--num-envs", 2, "--workers", workers)
+    options = ("--algorithm", "ppo", "--total-env-steps", 10**9, "--set", "run.log_interval_s=0.25")
+    node = processes(
+        "node",
+        "--peers",
+        processes.hosts(1),
+        "--run-dir",
+        "run",
+        *environment,
+        *options,
+        command=(sys.executable, str(script)),
+    )
+    node.wait_for(r"env_steps [1-9]")
+    descendants = [process.pid for process in psutil.Process(node.pid).children(recursive=True)]
+    assert len(descendants) >= workers
+    with must_end(descendants):
+        node.send(signal.SIGINT)
+        assert node.end() == ExitCode.INTERRUPTED, node.text
+    assert "simulate" not in node.wait_for("threads: .*")[0]
+    assert "Traceback" not in node.text
+    assert load_checkpoint(processes.folder / "run/nodes/n0").state["env_steps"] > 0

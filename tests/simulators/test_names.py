@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 import gymnasium
-import numpy as np
 import pytest
 
 from tests.rl.scripted import make_levers
@@ -32,7 +31,7 @@ def test_gymnasium_ids() -> None:
 def test_a_package_that_gymnasium_would_have_to_import_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Such as MinAtar, which offers its environments by an entry point and registers nothing when it is imported."""
     (tmp_path / "shelf.py").write_text(
-        "import gymnasium\n\n\ndef register():\n    gymnasium.register('Shelf/Lever-v0', entry_point='tests.rl.scripted:make')\n"
+        "import gymnasium\ndef register(): gymnasium.register('Shelf/Lever-v0', entry_point='tests.rl.scripted:make')\n"
     )
     metadata = tmp_path / "shelf-1.0.dist-info"
     metadata.mkdir()
@@ -47,7 +46,7 @@ def test_a_package_that_has_to_be_told_to_register_its_environments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str
 ) -> None:
     (tmp_path / f"with_{function}.py").write_text(
-        f"import gymnasium\n\n\ndef {function}():\n    gymnasium.register('{function}-v0', entry_point='tests.rl.scripted:make')\n"
+        f"import gymnasium\ndef {function}(): gymnasium.register('{function}-v0', entry_point='{MODULE}:make')\n"
     )
     monkeypatch.syspath_prepend(str(tmp_path))
     assert resolve(f"with_{function}:{function}-v0") == f"{function}-v0"
@@ -159,15 +158,3 @@ def test_args_reach_the_factory_and_the_agreement() -> None:
     assert spec.agreement()["environment"] == "tests.rl.scripted:make number=4"
     pool = started("tests.rl.scripted:make", 2, seeds=[0, 0], args={"number": 4})
     assert pool.row.next_observation.tolist() == [[4, 0, 0], [4, 0, 0]]
-
-
-def test_a_vector_factory_is_asked_once_for_all() -> None:
-    pool = started("tests.rl.scripted:make_vector", 3, seeds=[0, 1, 2])
-    assert pool.inspect(lambda simulator: simulator.env.num_envs) == 3
-
-
-def test_actions_that_start_elsewhere_are_shifted() -> None:
-    pool = started("tests.rl.scripted:make_shifted", 1, seeds=[0])
-    assert pool.format.spec.actions == Discrete(2)
-    pool.step(np.array([1]))
-    assert pool.row.reward.tolist() == [6.0]

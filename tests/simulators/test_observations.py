@@ -122,7 +122,8 @@ def test_rows_are_the_dicts_that_were_returned(mode: str) -> None:
     spec = pool.format.spec
     assert (spec.observation_shape, spec.observation_dtype, spec.images) == ((ROW_BYTES,), np.dtype(np.uint8), True)
     assert spec.agreement()["observation"] == (
-        "camera uint8[1,8,8], height float32[1], inside.gear float32[3], inside.speed float32[2], lamps float32[3], wheels float32[5]"
+        "camera uint8[1,8,8], height float32[1], inside.gear float32[3], inside.speed float32[2], "
+        "lamps float32[3], wheels float32[5]"
     )
     rollout = new_rollout(pool, 14)
     observations, final = rollout.arrays()["observations"], rollout.arrays()["final_observations"]

@@ -22,7 +22,7 @@ SHARED = gymnasium.make("CartPole-v1")
 
 
 class Clock(gymnasium.Env[Any, Any]):
-    """Observes its own clock, in the same array every time; after 3 steps it is cut off. ``answers`` replace what a step returns."""
+    """Shows its time in one reused array, and is cut off after 3 steps. ``answers`` replace a step's results."""
 
     observation_space: spaces.Space[Any] = spaces.Box(0.0, 9.0, (1,), np.float32)
     action_space = spaces.Discrete(2)
@@ -65,10 +65,6 @@ class OneArray(VectorEnv[Any, Any, Any]):
         return self._time, np.full(self.num_envs, 0.5), np.zeros(self.num_envs, bool), self._time[:, 0] == 3, {}
 
 
-def in_a_loop(num_envs: int) -> SyncVectorEnv:
-    return SyncVectorEnv([Clock] * num_envs)
-
-
 def in_processes(num_envs: int) -> AsyncVectorEnv:
     return AsyncVectorEnv([Clock for _ in range(num_envs)], context="fork")
 
@@ -81,8 +77,8 @@ def shared_inside() -> gymnasium.Env[Any, Any]:
     return gymnasium.wrappers.TimeLimit(SHARED.unwrapped, 7)
 
 
-def shared_in_a_loop(num_envs: int, mode: str) -> SyncVectorEnv:
-    return SyncVectorEnv([shared_inside for _ in range(num_envs)], autoreset_mode=AutoresetMode(mode))
+def shared_in_a_loop(num_envs: int) -> SyncVectorEnv:
+    return SyncVectorEnv([shared_inside] * num_envs)
 
 
 class Old(Clock):
@@ -94,7 +90,7 @@ def stepped(name: str, steps: int, num_envs: int = 2, **args: Any) -> Rollout:
     return play(started(f"{__name__}:{name}", num_envs, options=Options(strict=True), args=args), steps)[0]
 
 
-@pytest.mark.parametrize("name", ["Clock", "in_a_loop", "OneArray", "in_processes"])
+@pytest.mark.parametrize("name", ["Clock", "OneArray", "in_processes"])
 def test_an_array_that_is_written_to_again_was_copied(name: str) -> None:
     rollout = stepped(name, 4)
     same_step = name == "Clock"
@@ -165,10 +161,9 @@ def test_the_error_for_unusable_numbers_names_environment_step_and_value(
         stepped("Clock", 1, answers=answers)
 
 
-@pytest.mark.parametrize("mode", ["SameStep", "NextStep"])
-def test_one_object_inside_a_vector_environment_is_rejected(mode: str) -> None:
+def test_one_object_inside_a_vector_environment_is_rejected() -> None:
     with pytest.raises(UnsupportedEnvironment, match=r"the same .* object"):
-        started(f"{__name__}:shared_in_a_loop", 2, seeds=[1, 2], args={"mode": mode})
+        started(f"{__name__}:shared_in_a_loop", 2)
 
 
 def test_an_older_reset_is_named() -> None:

@@ -1,4 +1,4 @@
-"""Simulators that crash or hang in real threads and processes. ``test_ledger.py`` checks the accounts with a simulated clock."""
+"""Simulators that crash or hang in real threads and processes. ``test_ledger.py`` uses a simulated clock."""
 
 from __future__ import annotations
 
@@ -139,6 +139,7 @@ def test_a_request_to_stop_ends_the_wait_and_the_busy_simulator_is_closed(start:
     assert noted(tmp_path / "1.closed") == [0]
 
 
+@SLOW
 def test_a_thread_that_hangs_ends_the_run_and_is_left_behind(start: Start) -> None:
     pool = start(("hang", "step 2"), timeout_s=0.3)
     with pytest.raises(EnvironmentFailed, match=r"environment 1 .* for 0.3 s.*environment.timeout_s.*--workers"):

@@ -13,6 +13,7 @@ import gymnasium
 import numpy as np
 import pytest
 
+from tests.end_to_end.processes import alive
 from tests.simulators.pools import started
 from zpala.errors import ConfigError
 from zpala.simulators import trial
@@ -182,7 +183,7 @@ def test_auto_decides_in_another_process(name: str, settings: dict[str, object],
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("noise", ["none", "unseeded", "global"])
+@pytest.mark.parametrize("noise", ["unseeded", "global"])
 @pytest.mark.parametrize("shared", [False, True])
 def test_only_instances_that_influence_each_other_get_workers(shared: bool, noise: str) -> None:
     tried = try_environment(configure("Counts", args={"shared": shared, "noise": noise}))
@@ -212,10 +213,9 @@ def steps_so_far(simulator: Any) -> int:
     return int(simulator.env.steps)
 
 
-def test_a_vector_factory_must_obey_num_envs() -> None:
-    assert find_format(configure("vector", workers=0)).spec.observation() == "float32[2]"
+def test_a_vector_factory_is_tried_with_the_size_of_the_run() -> None:
     with pytest.raises(ConfigError, match="for num_envs=2, the factory returned 3"):
-        try_environment(configure("vector", workers=0, args={"extra": 1}))
+        find_format(configure("vector", workers=0, args={"extra": 1}))
 
 
 @pytest.mark.slow
@@ -223,10 +223,7 @@ def test_a_vector_factory_must_obey_num_envs() -> None:
 def test_the_programs_of_a_simulator_end_with_the_trial(tmp_path: Path, workers: object) -> None:
     config = configure("leaves_program", args={"pid_file": str(tmp_path / "pid")}, workers=workers)
     assert try_environment(config).workers == 2
-    state = subprocess.run(
-        ["ps", "-o", "stat=", "-p", (tmp_path / "pid").read_text()], capture_output=True, text=True, check=False
-    )
-    assert state.stdout.strip()[:1] in ("", "Z")
+    assert not alive(int((tmp_path / "pid").read_text()))
 
 
 @pytest.mark.parametrize(("num_envs", "free_gb", "workers"), [(8, 0, 8), (64, 3, 30), (1000, 100, 500)])

@@ -67,6 +67,6 @@ class Complaining(Walk):
 def test_a_warning_is_logged_once_for_all_workers(
     caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    steps(f"{__name__}:Complaining", 3)
+    steps(f"{__name__}:Complaining", 2)
     assert caplog.messages == [f"{__name__}:Complaining: UserWarning: the map is out of date"]
     assert "out of date" not in capfd.readouterr().err

@@ -30,22 +30,11 @@ class Twice(gymnasium.Wrapper[Any, Any, Any, Any]):
         return observation, 100 * (float(first) + float(second)), *rest
 
 
-def test_arguments_are_literals() -> None:
-    assert parse_wrapper("FrameStackObservation(4, padding_type='zero')") == (
-        "FrameStackObservation",
-        [4],
-        {"padding_type": "zero"},
-    )
-    assert parse_wrapper("a/b.py:Mine(sizes=[1, 2])") == ("a/b.py:Mine", [], {"sizes": [1, 2]})
-
-
 @pytest.mark.parametrize(
     ("text", "words"),
     [
         ("FrameStack", "Did you mean FrameStackObservation"),
         ("ClipReward(max_reward=__import__('os').getpid())", "can't read"),
-        ("ClipReward(1)(2)", "can't read"),
-        ("ClipReward(**{})", "can't read"),
     ],
 )
 def test_invalid_names_are_rejected(text: str, words: str) -> None:

@@ -1,4 +1,4 @@
-"""Functions for the children of ``test_child_process.py``. This module doesn't import PyTorch, so a new interpreter starts quickly."""
+"""Functions for the children of ``test_child_process.py``. Without PyTorch, a new interpreter starts quickly."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def describe_process(parent: Connection) -> None:
 
 
 def start_simulator_and_hang(parent: Connection) -> None:
-    """Starts a program, and then holds the interpreter's lock, so that no thread or signal handler of this process runs any more."""
+    """Starts a program, and then holds the GIL, so that no other thread or signal handler runs."""
     simulator = subprocess.Popen(["sleep", "100"])
     parent.send(simulator.pid)
     while True:

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 import pytest
 
@@ -22,6 +22,7 @@ from zpala.system.user_code.objects import name_of
 
 LIMIT_S = 30.0
 ROOT = Path(__file__).resolve().parents[2]
+START_METHODS = ["spawn", pytest.param("forkserver", marks=pytest.mark.slow)]
 
 
 def receive(child: ChildProcess) -> Any:
@@ -47,11 +48,12 @@ def must_end(pids: Sequence[int]) -> Iterator[None]:
             os.close(descriptor)
 
 
-@pytest.mark.parametrize("start_method", get_args(StartMethod))
+@pytest.mark.parametrize("start_method", START_METHODS)
 def test_a_child_gets_streams_directory_and_variables(
     start_method: StartMethod, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    preload_nodes()
+    if start_method == "forkserver":
+        preload_nodes()
     monkeypatch.setenv("ZPALA_RESUME", "never")
     monkeypatch.setenv("SET_AFTER_THE_SERVER_STARTED", "yes")
     options: dict[str, Any] = {
@@ -78,7 +80,7 @@ def test_close_ends_a_hanging_child_and_what_it_has_started() -> None:
         assert child.poll() == 128 + signal.SIGKILL
 
 
-@pytest.mark.parametrize("start_method", get_args(StartMethod))
+@pytest.mark.parametrize("start_method", START_METHODS)
 def test_all_processes_end_when_the_parent_is_killed(start_method: StartMethod, tmp_path: Path) -> None:
     with (
         ChildProcess(child_functions.start_two_children, start_method, tmp_path / "checkpoint") as parent,
@@ -103,7 +105,7 @@ def test_a_worker_of_a_pool_starts_children() -> None:
     ("temporary_folder", "start_method"), [("x" * 100, "forkserver"), ("missing", "spawn")], ids=["long", "missing"]
 )
 def test_a_script_is_neither_run_again_nor_changed(tmp_path: Path, temporary_folder: str, start_method: str) -> None:
-    """The script's working directory has a file that hides a module of Python, and its folder for temporary files is unusual."""
+    """The working directory hides a module of Python, and the folder for temporary files is unusual."""
     long, working_directory = tmp_path / ("x" * 100), tmp_path / "work"
     long.mkdir()
     working_directory.mkdir()

@@ -91,7 +91,7 @@ def settings() -> list[object]:
 def test_a_constructor_changes_nothing_for_zpala(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(global_state, "_directory_of_environments", None)
     before = settings()
-    # In this thread, as in a worker: only a main thread can set signal handlers, and some settings belong to one thread.
+    # In this thread, as in a worker: only a main thread can set signal handlers, and some settings are per thread.
     environment = EnvironmentConfig(id=f"{__name__}:Strict", args={"folder": str(tmp_path)})
     for index in range(2):
         create_simulator(environment, Instance(index, tmp_path)).env.close()

@@ -8,11 +8,10 @@ from zpala.system.line_buffer import INTERVAL_S, KEPT_LINES, LINE_MAX, SHOWN_LIN
 def test_lines_are_whole_wherever_the_pipe_cuts_them() -> None:
     text = "first\n\nsécond\r\n 10 %\r 20 %\r 30 %\nrest"
     for size in (1, 2, 7, 100):
-        lines = Lines()
+        lines = Lines(LINE_MAX)
         data = text.encode()
         found = [line for start in range(0, len(data), size) for line in lines.take(data[start : start + size])]
-        assert [*found, *lines.end()] == ["first", "sécond", " 30 %", "rest"]
-        assert lines.end() == []
+        assert [*found, *lines.take(b"\n")] == ["first", "sécond", " 30 %", "rest"]
 
 
 def test_dots_without_an_end_do_not_fill_the_memory() -> None:

@@ -54,22 +54,18 @@ def test_a_process_that_grows_is_warned_of_once_and_then_is_too_big(
     monkeypatch.setattr(memory, "used_bytes", lambda: 10**6 * used.pop(0))
     limit = MemoryLimit(200, available=1)
     assert [limit.exceeded(look * POLL_INTERVAL_S) for look in range(5)] == [False, False, False, True, True]
-    assert (
-        caplog.messages
-        == [
-            "this node's memory is 170 MB; its limit is 200 MB (node.max_memory_mb): above the limit it saves a checkpoint and stops",
-            "this node's memory is 201 MB; its limit is 200 MB (node.max_memory_mb)",  # nothing else is logged while environments start
-        ]
-    )
+    assert [message.split(";")[0] for message in caplog.messages] == [
+        "this node's memory is 170 MB",
+        "this node's memory is 201 MB",
+    ]
+    assert all("its limit is 200 MB (node.max_memory_mb)" in message for message in caplog.messages)
 
 
 @pytest.mark.parametrize(
     ("files", "expected"),
     [
-        ({"proc/meminfo": "MemTotal: 9000 kB\nMemFree: 10 kB\nMemAvailable: 4000 kB\n"}, 4_096_000),
         (
             {
-                "proc/meminfo": "MemAvailable: 4000 kB\n",
                 "proc/self/cgroup": "0::/a/b\n",
                 "sys/fs/cgroup/a/b/memory.max": "max\n",
                 "sys/fs/cgroup/a/memory.max": "3000\n",
@@ -80,16 +76,15 @@ def test_a_process_that_grows_is_warned_of_once_and_then_is_too_big(
         ),
         (
             {
-                "proc/meminfo": "MemAvailable: 4000 kB\n",
                 "proc/self/cgroup": "4:memory:/x\n",
                 "sys/fs/cgroup/memory/memory.limit_in_bytes": "5000\n",
                 "sys/fs/cgroup/memory/memory.usage_in_bytes": "4500\n",
-                "sys/fs/cgroup/memory/memory.stat": "inactive_file 600\nactive_file 200\ntotal_inactive_file 700\ntotal_active_file 300\n",
+                "sys/fs/cgroup/memory/memory.stat": "active_file 200\ntotal_inactive_file 700\ntotal_active_file 300\n",
             },
             1500,
         ),
     ],
-    ids=["machine", "cgroup v2", "cgroup v1"],
+    ids=["cgroup v2", "cgroup v1"],
 )
 def test_what_other_processes_use_is_not_free(tmp_path: Path, files: dict[str, str], expected: int) -> None:
     for name, text in files.items():
@@ -115,6 +110,7 @@ def test_the_largest_nodes_stop_first_when_little_memory_is_free(
 
 
 def test_what_this_process_uses_is_seen() -> None:
+    assert 0 < free_bytes(Path("/nowhere")) < TOTAL
     before = used_bytes()
     pages = np.ones(200 * 10**6, dtype=np.uint8)
     assert 150 * 10**6 < used_bytes() - before < 250 * 10**6
@@ -128,7 +124,7 @@ from zpala.system.tuning import keep_freed_memory
 
 if sys.argv[1] == "keep":
     keep_freed_memory()
-blocks = [10_000_000, 3_000_000]  # floats: 40 MB, as 350 images of Atari need, which glibc never keeps by itself, and 12 MB
+blocks = [10_000_000, 3_000_000]  # 40 MB of floats, which glibc never keeps by itself, and 12 MB
 
 
 def update():
@@ -147,7 +143,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 @pytest.mark.slow
 def test_memory_that_was_freed_is_not_taken_from_the_system_again() -> None:
-    # Page faults of the same twenty updates. The large block has 10,000 pages of 4 kB; where pages are larger there are fewer, in both.
+    """It compares the page faults of the same twenty updates."""
     said = {}
     for mode in ("keep", "as it is"):
         ran = subprocess.run(

@@ -21,7 +21,7 @@ from zpala.system.user_code.files import forget_edited_files, import_file
 
 @pytest.fixture(autouse=True)
 def _imports(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
-    """What a test imports from its own files and puts on the path is gone after it. Other modules stay: some can't be imported twice."""
+    """Forgets the modules and folders of each test. Other modules stay, because some can't be imported twice."""
     monkeypatch.setattr(sys, "path", list(sys.path))
     before = set(sys.modules)
     yield

@@ -20,7 +20,7 @@ from zpala.errors import ConfigError
 from zpala.results.agent import compare_with_training, load_agent, playing_pool, turns
 from zpala.results.output import writing
 from zpala.runs.trained_models import load_trained
-from zpala.simulators.atari import atari_vector
+from zpala.simulators.atari import FRAME_SKIP, atari_vector
 from zpala.simulators.create import takes_num_envs
 from zpala.simulators.instances import temporary_instances
 from zpala.simulators.names import AtariGame, Factory, resolve
@@ -160,7 +160,7 @@ def _renderer(settings: EnvironmentConfig, pool: Pool, seed: int) -> tuple[Rende
     """Returns a function that draws the pool's first environment, and the frames per second."""
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
-        return _atari_renderer(named, settings, seed), 60 / settings.atari_settings().frame_skip
+        return _atari_renderer(named, settings, seed), 60 / FRAME_SKIP
     has_drawn = False
     blank_frames = itertools.count()  # Some environments draw nothing before their first step.
 
@@ -182,7 +182,7 @@ def _renderer(settings: EnvironmentConfig, pool: Pool, seed: int) -> tuple[Rende
 
 def _atari_renderer(game: AtariGame, settings: EnvironmentConfig, seed: int) -> Render:
     """Repeats the actions in an emulator in colour, because the agent's has small grey frames."""
-    coloured = atari_vector(game.rom, 1, 1, settings.atari_settings(), colour=True)
+    coloured = atari_vector(game.rom, 1, 1, settings, colour=True)
     last, _ = coloured.reset(seed=seed)
     steps = 0  # in the current episode
 

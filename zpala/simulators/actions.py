@@ -46,8 +46,7 @@ def action_space(space: spaces.Space[Any]) -> ActionSpace | None:
 def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
     """Returns a function that converts a batch of the policy's actions to Gymnasium's ``space``.
 
-    It adds the space's ``start`` to discrete actions, clips continuous ones, and restores the
-    space's shape and dtype. It returns a copy, because a simulator may write into its actions.
+    That function returns a copy, because a simulator may write into its actions.
     """
     shape = tuple(space.shape or ())
     dtype = np.dtype(space.dtype)
@@ -55,7 +54,6 @@ def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
         start = starts(space)
 
         def add_start(actions: Actions) -> Actions:
-            """Shifts actions that count from 0 to the space's start, in its shape and dtype."""
             shifted: Actions = actions.reshape(-1, len(start)) + start
             return shifted.astype(dtype, copy=False).reshape(-1, *shape)
 
@@ -69,7 +67,6 @@ def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
     is_integer = bool(np.issubdtype(space.dtype, np.integer))
 
     def clip(actions: Actions) -> Actions:
-        """Clips actions to the Box, rounds them if it has integers, and restores its shape."""
         clipped: Actions = actions.astype(clip_dtype, copy=False).clip(low, high)
         if is_integer:
             clipped = np.rint(clipped)
@@ -79,10 +76,7 @@ def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
 
 
 def sizes(space: spaces.Space[Any]) -> tuple[int, ...]:
-    """Returns the number of possible values of each component of ``space``, flattened.
-
-    ``space`` is a Discrete, MultiDiscrete or MultiBinary space of Gymnasium.
-    """
+    """Returns the number of values of each component of a discrete ``space``, flattened."""
     if isinstance(space, spaces.MultiBinary):
         return (2,) * int(np.prod(space.shape))
     counts: Any = space.n if isinstance(space, spaces.Discrete) else space.nvec  # type: ignore[attr-defined]

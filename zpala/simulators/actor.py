@@ -37,20 +37,15 @@ class Calling(NamedTuple):
 
 
 class Actor:
-    """A thread that carries out the pool's requests, one at a time.
-
-    Attributes:
-        calling: The call in progress, or None. The actor's thread writes it.
-        limits: The timeouts, which learn from every call that returns.
-    """
+    """A thread that carries out the pool's requests, one at a time."""
 
     def __init__(self, job: Job, in_worker: bool, limits: Limits) -> None:
-        self.calling: Calling | None = None
+        self.calling: Calling | None = None  # Only the actor's thread writes it.
         self.limits = limits
         self._job = job
         self._host = None if in_worker else Host(job, self._announce)
         self._worker: Worker | None = None
-        self._is_worker_spoilt = False
+        self._needs_new_worker = False
         self._work: tuple[Request, StepRow | None]
         self._result: Reply | BaseException
         self._abandoned: tuple[Calling, str] | None = None  # a call, and why it was given up
@@ -101,7 +96,6 @@ class Actor:
             self.socket.close()
 
     def has_ended(self, wait_s: float) -> bool:
-        """Waits at most ``wait_s`` seconds for the end of the thread."""
         self._thread.join(wait_s)
         return not self._thread.is_alive()
 
@@ -134,7 +128,7 @@ class Actor:
         self._end_call()
 
     def _serve_in_worker(self, request: Request, row: StepRow | None) -> Reply:
-        if self._is_worker_spoilt:
+        if self._needs_new_worker:
             self._close_worker()
         if request.starts:
             self._announce(request.starts[0].simulator, Call.SPAWN)
@@ -156,7 +150,7 @@ class Actor:
             crash = Crash(calling.simulator, calling.call, problem, ended_worker=True)
             self._worker.reply.crashes.append(crash)
         # A simulator that is alone gets a new process after any crash, which is more thorough.
-        self._is_worker_spoilt = any(
+        self._needs_new_worker = any(
             crash.ended_worker or self._job.simulators == 1 for crash in self._worker.reply.crashes
         )
         return self._worker.reply
@@ -166,7 +160,7 @@ class Actor:
             self.calling = Calling(0, Call.CLOSE, time.monotonic())
             self._worker.close()
             self._worker = self.calling = None
-            self._is_worker_spoilt = False
+            self._needs_new_worker = False
 
     def _is_abandoned(self) -> bool:
         calling = self.calling
@@ -192,11 +186,9 @@ class Threads:
     """The pool's access to time and to actors. A test replaces it with a simulation."""
 
     def now(self) -> float:
-        """Returns monotonic seconds."""
         return time.monotonic()
 
     def actor(self, job: Job, in_worker: bool, limits: Limits) -> Actor:
-        """Starts an actor, which has no simulators yet."""
         return Actor(job, in_worker, limits)
 
     def answered(self, actors: Sequence[Actor], wait_s: float) -> list[Actor]:

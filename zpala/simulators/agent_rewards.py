@@ -16,11 +16,7 @@ from zpala.simulators.returned_values import single_number, values_of
 
 
 class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
-    """Sums each agent's rewards in a PettingZoo ``ParallelEnv``, before wrappers change them.
-
-    It is applied as the innermost wrapper, so that reported returns are those of the environment
-    itself. ``InnerRewards`` does the same for a single agent.
-    """
+    """The ``InnerRewards`` of a ``ParallelEnv``: it sums each agent's raw rewards."""
 
     def __init__(self, env: Any) -> None:
         super().__init__(env)
@@ -28,7 +24,6 @@ class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
         self._has_non_scalar_rewards = False
 
     def step(self, actions: Any) -> Any:
-        """Steps the environment, and adds each agent's reward to that agent's running total."""
         returned = values_of("step", self.env.step(actions), "as a ParallelEnv, ")
         try:
             for agent, reward in returned[1].items():
@@ -39,14 +34,7 @@ class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
         return returned
 
     def pop_raw_rewards(self, rewards: Mapping[Hashable, Any]) -> Mapping[Hashable, Any]:
-        """Returns each agent's total reward since the last call, and resets the totals.
-
-        These are the environment's own rewards, before any wrapper has changed them.
-
-        Args:
-            rewards: The rewards that the outer wrappers returned. They are returned instead if the
-                environment's own rewards are not finite scalars.
-        """
+        """Returns the totals since the last call, or the wrappers' ``rewards`` as a fallback."""
         totals = self._totals
         self._totals = {}
         if self._has_non_scalar_rewards or not math.isfinite(sum(totals.values())):

@@ -32,12 +32,7 @@ ByAgent = Mapping[Hashable, Any]
 
 
 class AgentsSimulator(Simulator):
-    """A PettingZoo ``ParallelEnv``.
-
-    Args:
-        max_episode_steps: All agents are truncated after this many steps.
-        inner: The ``InnerAgentRewards`` below the wrappers of ``env``, if it has wrappers.
-    """
+    """A ``ParallelEnv``. If it has wrappers, ``inner`` is the ``InnerAgentRewards`` below them."""
 
     def __init__(self, env: Any, max_episode_steps: int | None = None, inner: Any = None) -> None:
         self.agents = list(getattr(env, "possible_agents", None) or ())
@@ -144,7 +139,6 @@ class AgentsSimulator(Simulator):
         return Outcome(return_change, True, {0: metrics})
 
     def _listed_agents(self) -> list[Hashable]:
-        """Returns ``env.agents``, after checking that all of them are possible agents."""
         agents = list(self.env.agents)
         for agent in agents:
             if agent not in self._columns:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -13,35 +12,18 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from numpy.typing import NDArray
 
 from zpala.rl.rollout import StepRow
+from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.simulator import Outcome
 from zpala.simulators.vector import VectorSimulator
 
-
-@dataclass(frozen=True, slots=True)
-class AtariSettings:
-    """The settings of Atari games. Machado et al. 2018 (arXiv 1709.06009) compare the choices.
-
-    Attributes:
-        frame_skip: The number of emulator frames per environment step.
-        sticky_action_probability: The probability that the emulator repeats the previous action.
-        noop_max: The largest number of no-op actions at the start of an episode.
-        max_episode_frames: An episode is truncated after this many frames.
-        full_action_space: Whether to offer all actions of the console, not only those of the game.
-        life_loss: Whether a lost life counts as ``terminated`` for learning (as in Mnih et al.
-            2015; Machado et al. advise against it). The episode and its return continue until the
-            last life is lost. Some games have no lives.
-    """
-
-    frame_skip: int = 4
-    sticky_action_probability: float = 0.0
-    noop_max: int = 30
-    max_episode_frames: int = 108_000
-    full_action_space: bool = False
-    life_loss: bool = False
+# Machado et al. 2018 (arXiv 1709.06009) compare these choices.
+FRAME_SKIP = 4  # emulator frames per environment step
+NOOP_MAX = 30  # the most no-op actions at the start of an episode
+EPISODE_FRAMES_MAX = 108_000
 
 
 def atari_vector(
-    rom: str, num_envs: int, num_threads: int, atari: AtariSettings, *, colour: bool = False
+    rom: str, num_envs: int, num_threads: int, settings: EnvironmentConfig, *, colour: bool = False
 ) -> VectorEnv[Any, Any, Any]:
     """Creates ALE's vector environment for the game ``rom``.
 
@@ -55,12 +37,12 @@ def atari_vector(
         rom,
         num_envs,
         num_threads=num_threads,
-        max_num_frames_per_episode=atari.max_episode_frames,
-        repeat_action_probability=atari.sticky_action_probability,
-        full_action_space=atari.full_action_space,
+        max_num_frames_per_episode=EPISODE_FRAMES_MAX,
+        repeat_action_probability=settings.sticky_action_probability,
+        full_action_space=False,
         autoreset_mode=AutoresetMode.SAME_STEP,
-        frameskip=atari.frame_skip,
-        noop_max=atari.noop_max,
+        frameskip=FRAME_SKIP,
+        noop_max=NOOP_MAX,
         episodic_life=False,  # True would reset the game at every lost life.
         reward_clipping=False,  # Episode returns need the raw rewards.
         **frame_options,
@@ -76,12 +58,10 @@ class AtariSimulator(VectorSimulator):
     includes the initial no-ops.
     """
 
-    def __init__(
-        self, env: VectorEnv[Any, Any, Any], life_loss: bool, max_episode_steps: int | None
-    ) -> None:
+    def __init__(self, env: VectorEnv[Any, Any, Any], settings: EnvironmentConfig) -> None:
         super().__init__(env)
-        self._life_loss = life_loss
-        self._max_episode_steps = math.inf if max_episode_steps is None else max_episode_steps
+        self._life_loss = settings.life_loss
+        self._max_episode_steps = settings.max_episode_steps or math.inf
         self._lengths = np.zeros(env.num_envs, np.int64)
 
     def reset(self, seeds: Sequence[int] = ()) -> Any:

@@ -7,7 +7,7 @@ from copy import deepcopy
 from inspect import getattr_static, isroutine
 from typing import Any, NamedTuple
 
-from zpala.simulators.layers import wrapped_by
+from zpala.simulators.layers import layers_of
 from zpala.simulators.wrappers import InnerRewards
 
 _MISSING = object()
@@ -15,15 +15,10 @@ ANY_NAME = "*"  # It stands for the names that only a class's own ``__setattr__`
 
 
 class Argument(NamedTuple):
-    """An attribute that callbacks have set on the environments.
-
-    Attributes:
-        value: The attribute's value.
-        calls: The number of calls that have set it, which tells that the same value was set again.
-    """
+    """An attribute that callbacks have set on the environments."""
 
     value: Any
-    calls: int
+    calls: int  # The number of calls that have set it tells that the same value was set again.
 
 
 Arguments = Mapping[str, Argument]
@@ -48,9 +43,10 @@ class Attributes:
             del self._applied[name]
             setattr(_owner_of(self._env, name), name, self._originals.pop(name))
         for name, argument in args.items():
-            if self._applied.get(name) != argument and hasattr(
-                owner := _owner_of(self._env, name), name
-            ):
+            if self._applied.get(name) == argument:
+                continue
+            owner = _owner_of(self._env, name)
+            if hasattr(owner, name):
                 self._originals.setdefault(name, getattr(owner, name))
                 setattr(owner, name, deepcopy(argument.value))
                 self._applied[name] = argument
@@ -58,24 +54,19 @@ class Attributes:
     def changeable(self) -> frozenset[str]:
         """Returns the names of the attributes that can be set. It runs none of their properties."""
         names = set()
-        layer = self._env
-        while layer is not None:
+        for layer in layers_of(self._env):
             for name in object.__dir__(layer):
                 if _stores(layer, name) and not isroutine(getattr_static(layer, name, None)):
                     names.add(name)
             if _has_own_setattr(layer) and hasattr(type(layer), "__getattr__"):
                 names.add(ANY_NAME)
-            layer = wrapped_by(layer)
         return frozenset(names)
 
 
 def _owner_of(env: Any, name: str) -> Any:
     """Returns the outermost wrapper that stores ``name``, or else the innermost environment."""
-    while (inner := wrapped_by(env)) is not None:
-        if _stores(env, name):
-            break
-        env = inner
-    return env
+    *wrappers, innermost = layers_of(env)
+    return next((wrapper for wrapper in wrappers if _stores(wrapper, name)), innermost)
 
 
 def _stores(holder: Any, name: str) -> bool:

@@ -21,6 +21,7 @@ from zpala.simulators.returned_values import NotFinite
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.states import Call, Life, outage_s
 from zpala.system.user_code.imports import describe, install_advice
+from zpala.system.waiting import NOTICE_INTERVAL_S
 
 # The rule about episodes ignores one crash per environment, and this many more.
 _TOLERATED = 5
@@ -28,8 +29,7 @@ _TOLERATED = 5
 _TOLERATED_WITH_PENALTY = 200
 # These exceptions suggest a mistake in the code, which neither waiting nor another action avoids.
 _TYPO_ERRORS = (NameError, AttributeError, TypeError, ImportError)
-_ALWAYS_LOGGED = 20  # Each of the first N crashes is logged.
-_LOG_INTERVAL_S = 30.0  # Later crashes are logged at most once in this interval.
+_ALWAYS_LOGGED = 20  # Later crashes are logged at most once in ``NOTICE_INTERVAL_S``.
 _ARGS_ADVICE = (
     "If it needs other arguments, set them with --env-arg, or write a function that creates it"
 )
@@ -42,28 +42,17 @@ class Crash:
     """One simulator's failure: an exception, a NaN, a timeout or a dead worker.
 
     It has only strings of the exception, because the parent of a worker may lack its class.
-
-    Attributes:
-        simulator: The index of the simulator within its actor.
-        call: The call that failed.
-        problem: One line that says what happened.
-        traceback: The formatted exception, or an empty string if there was none.
-        culprits: The simulator's environments whose actions may be the cause.
-        is_typo: Whether the type of the exception suggests a mistake in the code.
-        is_unsupported: Whether zpala has refused the simulator, so that another wouldn't help.
-        ended_worker: Whether the process is gone, with all its simulators.
-        advice: The remedy if the simulator can't be created, or an empty string.
     """
 
-    simulator: int
+    simulator: int  # its index within its actor
     call: Call
     problem: str
     traceback: str = ""
-    culprits: Sequence[int] = (0,)
+    culprits: Sequence[int] = (0,)  # its environments whose actions may be the cause
     is_typo: bool = False
-    is_unsupported: bool = False
-    ended_worker: bool = False
-    advice: str = ""
+    is_unsupported: bool = False  # zpala has refused the simulator, so another wouldn't help.
+    ended_worker: bool = False  # The process is gone, with all its simulators.
+    advice: str = ""  # the remedy if the simulator can't be created
 
     @classmethod
     def of(cls, error: BaseException, simulator: int, call: Call, is_vector: bool) -> Crash:
@@ -91,15 +80,8 @@ class SimulatorTraceback(Exception):
 class CrashMonitor:
     """Applies the rules of this module to the crashes of one pool.
 
-    Args:
-        num_envs: The number of the pool's environments.
-        strict: Whether the first crash ends the command, unless it is a start that ``has_worked``.
-        has_worked: Returns whether a simulator of the run has stepped, elsewhere or earlier.
-
-    Attributes:
-        has_started: Whether a simulator has started here, or in the trial.
-        has_stepped: Whether a step has counted.
-        has_finished: Whether an episode has ended without a crash.
+    If it is ``strict``, the first crash ends the command. The exception is a failed start if
+    ``has_worked`` says that a simulator of the run has stepped, elsewhere or earlier.
     """
 
     def __init__(
@@ -109,9 +91,9 @@ class CrashMonitor:
         strict: bool,
         has_worked: Callable[[], bool],
     ) -> None:
-        self.has_started = False
+        self.has_started = False  # here, or in the trial
         self.has_stepped = False
-        self.has_finished = False
+        self.has_finished = False  # whether an episode has ended without a crash
         self._settings = settings
         self._num_envs = num_envs
         self._strict = strict
@@ -123,7 +105,6 @@ class CrashMonitor:
         self._logged_at = -math.inf
 
     def episode_crashed(self, length: int) -> None:
-        """Counts an episode that a crash has ended after ``length`` steps."""
         self._crashed_episodes += 1
         self._shortest_crashed = min(self._shortest_crashed, length)
 
@@ -132,9 +113,8 @@ class CrashMonitor:
     ) -> None:
         """Logs a crash, or raises the error that ends the command.
 
-        Args:
-            where: The start of a message, which names the environment and its step.
-            longest: The length of the longest episode so far, finished or not.
+        ``where`` begins the message. ``longest`` is the length of the longest episode so far,
+        finished or not.
         """
         is_start = crash.call not in (Call.STEP, Call.RESET, Call.INSPECT)
         if crash.is_unsupported:
@@ -195,6 +175,6 @@ class CrashMonitor:
         if places and places not in self._logged_places:
             self._logged_places.add(places)
             _log.warning("%s\n%s", line, crash.traceback)
-        elif self._count <= _ALWAYS_LOGGED or now - self._logged_at > _LOG_INTERVAL_S:
+        elif self._count <= _ALWAYS_LOGGED or now - self._logged_at > NOTICE_INTERVAL_S:
             self._logged_at = now
             _log.warning("%s", line)

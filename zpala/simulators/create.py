@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Any
 
 import gymnasium
@@ -16,7 +16,7 @@ from gymnasium.wrappers import TimeLimit
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Box
 from zpala.simulators.agents import AgentsSimulator
-from zpala.simulators.atari import AtariSimulator, atari_vector
+from zpala.simulators.atari import FRAME_SKIP, AtariSimulator, atari_vector
 from zpala.simulators.formats import Format, spec_of
 from zpala.simulators.instances import PARAMETER, Instance
 from zpala.simulators.layers import is_parallel, is_turn_based
@@ -31,13 +31,10 @@ from zpala.system.user_code.objects import registrations_of
 
 
 def is_vector(settings: EnvironmentConfig) -> bool:
-    """Returns whether one vector environment steps all environments.
+    """Returns whether one vector environment steps all environments, or raises ConfigError.
 
     Atari games and factories that take ``num_envs`` exist only in this form. A Gymnasium id uses
     its vector entry point unless the settings need single environments.
-
-    Raises:
-        ConfigError: The name is unknown, or the settings don't work with a vector environment.
     """
     named = resolve(settings.id)
     needs_single = bool(settings.wrappers or settings.worker_count)
@@ -67,7 +64,6 @@ def takes_num_envs(env_id: str) -> bool:
 
 
 def takes_instance(env_id: str) -> bool:
-    """Returns whether the factory or class of ``env_id`` has the parameter ``zpala_instance``."""
     named = resolve(env_id)
     if isinstance(named, AtariGame):
         return False
@@ -83,9 +79,7 @@ def create_simulator(
 ) -> Simulator:
     """Creates one simulator inside its wrappers. Call it in the thread that will step it.
 
-    Args:
-        num_envs: The size of a vector environment.
-        threads: The number of threads that step Atari games.
+    ``num_envs`` is the size of a vector environment, and ``threads`` applies only to Atari games.
     """
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
@@ -94,8 +88,7 @@ def create_simulator(
                 f"Atari takes no args ({', '.join(settings.args)}); its settings are in "
                 "[environment]"
             )
-        games = atari_vector(named.rom, num_envs, threads, settings.atari_settings())
-        return AtariSimulator(games, settings.life_loss, settings.max_episode_steps)
+        return AtariSimulator(atari_vector(named.rom, num_envs, threads, settings), settings)
     if settings.life_loss:
         raise UnsupportedEnvironment(
             "life_loss works only for Atari games. "
@@ -182,7 +175,7 @@ def describe_simulator(settings: EnvironmentConfig, simulator: Simulator) -> For
         unwrapped = getattr(simulator.env.unwrapped, "observation_space", None)
     spec = replace(
         spec_of(settings.id, observation, action),
-        frame_skip=settings.atari_settings().frame_skip if is_atari else 1,
+        frame_skip=FRAME_SKIP if is_atari else 1,
         atari=is_atari,
         protocol=_protocol(settings),
         spaces=describe_spaces(observation, action, unwrapped),
@@ -206,7 +199,8 @@ def _protocol(settings: EnvironmentConfig) -> str:
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
         words = ["atari", named.rom]
-        words += [f"{name}={value}" for name, value in asdict(settings.atari_settings()).items()]
+        words.append(f"sticky_action_probability={settings.sticky_action_probability}")
+        words.append(f"life_loss={settings.life_loss}")
     else:
         words = [named.name if isinstance(named, Factory) else named]
         words += [f"{key}={settings.args[key]!r}" for key in sorted(settings.args)]

@@ -65,11 +65,8 @@ def mean_info(infos: Iterable[Mapping[str, Any]]) -> dict[str, float]:
 def last_info(infos: Any, environment: int, num_envs: int) -> Any:
     """Extracts the info of one environment's last step of an episode from a vector info.
 
-    Args:
-        infos: The info of a vector environment. It is either a list with one dictionary for each
-            environment, or it has an array for each name and perhaps a mask ``_name``.
-        environment: The index of the environment in the vector environment.
-        num_envs: The size of the vector environment.
+    ``infos`` is either a list with a dictionary for each environment, or it has an array for each
+    name and perhaps a mask ``_name``.
     """
     if not isinstance(infos, Mapping):
         info = _element(infos, environment, num_envs)
@@ -87,46 +84,32 @@ def last_info(infos: Any, environment: int, num_envs: int) -> Any:
 
 
 class MetricFilter:
-    """Drops metrics that are not finite, and metrics beyond the first ``NAMES_MAX`` names.
+    """Drops metrics that are not finite, and those beyond the first ``NAMES_MAX`` names.
 
-    It warns once for each metric that is not finite, and once when there are too many names.
-
-    Args:
-        wanted: Names of metrics that are kept even if there are too many names.
+    The ``wanted`` names always have a place.
     """
 
     def __init__(self, wanted: Iterable[str] = ()) -> None:
         self._names = set(wanted)
         self._warned: set[str] = set()
+        self._has_overflowed = False
 
     def __call__(self, metrics: Mapping[str, float]) -> dict[str, float]:
-        """Returns the finite ``metrics`` whose names are known or still fit into the limit."""
         kept = {}
         for name, value in metrics.items():
             if name not in self._names and len(self._names) >= NAMES_MAX:
-                self._warn(
-                    "",
-                    f"info has more than {NAMES_MAX} numbers: {name} and further ones "
-                    "are not reported",
-                )
+                if not self._has_overflowed:
+                    self._has_overflowed = True
+                    text = "info has more than %d numbers: %s and further ones are not reported"
+                    _log.warning(text, NAMES_MAX, name)
             elif abs(value) <= _VALUE_MAX:
                 self._names.add(name)
                 kept[name] = value
-            else:
-                self._warn(
-                    name,
-                    f"{name} was {value} at the end of an episode; its mean leaves out such values",
-                )
+            elif name not in self._warned and len(self._warned) < NAMES_MAX:
+                self._warned.add(name)
+                text = "%s was %s at the end of an episode; its mean leaves out such values"
+                _log.warning(text, name, value)
         return kept
-
-    def _warn(self, about: str, text: str) -> None:
-        """Logs the warning ``text``, unless there has already been one for the metric ``about``.
-
-        After about ``NAMES_MAX`` different warnings, it logs no more.
-        """
-        if about not in self._warned and len(self._warned) <= NAMES_MAX:
-            self._warned.add(about)
-            _log.warning("%s", text)
 
 
 def metric_means(episodes: Iterable[Mapping[str, float]]) -> dict[str, float]:
@@ -151,7 +134,6 @@ def _number(value: Any) -> float | None:
 
 
 def _element(values: Any, index: int, length: int) -> Any:
-    """Returns ``values[index]`` if ``values`` is an array or list of ``length``, else None."""
     try:
         return values[index] if len(values) == length else None
     except (IndexError, KeyError, TypeError):

@@ -10,36 +10,22 @@ from numpy.typing import NDArray
 
 
 class Episode(NamedTuple):
-    """The result of an episode.
-
-    Attributes:
-        environment: The index in [0, n) of the environment that played it.
-        return_: The sum of its rewards, before any wrapper or clipping changed them.
-        length: The number of its steps.
-        metrics: The numbers in the ``info`` of its last step; see the module ``episode_metrics``.
-        env_args: The attributes that ``Pool.set_args`` had set when the episode began.
-        crashed: Whether a crash of the simulator ended it.
-    """
+    """The result of an episode."""
 
     environment: int
-    return_: float
+    return_: float  # the sum of its rewards, before any wrapper or clipping changed them
     length: int
-    metrics: Mapping[str, float] = {}
-    env_args: Mapping[str, Any] = {}
+    metrics: Mapping[str, float] = {}  # see ``episode_metrics.py``
+    env_args: Mapping[str, Any] = {}  # the attributes of ``Pool.set_args`` when it began
     crashed: bool = False
 
 
 class Accounts:
-    """Sums the rewards and steps of each environment's running episode.
-
-    Attributes:
-        lengths: The steps of the running episodes, i64[n].
-        longest: The length of the longest episode that has ended, by a crash or not.
-    """
+    """Sums the rewards and steps of each environment's running episode."""
 
     def __init__(self, num_envs: int) -> None:
         self.lengths = np.zeros(num_envs, np.int64)
-        self.longest = 0
+        self.longest = 0  # the longest episode that has ended, by a crash or not
         self._returns = np.zeros(num_envs)
         # The steps of the episodes that each simulator has ended since it was created.
         self._earlier_steps = np.zeros(num_envs, np.int64)
@@ -53,7 +39,6 @@ class Accounts:
     def add(
         self, environments: slice | int, rewards: Any, stepped: NDArray[np.bool_] | bool
     ) -> None:
-        """Adds a step's ``rewards``, and counts the step where ``stepped`` is true."""
         self._returns[environments] += rewards
         self.lengths[environments] += stepped
 
@@ -62,7 +47,6 @@ class Accounts:
         return int(self._earlier_steps[environment] + self.lengths[environment])
 
     def running(self, environment: int) -> Episode:
-        """Returns the unfinished episode of ``environment``, with its return and length so far."""
         return_ = float(self._returns[environment])
         length = int(self.lengths[environment])
         return Episode(environment, return_, length, {}, self._args[environment])

@@ -27,13 +27,7 @@ from zpala.simulators.observations import ONE_HOT_MAX, Packing
 class Format:
     """Stores one environment's observations and masks, and converts the policy's actions for it.
 
-    Attributes:
-        spec: The description of the stored observations and of the policy's actions.
-        observation_space: The Gymnasium space of one agent's observations.
-        action_space: The Gymnasium space of one agent's actions.
-        agents: The names of a ``ParallelEnv``'s possible agents. Other environments have none.
-        packing: The converter of observations.
-        for_simulator: Converts a batch of the policy's actions to ``action_space``.
+    The spaces are those of one agent. ``agents`` are the possible agents of a ``ParallelEnv``.
     """
 
     def __init__(
@@ -56,7 +50,6 @@ class Format:
         return Format, (self.spec, *plain_spaces, self.agents)
 
     def empty_row(self, num_envs: int) -> StepRow:
-        """Allocates the arrays for one step of ``num_envs`` environments."""
         columns = self.spec.columns(num_envs)
         return Rollout(self.spec, 1, columns).row(0, 0, columns)
 
@@ -71,18 +64,13 @@ class Format:
         self.packing.pack(observations, self.without_masks(rows))
 
     def not_finite(self, rows: NDArray[Any]) -> str:
-        """Describes the first NaN or infinity in the observations ``rows``, or returns ""."""
         return self.packing.not_finite(self.without_masks(rows))
 
     def pack_mask(self, row: NDArray[Any], mask: Any, terminated: bool = False) -> None:
         """Writes an action ``mask`` into ``row``, the bytes that store one observation and mask.
 
-        It does nothing if the environment has no masks. With ``terminated``, no action follows, so
-        all actions are stored as legal. The same applies if the mask forbids all actions, as some
-        environments do before they end an episode.
-
-        Raises:
-            UnsupportedEnvironment: The mask doesn't have one number for each action.
+        With ``terminated``, no action follows, so all actions are stored as legal. The same applies
+        if the mask forbids all actions, as some environments do before they end an episode.
         """
         if self.spec.masked is None or isinstance(self.spec.actions, Box):
             return

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.rollout import StepRow
-from zpala.simulators.attributes import Arguments, Attributes
+from zpala.simulators.attributes import Arguments
 from zpala.simulators.crashes import Crash
 from zpala.simulators.create import create_simulator, describe_simulator, with_any_masks
 from zpala.simulators.formats import Format
@@ -52,61 +52,40 @@ Announce = Callable[[int, Call], None]
 
 
 class Job(NamedTuple):
-    """The simulators of one host.
-
-    Attributes:
-        simulators: Their number.
-        size: The number of environments in each, which is 1 except in a vector environment.
-        threads: The number of threads that step Atari games.
-        avoids_main_thread: Whether a worker calls them in another thread, as an actor would.
-    """
+    """The simulators of one host."""
 
     settings: EnvironmentConfig
     simulators: int
-    size: int = 1
-    threads: int = 1
-    avoids_main_thread: bool = False
+    size: int = 1  # the number of environments in each simulator
+    threads: int = 1  # for Atari games
+    avoids_main_thread: bool = False  # A worker calls them in another thread, as an actor would.
 
 
 class Start(NamedTuple):
-    """The order to create a simulator unless it exists, and to begin its first episode.
-
-    Attributes:
-        seeds: One seed for each of its environments.
-        format: The format of the rollout, or None if the simulator shall find it.
-        state: The state from which its wrappers continue.
-        frozen: Whether their running statistics stop learning.
-    """
+    """The order to create a simulator unless it exists, and to begin its first episode."""
 
     simulator: int
     instance: Instance
     seeds: Sequence[int]
-    format: Format | None
+    format: Format | None  # None lets the simulator find it.
     state: WrapperState
-    frozen: bool
+    frozen: bool  # whether the wrappers' running statistics stop learning
 
 
 class Request(NamedTuple):
     """The work that the pool gives a host: starts, steps, or an inspection.
 
-    Attributes:
-        args: The attributes that the simulators get at their next reset.
-        steps: The simulators to step.
-        actions: The policy's actions for all columns of the host.
-        state: The state that their wrappers get before the steps.
-        inspect: A function to call with the first simulator. Its result is ``Reply.answer``.
-        copies_states: Whether the reply must have the wrappers' states, however long that takes.
-        is_trial: Whether to measure ``Reply.busy_s``, and to seed the global random generators
-            before each call, so that no simulator's draws depend on another's.
+    In a trial, the host measures ``Reply.busy_s``. It also seeds the global random generators
+    before each call, so that no simulator's draws depend on another's.
     """
 
-    args: Arguments
+    args: Arguments  # the attributes that the simulators get at their next reset
     starts: Sequence[Start] = ()
-    steps: Sequence[int] = ()
-    actions: NDArray[Any] | None = None
-    state: WrapperState | None = None
-    inspect: Callable[[Simulator], Any] | None = None
-    copies_states: bool = False
+    steps: Sequence[int] = ()  # the simulators to step
+    actions: NDArray[Any] | None = None  # for all columns of the host
+    state: WrapperState | None = None  # The wrappers get it before the steps.
+    inspect: Callable[[Simulator], Any] | None = None  # It gets the first simulator.
+    copies_states: bool = False  # The reply must have the states, however long that takes.
     is_trial: bool = False
 
 
@@ -121,56 +100,39 @@ class Started(NamedTuple):
 
 @dataclass(slots=True)
 class Reply:
-    """The results of a request that the rollout doesn't store, for a host's n environments.
+    """The results of a request that the rollout doesn't store, for a host's n environments."""
 
-    Attributes:
-        rewards: The raw rewards, f64[n].
-        stepped: Whether each environment has made a step that counts, bool[n].
-        finished: The simulators whose step has returned a usable result.
-        ended: The metrics of each episode that has ended, by the index of its environment.
-        acting: For each ``ParallelEnv``, whether each agent's next action will be used.
-        states: New copies of the wrappers' states, by simulator.
-        warnings: Python's warnings in a worker.
-        busy_s: The duration of the work, if the request is a trial.
-    """
-
-    rewards: NDArray[np.float64]
-    stepped: NDArray[np.bool_]
-    finished: list[int] = field(default_factory=list)
-    ended: dict[int, Mapping[str, float]] = field(default_factory=dict)
+    rewards: NDArray[np.float64]  # [n], before wrappers have changed them
+    stepped: NDArray[np.bool_]  # [n], whether the step counts
+    finished: list[int] = field(default_factory=list)  # the simulators whose step is usable
+    ended: dict[int, Mapping[str, float]] = field(default_factory=dict)  # metrics by environment
     started: list[Started] = field(default_factory=list)
     crashes: list[Crash] = field(default_factory=list)
-    acting: dict[int, NDArray[np.bool_]] = field(default_factory=dict)
-    states: dict[int, WrapperState] = field(default_factory=dict)
+    acting: dict[int, NDArray[np.bool_]] = field(default_factory=dict)  # ``Simulator.acting``
+    states: dict[int, WrapperState] = field(default_factory=dict)  # new copies, by simulator
     warnings: list[str] = field(default_factory=list)
-    answer: Any = None
+    answer: Any = None  # the result of ``Request.inspect``
     busy_s: float = 0.0
 
     @classmethod
     def empty(cls, job: Job) -> Reply:
-        """Returns a reply in which nothing has happened yet."""
         count = job.simulators * job.size
         return cls(np.zeros(count), np.zeros(count, np.bool_))
 
 
-def _innermost(simulator: Simulator) -> list[Any]:
-    env = simulator.env.unwrapped
-    return [part.unwrapped for part in env.envs] if isinstance(env, SyncVectorEnv) else [env]
-
-
 def _claim(simulator: Simulator) -> None:
-    """Raises UnsupportedEnvironment if an object of ``simulator`` is already in use."""
+    """Raises UnsupportedEnvironment if an innermost environment of ``simulator`` is in use."""
+    env = simulator.env.unwrapped
+    parts = [part.unwrapped for part in env.envs] if isinstance(env, SyncVectorEnv) else [env]
+    ids = {id(part) for part in parts}
     with _users_lock:
-        claimed: dict[int, Simulator] = {}
-        for env in _innermost(simulator):
-            if id(env) in _users or id(env) in claimed:
-                raise UnsupportedEnvironment(
-                    f"two environments share the same {type(env).__name__} object, so each step "
-                    "of one changes the other. Create a new object in every call of the factory."
-                )
-            claimed[id(env)] = simulator
-        _users.update(claimed)
-        simulator.claimed_ids = list(claimed)
+        if len(ids) < len(parts) or any(key in _users for key in ids):
+            raise UnsupportedEnvironment(
+                f"two environments share the same {type(parts[0]).__name__} object, so each step "
+                "of one changes the other. Create a new object in every call of the factory."
+            )
+        _users.update(dict.fromkeys(ids, simulator))
+    simulator.claimed_ids = ids
 
 
 def _release(simulator: Simulator) -> None:
@@ -191,7 +153,6 @@ class Host:
         self._job = job
         self._announce = announce
         self._simulators: dict[int, Simulator] = {}
-        self._attributes: dict[int, Attributes] = {}
         self._broken: set[int] = set()
         self._programs = Programs(job.simulators)
         self._next_copy_at = 0.0
@@ -214,7 +175,6 @@ class Host:
         reply.busy_s = time.perf_counter() - began if has_waited else time.thread_time() - cpu_began
 
     def close(self) -> None:
-        """Closes all simulators."""
         for number in list(self._simulators):
             self._close(number)
 
@@ -255,14 +215,13 @@ class Host:
                 created = create_simulator(job.settings, start.instance, job.size, job.threads)
             _claim(created)
             self._simulators[number] = created
-            self._attributes[number] = Attributes(created.env)
         simulator = self._simulators[number]
         known_format = start.format or self.format
         simulator.format = known_format or describe_simulator(job.settings, simulator)
         load_wrapper_state(simulator.env, start.state, fixed=start.frozen)
 
         self._begin_call(number, Call.FIRST_RESET)
-        self._attributes[number].update(args)
+        simulator.attributes.update(args)
         with self._programs.started_by(number), preserve_global_state():
             first = simulator.reset(start.seeds)
         if known_format is None:
@@ -274,7 +233,7 @@ class Host:
         except UnsupportedEnvironment as error:  # No checkpoint could store it.
             raise error from None
         self.format = simulator.format
-        changeable = self._attributes[number].changeable()
+        changeable = simulator.attributes.changeable()
         reply.started.append(Started(number, self.format, observations, changeable))
         if simulator.acting is not None:
             reply.acting[number] = simulator.acting
@@ -287,7 +246,7 @@ class Host:
         if request.state:
             load_wrapper_state(simulator.env, request.state)
         if simulator.resets_itself:
-            self._attributes[number].update(request.args)
+            simulator.attributes.update(request.args)
         outcome = simulator.step(actions, row)
         # A host has either one vector environment, or simulators with one environment each.
         environments = slice(None) if simulator.resets_itself else number
@@ -302,7 +261,7 @@ class Host:
             raise outcome.failure
         if outcome.ended and not simulator.resets_itself:
             self._begin_call(number, Call.RESET)
-            self._attributes[number].update(request.args)
+            simulator.attributes.update(request.args)
             # Looking for newly started programs costs 50 microseconds, so most resets skip it.
             with self._programs.started_by(number) if self._programs.any_started else nullcontext():
                 first = simulator.reset()

@@ -61,11 +61,7 @@ class Instance:
 def numbered_instances(
     first: int, count: int, folder: Path, *, evaluation: bool = False
 ) -> list[Instance]:
-    """Returns a unique index and a directory for each of ``count`` simulators.
-
-    The indices count up from ``first``. The directories are ``folder/<index>``, and are not created
-    here. ``evaluation`` marks the simulators as not used for training.
-    """
+    """Returns instances with the indices from ``first`` on. It doesn't create their directories."""
     return [
         Instance(index, folder.absolute() / str(index), evaluation)
         for index in range(first, first + count)
@@ -76,11 +72,6 @@ def numbered_instances(
 def temporary_instances(
     count: int, first: int = FIRST_OF_COMMANDS, *, evaluation: bool = False
 ) -> Iterator[list[Instance]]:
-    """Yields a unique index and a temporary directory for each of ``count`` simulators.
-
-    The indices count up from ``first``, and the directories are deleted after the block.
-    ``evaluation`` marks the simulators as not used for training.
-    """
     folder = temporary_folder()
     try:
         yield numbered_instances(first, count, folder, evaluation=evaluation)

@@ -6,23 +6,21 @@ PettingZoo is an optional package, so this module never imports it.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 import gymnasium
 
 
 def is_parallel(env: object) -> bool:
-    """Returns whether ``env`` is a ``pettingzoo.ParallelEnv``, whose agents all act at once."""
     return isinstance(env, getattr(sys.modules.get("pettingzoo"), "ParallelEnv", ()))
 
 
 def is_turn_based(env: object) -> bool:
-    """Returns whether ``env`` is a ``pettingzoo.AECEnv``, whose agents take turns."""
     return isinstance(env, getattr(sys.modules.get("pettingzoo"), "AECEnv", ()))
 
 
 def is_pettingzoo(env: object) -> bool:
-    """Returns whether ``env`` is an environment or a wrapper of PettingZoo."""
     return is_parallel(env) or is_turn_based(env)
 
 
@@ -33,3 +31,10 @@ def wrapped_by(env: Any) -> Any:
     if (isinstance(env, gymnasium.Env) or is_pettingzoo(env)) and env.unwrapped is not env:
         return vars(env).get("aec_env", vars(env).get("env"))
     return None
+
+
+def layers_of(env: Any) -> Iterator[Any]:
+    """Yields the wrappers of ``env``, the outermost first, and then the environment itself."""
+    while env is not None:
+        yield env
+        env = wrapped_by(env)

@@ -1,7 +1,7 @@
 """Resolves the name of an environment to an Atari game, a Gymnasium id, or the user's factory.
 
 * ``ALE/Pong-v5``, ``PongNoFrameskip-v4`` and ``pong`` all name the same Atari game. The versions
-  differ only in their settings, and zpala takes these from ``AtariSettings`` alone.
+  differ only in their settings, and zpala takes these from ``atari.py`` and ``[environment]``.
 * ``CartPole-v1`` is an id in Gymnasium's registry. So is ``package:Id-v0``, after ``package`` has
   been imported.
 * ``module:factory`` and ``path/to/file.py:factory`` name a callable that returns a
@@ -24,9 +24,8 @@ import gymnasium
 from ale_py import roms
 
 from zpala.errors import ConfigError, UnsupportedEnvironment
-from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import NotDefined, load
-from zpala.system.user_code.objects import is_stored_object
+from zpala.system.user_code.references import Reference
 
 PACKAGE_EXAMPLE = "minigrid:MiniGrid-Empty-8x8-v0"
 OLD_GYM = "use --env examples/old_gym.py:make --env-arg id=PACKAGE:NAME"
@@ -41,25 +40,16 @@ class AtariGame:
 
 @dataclass(frozen=True, slots=True)
 class Factory:
-    """A user's function or class that creates environments, with its name.
+    """A user's function or class that creates environments."""
 
-    Attributes:
-        name: The name, such as "file.py:make". It has no folder, so it is equal on all machines.
-        make: The function or class.
-    """
-
-    name: str
+    name: str  # It has no folder, so it is equal on all machines.
     make: Callable[..., Any]
 
 
 def resolve(env_id: str) -> AtariGame | Factory | str:
     """Returns the Atari game, the factory or the Gymnasium id (a string) that ``env_id`` names.
 
-    For a name of the form ``module:...``, it imports the module.
-
-    Raises:
-        ConfigError: No environment has this name.
-        UnsupportedEnvironment: The name is an Atari id with RAM observations.
+    It imports the module of a name with a colon, and raises ConfigError for an unknown name.
     """
     if ":" in env_id:
         return _resolve_in_module(env_id)
@@ -79,12 +69,7 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
 
 
 def _resolve_in_module(env_id: str) -> Factory | str:
-    """Imports the module in ``env_id`` ("module:name"), and finds the environment ``name``.
-
-    The result is a ``Factory`` if ``name`` is a function or class, and otherwise a registered
-    Gymnasium id. It raises ConfigError if ``name`` is neither.
-    """
-    attribute = env_id.rpartition(":")[2]
+    reference = Reference.parse(env_id)
     try:
         loaded = load(env_id)
     except NotDefined as error:
@@ -92,23 +77,21 @@ def _resolve_in_module(env_id: str) -> Factory | str:
     except ConfigError as error:
         raise ConfigError(f"environment {env_id!r}: {error}") from error
     if callable(loaded):
-        return Factory(file_label(env_id), loaded)
+        return Factory(reference.label, loaded)
     # The loaded value is itself an id if the user's program stored it with its registration.
-    registered = loaded if is_stored_object(env_id) else attribute
+    registered = loaded if reference.is_stored else reference.attribute
     if registered not in gymnasium.registry:
         raise ConfigError(
-            f"environment {env_id!r}: {attribute} is a {type(loaded).__name__}. "
+            f"environment {env_id!r}: {reference.attribute} is a {type(loaded).__name__}. "
             "Name a function or class that creates one."
         )
     return str(registered)
 
 
 def _registered_by(module: ModuleType, env_id: str) -> str:
-    """Returns the Gymnasium id after the colon in ``env_id``, or raises ConfigError if unknown.
-
-    If the id isn't registered yet, it calls ``register_envs()`` or ``register()`` of ``module``.
-    """
-    module_name, _, attribute = env_id.rpartition(":")
+    """Returns the Gymnasium id after the colon in ``env_id``, or raises ConfigError."""
+    reference = Reference.parse(env_id)
+    attribute = reference.attribute
     _register_plugin(attribute)
     # Some packages register their environments only when a function is called.
     if attribute not in gymnasium.registry and hasattr(module, "register_envs"):
@@ -127,16 +110,13 @@ def _registered_by(module: ModuleType, env_id: str) -> str:
     if "gym" in sys.modules:
         hint += f" If it registers them in the older package gym, {OLD_GYM}."
     raise ConfigError(
-        f"environment {env_id!r}: {module_name} has no function {attribute!r} and registers no "
-        f"environment of that name.{hint}"
+        f"environment {env_id!r}: {reference.place} has no function {attribute!r} and registers "
+        f"no environment of that name.{hint}"
     )
 
 
 def _register_plugin(env_id: str) -> None:
-    """Loads the Gymnasium plugin for the namespace of ``env_id``, which registers its ids.
-
-    For example, the namespace of "MinAtar/Breakout-v1" is "MinAtar".
-    """
+    """Loads the Gymnasium plugin for the namespace of an id such as "MinAtar/Breakout-v1"."""
     if env_id in gymnasium.registry:
         return
     namespace = env_id.partition("/")[0]
@@ -150,7 +130,6 @@ def _register_plugin(env_id: str) -> None:
 
 
 def _unknown_name_message(env_id: str) -> str:
-    """Returns the error message for an unknown environment, with similar registered names."""
     names = {name.lower(): name for name in [*gymnasium.registry, *roms.get_all_rom_ids()]}
     matches = difflib.get_close_matches(env_id.lower(), names, n=4, cutoff=0.6)
     close = [names[name] for name in matches]

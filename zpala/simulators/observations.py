@@ -43,25 +43,13 @@ from zpala.rl.observations import IMAGE_MIN, ObservationPart, aligned, unpack
 from zpala.simulators.actions import sizes, starts
 
 ONE_HOT_MAX = 100_000  # The largest length of a one-hot vector.
+Keys = tuple[str | int, ...]  # the keys and indices that lead to an array in a Dict or Tuple
 
 
 class Packing:
-    """Converts each observation of a Gymnasium space to one array that the rollout can store.
+    """Converts each observation of a Gymnasium space to one array of ``shape`` and ``dtype``.
 
-    Images get their channels first, bounded integers are scaled, and discrete values become one-hot
-    vectors. The arrays of a ``Dict`` or ``Tuple`` are concatenated into one row of bytes.
-
-    Attributes:
-        leaves: One converter for each array of an observation.
-        shape: The shape of one stored observation.
-        dtype: The dtype of a stored observation.
-        parts: The position of each array of a ``Dict`` or ``Tuple`` in the row. It is empty if an
-            observation is one array.
-        divisor: The number that an observation of one array is divided by, as a string for
-            messages. It is empty if there is none.
-
-    Raises:
-        ValueError: A part of the space can't be stored. The message says which.
+    It raises ValueError if a part of the space can't be stored.
     """
 
     def __init__(self, space: spaces.Space[Any]) -> None:
@@ -69,7 +57,7 @@ class Packing:
         if not self.leaves:
             raise ValueError(f"the observation space {space} is empty")
         first = self.leaves[0]
-        self.parts: tuple[ObservationPart, ...] = ()
+        self.parts: tuple[ObservationPart, ...] = ()  # Only a Dict or Tuple has parts.
         self.shape = first.shape
         self.dtype = first.dtype
         self.divisor = first.divisor
@@ -87,12 +75,9 @@ class Packing:
             self.divisor = ""
 
     def pack(self, observations: Any, rows: NDArray[Any]) -> None:
-        """Converts N observations to their stored format, and writes them into ``rows`` [N, ...].
+        """Checks and converts N observations, and writes them into ``rows`` [N, ...].
 
         Every array in ``observations`` has the shape [N, ...]. If N is 1, that axis is optional.
-
-        Raises:
-            UnsupportedEnvironment: The observations don't match the space.
         """
         if (
             self._needs_no_conversion
@@ -107,10 +92,7 @@ class Packing:
             leaf.write(leaf.read(observations, len(rows)), into)
 
     def not_finite(self, rows: NDArray[Any]) -> str:
-        """Returns a message about the first NaN or infinity in the stored observations ``rows``.
-
-        The message is empty if all numbers are finite.
-        """
+        """Describes the first NaN or infinity in the stored ``rows``, or returns ""."""
         if not self.parts and (
             rows.itemsize == 1 or np.count_nonzero(np.isfinite(rows)) == rows.size
         ):
@@ -121,23 +103,17 @@ class Packing:
         return ""
 
     def _views(self, rows: NDArray[Any]) -> Iterable[NDArray[Any]]:
-        """Splits the stored observations ``rows`` into one view per ``Dict`` or ``Tuple`` entry.
-
-        For an observation that is one array, the result is ``[rows]``.
-        """
         return unpack(self.parts, rows).values() if self.parts else [rows]
 
 
-def leaves(
-    space: spaces.Space[Any], path: tuple[str | int, ...] = ()
-) -> Iterator[tuple[tuple[str | int, ...], spaces.Space[Any]]]:
-    """Flattens nested ``Dict`` and ``Tuple`` spaces, and yields (path, space) for each entry.
+def leaves(space: spaces.Space[Any], path: Keys = ()) -> Iterator[tuple[Keys, spaces.Space[Any]]]:
+    """Yields the path and the space of each array in nested ``Dict`` and ``Tuple`` spaces.
 
-    A path consists of the keys and indices that lead to the space. Keys are sorted, so that a
-    network gets the same input whatever their order in the ``Dict``.
+    Keys are sorted, so that a network gets the same input whatever their order in the ``Dict``.
     """
     if isinstance(space, spaces.Dict):
-        for key in sorted(space.spaces, key=_key_order):
+        # A Dict may have both integers and strings as keys.
+        for key in sorted(space.spaces, key=lambda key: (isinstance(key, str), key)):
             yield from leaves(space[key], (*path, key))
     elif isinstance(space, spaces.Tuple):
         for index, inner in enumerate(space.spaces):
@@ -146,55 +122,30 @@ def leaves(
         yield path, space
 
 
-def _key_order(key: str | int) -> tuple[bool, str | int]:
-    """Returns a sort key that puts integers before strings, because a ``Dict`` may have both."""
-    return isinstance(key, str), key
-
-
 class Leaf(ABC):
-    """The base class of converters that check one array of an observation and store it.
-
-    A ``Dict`` or ``Tuple`` observation has one converter for each of its arrays.
-
-    Attributes:
-        name: The keys and indices that lead to the array, joined with dots.
-        label: The words that name the array in error messages.
-        space_shape: The shape of the array in the observation space.
-        space_dtype: The dtype of the array in the observation space.
-        shape: The shape of the stored array.
-        dtype: The dtype of the stored array.
-        divisor: The number that the array is divided by, as a string for messages. It is empty if
-            there is none.
-    """
+    """Checks one array of an observation, and converts it to the stored ``shape`` and ``dtype``."""
 
     shape: tuple[int, ...]
     dtype: np.dtype[Any] = np.dtype(np.float32)
-    divisor = ""
+    divisor = ""  # the number that the array is divided by, for messages
 
     def __init__(
-        self, path: tuple[str | int, ...], space_shape: tuple[int, ...], space_dtype: np.dtype[Any]
+        self, path: Keys, space_shape: tuple[int, ...], space_dtype: np.dtype[Any]
     ) -> None:
         self._path = path
         self.name = ".".join(map(str, path))
-        self.label = f"the observation {self.name!r}" if path else "the observation"
+        self.label = _label(path)
         self.space_shape = space_shape
         self.space_dtype = space_dtype
 
     @abstractmethod
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
-        """Converts a batch of one observation array to its stored format.
-
-        It reads ``values`` [N, *space_shape], and writes the result to ``into`` [N, *shape].
-        """
+        """Converts ``values`` [N, *space_shape], and writes them to ``into`` [N, *shape]."""
 
     def read(self, observations: Any, count: int) -> NDArray[Any]:
-        """Extracts and checks this converter's array from a batch of ``count`` observations.
+        """Extracts this array [count, *space_shape] from the nested ``observations``.
 
-        ``observations`` may be nested dicts and tuples. The result is [count, *space_shape].
-
-        Raises:
-            UnsupportedEnvironment: The array is missing, has the wrong shape, or has values that
-                the space's dtype can't represent.
+        It raises UnsupportedEnvironment if the array is missing or doesn't fit its space.
         """
         for key in self._path:
             is_sequence = isinstance(observations, tuple | list)
@@ -236,18 +187,9 @@ class Leaf(ABC):
 
 
 class Numbers(Leaf):
-    """Converts an observation array of a Box or MultiBinary space to its stored format.
+    """Converts an array of a Box or MultiBinary space."""
 
-    Images get their channels first. Images of bytes stay uint8, and all else becomes float32. Other
-    images and most integers are divided by their largest bound.
-
-    Attributes:
-        order: The permutation that puts an image's channels before its height and width. It is None
-            if the array is not an image.
-        divisors: The values that the array is divided by, after the permutation.
-    """
-
-    def __init__(self, path: tuple[str | int, ...], space: spaces.Box | spaces.MultiBinary) -> None:
+    def __init__(self, path: Keys, space: spaces.Box | spaces.MultiBinary) -> None:
         super().__init__(path, tuple(space.shape), np.dtype(space.dtype))
         if isinstance(space, spaces.Box):
             low, high = space.low, space.high
@@ -273,7 +215,6 @@ class Numbers(Leaf):
                 self.divisor = format_numbers(self.divisors)
 
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
-        """Scales the observations ``values``, puts image channels first, and fills ``into``."""
         if self.order is not None:
             values = values.transpose(0, *(axis + 1 for axis in self.order))
         values = values.reshape(into.shape)
@@ -284,19 +225,13 @@ class Numbers(Leaf):
 
 
 class Choices(Leaf):
-    """Converts a Discrete or MultiDiscrete observation to concatenated one-hot vectors.
+    """Converts a Discrete or MultiDiscrete observation to concatenated one-hot vectors."""
 
-    Attributes:
-        number: For each element of the result, the index of the component that it encodes.
-        value: For each element of the result, the component's value that sets it to 1.
-    """
-
-    def __init__(
-        self, path: tuple[str | int, ...], space: spaces.Discrete | spaces.MultiDiscrete[Any]
-    ) -> None:
+    def __init__(self, path: Keys, space: spaces.Discrete | spaces.MultiDiscrete[Any]) -> None:
         super().__init__(path, tuple(space.shape or ()), np.dtype(space.dtype))
         count = sizes(space)
         start = starts(space)
+        # An element of the result is 1 if the component ``number`` has the value ``value``.
         self.number = np.repeat(np.arange(len(count)), count)
         self.value = np.concatenate(
             [np.arange(first, first + n) for first, n in zip(start, count, strict=True)]
@@ -304,7 +239,6 @@ class Choices(Leaf):
         self.shape = (len(self.value),)
 
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
-        """Writes ``values`` to ``into`` as one-hot vectors. Raises for values outside the space."""
         values = values.reshape(len(into), -1)
         one_hot = values[:, self.number] == self.value
         if np.count_nonzero(one_hot) != values.size:
@@ -317,10 +251,9 @@ class Choices(Leaf):
 def describe_spaces(
     observation: spaces.Space[Any], action: spaces.Space[Any], unwrapped: spaces.Space[Any] | None
 ) -> dict[str, str]:
-    """Returns strings with the shape and bounds of the action space and each observation array.
+    """Returns the shape and bounds of the action space and of each observation array, by label.
 
-    The keys are labels such as "action space" and "observation space goal". ``unwrapped`` is the
-    observation space without the wrappers. If they flatten a ``Dict``, its key order is included.
+    ``unwrapped`` is the observation space without the wrappers.
     """
     described = {"action space": _describe(action)}
     for path, leaf in leaves(observation):
@@ -351,15 +284,12 @@ def _key_list(space: spaces.Space[Any]) -> str:
     return f"({', '.join(keys)})"
 
 
-def _leaf_for(path: tuple[str | int, ...], space: spaces.Space[Any]) -> Leaf:
-    """Returns the converter that stores the observation array with the Gymnasium ``space``.
+def _label(path: Keys) -> str:
+    return f"the observation {'.'.join(map(str, path))!r}" if path else "the observation"
 
-    ``path`` has the keys and indices that lead to the array in a ``Dict`` or ``Tuple``.
 
-    Raises:
-        ValueError: The space is unsupported, empty, or too large for a one-hot vector.
-    """
-    label = f"the observation {'.'.join(map(str, path))!r}" if path else "the observation"
+def _leaf_for(path: Keys, space: spaces.Space[Any]) -> Leaf:
+    label = _label(path)
     if isinstance(space, spaces.Discrete | spaces.MultiDiscrete):
         if sum(sizes(space)) > ONE_HOT_MAX:
             raise ValueError(f"{label} is {space}, which has more than {ONE_HOT_MAX:,} values")
@@ -374,11 +304,7 @@ def _leaf_for(path: tuple[str | int, ...], space: spaces.Space[Any]) -> Leaf:
 def _image_order(
     shape: tuple[int, ...], low: NDArray[Any], high: NDArray[Any]
 ) -> tuple[int, ...] | None:
-    """Returns the permutation of axes that puts an image's channels before height and width.
-
-    An axis of stacked frames stays first. The result is None if a Box with this ``shape`` and the
-    bounds ``low`` and ``high`` is not an image.
-    """
+    """Returns the axes of an image with its channels first, or None if the Box is no image."""
     if len(shape) == 2:
         same_bounds = (low == low[0, 0]).all() and (high == high[0, 0]).all()
         same_bounds &= max(abs(float(low[0, 0])), abs(float(high[0, 0]))) < NO_BOUND

@@ -7,7 +7,7 @@ step, and ``recv`` collects what has finished. The pool also does everything abo
   A worker is then killed, and the call counts as a crash. A thread can't be killed, so without
   workers the command ends.
 * **A crash** is handled by ``_take_crash``. The episode is truncated at its last good observation,
-  or terminated with ``environment.crash_penalty``. The simulator then follows ``states.py``.
+  or terminated with ``environment.crash_penalty``. ``Life`` decides when the next attempt is due.
 * **While a simulator is down**, its steps are not valid. The first observation of its replacement
   becomes the next observation of its last step.
 """
@@ -38,7 +38,7 @@ from zpala.simulators.host import Job, Reply, Request, Start, Started
 from zpala.simulators.instances import Instance
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.simulator import Simulator
-from zpala.simulators.states import PATIENCE, Call, Life, Limits, State, outage_s
+from zpala.simulators.states import PATIENCE, Call, Life, Limits, outage_s
 from zpala.simulators.worker import INTERRUPT_S
 from zpala.simulators.wrapper_state import WrapperState
 from zpala.system.threads import POLL_INTERVAL_S
@@ -53,69 +53,41 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """The ways in which commands use a pool differently.
+    """The ways in which commands use a pool differently."""
 
-    Attributes:
-        workers: The number of worker processes. The default is that of the settings.
-        actors: The number of threads without workers.
-        threads: The number of threads that step Atari games.
-        format: The format that a trial has found. Without one, the first simulator finds it.
-        kept: The actor of that trial, whose simulator becomes the first one.
-        states: The states from which the wrappers continue. They repeat if there are too few.
-        frozen: Whether the wrappers' running statistics stop learning.
-        deterministic: Whether to wait for every start, and to copy the states after every step.
-        strict: Whether a crash raises its error instead of being replaced.
-        is_trial: See ``Request.is_trial``.
-        avoids_main_thread: See ``Job.avoids_main_thread``.
-        has_worked: Returns whether a simulator of the run has stepped, elsewhere or earlier.
-        check: Is called in every wait, and may raise to end it.
-    """
-
-    workers: int | None = None
-    actors: int = 1
-    threads: int = 1
-    format: Format | None = None
-    kept: Actor | None = None
-    states: Sequence[WrapperState] = ()
-    frozen: bool = False
-    deterministic: bool = False
-    strict: bool = False
-    is_trial: bool = False
-    avoids_main_thread: bool = False
-    has_worked: Callable[[], bool] = lambda: False
-    check: Callable[[], None] = lambda: None
+    workers: int | None = None  # None takes the number from the settings.
+    actors: int = 1  # the number of threads, if there are no workers
+    threads: int = 1  # for Atari games
+    format: Format | None = None  # Without a trial's format, the first simulator finds it.
+    kept: Actor | None = None  # The simulator of a trial's actor becomes the first one.
+    states: Sequence[WrapperState] = ()  # They repeat if there are too few.
+    frozen: bool = False  # whether the wrappers' running statistics stop learning
+    deterministic: bool = False  # Wait for every start, and copy the states after every step.
+    strict: bool = False  # A crash raises its error.
+    is_trial: bool = False  # see ``Request``
+    avoids_main_thread: bool = False  # see ``Job``
+    has_worked: Callable[[], bool] = lambda: False  # see ``CrashMonitor``
+    check: Callable[[], None] = lambda: None  # Every wait calls it, and ends if it raises.
 
 
 @dataclass(slots=True, eq=False)
 class Group:
-    """The simulators of one actor.
-
-    Attributes:
-        simulators: Their indices in the pool, and ``lives`` has their states.
-        columns: Their columns in the rollout.
-        row: These columns of their last step.
-        request: The request that the actor is working on, or None.
-        is_stepping: Whether ``send`` has begun a step that ``recv`` hasn't returned yet.
-        step_s: The mean duration of a step.
-        state: The state that their wrappers get before the next step.
-        watched: The call that was last seen, and the seconds that the pool has waited for it.
-    """
+    """The simulators of one actor."""
 
     actor: Actor
-    simulators: range
+    simulators: range  # their indices in the pool
     lives: list[Life]
-    columns: slice = field(init=False)
-    row: StepRow = field(init=False)
-    request: Request | None = None
-    is_stepping: bool = False
+    columns: slice = field(init=False)  # in the rollout
+    row: StepRow = field(init=False)  # these columns of their last step
+    request: Request | None = None  # The actor is working on it.
+    is_stepping: bool = False  # ``send`` has begun a step that ``recv`` hasn't returned yet.
     sent_at: float = 0.0
-    step_s: float = 0.0
-    state: WrapperState = field(default_factory=dict)
-    watched: tuple[Calling | None, float] = (None, 0.0)
+    step_s: float = 0.0  # the mean duration of a step
+    state: WrapperState = field(default_factory=dict)  # The wrappers get it before the next step.
+    watched: tuple[Calling | None, float] = (None, 0.0)  # a call, and the seconds waited for it
 
     @property
     def is_up(self) -> bool:
-        """Whether any of the simulators is in an episode."""
         return any(life.is_up for life in self.lives)
 
     @property
@@ -139,18 +111,11 @@ class Pool:
     * ``ConfigError``, if the environment can't be created or breaks Gymnasium's interface,
     * ``EnvironmentFailed``, if a crash ends the command (see ``crashes.py``) or a thread hangs.
 
-    Args:
-        instances: The index and the folder of each environment.
-        seeds: The seed of each environment's first episode, in [0, 2**31).
-
-    Attributes:
-        format: The format of observations and actions. ``start`` sets it, unless it is given.
-        row: The arrays into which ``start`` and ``step`` write.
-        busy_s: The duration of the last request, if the pool is a trial.
+    Each environment has one of the ``instances``, and one of the ``seeds`` in [0, 2**31).
     """
 
-    format: Format
-    row: StepRow
+    format: Format  # ``start`` sets it.
+    row: StepRow  # ``start`` and ``step`` write into it.
 
     def __init__(
         self,
@@ -161,7 +126,7 @@ class Pool:
         threads: Threads = Threads(),  # noqa: B008 - it has no state
     ) -> None:
         self.num_envs = len(seeds)
-        self.busy_s = 0.0
+        self.busy_s = 0.0  # the duration of the last request, in a trial
         self._settings = settings
         self._instances = instances
         self._seeds = list(seeds)
@@ -246,12 +211,10 @@ class Pool:
         """
         for group in groups:
             group.row = row.part(group.columns)
-            steps = [number for number, life in enumerate(group.lives) if life.state is State.IDLE]
+            steps = [number for number, life in enumerate(group.lives) if life.is_up]
             if not steps or group.request is not None:
                 self._leave_out(group, range(len(group.lives)))
                 continue
-            for number in steps:
-                group.lives[number].send()
             group.is_stepping = True
             group.sent_at = self._threads.now()
             self._request(group, steps=steps, actions=actions[group.columns], state=group.state)
@@ -340,7 +303,7 @@ class Pool:
 
     def load_state(self, state: WrapperState) -> None:
         """Gives the wrappers of every simulator the entries of ``state`` before its next step."""
-        self._states = [{**own, **state} for own in self._states]
+        self._states = [{**earlier, **state} for earlier in self._states]
         for group in self.groups:
             group.state = state
 
@@ -348,9 +311,6 @@ class Pool:
         """Sets attributes of every simulator at its next reset, or of a vector environment at once.
 
         An attribute that ``args`` no longer has gets its original value again.
-
-        Raises:
-            UnsupportedEnvironment: The simulators have no such attribute.
         """
         if (unknown := args.keys() - self._changeable) and ANY_NAME not in self._changeable:
             raise UnsupportedEnvironment(
@@ -391,7 +351,7 @@ class Pool:
                 if life.attempts:  # With the same seed, it might crash in the same way.
                     for environment in environments:
                         self._seeds[environment] = next_seed(self._seeds[environment])
-                life.start()
+                life.attempts += 1
                 seeds = [self._seeds[environment] for environment in environments]
                 instance = self._instances[environments.start]
                 known_format = self._options.format if self._placeholder is None else self.format
@@ -459,7 +419,7 @@ class Pool:
             )
         own_row.next_observation[...] = started.observations
         simulator = group.simulators[started.simulator]
-        self._lives[simulator].started()
+        self._lives[simulator].is_up = True
         self._changeable |= started.changeable
         self._monitor.has_started = True
         for environment in self._environments(simulator):
@@ -486,7 +446,7 @@ class Pool:
         for number in reply.finished:
             if group.lives[number].failures > 1:
                 _log.info("%s works again", self._name(group.simulators[number]))
-            group.lives[number].stepped()
+            group.lives[number].failures = 0
         if reply.finished:
             self._monitor.has_stepped = True
             self._idle_s = 0.0
@@ -516,7 +476,7 @@ class Pool:
         for number in lost:
             if group.lives[number].is_up:
                 self._cut_off(group, number, args)
-            group.lives[number].lost(now)
+            group.lives[number].is_up = False
         life.failed(now)
         longest = max(self._accounts.longest, int(self._accounts.lengths.max()))
         self._monitor.judge(crash, where, self._lives, longest, now)
@@ -535,7 +495,7 @@ class Pool:
             row.reward[...] = np.where(acting, -penalty, 0.0)
             row.final_observation[...] = self._placeholder
             self._accounts.add(self._environments(simulator)[index], -penalty, True)
-            self._lives[simulator].stepped()
+            self._lives[simulator].failures = 0
 
     def _cut_off(self, group: Group, number: int, args: Arguments) -> None:
         """Ends the running episodes of a simulator that is lost."""

@@ -26,14 +26,7 @@ class NotFinite(Exception):
 
 
 def values_of(call: str, returned: Any, where: str = "") -> Any:
-    """Returns ``returned`` after checking that it has 2 values for a reset, or 5 for a step.
-
-    ``call`` is "reset" or "step", the method of the environment that gave this result.
-
-    Raises:
-        UnsupportedEnvironment: It is not a tuple or list of that length. The message starts with
-            ``where``.
-    """
+    """Checks that the ``call`` "reset" has returned 2 values, or "step" 5, and returns them."""
     names = _VALUES[call]
     if type(returned) is tuple and len(returned) == len(names):
         return returned
@@ -48,10 +41,7 @@ def values_of(call: str, returned: Any, where: str = "") -> Any:
 
 
 def single_number(reward: Any, where: str) -> float:
-    """Converts a reward to a float. It may be a number, or an array or tensor with one element.
-
-    Otherwise it raises UnsupportedEnvironment, with a message that starts with ``where``.
-    """
+    """Converts a number, or an array or tensor with one element, to a float."""
     if isinstance(reward, float):  # NumPy's float64 is one, too.
         return float(reward)
     try:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator
 
 from zpala.settings_base import Section
-from zpala.system.user_code.files import absolute_calls, absolute_file, file_label
-
-if TYPE_CHECKING:
-    from zpala.simulators.atari import AtariSettings
+from zpala.system.user_code.files import absolute_file, file_label
 
 WORKERS_MAX = 500  # Each worker needs two of the 1,023 sockets that ZeroMQ allows.
 
@@ -85,23 +82,20 @@ class EnvironmentConfig(Section):
     @field_validator("id")
     @classmethod
     def _make_id_absolute(cls, name: str) -> str:
-        """Makes the path in an id such as "file.py:make" absolute. Other ids stay unchanged."""
         return absolute_file(name)
 
     @field_validator("wrappers")
     @classmethod
     def _check_wrappers(cls, wrappers: tuple[str, ...]) -> tuple[str, ...]:
-        """Checks the syntax and the Gymnasium names of wrappers, and makes file paths absolute."""
         if wrappers:
             from zpala.simulators.wrappers import parse_wrapper
 
             for text in wrappers:
                 parse_wrapper(text)
-        return absolute_calls(wrappers)
+        return tuple(map(absolute_file, wrappers))
 
     @property
     def label(self) -> str:
-        """The environment's id for messages, without the folder if it names a file."""
         return file_label(self.id)
 
     @property
@@ -126,13 +120,4 @@ class EnvironmentConfig(Section):
         return max(1, min(self.num_envs, cores // self.cores))
 
     def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:
-        """Returns a copy in which ``args`` add to or replace the environment's arguments."""
         return self.model_copy(update={"args": {**self.args, **args}})
-
-    def atari_settings(self) -> AtariSettings:
-        """Returns ``AtariSettings`` with this section's sticky actions and ``life_loss``."""
-        from zpala.simulators.atari import AtariSettings
-
-        return AtariSettings(
-            sticky_action_probability=self.sticky_action_probability, life_loss=self.life_loss
-        )

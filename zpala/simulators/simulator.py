@@ -8,7 +8,7 @@ replaced and closed.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import gymnasium
@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.rollout import StepRow
 from zpala.rl.spec import MASK
+from zpala.simulators.attributes import Attributes
 from zpala.simulators.episode_metrics import metrics_of
 from zpala.simulators.formats import Format
 from zpala.simulators.names import OLD_GYM
@@ -28,19 +29,12 @@ MASK_METHOD = "action_masks"  # The method that offers a mask to sb3-contrib's M
 
 
 class Outcome(NamedTuple):
-    """The results of a step that the rollout doesn't store, for a simulator's n environments.
+    """The results of a step that the rollout doesn't store, for a simulator's n environments."""
 
-    Attributes:
-        rewards: The raw rewards, as one number or f64[n].
-        stepped: Whether the step counts, as one value or bool[n].
-        ended: The metrics of each episode that has ended, by the index of its environment.
-        failure: The reason why a vector environment must be replaced, although some steps count.
-    """
-
-    rewards: Any
-    stepped: Any
-    ended: Mapping[int, Mapping[str, float]]
-    failure: NotFinite | None = None
+    rewards: Any  # the raw rewards, as one number or f64[n]
+    stepped: Any  # whether the step counts, as one value or bool[n]
+    ended: Mapping[int, Mapping[str, float]]  # the metrics of ended episodes, by environment
+    failure: NotFinite | None = None  # A vector environment is replaced, but some steps count.
 
 
 class Simulator(ABC):
@@ -48,26 +42,19 @@ class Simulator(ABC):
 
     Methods raise ``UnsupportedEnvironment`` if the results break Gymnasium's interface, and
     ``NotFinite`` for NaN or infinity.
-
-    Attributes:
-        env: The user's object, inside its wrappers.
-        agents: The names of the possible agents of a ``ParallelEnv``.
-        format: The format of the rollout. It is set after the first reset, which shows any masks.
-        acting: For each agent of a ``ParallelEnv``, whether its next action will be used.
-        resets_itself: Whether ``step`` also begins the next episodes.
-        claimed_ids: The ids of its innermost environments, which no other simulator may use.
     """
 
-    agents: Sequence[Hashable] = ()
-    format: Format
-    acting: NDArray[np.bool_] | None = None
-    resets_itself = False
-    claimed_ids: Sequence[int] = ()
+    agents: Sequence[Hashable] = ()  # the possible agents of a ``ParallelEnv``
+    format: Format  # It is final after the first reset, which shows any masks.
+    acting: NDArray[np.bool_] | None = None  # whether each agent's next action will be used
+    resets_itself = False  # whether ``step`` also begins the next episodes
+    claimed_ids: Collection[int] = ()  # No other simulator may use the objects with these ids.
 
     def __init__(
         self, env: Any, observation_space: gymnasium.Space[Any], action_space: gymnasium.Space[Any]
     ) -> None:
         self.env = env
+        self.attributes = Attributes(env)
         self.observation_space = observation_space
         self.action_space = action_space
 
@@ -124,7 +111,11 @@ class SingleSimulator(Simulator):
 
     def has_mask(self, first: Any, size: int) -> bool:
         observation, info = first
-        return self.env.has_wrapper_attr(MASK_METHOD) or offers_mask(observation, info, size)
+        return (
+            self.env.has_wrapper_attr(MASK_METHOD)
+            or mask_of(None, info) is not None
+            or np.shape(mask_of(observation, None)) == (size,)
+        )
 
     def store_first(self, first: Any, rows: NDArray[Any]) -> None:
         observation, info = first
@@ -160,8 +151,3 @@ def mask_of(observation: Any, info: Any) -> Any:
     if isinstance(info, Mapping) and info.get(MASK) is not None:
         return info[MASK]
     return observation.get(MASK) if isinstance(observation, Mapping) else None
-
-
-def offers_mask(observation: Any, info: Any, size: int) -> bool:
-    """Returns whether ``info`` has an action mask, or ``observation`` has one of this size."""
-    return mask_of(None, info) is not None or np.shape(mask_of(observation, None)) == (size,)

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any
 
 import gymnasium
 import numpy as np
+import psutil
 from numpy.typing import NDArray
 
 from zpala.errors import ConfigError, EnvironmentFailed
@@ -37,8 +38,8 @@ from zpala.simulators.pool import Options, Pool
 from zpala.simulators.settings import WORKERS_MAX, EnvironmentConfig
 from zpala.simulators.simulator import Simulator
 from zpala.simulators.worker import INTERRUPT_S
-from zpala.system.child_process import has_children
 from zpala.system.memory import free_bytes
+from zpala.system.user_code.references import Reference
 
 # This limit is well above MuJoCo's steps, and above the cost of the messages to a worker.
 SLOW_STEP_S = 0.002
@@ -53,27 +54,17 @@ WORKER_BYTES = 100_000_000  # The memory of a worker without its simulator, with
 
 @dataclass(slots=True)
 class Trial:
-    """The findings of a trial.
-
-    Attributes:
-        format: The format of the environment's observations and actions.
-        workers: The number of worker processes for ``environment.num_envs`` environments.
-        reason: The reason for that number. It completes a sentence after "because".
-        kept: The actor whose simulator is still open, for ``Options.kept``, or None.
-        start_s: The seconds that the simulator needed to be created and reset.
-        failure: The error with which it crashed in the trial's steps, or "".
-    """
+    """The findings of a trial."""
 
     format: Format
     workers: int
-    reason: str
-    kept: Actor | None = field(default=None, repr=False)
-    start_s: float = 0.0
-    failure: str = ""
+    reason: str  # It explains ``workers``, and completes a sentence after "because".
+    kept: Actor | None = field(default=None, repr=False)  # see ``Options.kept``
+    start_s: float = 0.0  # the time that the simulator needed to be created and reset
+    failure: str = ""  # the error with which it crashed in the trial's steps
 
     @property
     def spec(self) -> EnvironmentSpec:
-        """The description of the observations and actions."""
         return self.format.spec
 
     def take_kept(self) -> Actor | None:
@@ -131,8 +122,7 @@ def find_format(
     has_worked: Callable[[], bool] = lambda: False,
 ) -> Format:
     """Starts one simulator briefly, and returns the format of its observations and actions."""
-    options = Options(workers=_trial_workers(settings), has_worked=has_worked)
-    with trial_pool(settings, _trial_size(settings), options, first_index, evaluation) as pool:
+    with _smallest_pool(settings, first_index, has_worked, evaluation) as pool:
         return pool.format
 
 
@@ -145,14 +135,10 @@ def try_environment(
     nodes: int = 1,
     has_worked: Callable[[], bool] = lambda: False,
 ) -> Trial:
-    """Starts one simulator, and decides ``environment.workers = "auto"``.
+    """Starts one simulator with the index ``first_index``, and decides ``workers = "auto"``.
 
-    Args:
-        first_index: The index of the simulator, from which it may derive a port.
-        deterministic: Whether the decision must not depend on a measured time.
-        keep: Whether to leave the simulator open if training can go on with it.
-        nodes: The number of nodes that share this machine's memory.
-        has_worked: See ``Options.has_worked``.
+    A ``deterministic`` decision depends on no measured time. With ``keep``, the simulator stays
+    open if training can go on with it. ``nodes`` nodes share this machine's memory.
 
     Raises:
         ConfigError: The environment can't be created, or is not supported.
@@ -165,12 +151,13 @@ def try_environment(
             f"parameter {PARAMETER}, because a node has {TRAINING_MAX} of its {BLOCK} indices for "
             f"training. Use at most {TRAINING_MAX}, and more nodes."
         )
-    options = Options(workers=_trial_workers(settings), has_worked=has_worked)
-    with trial_pool(settings, _trial_size(settings), options, first_index) as pool:
+    with _smallest_pool(settings, first_index, has_worked) as pool:
         trial = Trial(
             pool.format, settings.worker_count, "the settings say so", start_s=pool.busy_s
         )
+        fitting = min(WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes() // nodes // WORKER_BYTES))
         alone: list[NDArray[np.float32]] = []
+        is_decided = True
         if settings.workers == "auto" and is_vector(settings):
             trial.reason = "a vector environment steps all its environments itself"
         elif settings.workers == "auto":
@@ -180,17 +167,15 @@ def try_environment(
                 trial.failure = str(error)
                 trial.reason = f"it crashed in the trial: {error}"
             trial.workers = settings.num_envs if trial.reason else 0
-        fitting = min(WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes() // nodes // WORKER_BYTES))
-        is_decided = (
-            settings.workers != "auto" or is_vector(settings) or 0 < trial.workers <= fitting
-        )
-        # A simulator with an instance has a temporary folder, and steps would change a result.
-        is_reusable = pool.uses_workers and not (trial.failure or is_numbered or deterministic)
-        if keep and is_decided and is_reusable and trial.workers >= settings.num_envs:
-            trial.kept = pool.release()
-    if is_decided:
-        return trial
+            is_decided = 0 < trial.workers <= fitting
+        if is_decided:
+            # A simulator with an instance has a temporary folder, and steps would change a result.
+            is_reusable = pool.uses_workers and not (trial.failure or is_numbered or deterministic)
+            if keep and is_reusable and trial.workers >= settings.num_envs:
+                trial.kept = pool.release()
+            return trial
 
+    # Several simulators would share a process, because they are fast or memory is short.
     if not is_shipped(settings) and (
         obstacle := _obstacle_to_sharing(settings, first_index, alone)
     ):
@@ -251,7 +236,7 @@ def _runs_its_own_loop(simulator: Simulator) -> bool:
 
 
 def _has_programs(simulator: Simulator) -> bool:
-    return has_children()
+    return bool(psutil.Process().children())
 
 
 def _obstacle_to_sharing(
@@ -283,15 +268,19 @@ def _obstacle_to_sharing(
     return ""
 
 
-def _trial_workers(settings: EnvironmentConfig) -> int:
-    if settings.workers == "auto":
-        return 0 if is_shipped(settings) else 1
-    return min(1, settings.worker_count)
-
-
-def _trial_size(settings: EnvironmentConfig) -> int:
-    """Returns 1, except for the user's vector environment, which may have only the run's size."""
-    return settings.num_envs if takes_num_envs(settings.id) else 1
+def _smallest_pool(
+    settings: EnvironmentConfig,
+    first_index: int,
+    has_worked: Callable[[], bool],
+    evaluation: bool = False,
+) -> AbstractContextManager[Pool]:
+    workers = min(1, settings.worker_count)
+    if settings.workers == "auto" and not is_shipped(settings):
+        workers = 1
+    # The user's vector environment may be able to have only the run's size.
+    num_envs = settings.num_envs if takes_num_envs(settings.id) else 1
+    options = Options(workers=workers, has_worked=has_worked)
+    return trial_pool(settings, num_envs, options, first_index, evaluation)
 
 
 def is_shipped(settings: EnvironmentConfig) -> bool:
@@ -300,7 +289,7 @@ def is_shipped(settings: EnvironmentConfig) -> bool:
     Their instances can share a process, and leave nothing behind.
     """
     named = resolve(settings.id)
-    if any(":" in wrapper.partition("(")[0] for wrapper in settings.wrappers):
+    if any(Reference.parse(wrapper).place for wrapper in settings.wrappers):
         return False
     if isinstance(named, str):
         return str(gymnasium.registry[named].entry_point).startswith("gymnasium.")

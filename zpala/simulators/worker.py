@@ -39,18 +39,12 @@ _THREAD_VARIABLES = tuple(f"{name}_NUM_THREADS" for name in ("OMP", "OPENBLAS", 
 
 
 class Progress(NamedTuple):
-    """A worker's message about a request.
+    """A worker's message about a request."""
 
-    Attributes:
-        reply: The results so far.
-        columns: The columns of the simulator that has just stepped, and ``row`` has their values.
-        next_call: The simulator and the call that follow, or None if the reply is complete.
-    """
-
-    reply: Reply
-    columns: slice
-    row: StepRow | None
-    next_call: tuple[int, Call] | None
+    reply: Reply  # the results so far
+    columns: slice  # They belong to the simulator that has just stepped.
+    row: StepRow | None  # the values of these columns
+    next_call: tuple[int, Call] | None  # None means that the reply is complete.
 
 
 class WorkerLost(Exception):
@@ -58,18 +52,10 @@ class WorkerLost(Exception):
 
 
 class Worker:
-    """The actor's end of a worker process.
-
-    Args:
-        announce: Is called before each call of a simulator in the worker.
-        is_abandoned: Is polled in every wait. True means that the current call is given up.
-
-    Attributes:
-        reply: The newest results of the current request.
-    """
+    """The actor's end of a worker process. Every wait ends when ``is_abandoned`` returns True."""
 
     def __init__(self, job: Job, announce: Announce, is_abandoned: Callable[[], bool]) -> None:
-        self.reply = Reply.empty(job)
+        self.reply = Reply.empty(job)  # the newest results of the current request
         self._job = job
         self._announce = announce
         self._is_abandoned = is_abandoned
@@ -80,8 +66,8 @@ class Worker:
     def serve(self, request: Request, row: StepRow | None) -> None:
         """Has the worker carry out ``request``, and copies its steps into ``row``.
 
-        Raises:
-            WorkerLost: ``reply`` and ``row`` have the results of the calls that have returned.
+        After ``WorkerLost``, ``reply`` and ``row`` have the results of the calls that have
+        returned.
         """
         self.reply = Reply.empty(self._job)
         self._is_busy = True

@@ -36,14 +36,7 @@ _FIELDS = ("mean", "var", "count")
 
 
 def read_wrapper_state(env: Any) -> WrapperState:
-    """Returns the state of ``env`` and its wrappers in a form that JSON can store.
-
-    The state of each is its ``state_dict()``, or else its running statistics, such as those of
-    ``NormalizeReward``. The result is empty if none has either.
-
-    Raises:
-        UnsupportedEnvironment: A ``state_dict()`` raised, or has a value that can't be saved.
-    """
+    """Returns the state of ``env`` and its wrappers. Raises UnsupportedEnvironment if it can't."""
     state: WrapperState = defaultdict(list)
     for layer in _layers(env):
         if _has_state(layer):
@@ -59,19 +52,10 @@ def read_wrapper_state(env: Any) -> WrapperState:
 
 
 def load_wrapper_state(env: Any, state: WrapperState, *, fixed: bool = False) -> None:
-    """Restores a saved ``state``, such as normalisation statistics, in ``env`` and its wrappers.
+    """Restores ``state`` in ``env`` and its wrappers. One without an entry stays unchanged.
 
-    A wrapper stays unchanged if ``state`` has no entry for it, or if the saved statistics have
-    another shape than it needs.
-
-    Args:
-        env: A single or a vector environment.
-        state: A result of ``read_wrapper_state``.
-        fixed: Whether to freeze the running statistics, as an evaluation needs. That works for
-            wrappers that have Gymnasium's property ``update_running_mean``.
-
-    Raises:
-        UnsupportedEnvironment: A ``load_state_dict()`` raised an exception.
+    ``fixed`` freezes the running statistics of wrappers that have Gymnasium's property
+    ``update_running_mean``, as an evaluation needs.
     """
     loaded: dict[str, int] = defaultdict(int)
 
@@ -108,7 +92,6 @@ def _load_statistics(name: str, statistics: Any, entry: Mapping[str, Any]) -> No
 
 
 def is_finite(state: Any) -> bool:
-    """Returns whether a wrapper state, or a part of one, is free of NaN and infinity."""
     if isinstance(state, dict) and isinstance(state.get("array"), str):
         return bool(np.isfinite(decoded(state)).all())
     if isinstance(state, dict):
@@ -118,20 +101,13 @@ def is_finite(state: Any) -> bool:
 
 @cache
 def _warn_shape_changed(name: str, before: tuple[int, ...], now: tuple[int, ...]) -> None:
-    """Warns once that the running statistics ``name`` start anew because their shape changed.
-
-    ``before`` is the saved shape, and ``now`` is the shape that the wrapper needs.
-    """
     _log.warning(
         "%s starts anew: its statistics had the shape %s, and it needs %s", name, before, now
     )
 
 
 def _layers(env: Any, seen: set[int] | None = None) -> Iterator[Any]:
-    """Yields ``env`` and all wrappers and environments nested in it, the outermost first.
-
-    That includes the members of a vector environment. ``seen`` has the ids of visited objects.
-    """
+    """Yields ``env`` and all environments in it, including those of a vector environment."""
     seen = set() if seen is None else seen
     if id(env) in seen:
         return
@@ -145,12 +121,10 @@ def _layers(env: Any, seen: set[int] | None = None) -> Iterator[Any]:
 
 
 def _is_environment(value: Any) -> bool:
-    """Returns whether ``value`` is a Gymnasium, vector or PettingZoo environment, or a wrapper."""
     return isinstance(value, gymnasium.Env | VectorEnv) or is_pettingzoo(value)
 
 
 def _has_state(layer: Any) -> bool:
-    """Returns whether a wrapper or environment has both ``state_dict`` and ``load_state_dict``."""
     if is_pettingzoo(layer):  # PettingZoo's wrappers forward every attribute, so ask the class.
         layer = type(layer)
     can_save = callable(getattr(layer, "state_dict", None))
@@ -172,7 +146,6 @@ def _statistics(layer: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _is_number(value: Any) -> bool:
-    """Returns whether ``value`` is a number, or an array or tensor of numbers."""
     if isinstance(value, np.ndarray):
         return value.dtype.kind in "iuf"
     return isinstance(value, int | float | np.number | torch.Tensor)

@@ -8,18 +8,20 @@ A name refers to ``gymnasium.wrappers``, or to a class in a module or file. Exam
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import gymnasium
 import gymnasium.wrappers
 
 from zpala.errors import UnsupportedEnvironment, suggest_names
-from zpala.simulators.layers import is_parallel
+from zpala.simulators.layers import is_parallel, layers_of
 from zpala.simulators.returned_values import single_number, values_of
 from zpala.system.global_state import preserve_global_state
-from zpala.system.user_code.files import file_label
-from zpala.system.user_code.imports import load, parse_call, raised_at
+from zpala.system.user_code.imports import load, raised_at
+from zpala.system.user_code.references import Reference
+
+_GYMNASIUM_WRAPPERS = [name for name in gymnasium.wrappers.__all__ if name != "vector"]
 
 
 class InnerRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
@@ -32,7 +34,6 @@ class InnerRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
     has_non_scalar_rewards = False
 
     def step(self, action: Any) -> Any:
-        """Steps the environment, and adds its reward to the running sum ``total``."""
         returned = values_of("step", self.env.step(action))
         try:
             self.total += single_number(returned[1], "the step")
@@ -41,14 +42,7 @@ class InnerRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
         return returned
 
     def pop_raw_reward(self, reward: float = 0.0) -> float:
-        """Returns the environment's total reward since the last call, and resets the total.
-
-        These are the environment's own rewards, before any wrapper has changed them.
-
-        Args:
-            reward: The reward that the outer wrappers returned. It is returned instead if the
-                environment's own rewards are not finite scalars.
-        """
+        """Returns the total since the last call, or the wrappers' ``reward`` if it is unusable."""
         total = self.total
         self.total = 0.0
         if self.has_non_scalar_rewards or not math.isfinite(total):
@@ -57,48 +51,33 @@ class InnerRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
 
 
 def inner_rewards(env: gymnasium.Env[Any, Any]) -> InnerRewards | None:
-    """Searches the wrappers of ``env`` for the one that sums its unmodified rewards, or None."""
-    while isinstance(env, gymnasium.Wrapper) and not isinstance(env, InnerRewards):
-        env = env.env
-    return env if isinstance(env, InnerRewards) else None
+    return next((layer for layer in layers_of(env) if isinstance(layer, InnerRewards)), None)
 
 
-def parse_wrapper(text: str) -> tuple[str, list[Any], dict[str, Any]]:
-    """Splits a string such as ``Name(1, key=[2, 3])`` into name, arguments and keyword arguments.
-
-    Raises:
-        ValueError: An argument is not a Python literal, or Gymnasium has no wrapper of that name.
-    """
-    name, args, kwargs = parse_call(text)
-    if ":" not in name and name not in _gymnasium_wrappers():
+def parse_wrapper(text: str) -> tuple[Reference, list[Any], dict[str, Any]]:
+    """Parses a wrapper's string. Raises ValueError for bad arguments or an unknown name."""
+    reference = Reference.parse(text)
+    args, kwargs = reference.literals()
+    if not reference.place and (name := reference.attribute) not in _GYMNASIUM_WRAPPERS:
         raise ValueError(
-            f"gymnasium.wrappers has no {name!r}. {suggest_names(name, _gymnasium_wrappers())} "
+            f"gymnasium.wrappers has no {name!r}. {suggest_names(name, _GYMNASIUM_WRAPPERS)} "
             "Write your own as module:Class or file.py:Class"
         )
-    return name, args, kwargs
+    return reference, args, kwargs
 
 
 def wrapper_label(text: str) -> str:
-    """Normalises a wrapper string such as "dir/file.py:Mine(b=2,a=1)", for comparing machines.
-
-    Folders are removed and keyword arguments are sorted, which gives "file.py:Mine(a=1, b=2)".
-    """
-    name, args, kwargs = parse_wrapper(text)
+    """Normalises "dir/file.py:Mine(b=2,a=1)" to "file.py:Mine(a=1, b=2)", which nodes compare."""
+    reference, args, kwargs = parse_wrapper(text)
     arguments = ", ".join([*map(repr, args), *(f"{key}={kwargs[key]!r}" for key in sorted(kwargs))])
-    return f"{file_label(name)}({arguments})" if arguments else file_label(name)
+    return f"{reference.label}({arguments})" if arguments else reference.label
 
 
-def wrap(env: gymnasium.Env[Any, Any], wrappers: Iterable[str]) -> gymnasium.Env[Any, Any]:
-    """Returns ``env`` inside ``wrappers``, strings such as "FrameStackObservation(4)".
-
-    The first wrapper is the innermost. Below it, ``InnerRewards`` records the unmodified rewards.
-
-    Raises:
-        UnsupportedEnvironment: A wrapper fails, or the result lacks one of its spaces.
-    """
-    for number, text in enumerate(wrappers):
-        if number == 0:
-            env = InnerRewards(env)
+def wrap(env: gymnasium.Env[Any, Any], wrappers: Sequence[str]) -> gymnasium.Env[Any, Any]:
+    """Returns ``env`` inside ``InnerRewards`` and ``wrappers``, the first of them innermost."""
+    if wrappers:
+        env = InnerRewards(env)
+    for text in wrappers:
         env = _apply(text, env)
         if not isinstance(env, gymnasium.Env):
             raise UnsupportedEnvironment(f"wrapper {text} returned {env!r}, not a gymnasium.Env")
@@ -129,13 +108,11 @@ def wrap_agents(env: Any, wrappers: Sequence[str]) -> tuple[Any, Any]:
 
 
 def _apply(text: str, env: Any) -> Any:
-    """Returns ``env`` inside the wrapper that ``text`` names, such as "TimeLimit(100)".
-
-    Any failure is raised as UnsupportedEnvironment.
-    """
+    """Returns ``env`` inside the wrapper that ``text`` names, or raises UnsupportedEnvironment."""
     try:
-        name, args, kwargs = parse_wrapper(text)
-        wrapper = load(name) if ":" in name else getattr(gymnasium.wrappers, name)
+        reference, args, kwargs = parse_wrapper(text)
+        name = reference.name
+        wrapper = load(name) if reference.place else getattr(gymnasium.wrappers, name)
         is_gymnasium_wrapper = isinstance(wrapper, type) and issubclass(wrapper, gymnasium.Wrapper)
         if is_parallel(env) and is_gymnasium_wrapper:
             raise ValueError(
@@ -149,8 +126,3 @@ def _apply(text: str, env: Any) -> Any:
         prefix = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
         problem = f"{prefix}{error}{raised_at(error)}"
         raise UnsupportedEnvironment(f"wrapper {text}: {problem}") from error
-
-
-def _gymnasium_wrappers() -> list[str]:
-    """Returns the names of Gymnasium's wrappers for single environments."""
-    return [name for name in gymnasium.wrappers.__all__ if name != "vector"]

@@ -1,4 +1,4 @@
-"""What a Slurm job has given this process, and which of Slurm's variables its programs may see."""
+"""Reads the cores and memory of a Slurm job, and hides the job from the user's programs."""
 
 from __future__ import annotations
 
@@ -36,12 +36,10 @@ def hide_job_layout(environ: MutableMapping[str, str] = os.environ) -> None:
 
 
 def allocated_cores(environ: Mapping[str, str] = os.environ) -> int | None:
-    """Returns the number of cores that Slurm has allocated here, or None outside a job."""
     return _number(_CORES, environ) or None
 
 
 def allocated_bytes(environ: Mapping[str, str] = os.environ) -> int | None:
-    """Returns the memory that Slurm has allocated here, or None if it sets no limit."""
     by_cores = _number("SLURM_MEM_PER_CPU", environ) * _number(_CORES, environ)
     return 2**20 * (_number(_MEMORY_MB, environ) or by_cores) or None
 

@@ -34,11 +34,7 @@ def available_cores(root: Path = Path("/")) -> int:
 
 
 def cpu_quota(root: Path = Path("/")) -> float | None:
-    """Returns this process's CPU limit in cores, such as 1.5 for ``docker run --cpus=1.5``.
-
-    The limit comes from Linux control groups, and is None if there is none. ``root`` is the root of
-    the file system, which only tests change.
-    """
+    """Returns the CPU limit in cores, such as 1.5 for ``docker run --cpus=1.5``, or None."""
     quotas = []
     for folder in group_folders("cpu", root):
         for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
@@ -51,13 +47,9 @@ def cpu_quota(root: Path = Path("/")) -> float | None:
 
 
 def group_folders(controller: str, root: Path = Path("/")) -> Iterator[Path]:
-    """Returns the folders in /sys/fs/cgroup that may hold this process's CPU or memory limits.
+    """Yields the folders that may hold the limits of the ``controller`` "cpu" or "memory".
 
     They belong to the control groups of the process and to all their ancestors, and may not exist.
-
-    Args:
-        controller: "cpu" or "memory".
-        root: The root of the file system, which only tests change.
     """
     mounts = {"", "unified", controller}
     groups = {"/"}
@@ -75,7 +67,6 @@ def group_folders(controller: str, root: Path = Path("/")) -> Iterator[Path]:
 
 
 def cpu_name() -> str:
-    """Returns the model name of the processor."""
     with suppress(OSError):
         cpu_info = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
         for line in cpu_info.splitlines():

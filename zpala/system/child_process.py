@@ -32,12 +32,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
 from multiprocessing import forkserver, resource_tracker
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import ModuleType
-from typing import Any, BinaryIO, Literal
+from typing import Any, BinaryIO, Literal, NamedTuple
 
 from zpala.system.locks import ForkSafeLock
 from zpala.system.signals import end_on_signals, ending_signals
@@ -63,33 +62,15 @@ _children: set[ChildProcess] = set()  # the children that are not closed yet
 
 
 class ChildProcess:
-    """A process that runs ``function(connection, *arguments)``.
+    """A process that runs ``function(connection, *arguments)``, until ``close`` ends it.
 
-    The constructor starts the process. ``close``, or the end of a ``with`` block, ends it.
-
-    Args:
-        function: A module-level function, which is pickled with ``arguments``. Its first argument
-            is the other end of ``connection``.
-        start_method: "spawn" starts a new interpreter. "forkserver" is faster, and forks the server
-            of ``start_fork_server``.
-        stdout: A file descriptor, ``subprocess.PIPE`` or ``subprocess.DEVNULL``, as for
-            ``subprocess.Popen``.
-        stderr: The target of the child's stderr, with the same choices as ``stdout``.
-        variables: Additional environment variables. The child doesn't inherit ``ZPALA_*``, because
-            its arguments have all settings.
-        cwd: The child's working directory. The default is the current one.
-        grace_s: If this process is killed, the child gets SIGTERM and this many seconds to end.
-            Then it is killed with all processes that it has started.
-
-    Attributes:
-        pid: The child's process id.
-        connection: A connection to the child, for messages in both directions.
-        stdout: The unbuffered reading end of the child's stdout, if ``subprocess.PIPE`` was given.
-        stderr: The unbuffered reading end of the child's stderr, if ``subprocess.PIPE`` was given.
+    ``function`` must be picklable, and gets the other end of ``connection``. ``stdout``, ``stderr``
+    and ``cwd`` work as in ``subprocess.Popen``. The child gets the environment ``variables`` in
+    addition to the inherited ones, but not ``ZPALA_*``, because its arguments have all settings. If
+    this process is killed, the child gets SIGTERM and ``grace_s`` seconds to end.
 
     Raises:
-        OSError: The system refuses another process, or the child doesn't start within
-            ``START_LIMIT_S`` seconds.
+        OSError: The system refuses another process, or it doesn't start within ``START_LIMIT_S``.
     """
 
     def __init__(
@@ -188,16 +169,7 @@ class ChildProcess:
     def _open_stream(
         self, target: int, child_ends: ExitStack
     ) -> tuple[BinaryIO | None, Connection]:
-        """Opens the pipe or file that becomes the child's stdout or stderr.
-
-        Args:
-            target: ``subprocess.PIPE``, ``subprocess.DEVNULL`` or a file descriptor.
-            child_ends: The stack that closes the writing end once the child has started.
-
-        Returns:
-            The reading end if ``target`` asks for a pipe, else None; and the writing end, wrapped
-                in a ``Connection`` so that it can be sent to the child.
-        """
+        """Returns the reading end if ``target`` asks for a pipe, and the end for the child."""
         reader = None
         if target == subprocess.PIPE:
             reading, writing = os.pipe()
@@ -209,11 +181,10 @@ class ChildProcess:
         return reader, child_ends.enter_context(Connection(writing))
 
     def _send_function(self, function: Callable[..., object], arguments: Sequence[object]) -> None:
-        """Waits until the child is ready, and sends it the function to run and its arguments.
+        """Waits until the child is ready, and sends it its work.
 
-        The user's pickled objects, which settings may name, are sent too. Sending the function this
-        late delays the slow import of its module until the child is in its process group and
-        handles signals.
+        Sending the function this late delays the slow import of its module until the child is in
+        its process group and handles signals.
         """
         if not self.connection.poll(START_LIMIT_S):
             raise TimeoutError(f"a child process did not start within {START_LIMIT_S:g} s")
@@ -223,12 +194,8 @@ class ChildProcess:
 
 
 def end_programs_with_this_process() -> None:
-    """Ensures that subprocesses started from now on are killed when this process ends.
-
-    A watchdog process does this, so it works even after ``kill -9``. In a ``ChildProcess``, which
-    has a watchdog already, the call does nothing.
-    """
-    if MARK not in os.environ:
+    """Starts a watchdog that kills all later subprocesses when this process ends or is killed."""
+    if MARK not in os.environ:  # A ``ChildProcess`` has a watchdog already.
         mark = secrets.token_hex(8)
         watchdog: Any = _start_watchdog(0.0, mark)
         # See ``_close_parent_ends``. The hook also keeps a reference, so the pipe stays open here.
@@ -237,10 +204,7 @@ def end_programs_with_this_process() -> None:
 
 
 def run_command(connection: Connection, arguments: Sequence[str]) -> None:
-    """Runs ``zpala <arguments>`` in this process. It is a target function for ``ChildProcess``.
-
-    ``connection``, the pipe to the parent, is not needed and is closed.
-    """
+    """Runs ``zpala <arguments>`` as the function of a ``ChildProcess``."""
     connection.close()
     sys.argv = ["zpala", *arguments]
     sys.orig_argv = [sys.executable, "-m", "zpala", *arguments]  # run.json records it
@@ -248,14 +212,10 @@ def run_command(connection: Connection, arguments: Sequence[str]) -> None:
 
 
 def start_fork_server(*modules: str) -> StartMethod:
-    """Starts the fork server of ``multiprocessing``, from which child processes start quickly.
+    """Starts the fork server unless it runs, and returns the start method to use.
 
-    The server imports ``modules`` once in the background, so that its children don't have to. It
-    ends with this process. A server that runs already is kept.
-
-    Returns:
-        The start method to use: ``"forkserver"``, or ``"spawn"`` if there can't be a server, for
-            example without a folder for temporary files.
+    The server imports ``modules`` in the background, so that its children don't have to. The result
+    is "spawn" if there can't be a server, for example without a folder for temporary files.
     """
     if not CAN_FORK:
         return "spawn"
@@ -302,46 +262,19 @@ def stop_fork_server() -> None:
                 helper._stop()  # noqa: SLF001
 
 
-def has_children() -> bool:
-    """Returns whether this process has any child process, running or ended but not yet waited for.
-
-    It is always False on other systems than Linux.
-    """
-    if sys.platform != "linux":  # macOS has no waitid before Python 3.13
-        return False
-    try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except ChildProcessError:
-        return False
-    return True
-
-
 # ---- in the parent -------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class _Setup:
-    """The settings that a new child process applies to itself before it runs its function.
-
-    Attributes:
-        process_group: The id of the process group to join.
-        streams: The new targets of stdout and stderr, by file descriptor (1 or 2).
-        environment: The environment variables, which replace all inherited ones.
-        cwd: The working directory.
-    """
+class _Setup(NamedTuple):
+    """The settings that a new child process applies to itself before it runs its function."""
 
     process_group: int
-    streams: Mapping[int, Connection]
+    streams: Mapping[int, Connection]  # the targets of stdout and stderr, by file descriptor
     environment: Mapping[str, str]
     cwd: Path
 
 
 def _environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """Returns all environment variables for a child process.
-
-    ``variables`` override this process's variables, which override zpala's defaults for PyTorch.
-    ``ZPALA_*`` is not inherited.
-    """
     with _lock:  # another thread may be within ``_main_script_hidden``
         inherited = {
             name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")
@@ -350,15 +283,7 @@ def _environment(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _start_watchdog(grace_s: float, mark: str) -> subprocess.Popen[bytes]:
-    """Starts a helper process that kills a child and its subprocesses when this process ends.
-
-    The helper leads a new process group. Write the child's process id to its stdin.
-
-    Args:
-        grace_s: The seconds that the child gets to end after SIGTERM.
-        mark: A random id. Processes that have it in the environment variable STARTED_BY_ZPALA are
-            killed even if they have left the group.
-    """
+    """Starts ``watchdog.py`` as the leader of a new process group."""
     command = [sys.executable, "-I", "-S", str(_WATCHDOG), str(grace_s), mark]
     null = subprocess.DEVNULL
     return subprocess.Popen(
@@ -369,7 +294,6 @@ def _start_watchdog(grace_s: float, mark: str) -> subprocess.Popen[bytes]:
 def _start(
     start_method: StartMethod, setup: _Setup, connection: Connection
 ) -> multiprocessing.Process:
-    """Starts a child process that applies ``setup`` and awaits its function on ``connection``."""
     context: Any = multiprocessing.get_context(start_method)
     process: multiprocessing.Process = context.Process(
         target=_run, args=(setup, connection), daemon=False
@@ -393,7 +317,6 @@ def _with_signals_blocked(start: Callable[[], Any]) -> Any:
     result: Future[Any] = Future()
 
     def run() -> None:
-        """Blocks the signals that end a process, calls ``start``, and stores the outcome."""
         try:
             signal.pthread_sigmask(signal.SIG_BLOCK, ending_signals())
             # Otherwise multiprocessing starts the tracker later, which unblocks the signals.
@@ -462,11 +385,7 @@ def _close_children() -> None:
 
 
 def _close_parent_ends() -> None:
-    """Closes, in a newly forked process, the inherited pipes to the parent's other children.
-
-    A child and its watchdog process notice the parent's end when these pipes close. They would
-    never notice it while a fork keeps the pipes open.
-    """
+    """Closes a fork's copies of the pipes by which children notice their parent's end."""
     while _children:
         _children.pop()._parent_ends.close()  # noqa: SLF001  # the class belongs to this module
 

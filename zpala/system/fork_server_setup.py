@@ -24,7 +24,6 @@ def _exit_at_once() -> None:
 
 
 def _before_fork() -> None:
-    """Calls ``gc.freeze`` in the fork server, so that its children don't copy its memory pages."""
     if os.getpid() == _SERVER:
         # Otherwise a child's first garbage collection would copy most of the memory pages that it
         # shares with the server.

@@ -33,14 +33,8 @@ _directory_of_environments: str | None = None
 def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
     """Undoes the changes that the user's code makes to process-wide state in the ``with`` block.
 
-    It restores NumPy's error handling, warnings that became errors, the working directory, the
-    locale, signal handlers, the node's loggers, and PyTorch's number of threads, default device and
-    gradient mode.
-
-    Args:
-        importing: Whether the block imports a module, and so starts in the current working
-            directory. Other blocks, such as an environment's constructor, start in the directory
-            that the user's code last changed to, so that this code finds its files.
+    Unless the block is ``importing`` a module, it starts in the directory that the user's code last
+    changed to, so that an environment's constructor finds its files.
     """
     global _directory_of_environments
     numpy_errors = np.geterr()

@@ -13,35 +13,23 @@ INTERVAL_S = 10.0
 
 
 class Lines:
-    """Splits a stream of bytes that arrives in chunks into lines of text.
+    """Splits a stream of bytes into lines. An unfinished line ends after ``longest`` bytes."""
 
-    Args:
-        longest: An unfinished line is returned once it has more than this many bytes.
-    """
-
-    def __init__(self, longest: int | None = None) -> None:
+    def __init__(self, longest: int) -> None:
         self._longest = longest
         self._unfinished = b""
 
     def take(self, data: bytes) -> list[str]:
         """Adds ``data`` to the stream, and returns the non-empty lines that it completes."""
         *lines, self._unfinished = (self._unfinished + data).split(b"\n")
-        if self._longest is not None and len(self._unfinished) > self._longest:
+        if len(self._unfinished) > self._longest:
             lines.append(self._unfinished)
             self._unfinished = b""
         return [text for line in lines if (text := _text(line))]
 
-    def end(self) -> list[str]:
-        """Ends the stream, and returns a list with its last line if that has no newline."""
-        return self.take(b"\n")
-
 
 class ProcessOutput:
-    """Splits a child process's output into lines, and limits how many of them are shown.
-
-    At most ``SHOWN_LINES`` lines pass every ``INTERVAL_S`` seconds. The last suppressed lines are
-    kept for error messages.
-    """
+    """Splits a child's output into lines, of which ``SHOWN_LINES`` pass every ``INTERVAL_S``."""
 
     def __init__(self) -> None:
         self._lines = Lines(LINE_MAX)
@@ -50,18 +38,12 @@ class ProcessOutput:
         self._hidden: deque[str] = deque(maxlen=KEPT_LINES)
 
     def take(self, data: bytes, now: float) -> list[str]:
-        """Adds ``data`` to the output, and returns the completed lines that the rate limit allows.
-
-        Args:
-            data: The next bytes of the stream. Empty bytes mean that the stream has ended.
-            now: The time in seconds of a monotonic clock.
-        """
+        """Returns the lines to show after ``data``. Empty data mean that the stream has ended."""
         if now - self._interval_start >= INTERVAL_S:
             self._interval_start = now
             self._line_count = 0
-        lines = self._lines.take(data) if data else self._lines.end()
         shown = []
-        for line in lines:
+        for line in self._lines.take(data or b"\n"):
             self._line_count += 1
             if self._line_count <= SHOWN_LINES:
                 shown.append(line)

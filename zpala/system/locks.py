@@ -7,10 +7,7 @@ import threading
 
 
 class ForkSafeLock:
-    """A reentrant lock for module-level state, to be used in a ``with`` statement.
-
-    It is unlocked in a forked child, where the thread that held it doesn't exist.
-    """
+    """A reentrant lock that is free in a forked child, where its holder's thread doesn't exist."""
 
     def __init__(self) -> None:
         self._renew()
@@ -23,5 +20,4 @@ class ForkSafeLock:
         self._lock.release()
 
     def _renew(self) -> None:
-        """Replaces the lock by a new, unlocked one."""
         self._lock = threading.RLock()

@@ -13,10 +13,7 @@ _handlers: tuple[logging.Handler, ...] = ()  # the handlers of the running node
 
 
 def set_handlers(*handlers: logging.Handler) -> None:
-    """Sends zpala's messages from INFO upwards to ``handlers`` instead of the root logger.
-
-    A call without handlers undoes this.
-    """
+    """Sends zpala's messages from INFO upwards to ``handlers``, or again to the root logger."""
     global _handlers
     before = _handlers
     _handlers = handlers
@@ -30,10 +27,7 @@ def set_handlers(*handlers: logging.Handler) -> None:
 
 
 def restore_loggers() -> None:
-    """Enables zpala's loggers and handlers again after the user's code has configured logging.
-
-    It does nothing unless ``set_handlers`` has installed handlers.
-    """
+    """Enables a node's loggers and handlers again after the user's code has configured logging."""
     if not _handlers:
         return
     if silenced_level := logging.root.manager.disable:
@@ -50,7 +44,6 @@ def restore_loggers() -> None:
 
 
 def _enable(logger: logging.Logger, level: int, *, propagate: bool) -> None:
-    """Enables ``logger``, and sets its level and whether it passes messages to its parent."""
     logger.disabled = False
     logger.propagate = propagate
     if logger.level != level:  # ``setLevel`` clears the caches of all loggers

@@ -3,130 +3,90 @@
 from __future__ import annotations
 
 import logging
-import os
-import resource
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+
+import psutil
 
 from zpala.system.allocation import allocated_bytes
 from zpala.system.cgroups import group_folders
 
-POLL_INTERVAL_S: Final = 1.0
-STOP_SHARE: Final = 0.9  # fraction of the available memory that may be used without a limit in MB
+POLL_INTERVAL_S = 1.0
+STOP_SHARE = 0.9  # fraction of the available memory that may be used without a limit in MB
 # The most bytes to keep free. On a large machine, the last checkpoints need less than 10 %.
-RESERVE_MAX: Final = 2 * 10**9
-WARN_SHARE: Final = 0.8  # fraction of the limit above which the node warns
-# For cgroup v2 and v1: the file with the limit, the file with the usage, and the entries of
-# memory.stat that count the page cache, subgroups included.
-GROUP_FILES: Final = (
-    ("memory.max", "memory.current", ("inactive_file", "active_file")),
-    (
-        "memory.limit_in_bytes",
-        "memory.usage_in_bytes",
-        ("total_inactive_file", "total_active_file"),
-    ),
+RESERVE_MAX = 2 * 10**9
+WARN_SHARE = 0.8  # fraction of the limit above which the node warns
+# For cgroup v2 and v1: the file with the limit, the file with the usage, and the prefix of the
+# entries in memory.stat that include subgroups.
+_GROUP_FILES = (
+    ("memory.max", "memory.current", ""),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
 )
 
 _log = logging.getLogger(__name__)
 
 
 def available_bytes(root: Path = Path("/")) -> int:
-    """Returns the total RAM in bytes, used or not: the machine's, or a container's or job's.
-
-    ``root`` is the root of the file system, which only tests change.
-    """
-    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    """Returns the total RAM, used or not: the machine's, or a container's or job's."""
+    physical: int = psutil.virtual_memory().total
     limits = [limit for limit, _ in _cgroup_limits(root)]
     return min([physical, allocated_bytes() or physical, *limits])
 
 
 def free_bytes(root: Path = Path("/")) -> int:
-    """Returns how many more bytes of RAM this process can get, within its cgroup limits."""
-    free = [limit - used for limit, used in _cgroup_limits(root)]
-    with suppress(OSError, ValueError, KeyError):
-        free.append(1024 * int(_numbers(root / "proc/meminfo")["MemAvailable:"]))
-    return max(0, min(free, default=available_bytes(root)))
-
-
-def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:
-    """Yields (limit, usage) in bytes for each cgroup that limits this process's memory.
-
-    The page cache doesn't count as used. ``root`` is the root of the file system.
-    """
-    for folder in group_folders("memory", root):
-        for limit_file, usage_file, cache_entries in GROUP_FILES:
-            with suppress(OSError, ValueError):  # no such file, or no limit: "max"
-                limit = int((folder / limit_file).read_text())
-                used = 0
-                cached = 0
-                with suppress(OSError, ValueError):
-                    used = int((folder / usage_file).read_text())
-                    numbers = _numbers(folder / "memory.stat")
-                    cached = sum(int(numbers.get(name, 0)) for name in cache_entries)
-                yield limit, max(0, used - cached)
-
-
-def _numbers(file: Path) -> dict[str, str]:
-    """Parses a file of ``name value`` lines, such as /proc/meminfo, into a dict of strings."""
-    return {
-        words[0]: words[1]
-        for words in map(str.split, file.read_text().splitlines())
-        if len(words) > 1
-    }
+    """Returns how much more RAM this process can get, within its cgroup limits."""
+    on_machine: int = psutil.virtual_memory().available
+    in_groups = [limit - used for limit, used in _cgroup_limits(root)]
+    return max(0, min([on_machine, *in_groups]))
 
 
 def used_bytes() -> int:
-    """Returns this process's resident memory in bytes.
+    """Returns this process's resident memory, without file pages, which the system can free."""
+    usage = psutil.Process().memory_info()
+    return int(usage.rss - getattr(usage, "shared", 0))  # Only Linux counts them.
 
-    Pages that are backed by files don't count, because the system can free them. Without /proc, the
-    result is the peak of resident memory.
-    """
-    try:
-        _, resident, shared, *_ = Path("/proc/self/statm").read_text().split()
-    except OSError:
-        unit = 1 if sys.platform == "darwin" else 1024
-        return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return (int(resident) - int(shared)) * resource.getpagesize()
+
+def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:
+    """Yields the limit and the usage, without the page cache, of each cgroup that has a limit."""
+    for folder in group_folders("memory", root):
+        for limit_file, usage_file, prefix in _GROUP_FILES:
+            with suppress(OSError, ValueError):  # no such file, or no limit: "max"
+                limit = int((folder / limit_file).read_text())
+                used = 0
+                with suppress(OSError, ValueError):
+                    used = int((folder / usage_file).read_text())
+                    for line in (folder / "memory.stat").read_text().splitlines():
+                        name, _, count = line.partition(" ")
+                        if name in (f"{prefix}inactive_file", f"{prefix}active_file"):
+                            used -= int(count)
+                yield limit, max(0, used)
 
 
 class MemoryLimit:
     """Decides when a node has to stop for lack of memory.
 
-    Args:
-        limit_mb: The most memory that this process may use, in megabytes of 10^6 bytes, or "auto".
-            With "auto", the node stops when the free memory falls below 10 % of ``available``,
-            below 2 GB, and also below the node's own size. So the largest nodes stop first.
-        available: The total RAM of the machine or container, in bytes.
+    ``limit_mb`` is in units of 10^6 bytes. With "auto", the node stops when the free memory falls
+    below 10 % of the ``available`` bytes, below 2 GB, and also below the node's own size. So the
+    largest nodes stop first.
     """
 
     def __init__(self, limit_mb: int | str, available: int) -> None:
-        self._exceeded = False  # whether the limit has ever been exceeded
+        self._exceeded = False
         self._limit = int(1e6 * limit_mb) if isinstance(limit_mb, int) else None
         self._reserve = min(round((1 - STOP_SHARE) * available), RESERVE_MAX)
         self._warned = False
         self._next_check_at = 0.0
 
     def exceeded(self, now: float) -> bool:
-        """Returns whether memory has ever been too low, so that the node must stop.
-
-        Measures at most every ``POLL_INTERVAL_S`` seconds.
-
-        Args:
-            now: The time in seconds of a monotonic clock.
-        """
+        """Returns whether memory has ever been too low. It measures every ``POLL_INTERVAL_S``."""
         if now >= self._next_check_at and not self._exceeded:
             self._next_check_at = now + POLL_INTERVAL_S
             self._measure()
         return self._exceeded
 
     def _measure(self) -> None:
-        """Measures memory, and sets ``_exceeded`` if the node must stop.
-
-        It logs a warning in that case, and also the first time that the limit is near.
-        """
+        """Sets ``_exceeded``, and warns when the limit is exceeded or first comes near."""
         used = used_bytes()
         text = f"this node's memory is {used / 1e6:.0f} MB; "
         if self._limit is not None:
@@ -144,9 +104,8 @@ class MemoryLimit:
             self._exceeded = free < required
             is_near = free < 2 * required
             stop_condition = f"below {required / 1e6:.0f} MB"
-        if self._exceeded or (is_near and not self._warned):
+        if self._exceeded:
+            _log.warning("%s", text)
+        elif is_near and not self._warned:
             self._warned = True
-            outlook = (
-                "" if self._exceeded else f": {stop_condition} it saves a checkpoint and stops"
-            )
-            _log.warning("%s%s", text, outlook)
+            _log.warning("%s: %s it saves a checkpoint and stops", text, stop_condition)

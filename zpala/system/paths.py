@@ -16,13 +16,7 @@ from zpala.errors import ConfigError
 
 
 def user_path(text: str | os.PathLike[str]) -> Path:
-    """Returns ``text`` as a path, with a leading ``~`` replaced by the home directory.
-
-    The shell doesn't expand ``~`` in ``--run-dir=~/x`` or in files.
-
-    Raises:
-        ConfigError: There is no home directory.
-    """
+    """Expands a leading ``~``, which the shell leaves in ``--run-dir=~/x`` and in files."""
     expanded = Path(os.path.expanduser(text))
     if expanded.parts[:1] == ("~",):
         raise ConfigError(
@@ -33,11 +27,7 @@ def user_path(text: str | os.PathLike[str]) -> Path:
 
 
 def state_folder() -> Path:
-    """Returns the folder in which zpala keeps state for this user, ``$XDG_STATE_HOME/zpala``.
-
-    Raises:
-        OSError: There is no home directory.
-    """
+    """Returns ``$XDG_STATE_HOME/zpala``. Raises OSError if there is no home directory."""
     for state in (os.environ.get("XDG_STATE_HOME", ""), os.path.expanduser("~/.local/state")):
         if os.path.isabs(state):
             return Path(state, "zpala")
@@ -45,13 +35,7 @@ def state_folder() -> Path:
 
 
 def decode_text(content: bytes) -> str:
-    """Decodes a file in UTF-8, or in UTF-16 with a byte order mark.
-
-    Removes the mark, and converts all line endings to newlines.
-
-    Raises:
-        UnicodeDecodeError: The file has another encoding.
-    """
+    """Decodes UTF-8, or UTF-16 with a byte order mark. Raises UnicodeDecodeError otherwise."""
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     text = content.decode("utf-16" if is_utf16 else "utf-8-sig")
     if "\0" in text:
@@ -70,11 +54,7 @@ def file_digest(file: Path) -> str:
 
 
 def flush_to_disk(path: Path) -> None:
-    """Waits until the file or folder ``path`` is on the disk, if the file system supports that.
-
-    Raises:
-        OSError: The data can't be written.
-    """
+    """Waits until the file or folder ``path`` is on the disk, if its file system can tell."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

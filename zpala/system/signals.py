@@ -13,10 +13,7 @@ SAME_SIGNAL_S = 0.5
 
 
 def ending_signals() -> tuple[signal.Signals, ...]:
-    """Returns the signals that ask zpala to stop: SIGINT, SIGTERM, SIGUSR1 and SIGHUP.
-
-    SIGHUP is left out if it is ignored, as under ``nohup``.
-    """
+    """Returns the signals that ask zpala to stop. Under ``nohup``, SIGHUP is not among them."""
     signals = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         return signals
@@ -24,7 +21,6 @@ def ending_signals() -> tuple[signal.Signals, ...]:
 
 
 def signal_name(number: int) -> str:
-    """Returns the name of signal ``number`` for messages, such as "Ctrl-C" or "SIGTERM"."""
     return "Ctrl-C" if number == signal.SIGINT else signal.Signals(number).name
 
 
@@ -37,13 +33,9 @@ def exit_status_after(number: int) -> int:
 
 
 def end_on_signals(numbers: Sequence[int] = (), before: Callable[[], None] = lambda: None) -> None:
-    """Installs signal handlers that exit the process at once, without Python's cleanup.
+    """Makes the signals ``numbers``, by default the ending ones, exit without Python's cleanup.
 
-    The exit status is 75 after SIGTERM and SIGUSR1, and otherwise 128 + the signal's number.
-
-    Args:
-        numbers: The signals. The default is SIGINT, SIGTERM, SIGUSR1, and SIGHUP unless ignored.
-        before: Is called before the exit. It must neither wait nor raise.
+    ``before`` is called before the exit. It must neither wait nor raise.
     """
 
     def end(number: int, frame: object) -> None:

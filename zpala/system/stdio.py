@@ -14,19 +14,17 @@ import faulthandler
 import io
 import logging
 import os
-import re
 import sys
+import unicodedata
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import IO, NoReturn
+from typing import IO, NamedTuple, NoReturn
 
 from zpala.system.locks import ForkSafeLock
 
 STDOUT, STDERR = 1, 2  # file descriptors
 
 
-@dataclass(frozen=True, slots=True)
-class _Streams:
+class _Streams(NamedTuple):
     """The copies of the original stdout and stderr that only zpala writes to."""
 
     stdout: IO[str]
@@ -40,10 +38,8 @@ _lock = ForkSafeLock()  # reentrant, because a signal handler may print while it
 def separate_output() -> None:
     """Redirects everything that other code prints to stderr, so stdout has only zpala's results.
 
-    Afterwards, only ``own_stdout`` reaches the real stdout. Call it before any code of an
-    environment runs. It also makes crashes in compiled code print a traceback on stderr. It does
-    nothing the second time, or if the caller has replaced ``sys.stdout``, as tests and notebooks
-    do.
+    Call it before any code of an environment runs. It also makes crashes in compiled code print a
+    traceback. It does nothing if ``sys.stdout`` has been replaced, as in tests and notebooks.
     """
     global _own
     if _own is not None or sys.stdout is not sys.__stdout__:
@@ -70,23 +66,12 @@ def own_stdout() -> IO[str]:
 
 
 def own_stderr() -> IO[str]:
-    """Returns the real stderr for zpala's errors and log lines.
-
-    After ``separate_output``, it is a copy that works even if an environment closes or replaces
-    ``sys.stderr``.
-    """
+    """Returns the real stderr, even if an environment has closed or replaced ``sys.stderr``."""
     return sys.stderr if _own is None else _own.stderr
 
 
 def print_result(text: str) -> bool:
-    """Prints ``text`` and a newline on stdout.
-
-    Returns:
-        False if the reader has closed the pipe (``zpala ... | head``), else True.
-
-    Raises:
-        OSError: Writing failed for any other reason.
-    """
+    """Prints a line on stdout. Returns False if the pipe is closed (``zpala ... | head``)."""
     return _print(own_stdout(), text)
 
 
@@ -116,33 +101,20 @@ def end_process(status: int) -> NoReturn:
     threads that an environment has left running.
     """
     atexit._run_exitfuncs()  # noqa: SLF001  # the only public way to run them is that shutdown
-    flush_all()
-    os._exit(status)
-
-
-def flush_all() -> None:
-    """Flushes stdout and stderr: zpala's streams, Python's, and the C library's."""
     for stream in (own_stdout(), sys.stdout, sys.stderr):
         with suppress(OSError, ValueError, AttributeError):
             stream.flush()
-    ctypes.CDLL(None).fflush(None)
+    ctypes.CDLL(None).fflush(None)  # the streams of the C library
+    os._exit(status)
 
 
 def reopen_standard_streams() -> None:
-    """Replaces ``sys.stdout`` and ``sys.stderr`` by new, line-buffered streams on the same files.
-
-    Call it in a child process after redirecting file descriptors 1 and 2, because the inherited
-    objects were set up for the parent's files.
-    """
+    """Replaces ``sys.stdout`` and ``sys.stderr`` after a child has redirected their files."""
     sys.stdout = sys.__stdout__ = _open(STDOUT, sys.stdout)  # type: ignore[misc, assignment]
     sys.stderr = sys.__stderr__ = _open(STDERR, sys.stderr)  # type: ignore[misc, assignment]
 
 
 def _print(stream: IO[str], text: str) -> bool:
-    """Writes and flushes one line, and returns True unless the pipe is broken.
-
-    After a broken pipe, all later output of ``stream`` is discarded.
-    """
     with _lock:
         try:
             stream.write(_without_controls(text) + "\n")
@@ -154,10 +126,7 @@ def _print(stream: IO[str], text: str) -> bool:
 
 
 def _open_if_closed(descriptor: int) -> None:
-    """Points ``descriptor`` to the null device if it is closed (``>&-``).
-
-    Otherwise the next file or socket would get this number, and receive the output.
-    """
+    """Points a closed descriptor (``>&-``) to /dev/null, or the next file would get its output."""
     try:
         os.fstat(descriptor)
     except OSError:
@@ -168,10 +137,7 @@ def _open_if_closed(descriptor: int) -> None:
 
 
 def _open(descriptor: int, like: IO[str] | None) -> IO[str]:
-    """Opens a line-buffered text stream to ``descriptor``, with the encoding of stream ``like``.
-
-    Characters that can't be encoded are escaped. The descriptor stays open until the process ends.
-    """
+    """Opens a line-buffered stream that escapes what the encoding of ``like`` lacks."""
     _open_if_closed(descriptor)
     encoding = getattr(like, "encoding", "utf-8")
     return open(
@@ -180,17 +146,17 @@ def _open(descriptor: int, like: IO[str] | None) -> IO[str]:
 
 
 def printable(text: str) -> str:
-    """Makes text from another machine safe to print, by removing terminal control characters.
-
-    Only its last 2,000 characters are kept.
-    """
-    end = text.expandtabs().rstrip()[-2000:]
-    return "".join(character for character in end if character.isprintable() or character == "\n")
+    """Makes text from another machine safe to print, and keeps only its last 2,000 characters."""
+    return _without_controls(text.expandtabs().rstrip()[-2000:])
 
 
 def _without_controls(text: str) -> str:
     """Removes the characters that control a terminal. Names in a stranger's run may have them."""
-    return re.sub(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]", "", text)
+    return "".join(
+        character
+        for character in text.encode(errors="backslashreplace").decode()
+        if character in "\n\t" or unicodedata.category(character) not in ("Cc", "Cf")
+    )
 
 
 class _PlainFormatter(logging.Formatter):

@@ -20,18 +20,12 @@ METRICS_SHOWN = 4  # the most metrics of the environment that get a column in a 
 
 
 def in_notebook() -> bool:
-    """Returns whether the program runs in a notebook.
-
-    A notebook can't move the cursor, although its streams claim to be terminals.
-    """
+    """Returns whether this is a notebook, whose streams only claim to be terminals."""
     return Console().is_jupyter
 
 
 def console_for(stream: IO[str], **options: Any) -> Console:
-    """Returns a Rich console that writes to ``stream`` and interprets no markup in strings.
-
-    ``options`` are passed to ``Console``. In a notebook, it has no colours and no live views.
-    """
+    """Returns a Rich console for ``stream`` that interprets no markup in strings."""
     force_terminal = False if in_notebook() else None
     return Console(
         file=stream,
@@ -58,12 +52,9 @@ def render_table(table: Table) -> str:
 
 @contextmanager
 def progress(text: str) -> Iterator[Callable[[float], None]]:
-    """Shows on stderr that the work ``text`` is going on, and how far it is, until the block ends.
+    """Shows the progress of the work ``text`` on stderr, as a bar or as a line every few seconds.
 
-    A terminal gets a bar. Any other stream gets a line every few seconds.
-
-    Yields:
-        A function to call with the fraction of the work that is done, from 0 to 1.
+    It yields a function that takes the fraction of the work that is done.
     """
     console = console_for(own_stderr())
     # The bars of several threads would overwrite each other.

@@ -16,34 +16,24 @@ _log = logging.getLogger(__name__)
 
 
 class Supervisor:
-    """Collects the errors that end background threads, so that another thread can raise them.
-
-    Any thread may use it.
-    """
+    """Collects the errors that end background threads, so that another thread can raise them."""
 
     def __init__(self) -> None:
         self.failures: list[Error] = []
 
     def report(self, failure: Error) -> None:
-        """Records the error that ended a thread."""
         self.failures.append(failure)
 
     def raise_if_failed(self) -> None:
-        """Raises the first error that a background thread has reported, if there is one."""
         if self.failures:
             raise self.failures[0]
 
 
 class Worker:
-    """A background thread that runs ``body(worker)``, stops on request and reports its errors.
+    """A background thread that runs ``body(worker)``, and reports its errors to ``supervisor``.
 
-    It is a daemon, so a thread that hangs doesn't keep the process alive.
-
-    Args:
-        name: The thread's name, with which its error messages begin.
-        body: A function that calls ``worker.ready()`` once, and returns soon after
-            ``worker.stopping`` is set.
-        supervisor: The object that receives the error if the body fails after it was ready.
+    ``body`` calls ``worker.ready()`` once, and returns soon after ``worker.stopping`` is set. The
+    thread is a daemon, so that it doesn't keep the process alive if it hangs.
     """
 
     def __init__(self, name: str, body: Callable[[Worker], None], supervisor: Supervisor) -> None:
@@ -56,11 +46,7 @@ class Worker:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self, limit_s: float = 10.0) -> None:
-        """Starts the thread, and waits until its function ``body`` has called ``ready()``.
-
-        Raises:
-            Error: The body failed before it was ready, or ``limit_s`` seconds have passed.
-        """
+        """Starts the thread, and waits until it is ready. Raises an Error if it fails before."""
         self._thread.start()
         if not self._started.wait(limit_s):
             self.stopping.set()
@@ -69,10 +55,7 @@ class Worker:
             raise self._start_error
 
     def ready(self) -> None:
-        """Signals that the thread has finished its setup, so ``start`` returns in the caller.
-
-        The thread's own function calls this.
-        """
+        """Lets ``start`` return."""
         self._started.set()
 
     def join(self, limit_s: float = 10.0) -> None:
@@ -84,27 +67,18 @@ class Worker:
             raise Error(f"{self.name}: did not stop within {limit_s:g} s")
 
     def _run(self) -> None:
-        """Runs the thread's function, and reports it if the function raises or ends too early.
-
-        Too early means before the thread was asked to stop. An error before ``ready()`` is raised
-        by ``start``. A later one is logged and goes to the supervisor.
-        """
         torch.set_flush_denormal(True)  # arithmetic on denormal numbers is tens of times slower
         try:
             self._body(self)
             if not self.stopping.is_set():
                 raise RuntimeError("ended unexpectedly")
         except BaseException as error:
+            exit_code = error.exit_code if isinstance(error, Error) else None
+            failure = Error(f"{self.name}: {type(error).__name__}: {error}", exit_code)
+            failure.__cause__ = error
             if self._started.is_set():
                 _log.error("%s failed: %s: %s", self.name, type(error).__name__, error)
-                self._supervisor.report(self._failure_from(error))
+                self._supervisor.report(failure)
             else:
-                self._start_error = self._failure_from(error)
+                self._start_error = failure
                 self._started.set()
-
-    def _failure_from(self, error: BaseException) -> Error:
-        """Wraps ``error`` in a zpala error that names the thread and has the same exit code."""
-        exit_code = error.exit_code if isinstance(error, Error) else None
-        failure = Error(f"{self.name}: {type(error).__name__}: {error}", exit_code)
-        failure.__cause__ = error
-        return failure

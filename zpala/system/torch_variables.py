@@ -26,10 +26,7 @@ def torch_variables() -> dict[str, str]:
 
 
 def prepare_import() -> None:
-    """Sets default environment variables for PyTorch and OpenMP, unless PyTorch is imported.
-
-    Variables that the user has set stay as they are.
-    """
+    """Sets zpala's defaults for missing variables, unless PyTorch is imported already."""
     if "torch" not in sys.modules:
         for name, value in torch_variables().items():
             os.environ.setdefault(name, value)

@@ -30,13 +30,8 @@ _TUNED_BY_USER = (
 def prepare_process(threads: int, *, deterministic: bool = False) -> None:
     """Tunes this process for training. Call it before PyTorch's first parallel operation.
 
-    It makes Python switch threads more often, raises the limit of open files, keeps freed memory
-    for reuse, and flushes denormal numbers to zero.
-
-    Args:
-        threads: The number of threads that PyTorch uses.
-        deterministic: Whether to use only operations that give the same bits every time. PyTorch
-            then raises an error if a CUDA device has no such version of an operation.
+    With ``deterministic``, PyTorch uses only operations that give the same bits every time, and
+    raises an error if a CUDA device has no such version of one.
     """
     if deterministic:
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # read by cuBLAS when it starts
@@ -54,15 +49,11 @@ def prepare_process(threads: int, *, deterministic: bool = False) -> None:
 
 
 def keep_freed_memory(mallopt: Callable[[int, int], int] | None = None) -> None:
-    """Makes ``malloc`` keep freed memory for reuse instead of returning it to the system.
+    """Makes glibc's ``malloc`` keep freed blocks of up to 1 GiB (32 MiB before glibc 2.35).
 
-    This applies to blocks of up to 1 GiB (32 MiB before glibc 2.35), and only with glibc. Otherwise
-    the system zeroes the blocks again for every training update, which takes a tenth of the time of
-    a minibatch of 256 images. The price is that the process never shrinks.
-
-    Args:
-        mallopt: A replacement for glibc's function of this name, for tests. It returns 0 if it
-            refuses a value.
+    Otherwise the system zeroes the blocks again for every update, which takes a tenth of the time
+    of a minibatch of 256 images. The price is that the process never shrinks. ``mallopt`` replaces
+    glibc's function in tests.
     """
     with suppress(OSError, AttributeError):  # another C library
         mallopt = mallopt or ctypes.CDLL(None).mallopt

@@ -30,7 +30,6 @@ class Notices:
         self._told_at = -NOTICE_INTERVAL_S
 
     def is_due(self, waited_s: float, now: float) -> bool:
-        """Returns whether a wait that has lasted ``waited_s`` seconds needs a notice now."""
         return waited_s >= FIRST_NOTICE_S and now - self._told_at >= NOTICE_INTERVAL_S
 
     def tell(self, subject: str, now: float) -> None:

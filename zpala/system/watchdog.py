@@ -22,10 +22,7 @@ _SEARCHES_MAX = 20  # a program may start another between the search and its own
 
 
 def kill_marked(mark: str) -> None:
-    """Kills all processes whose environment variable STARTED_BY_ZPALA equals ``mark`` (Linux).
-
-    Subprocesses inherit the variable, so this finds descendants that have left their process group.
-    """
+    """Kills all processes whose environment variable ``MARK`` equals ``mark`` (Linux only)."""
     entry = f"{MARK}={mark}".encode()
     for _ in range(_SEARCHES_MAX):
         names = os.listdir("/proc") if os.path.isdir("/proc") else []
@@ -38,7 +35,6 @@ def kill_marked(mark: str) -> None:
 
 
 def _variables_of(pid: str) -> list[bytes]:
-    """Returns the environment variables of process ``pid`` as ``NAME=value``, if readable."""
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             return file.read().split(b"\0")
@@ -47,16 +43,7 @@ def _variables_of(pid: str) -> list[bytes]:
 
 
 def watch(grace_s: float, mark: str) -> None:
-    """Waits until the parent process has ended, then kills the processes that it left behind.
-
-    These are the watched child, the child's subprocesses, and this watchdog's whole process group.
-    The parent writes the child's process id to stdin, and stdin closes when the parent ends.
-
-    Args:
-        grace_s: The seconds that the child gets to end after SIGTERM.
-        mark: The value of the environment variable STARTED_BY_ZPALA that identifies the child's
-            subprocesses.
-    """
+    """Waits for the parent's end, gives the child ``grace_s`` seconds, and kills what is left."""
     try:
         with suppress(OSError, ValueError):  # the child has ended, or there is none
             child = int(sys.stdin.buffer.read())

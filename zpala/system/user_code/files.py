@@ -13,7 +13,6 @@ import hashlib
 import importlib
 import logging
 import os
-import re
 import sys
 import sysconfig
 import threading
@@ -28,8 +27,8 @@ from typing import Any
 from zpala.errors import ConfigError
 from zpala.system.locks import ForkSafeLock
 from zpala.system.paths import user_path
+from zpala.system.user_code.references import Reference
 
-STORED_NAME = re.compile(r"object:(\w+)_[0-9a-f]{16}")  # see ``objects``
 SCRIPT = sys.modules["__main__"]  # the main module of the program that imports zpala
 # On a machine of ``zpala launch --peers``, this environment variable names the folder that the
 # user's files were copied to. Below that folder, they have their original paths.
@@ -39,11 +38,9 @@ SHIPPED_VARIABLE = "SHIPPED_BY_ZPALA"
 FROZEN_VARIABLE = "FROZEN_BY_ZPALA"
 PACKAGE = Path(__file__).resolve().parents[2]
 
-# In a checkout, zpala's topologies lie beside the package.
-_TOPOLOGIES = PACKAGE.parent / "topologies"
 _NON_USER_FOLDERS = [
     PACKAGE,
-    _TOPOLOGIES,
+    PACKAGE.parent / "topologies",  # in a checkout
     *(Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "purelib", "platlib")),
 ]
 # Maps each imported module to its file and to the file's content at the time of the import.
@@ -60,15 +57,10 @@ class ImportStopped(BaseException):
     """Raised to end the import of the user's script at the line where it would start training."""
 
 
-def file_label(name: str) -> str:
-    """Shortens a setting's reference to a function or class of the user, for messages.
-
-    ``path/to/file.py:Maze`` becomes ``file.py:Maze``, and ``object:schedule_<hash>`` (a pickled
-    object) becomes ``schedule``. Other names stay unchanged.
-    """
-    if stored := STORED_NAME.match(name):
-        return stored[1] + name[stored.end() :]
-    return os.path.basename(name) if _names_file(name) else name
+def file_label(text: str) -> str:
+    """Shortens ``path/to/file.py:Maze(3)`` to ``file.py:Maze(3)``; see ``Reference.label``."""
+    reference = Reference.parse(text)
+    return reference.label + reference.arguments
 
 
 def shipped_path(path: str) -> str:
@@ -78,7 +70,6 @@ def shipped_path(path: str) -> str:
 
 
 def original_path(path: str) -> str:
-    """Returns the launcher's path for a shipped file. It is the inverse of ``shipped_path``."""
     return path.removeprefix(os.environ.get(SHIPPED_VARIABLE, ""))
 
 
@@ -99,26 +90,25 @@ def _frozen_copy(path: str | Path) -> str | None:
     return copy if os.path.isfile(copy) else None
 
 
-def absolute_file(name: str) -> str:
-    """Makes the path in ``path/to/file.py:attribute`` absolute. Returns other names unchanged.
+def absolute_file(text: str) -> str:
+    """Makes the path in ``path/to/file.py:Class(1)`` absolute. Returns other strings unchanged.
 
     A run may come from another machine. So if /a/b/file.py is missing, b/file.py and file.py are
     tried in the working directory.
     """
-    if not _names_file(name):
-        return name
-    file, _, attribute = os.fspath(user_path(name)).rpartition(":")
-    file = shipped_path(file)
+    reference = Reference.parse(text)
+    if not reference.is_file:
+        return text
+    file = shipped_path(os.fspath(user_path(reference.place)))
     if os.path.isabs(file) and not os.path.exists(file):
         parts = Path(file).parts
         suffixes = (os.path.join(*parts[start:]) for start in range(1, len(parts)))
-        local_file = next(filter(os.path.isfile, suffixes), None)
-        if local_file:
+        if local_file := next(filter(os.path.isfile, suffixes), None):
             _log.warning(
                 "%s doesn't exist on this machine: using %s", file, os.path.abspath(local_file)
             )
             file = local_file
-    return f"{os.path.realpath(file)}:{attribute}"
+    return f"{os.path.realpath(file)}:{reference.attribute}{reference.arguments}"
 
 
 def belongs_to_user(path: Path) -> bool:
@@ -129,24 +119,16 @@ def belongs_to_user(path: Path) -> bool:
     return not any(resolved.is_relative_to(folder) for folder in _NON_USER_FOLDERS)
 
 
-def _names_file(name: str) -> bool:
-    """Returns whether ``name`` has the form ``path/to/file.py:attribute``."""
-    return name.rpartition(":")[0].endswith(".py")
-
-
 def script_attribute(name: str) -> Any:
-    """Returns the object that ``name`` refers to if the running main script defines it, else None.
-
-    ``name`` is ``path/to/script.py:attribute`` or ``__main__:attribute``. Nothing is imported.
-    """
-    file, _, attribute = name.rpartition(":")
-    if file == "__main__" or (_names_file(name) and _is_script(user_path(file))):
-        return getattr(sys.modules["__main__"], attribute, None)
-    return None
+    """Returns the object that ``name`` refers to if the main script defines it, or else None."""
+    reference = Reference.parse(name)
+    is_in_script = reference.is_file and _is_script(user_path(reference.place))
+    if reference.arguments or not (is_in_script or reference.place == "__main__"):
+        return None
+    return getattr(sys.modules["__main__"], reference.attribute, None)
 
 
 def _is_script(path: Path) -> bool:
-    """Returns whether ``path`` is the file of the running program's ``__main__`` module."""
     file = getattr(SCRIPT, "__file__", None)  # a notebook has none
     return file is not None and os.path.realpath(file) == os.path.realpath(path)
 
@@ -155,22 +137,14 @@ def stop_import() -> None:
     """Raises ``ImportStopped`` if zpala is importing a user's file in this thread.
 
     Call it where training begins. zpala may import a training script only to get one of its
-    functions. That import then ends here without an error, and keeps all that was defined so far.
-    So a script needs no ``if __name__ == "__main__"``.
+    functions, so that import ends here, and the script needs no ``if __name__ == "__main__"``.
     """
     if getattr(_importing, "depth", 0):
         raise ImportStopped
 
 
 def import_file(path: Path) -> ModuleType:
-    """Imports the Python file ``path`` unless it is imported already, and returns the module.
-
-    Exceptions of its code are passed on. For the running main script, ``__main__`` is returned.
-
-    Raises:
-        FileNotFoundError: The file doesn't exist.
-        ConfigError: The file's name can't be a module name.
-    """
+    """Imports the Python file ``path`` once. For the running script, it returns ``__main__``."""
     path = path.resolve(strict=True)
     if _is_script(path):
         return SCRIPT
@@ -188,10 +162,7 @@ def import_file(path: Path) -> ModuleType:
 
 
 def import_root(path: Path) -> Path:
-    """Returns the folder that must be on ``sys.path`` to import the Python file ``path``.
-
-    It is the file's folder or, for a file in a package, the folder above the outermost package.
-    """
+    """Returns the folder of the Python file ``path``, or the one above its outermost package."""
     root = path.parent
     while (root / "__init__.py").is_file() and root.name and "." not in root.name:
         root = root.parent
@@ -199,11 +170,7 @@ def import_root(path: Path) -> Path:
 
 
 def forget_edited_files() -> None:
-    """Removes the user's files from ``sys.modules`` if they were edited since their import.
-
-    The next ``import_file`` then loads the new code. This matters in a notebook, which outlives
-    many edits and can't reload these modules itself.
-    """
+    """Makes ``import_file`` load edited files again, which a notebook can't do itself."""
     for module, (path, text) in list(_imported_texts.items()):
         with suppress(OSError):
             if source_bytes(path) != text:
@@ -239,20 +206,12 @@ class _Loader(SourceFileLoader):
     """Imports a file of the user, without bytecode cache and with its folder on ``sys.path``."""
 
     def get_code(self, fullname: str) -> CodeType:
-        """Compiles the file without the bytecode cache, and keeps its text to notice edits.
-
-        The cache misses an edit that keeps the file's size and is made in the same second as the
-        previous one.
-        """
+        # The cache would miss an edit that keeps the size, in the same second as the previous one.
         text = source_bytes(self.path)
         _imported_texts[fullname] = Path(self.path), text
         return self.source_to_code(text, self.path)
 
     def exec_module(self, module: ModuleType) -> None:
-        """Runs the file with its folder first in ``sys.path``, and no arguments in ``sys.argv``.
-
-        If the file starts training, the import ends there without an error.
-        """
         _importing.depth = getattr(_importing, "depth", 0) + 1
         arguments = sys.argv
         sys.argv = [self.path]  # a script would not understand zpala's arguments
@@ -265,19 +224,11 @@ class _Loader(SourceFileLoader):
 
 
 class _Finder(MetaPathFinder):
-    """An import hook that finds the user's files under the module names that zpala gives them.
-
-    A name contains a hash of the file's folder, which is looked up in ``sys.path``. So it also
-    works in child processes, which inherit ``sys.path``.
-    """
+    """Finds the user's files under their module names, and frozen copies of other modules."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Returns the import spec of a user's file or folder. Other modules are left to Python.
-
-        A user's file has the name ``zpala.system.user_code.files.<hash of its folder>.<file>``.
-        """
         if not fullname.startswith(f"{__name__}."):
             return self._frozen_spec(fullname, path) if FROZEN_VARIABLE in os.environ else None
         name = fullname.removeprefix(f"{__name__}.")
@@ -309,7 +260,6 @@ class _Finder(MetaPathFinder):
 
 
 def _digest(folder: str) -> str:
-    """Returns a short hash of the path ``folder``, which serves as the folder's package name."""
     return f"f{hashlib.blake2b(os.fsencode(folder), digest_size=4).hexdigest()}"
 
 
@@ -317,8 +267,4 @@ sys.meta_path.insert(0, _Finder())
 
 
 def absolute_calls(calls: tuple[str, ...]) -> tuple[str, ...]:
-    """Makes the file path absolute in each string such as ``path/to/file.py:Class(1)``."""
-    return tuple(
-        absolute_file(name.strip()) + bracket + rest
-        for name, bracket, rest in (text.partition("(") for text in calls)
-    )
+    return tuple(map(absolute_file, calls))

@@ -27,14 +27,7 @@ _INCIDENTAL = {
 
 
 def fingerprint_value(value: Any) -> Any:
-    """Strips ``value`` of details that differ between processes, so equal code gets equal hashes.
-
-    It serves as ``Pickler.persistent_id`` for a pickle that is only hashed. For example, code loses
-    its file name and line numbers, sets are sorted, and tensors become lists.
-
-    Returns:
-        The substitute to pickle, or None if ``value`` is to be pickled as it is.
-    """
+    """Returns the substitute for ``value`` in a pickle that is only hashed, or None to keep it."""
     if isinstance(value, str):  # a pickle shows whether two equal strings are one object
         return value.encode(errors="surrogatepass")
     if isinstance(value, CodeType):

@@ -28,7 +28,7 @@ import re
 import sys
 import threading
 import traceback
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
@@ -39,13 +39,12 @@ import cloudpickle
 from zpala.errors import ConfigError
 from zpala.system.user_code.files import (
     SHIPPED_VARIABLE,
-    STORED_NAME,
     belongs_to_user,
-    file_label,
     script_attribute,
     searched_first,
 )
 from zpala.system.user_code.fingerprints import fingerprint_value
+from zpala.system.user_code.references import Reference
 
 if TYPE_CHECKING:
     from gymnasium.envs.registration import EnvSpec
@@ -60,44 +59,24 @@ _lock = threading.Lock()  # held while cloudpickle's settings are changed
 
 @dataclasses.dataclass(frozen=True)
 class Header:
-    """Metadata of a pickle of the user's objects, stored as a line of JSON before the pickle.
+    """The line of JSON before a pickle."""
 
-    It can be read without unpickling, which would run code.
-
-    Attributes:
-        python: The Python that wrote the pickle, such as "cpython 3.12".
-        stems: The start of each object's name, ``<label>_<hash of its code and values>``.
-        modules: The modules that the objects import.
-        folders: The user's folders on ``sys.path`` at the time, in which to find these modules.
-    """
-
-    python: str
-    stems: list[str]
-    modules: list[str]
-    folders: list[str]
+    python: str  # such as "cpython 3.12"
+    stems: list[str]  # each object's label and fingerprint
+    modules: list[str]  # the modules that the objects import
+    folders: list[str]  # the user's folders on ``sys.path``, which have these modules
 
 
 def name_of(value: Any) -> str:
-    """Returns a string by which other processes can load the function or object ``value``.
-
-    It is ``file.py:attribute`` or ``module:attribute`` if ``value`` can be imported. Otherwise
-    ``value`` is pickled, this process keeps the pickle, and the name is ``object:...``.
-
-    Raises:
-        ConfigError: The value has to be pickled, and can't be.
-    """
     label = _label(value)
     return names_of({label: value})[label]
 
 
 def names_of(values: Mapping[str, Any]) -> dict[str, str]:
-    """Returns, for each setting in ``values``, a string by which other processes load its value.
+    """Returns, for each setting in ``values``, the name by which other processes load its value.
 
-    It is ``file.py:attribute`` or ``module:attribute`` if the value can be imported. All other
-    values go into one pickle, which this process keeps, and get names ``object:...``.
-
-    Raises:
-        ConfigError: A value has to be pickled, and can't be. The message names its setting.
+    Values that can't be imported go into one pickle, which this process keeps. If that fails, a
+    ConfigError names the setting.
     """
     names = {
         setting: name for setting, value in values.items() if (name := _importable_name(value))
@@ -112,25 +91,16 @@ def names_of(values: Mapping[str, Any]) -> dict[str, str]:
 
 
 def is_stored_object(name: str) -> bool:
-    """Returns whether ``name`` has the form ``object:...``, which stands for a pickled object."""
-    return STORED_NAME.fullmatch(name) is not None
+    return Reference.parse(name).is_stored
 
 
 def comparable_name(name: str) -> str:
-    """Returns a form of ``name`` that is equal in all processes if the code is equal.
-
-    The name of a pickled object (``object:...``) loses its last eight digits. They are a hash of
-    the pickle's bytes, which can differ for equal code. Other names stay unchanged.
-    """
+    """Removes the digest from a stored object's name, because equal code can have other pickles."""
     return name[:-8] if is_stored_object(name) else name
 
 
 def pickle_of(name: str) -> bytes:
-    """Returns the pickle that contains the user's object called ``name`` (``object:...``).
-
-    Raises:
-        ConfigError: This process has neither created nor received the pickle.
-    """
+    """Returns the pickle that has the object ``name``. Raises ConfigError if it is unknown."""
     if name not in _pickles:
         raise ConfigError(
             f"{name} is an object that a Python program stored in its run directory. "
@@ -140,30 +110,18 @@ def pickle_of(name: str) -> bytes:
 
 
 def known_pickles() -> dict[str, bytes]:
-    """Returns the pickles of the user's objects that this process holds, by object name.
-
-    A child process passes them to ``add_pickles``, so that it can load the same objects.
-    """
+    """Returns this process's pickles by object name, for ``add_pickles`` in a child process."""
     return dict(_pickles)
 
 
 def add_pickles(pickles: Mapping[str, bytes]) -> None:
-    """Registers pickles of the user's objects by name, so that this process can load them.
-
-    Nothing is unpickled until a name is used. A name that is registered already keeps its pickle.
-    """
+    """Registers pickles without loading them. A name that is known already keeps its pickle."""
     for name, pickled in pickles.items():
         _pickles.setdefault(name, pickled)
 
 
 def header_of(name: str) -> Header:
-    """Returns the Python version and imports of the user's pickled object called ``name``.
-
-    It verifies the pickle's hash, but doesn't unpickle it.
-
-    Raises:
-        ConfigError: The pickle is missing or damaged.
-    """
+    """Returns the header of an object's pickle. Raises ConfigError if it is missing or damaged."""
     pickled = pickle_of(name)
     try:
         intact = name in _names_in(pickled)
@@ -178,17 +136,11 @@ def header_of(name: str) -> Header:
 
 
 def stored_object(name: str) -> Any:
-    """Returns the user's pickled object called ``name``, and unpickles it on first use.
-
-    The exceptions of the modules that it imports are passed on.
-
-    Raises:
-        ConfigError: The pickle is missing or damaged, or another version of Python wrote it.
-    """
+    """Returns the object ``name``, and unpickles it on first use."""
     python = header_of(name).python
     if python != _PYTHON:  # the bytecode of another version can crash the interpreter
         raise ConfigError(
-            f"{file_label(name)} was stored by {python}, and {_PYTHON} can't load it. "
+            f"{Reference.parse(name).label} was stored by {python}, and {_PYTHON} can't load it. "
             f"Use {python}, or pass the object itself"
         )
     objects, _ = _unpickle(_pickles[name])
@@ -197,14 +149,10 @@ def stored_object(name: str) -> Any:
 
 @contextmanager
 def registrations_of(name: str) -> Iterator[None]:
-    """Temporarily registers the Gymnasium environment ids that were pickled with a user's object.
+    """Registers the Gymnasium ids that were pickled with the object ``name``, for the block.
 
-    The object then finds the same environments as when it was pickled, even if the program has
-    registered others under these ids since. Replaced entries are restored after the block.
-
-    Args:
-        name: The object's name, ``object:...``. Load the object first. For any other name, nothing
-            happens.
+    The program may have registered other environments under these ids since. For a name that is not
+    that of a stored object, nothing happens.
     """
     import gymnasium
 
@@ -225,10 +173,7 @@ def registrations_of(name: str) -> Iterator[None]:
 
 
 def _importable_name(value: Any) -> str | None:
-    """Returns ``module:attribute`` or ``path/to/file.py:attribute`` for importing ``value``.
-
-    Returns None if other processes can't import it, as for a lambda or anything in the main script.
-    """
+    """Returns the name by which other processes can import ``value``, or None."""
     module = sys.modules.get(getattr(value, "__module__", None) or "")
     attribute = getattr(value, "__qualname__", "")
     if (
@@ -260,10 +205,6 @@ def _scripts() -> set[str]:
 
 
 def _label(value: Any) -> str:
-    """Returns a short identifier for ``value``: its function or class name, or the string itself.
-
-    A lambda gives "function". In a string, special characters become "_".
-    """
     if isinstance(value, str):
         return re.sub(r"\W", "_", value)
     if isinstance(value, functools.partial):
@@ -273,7 +214,6 @@ def _label(value: Any) -> str:
 
 
 def _names_in(pickled: bytes) -> list[str]:
-    """Returns the names (``object:...``) of the objects in ``pickled``, without unpickling it."""
     digest = hashlib.sha256(pickled).hexdigest()
     names = []
     for index, stem in enumerate(_header(pickled).stems):
@@ -283,10 +223,7 @@ def _names_in(pickled: bytes) -> list[str]:
 
 
 def _header(pickled: bytes) -> Header:
-    """Parses the line of JSON metadata that begins ``pickled``.
-
-    On a remote machine, its folders are changed to those that the user's files were copied to.
-    """
+    """Parses the header of ``pickled``. On a remote machine, its folders are the shipped ones."""
     header = Header(**json.loads(io.BytesIO(pickled).readline()))
     root = os.environ.get(SHIPPED_VARIABLE, "")
     return dataclasses.replace(header, folders=[root + folder for folder in header.folders])
@@ -296,20 +233,14 @@ def _header(pickled: bytes) -> Header:
 
 
 def _pickle(values: Mapping[str, Any]) -> bytes:
-    """Pickles the user's objects together, and returns a line of JSON metadata plus the pickle.
-
-    ``values`` maps the names of settings to the objects. The entries of Gymnasium's registry that
-    the objects may use are pickled with them.
-
-    Raises:
-        ConfigError: A value can't be pickled.
-    """
+    """Pickles the values of settings together, with the Gymnasium ids that they may use."""
     registrations: dict[str, EnvSpec] = {}
     stems = []
     for setting, value in values.items():
         try:
-            mentioned = _registrations(_dump(value)[0])
-            stems.append(f"{_label(value)}_{_fingerprint((value, mentioned))}")
+            mentioned = _registrations(_Pickler().pickle(value))
+            fingerprint = hashlib.sha256(_FingerprintPickler().pickle((value, mentioned)))
+            stems.append(f"{_label(value)}_{fingerprint.hexdigest()[:8]}")
         except Exception as error:  # any type is possible: an object defines its own pickling
             raise ConfigError(
                 f"{setting}: {_label(value)} can't be pickled for the nodes: "
@@ -318,30 +249,22 @@ def _pickle(values: Mapping[str, Any]) -> bytes:
                 "or import it from a file."
             ) from error
         registrations.update(mentioned)
-    body, modules = _dump((list(values.values()), registrations))
-    entry_points = [registration.entry_point for registration in registrations.values()]
-    modules.update(
-        entry_point.partition(":")[0]
-        for entry_point in entry_points
-        if isinstance(entry_point, str)
-    )
+    pickler = _Pickler()
+    body = pickler.pickle((list(values.values()), registrations))
+    for registration in registrations.values():
+        if isinstance(registration.entry_point, str):
+            pickler.modules.add(Reference.parse(registration.entry_point).place)
     searched = dict.fromkeys(os.path.abspath(folder) for folder in [*sys.path, os.curdir])
     folders = [
         folder for folder in searched if belongs_to_user(Path(folder)) and os.path.isdir(folder)
     ]
-    header = Header(_PYTHON, stems, sorted(modules), folders)
+    header = Header(_PYTHON, stems, sorted(pickler.modules), folders)
     return json.dumps(dataclasses.asdict(header)).encode() + b"\n" + body
 
 
 @functools.cache
 def _unpickle(pickled: bytes) -> tuple[dict[str, Any], dict[str, EnvSpec]]:
-    """Unpickles the user's objects, and registers the Gymnasium environments saved with them.
-
-    Environment ids that are registered already are not replaced.
-
-    Returns:
-        The objects by name (``object:...``), and the saved registry entries by environment id.
-    """
+    """Returns the objects by name and the Gymnasium entries by id, and registers the new ids."""
     import gymnasium
 
     with searched_first(*_header(pickled).folders):
@@ -373,26 +296,6 @@ def _registrations(body: bytes) -> dict[str, EnvSpec]:
     return registrations
 
 
-def _dump(value: Any) -> tuple[bytes, set[str]]:
-    """Returns the pickle of ``value``, and the names of the modules that it imports."""
-    file = io.BytesIO()
-    pickler = _Pickler(file)
-    with _scripts_by_value():
-        pickler.dump(value)
-    return file.getvalue(), pickler.modules
-
-
-def _fingerprint(value: Any) -> str:
-    """Returns a hash of ``value``'s code and data, as eight hex digits.
-
-    File names, line numbers and memory addresses don't affect it, so it is equal in all processes.
-    """
-    file = io.BytesIO()
-    with _scripts_by_value():
-        _FingerprintPickler(file).dump(value)
-    return hashlib.sha256(file.getbuffer()).hexdigest()[:8]
-
-
 @contextmanager
 def _scripts_by_value() -> Iterator[None]:
     """Makes cloudpickle embed the code of running scripts in the pickles made in the block.
@@ -418,15 +321,17 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     no longer see the program's variables.
     """
 
-    def __init__(self, file: io.BytesIO) -> None:
-        super().__init__(file)
+    def __init__(self) -> None:
         self.modules: set[str] = set()
+        self._file = io.BytesIO()
+        super().__init__(self._file)
+
+    def pickle(self, value: Any) -> bytes:
+        with _scripts_by_value():
+            self.dump(value)
+        return self._file.getvalue()
 
     def reducer_override(self, value: Any) -> Any:
-        """Reduces ``value`` as cloudpickle does, and adds the modules it needs to ``modules``.
-
-        A class loses cloudpickle's tracking id, so that unpickling creates a separate class.
-        """
         reduced = super().reducer_override(value)
         by_reference = reduced is NotImplemented
         if isinstance(value, ModuleType):
@@ -437,7 +342,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self.modules.add(str(value.__module__))
         elif inspect.isclass(value):
             create, arguments, *state = reduced
-            return create, _without_id(arguments), *state
+            return create, tuple(map(_without_id, arguments)), *state
         return reduced
 
 
@@ -445,29 +350,15 @@ class _FingerprintPickler(_Pickler):
     """Pickles an object without file names, line numbers and addresses, only for hashing."""
 
     def persistent_id(self, value: Any) -> Any:
-        """Returns ``value`` without details that differ between processes, such as line numbers.
-
-        None means that ``value`` is pickled as it is.
-        """
         return fingerprint_value(value)
 
 
-def _without_id(arguments: Sequence[Any]) -> tuple[Any, ...]:
-    """Returns cloudpickle's arguments for rebuilding a class, with its tracking id set to None.
-
-    Without the id, unpickling creates a new class instead of changing the original.
-    """
-    return tuple(
-        None if isinstance(argument, str) and _CLASS_ID.fullmatch(argument) else argument
-        for argument in arguments
-    )
+def _without_id(argument: Any) -> Any:
+    return None if isinstance(argument, str) and _CLASS_ID.fullmatch(argument) else argument
 
 
 def _late_imports(code: CodeType) -> Iterator[str]:
-    """Yields the names of the modules that a function's bytecode ``code`` imports when it runs.
-
-    For ``from a import b`` it also yields ``a.b``, which may be a module.
-    """
+    """Yields the modules that ``code`` imports when it runs. ``from a import b`` adds ``a.b``."""
     module = ""
     for instruction in dis.get_instructions(code):
         if instruction.opname == "IMPORT_NAME":

@@ -21,7 +21,8 @@ from typing import NamedTuple
 
 from zpala.system.paths import user_path
 from zpala.system.user_code.files import belongs_to_user, import_root, source_bytes
-from zpala.system.user_code.objects import header_of, is_stored_object
+from zpala.system.user_code.objects import header_of
+from zpala.system.user_code.references import Reference
 
 # Matches the string in gymnasium.register(entry_point="package.module:Class").
 _ENTRY_POINT = re.compile(r"[\w.]+:[\w./-]+")
@@ -29,36 +30,20 @@ _NEVER_TRUE_IN_A_RUN = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_
 
 
 class _Source(NamedTuple):
-    """A source file of the user.
-
-    Attributes:
-        name: A relative path that is equal on all machines, such as "pkg/sim.py".
-        path: The file's path on this machine.
-        folders: The folders in which its imports are searched first.
-    """
-
-    name: PurePosixPath
+    name: PurePosixPath  # It is equal on all machines, such as "pkg/sim.py".
     path: Path
-    folders: Sequence[str]
+    folders: Sequence[str]  # The file's imports are searched in these folders first.
 
 
 def source_files(names: Iterable[str]) -> dict[str, Path]:
-    """Returns the user's Python files that the settings ``names`` need, with all their imports.
+    """Returns the user's Python files that ``names`` refer to, followed by all their imports.
 
-    The standard library, installed packages and zpala are left out, but a package that is installed
-    as editable is the user's. No code of the user runs.
-
-    Args:
-        names: Values of settings, such as ``path/to/file.py:Class(1)``, ``module:attribute`` or the
-            name of a pickled object. Load them first, because their code may extend ``sys.path``.
-
-    Returns:
-        The paths, keyed by names that are equal on all machines, such as "pkg/sim.py". The second
-            of two files with one name is called "2/name.py". Files that ``names`` refer to come
-            before the files that they import.
+    The keys are equal on all machines, such as "pkg/sim.py". The second of two files with one name
+    is called "2/name.py". A package that is installed as editable counts as the user's. No code
+    runs here, so load the names first: their code may extend ``sys.path``.
     """
     files: dict[str, Path] = {}
-    waiting = deque(source for name in names for source in _named(name.partition("(")[0].strip()))
+    waiting = deque(source for name in names for source in _named(Reference.parse(name)))
     while waiting:
         source = waiting.popleft()
         path = source.path.resolve()
@@ -84,36 +69,30 @@ def checksum(path: Path) -> str:
     return hashlib.sha256(source_bytes(path).replace(b"\r\n", b"\n")).hexdigest()
 
 
-def _named(name: str) -> Iterator[_Source]:
-    """Yields the files that a setting's value, such as ``file.py:Class``, refers to directly.
-
-    ``name`` may also be ``module:attribute``, a Gymnasium id or the name of a pickled object.
-    The ``__init__.py`` of the packages around a file are included, but its imports are not.
-    """
+def _named(reference: Reference) -> Iterator[_Source]:
+    """Yields the files that ``reference`` names, with the ``__init__.py`` of their packages."""
     import gymnasium
 
-    if is_stored_object(name):
-        header = header_of(name)
+    if reference.is_stored:
+        header = header_of(reference.name)
         for module in header.modules:
             yield from _module_files(module, header.folders)
         return
-    place, _, attribute = name.rpartition(":")
     folders = [os.getcwd()]
-    if place.endswith(".py"):
-        path = user_path(place).resolve()
+    if reference.is_file:
+        path = user_path(reference.place).resolve()
         root = import_root(path)
         folders = [str(path.parent), *folders, str(root)]
         parts = path.relative_to(root).with_suffix("").parts
         yield from _files_along(parts, [str(root)], PurePosixPath(), folders)
-    elif place:
-        yield from _module_files(place, folders)
-    registration = gymnasium.registry.get(attribute)
+    elif reference.place:
+        yield from _module_files(reference.place, folders)
+    registration = gymnasium.registry.get(reference.attribute)
     if registration is not None and isinstance(registration.entry_point, str):
-        yield from _module_files(registration.entry_point.partition(":")[0], folders)
+        yield from _module_files(Reference.parse(registration.entry_point).place, folders)
 
 
 def _imported_by(source: _Source) -> Iterator[_Source]:
-    """Yields the files that the code of ``source`` imports."""
     try:
         tree = ast.parse(source_bytes(source.path))
     except (SyntaxError, ValueError):  # it can't be imported either
@@ -130,12 +109,7 @@ def _imported_by(source: _Source) -> Iterator[_Source]:
 
 
 def _imports(tree: ast.AST) -> Iterator[str]:
-    """Yields the names of the modules that the parsed file ``tree`` may import.
-
-    It also finds ``import_module("name")`` and strings such as "module:Class". It skips code under
-    ``if __name__ == "__main__"`` and ``if TYPE_CHECKING``. ``from a import b`` gives ``a.b``, and
-    relative names begin with dots.
-    """
+    """Yields the names of the modules that ``tree`` may import. Relative ones begin with dots."""
     waiting = deque([tree])
     while waiting:
         node = waiting.popleft()
@@ -154,15 +128,12 @@ def _imports(tree: ast.AST) -> Iterator[str]:
             ):
                 yield name
             case ast.Constant(str(text)) if _ENTRY_POINT.fullmatch(text):
-                yield text.partition(":")[0]
+                yield Reference.parse(text).place
         waiting.extend(ast.iter_child_nodes(node))
 
 
 def _module_files(module: str, folders: Sequence[str]) -> Iterator[_Source]:
-    """Yields the files of ``module`` and of the packages around it, without importing them.
-
-    The module is searched in ``folders`` first.
-    """
+    """Yields the files of ``module`` and of the packages around it, searching ``folders`` first."""
     top, *parts = module.split(".")
     spec = _top_level_spec(top, folders)
     if spec is None:
@@ -173,10 +144,7 @@ def _module_files(module: str, folders: Sequence[str]) -> Iterator[_Source]:
 
 
 def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
-    """Finds the top-level module ``name`` without importing it, searching ``folders`` first.
-
-    Returns None for ``__main__``, a missing module, or a library that is imported already.
-    """
+    """Finds a top-level module without importing it, unless it is an imported library."""
     if not name or name == "__main__":
         return None
     imported = getattr(sys.modules.get(name), "__file__", None)
@@ -196,16 +164,7 @@ def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
 def _files_along(
     parts: Sequence[str], locations: list[str], package: PurePosixPath, folders: Sequence[str]
 ) -> Iterator[_Source]:
-    """Yields the file of each level of a dotted module name below ``package``, without importing.
-
-    For ``parts = ["a", "b"]``, these are the files of ``package.a`` and ``package.a.b``. It stops
-    at the first that doesn't exist.
-
-    Args:
-        locations: The folders of ``package`` on the disk.
-        package: The package's dotted name as a relative path.
-        folders: The folders in which the imports of the yielded files are searched first.
-    """
+    """Yields the file of each level of a dotted name below ``package``, found in ``locations``."""
     for part in parts:
         spec = PathFinder.find_spec(part, locations)
         if spec is None:
@@ -216,12 +175,7 @@ def _files_along(
 
 
 def _file_of(spec: ModuleSpec, module: PurePosixPath, folders: Sequence[str]) -> Iterator[_Source]:
-    """Yields the source file of the module or package ``spec``, or nothing if it has no file.
-
-    Args:
-        module: The module's dotted name as a relative path, such as ``pkg/sim``.
-        folders: The folders in which the file's own imports are searched first.
-    """
+    """Yields the source file of ``spec``, if it has one. ``module`` is its name as a path."""
     if spec.origin is None or not spec.has_location:
         return
     path = Path(spec.origin)

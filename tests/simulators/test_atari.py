@@ -1,0 +1,119 @@
+"""Atari games: their steps, lost lives and time limits, compared with a plain emulator."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import ale_py
+import numpy as np
+import pytest
+import torch
+
+from tests.simulators.pools import environment_spec, started
+from tests.simulators.test_make import play, random_policy
+from zpala.rl.action_spaces import Discrete
+from zpala.rl.rollout import Rollout
+from zpala.simulators import atari
+from zpala.simulators.episodes import Episode
+
+Step = tuple[float, bool, bool]  # reward, terminated, truncated
+
+
+def played(game: str, steps: int, num_envs: int = 1, **settings: Any) -> tuple[Rollout, list[list[Episode]]]:
+    pool = started(game, num_envs, range(1, num_envs + 1), **settings)
+    return play(pool, steps, random_policy(pool.format.spec.actions, seed=3))
+
+
+def emulate(game: str, actions: list[int], life_loss: bool, limit: int | None) -> tuple[list[Step], list[Episode]]:
+    """Plays without no-ops and sticky actions. A lost life counts as in OpenAI baselines' EpisodicLifeEnv."""
+    path = ale_py.roms.get_rom_path(game)
+    assert path is not None
+    emulator = ale_py.ALEInterface()
+    emulator.setFloat("repeat_action_probability", 0.0)
+    emulator.loadROM(path)
+    legal = emulator.getMinimalActionSet()
+    steps: list[Step] = []
+    episodes = []
+    rewards: list[float] = []
+    for action in actions:
+        if not rewards:
+            emulator.reset_game()
+            emulator.act(ale_py.Action.FIRE)
+        lives = emulator.lives()
+        rewards.append(sum(emulator.act(legal[action]) for _ in range(4) if not emulator.game_over()))
+        is_over = emulator.game_over()
+        is_cut_off = len(rewards) == limit and not is_over
+        steps.append((rewards[-1], is_over or (life_loss and 0 < emulator.lives() < lives), is_cut_off))
+        if is_over or is_cut_off:
+            episodes.append(Episode(0, sum(rewards), len(rewards)))
+            rewards = []
+    return steps, episodes
+
+
+@pytest.mark.parametrize(
+    ("game", "length", "life_loss", "limit"),
+    [
+        ("breakout", 400, True, None),
+        ("pong", 150, True, 120),  # It has no lives, and negative rewards.
+        pytest.param("breakout", 400, False, None, marks=pytest.mark.slow),
+        pytest.param("qbert", 800, True, None, marks=pytest.mark.slow),  # Its rewards are above 1.
+    ],
+)
+def test_steps_and_episodes_are_those_of_a_plain_emulator(
+    monkeypatch: pytest.MonkeyPatch, game: str, length: int, life_loss: bool, limit: int | None
+) -> None:
+    monkeypatch.setattr(atari, "NOOP_MAX", 0)
+    rollout, ended = played(game, length, life_loss=life_loss, max_episode_steps=limit)
+    steps, episodes = emulate(game, rollout.actions[:, 0].tolist(), life_loss, limit)
+    columns = (rollout.rewards, rollout.terminated, rollout.truncated)
+    assert list(zip(*(column[:, 0].tolist() for column in columns), strict=True)) == steps
+    assert [episode for step in ended for episode in step] == episodes
+    assert episodes
+    assert rollout.rewards.any()
+    lost_lives = [t for t in range(length) if rollout.terminated[t, 0] and not ended[t]]
+    assert bool(lost_lives) is (life_loss and game != "pong")
+    assert torch.equal(rollout.final_observations[lost_lives], rollout.observations[1:][lost_lives])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("life_loss", [False, True])
+def test_only_episodes_at_their_limit_are_restarted(life_loss: bool) -> None:
+    """Some games end before the limit, so the others reach theirs at different times. No-ops don't count."""
+    limit = 190
+    rollout, ended = played("breakout", 400, 3, max_episode_steps=limit, life_loss=life_loss)
+    games = [(t, episode) for t, step in enumerate(ended) for episode in step]
+    assert 0 < rollout.truncated.sum() < len(games)
+    begun = [0] * 3
+    has_ended = torch.zeros_like(rollout.truncated)
+    for t, episode in games:
+        n = episode.environment
+        assert episode.length == t + 1 - begun[n] <= limit
+        assert episode.return_ == rollout.rewards[begun[n] : t + 1, n].sum().item()
+        assert bool(rollout.truncated[t, n]) is (episode.length == limit)
+        begun[n] = t + 1
+        has_ended[t, n] = True
+    assert not (rollout.truncated & ~has_ended).any()
+    assert not rollout.terminated[1:][has_ended[:-1]].any(), "a new game has lost a life"
+    # Two consecutive observations share three frames, unless a new game has begun in between.
+    newest_frames = rollout.observations[:-1, :, 1:]
+    assert torch.equal((rollout.observations[1:, :, :3] != newest_frames).flatten(2).any(2), has_ended)
+    assert torch.equal(rollout.final_observations[rollout.truncated][:, :3], newest_frames[rollout.truncated])
+
+
+def test_the_emulators_own_limit_hands_out_the_final_observation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(atari, "EPISODE_FRAMES_MAX", 120)
+    rollout, ended = played("pong", 40)
+    assert not rollout.terminated.any()
+    t, n = rollout.truncated.nonzero()[0].tolist()
+    assert not torch.equal(rollout.final_observations[t, n], rollout.observations[t + 1, n])
+    assert torch.equal(rollout.final_observations[t, n, :3], rollout.observations[t, n, 1:])
+    assert [episode.length for episode in ended[t]] == [t + 1]
+
+
+def test_nodes_agree_on_a_game_by_its_settings_and_not_by_its_name() -> None:
+    spec = environment_spec("pong")
+    assert (spec.observation_shape, spec.observation_dtype) == ((4, 84, 84), np.uint8)
+    assert (spec.actions, spec.frame_skip) == (Discrete(6), 4)
+    assert environment_spec("ALE/Pong-v5").agreement() == spec.agreement()
+    assert environment_spec("pong", sticky_action_probability=0.25).agreement() != spec.agreement()
+    assert environment_spec("pong", life_loss=True).agreement() != spec.agreement()

@@ -1,0 +1,80 @@
+"""Parses the strings by which settings refer to code.
+
+| string                          | place      | attribute        | arguments  |
+|---------------------------------|------------|------------------|------------|
+| ``path/to/file.py:Mine(3)``     | the file   | ``Mine``         | ``(3)``    |
+| ``package.module:make``         | the module | ``make``         |            |
+| ``object:schedule_<16 digits>`` | ``object`` | ``schedule_...`` |            |
+| ``ClipReward(0, 1)``            |            | ``ClipReward``   | ``(0, 1)`` |
+
+The third form names a stored object; see ``objects.py``.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+from dataclasses import dataclass
+from typing import Any
+
+_STORED_NAME = re.compile(r"object:(\w+)_[0-9a-f]{16}")
+# The first bracket doesn't always begin the arguments: a folder may be called "project (copy)".
+_CALL = re.compile(r"((?:.*?:)??\s*\w+)\s*(\(.*\))", re.DOTALL)
+
+
+@dataclass(frozen=True, slots=True)
+class Reference:
+    """A string of the form ``place:attribute(arguments)``. Place and arguments are optional."""
+
+    place: str
+    attribute: str
+    arguments: str = ""  # with their brackets
+
+    @classmethod
+    def parse(cls, text: str) -> Reference:
+        """Splits any string. Only ``literals`` checks the arguments."""
+        call = _CALL.fullmatch(text.strip())
+        name, arguments = call.groups() if call else (text.strip(), "")
+        place, _, attribute = name.rpartition(":")
+        return cls(place, attribute, arguments)
+
+    @property
+    def name(self) -> str:
+        """The string without its arguments."""
+        return f"{self.place}:{self.attribute}" if self.place else self.attribute
+
+    @property
+    def is_file(self) -> bool:
+        return self.place.endswith(".py")
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the name is that of a stored object."""
+        return _STORED_NAME.fullmatch(self.name) is not None
+
+    @property
+    def label(self) -> str:
+        """The name for messages, without a file's folder and a stored object's digits."""
+        if stored := _STORED_NAME.fullmatch(self.name):
+            return stored[1]
+        return f"{os.path.basename(self.place)}:{self.attribute}" if self.is_file else self.name
+
+    def literals(self) -> tuple[list[Any], dict[str, Any]]:
+        """Returns the positional and the keyword arguments, or raises ValueError."""
+        try:
+            call = ast.parse(f"f{self.arguments or '()'}", mode="eval").body
+            if (
+                "(" in self.attribute
+                or not isinstance(call, ast.Call)
+                or not isinstance(call.func, ast.Name)
+                or any(keyword.arg is None for keyword in call.keywords)
+            ):
+                raise ValueError("it is not one call")
+            args = [ast.literal_eval(value) for value in call.args]
+            return args, {str(entry.arg): ast.literal_eval(entry.value) for entry in call.keywords}
+        except (SyntaxError, ValueError):
+            raise ValueError(
+                f"can't read {self.name + self.arguments!r}: "
+                "write Name or Name(key=value), with numbers, quoted strings, lists, True or None"
+            ) from None
