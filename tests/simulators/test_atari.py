@@ -112,7 +112,7 @@ def test_the_emulators_own_limit_hands_out_the_final_observation(monkeypatch: py
 
 def test_nodes_agree_on_a_game_by_its_settings_and_not_by_its_name() -> None:
     spec = environment_spec("pong")
-    assert (spec.observation_shape, spec.observation_dtype) == ((4, 84, 84), np.uint8)
+    assert (spec.observation_shape, spec.observation_dtype) == ((4, 84, 84), np.dtype(np.uint8))
     assert (spec.actions, spec.frame_skip) == (Discrete(6), 4)
     assert environment_spec("ALE/Pong-v5").agreement() == spec.agreement()
     assert environment_spec("pong", sticky_action_probability=0.25).agreement() != spec.agreement()
