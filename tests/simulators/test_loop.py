@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import threading
 import time
 from pathlib import Path
@@ -21,8 +20,9 @@ from tests.end_to_end.processes import Processes
 from tests.simulators.pools import started
 from tests.system.test_child_process import must_end
 from zpala import LoopEnv
-from zpala.errors import ExitCode
+from zpala.errors import ExitCode, Interrupted
 from zpala.runs.checkpoints import load_checkpoint
+from zpala.simulators.pool import Options
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.trial import try_environment
 
@@ -110,6 +110,28 @@ def test_the_ways_in_which_a_function_ends() -> None:
         around(lambda agent, seed: None).reset()
 
 
+def test_a_ctrl_c_that_the_solver_has_caught_reaches_the_handler_of_the_command() -> None:
+    received: list[int] = []
+
+    def check() -> None:
+        if received:
+            raise Interrupted
+
+    before = signal.signal(signal.SIGINT, lambda number, _: received.append(number))
+    try:
+        pool = started("examples.orbit:make", 2, options=Options(check=check))
+        signal.raise_signal(signal.SIGINT)
+        assert not received, "REBOUND has replaced the handler"
+        pool.step(np.stack([ACTION, ACTION]))  # The solvers look at their flag only after a step.
+        with pytest.raises(Interrupted):
+            pool.step(np.stack([ACTION, ACTION]))
+        assert pool.close()
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert received == [signal.SIGINT]
+    assert solver_threads() == 0
+
+
 @pytest.mark.slow
 def test_a_solver_gets_a_worker_and_is_replaced_when_it_hangs(tmp_path: Path) -> None:
     assert try_environment(EnvironmentConfig(id="examples.orbit:make", num_envs=2), deterministic=True).workers == 2
@@ -123,33 +145,17 @@ def test_a_solver_gets_a_worker_and_is_replaced_when_it_hangs(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workers", [0, 2])
-def test_ctrl_c_leaves_a_checkpoint_and_no_thread_or_process(processes: Processes, workers: int) -> None:
-    """Without workers, the solvers' threads are the node's own, so the test looks at them when it exits."""
-    script = processes.folder / "watched.py"
-    script.write_text(
-        "import atexit, runpy, threading\n"
-        "atexit.register(lambda: print('threads:', *(thread.name for thread in threading.enumerate())))\n"
-        "runpy.run_module('zpala', run_name='__main__')\n"
-    )
-    environment = ("--env", f"{orbit.__file__}:make", "--num-envs", 2, "--workers", workers)
+def test_ctrl_c_leaves_a_checkpoint_and_no_thread_or_process(processes: Processes) -> None:
+    """The solvers' threads belong to the workers, so they have ended if all processes have."""
+    environment = ("--env", f"{orbit.__file__}:make", "--num-envs", 2)
     options = ("--algorithm", "ppo", "--total-env-steps", 10**9, "--set", "run.log_interval_s=0.25")
-    node = processes(
-        "node",
-        "--peers",
-        processes.hosts(1),
-        "--run-dir",
-        "run",
-        *environment,
-        *options,
-        command=(sys.executable, str(script)),
-    )
-    node.wait_for(r"env_steps [1-9]")
-    descendants = [process.pid for process in psutil.Process(node.pid).children(recursive=True)]
-    assert len(descendants) >= workers
-    with must_end(descendants):
-        node.send(signal.SIGINT)
-        assert node.end() == ExitCode.INTERRUPTED, node.text
-    assert "simulate" not in node.wait_for("threads: .*")[0]
-    assert "Traceback" not in node.text
+    launch = processes("launch", "-n", 1, "--run-dir", "run", *environment, *options)
+    launch.wait_for(r"env_steps [1-9]")
+    descendants = psutil.Process(launch.pid).children(recursive=True)
+    assert sum(any("rebound" in part.path for part in child.memory_maps()) for child in descendants) >= 2
+    with must_end([child.pid for child in descendants]):
+        launch.send(signal.SIGINT)
+        assert launch.end() == ExitCode.INTERRUPTED, launch.text
+    assert "Traceback" not in launch.text
+    assert "killed" not in launch.text
     assert load_checkpoint(processes.folder / "run/nodes/n0").state["env_steps"] > 0

@@ -176,7 +176,8 @@ class Host:
 
     def close(self) -> None:
         for number in list(self._simulators):
-            self._close(number)
+            with suppress(KeyboardInterrupt):  # Each solver may report the same Ctrl-C.
+                self._close(number)
 
     def _serve(self, request: Request, row: StepRow | None, reply: Reply) -> None:
         for start in request.starts:

@@ -14,6 +14,7 @@ step, and ``recv`` collects what has finished. The pool also does everything abo
 
 from __future__ import annotations
 
+import _thread
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -373,7 +374,15 @@ class Pool:
         finished = []
         for actor in self._threads.answered(list(busy), wait_s):
             group = busy[actor]
-            self._take_reply(group, actor.take_reply())
+            try:
+                reply = actor.take_reply()
+            except KeyboardInterrupt:
+                # A solver such as REBOUND replaces the process's handler of Ctrl-C, and raises this
+                # instead. The command's own handler must learn of it, to save a checkpoint.
+                _thread.interrupt_main()
+                self._options.check()
+                raise
+            self._take_reply(group, reply)
             # A start beside simulators that are up may end their process, which changes the step.
             if group.is_stepping and not (group.request is not None and group.is_up):
                 group.is_stepping = False
