@@ -100,6 +100,19 @@ def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.Mo
     assert run.state["env_steps"] == 300, "with those of nodes that have left the run"
 
 
+def test_without_a_run_directory_the_curves_come_from_the_replies(tmp_path: Path) -> None:
+    (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:5670", encoding="utf-8")
+    run = WatchedRun(tmp_path / "hosts.txt", None)
+    for env_steps in (0, 10, 10, 30):
+        progress = Progress(env_steps=env_steps, episodes=EpisodeMeans(env_steps / 10, 5))
+        condition = Condition(phase="running", progress=progress)
+        status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=())
+        run._extend_curves([NodeReport(HOST, Sighting(Stage.TRAINING, status=status))])
+    chart = cast(Any, dashboard.chart_lines([run.curves], over_time=False))
+    assert (chart["x"][0], chart["x"][-1]) == (10, 30)
+    assert [(line["return"][0], line["return"][-1]) for line in chart["lines"]] == [(1.0, 3.0)] * 2
+
+
 def test_new_rows_are_read_although_the_clock_of_another_machine_is_ahead(tmp_path: Path) -> None:
     (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:5670\nn1 127.0.0.1:5671", encoding="utf-8")
     (tmp_path / "config.toml").touch()

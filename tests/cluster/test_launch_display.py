@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import io
 import logging
+import re
 import sys
 from pathlib import Path
 
 import pytest
 
+from zpala.cluster import launch_display
 from zpala.cluster.launch_display import Display
 from zpala.cluster.reconciler import State
 from zpala.config.precedence import load_config
@@ -51,10 +53,10 @@ def test_the_line_has_the_sums_and_the_worst() -> None:
         line = shown.line()
         shown.nodes["n1"].state = State.FAILED
         without_n1 = shown.line()
-    for part in ("env_steps 200 (20 %)", "SPS 30", "return 20.5", "peers 1/2", "0:01:20 left"):
+    for part in ("env_steps 200 (20 %)", "SPS 30", "return 20.5", "1/2 peers", "0:01:20 left"):
         assert part in line
     assert "time waiting" not in line
-    for part in ("env_steps 200 (20 %)", "SPS 20", "return 21.0", "peers 1/1"):
+    for part in ("env_steps 200 (20 %)", "SPS 20", "return 21.0", "1/1 peers"):
         assert part in without_n1, "a killed node only keeps its env_steps"
 
 
@@ -63,13 +65,14 @@ def test_verbose_shows_every_column_within_80_characters(monkeypatch: pytest.Mon
     monkeypatch.setenv("COLUMNS", "80")
     output = Terminal()
     with display(output, verbose=True) as shown:
-        shown.take_row("n0", row(1_000_000, 2, 2, 0.2, **{"gossip/exchanges": 300, "gossip/consensus_distance": 1e-5}))
+        more = {"charts/episodic_return": 9, "gossip/exchanges": 300, "gossip/consensus_distance": 1e-5}
+        shown.take_row("n0", row(1_000_000, 2, 2, 0.2) | more)
         assert "time waiting 20.0 %" in shown.line()
         shown.log("n0", LogLine(logging.INFO, "n0: n1 is there"))
         shown.summarise(0)
     text = output.getvalue()
     assert "[n0] n1 is there" in text
-    assert "node env_steps    SPS return peers exchanges" in text
+    assert re.search(r"n0 +1,000,000 +10 +9.00 +2/2 peers +300 +20.0 % +1.0e-05 +starting", text), text
     assert "…" not in text
 
 
@@ -81,6 +84,14 @@ def test_a_line_comes_when_every_living_node_has_sent_a_new_row() -> None:
             shown.take_row(name, row(step, 1, 1))
     # n0 n1 | n1 n0 | n0 n0: the last one overtakes the silent n1
     assert output.getvalue().count("SPS") == 3
+
+
+def test_a_resumed_node_shows_what_it_had_reached(tmp_path: Path) -> None:
+    (tmp_path / "nodes/n0").mkdir(parents=True)
+    rows = '{"env_steps": 5}\n{"env_steps": 700, "charts/SPS": 9.0}\n{"env_st'
+    (tmp_path / "nodes/n0/metrics.jsonl").write_text(rows)
+    with Display(load_config(None, {}, {}), tmp_path, ["n0", "n1"], io.StringIO()) as shown:
+        assert [node.row for node in shown.nodes.values()] == [{"env_steps": 700}, {}]
 
 
 def test_an_evaluation_after_training_is_no_new_interval() -> None:
@@ -122,6 +133,17 @@ def test_the_same_lines_of_several_nodes_are_printed_once_with_their_names() -> 
         "[n0, n1] twice",
         "[n2] alone [not markup]",
     ]
+
+
+def test_notices_that_differ_in_their_numbers_share_a_line_and_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(launch_display, "MERGE_S", 0.0)
+    output = io.StringIO()
+    with display(output) as shown:
+        for names in (["n0", "n1"], ["n2"]):
+            for seconds, name in enumerate(names, 5):
+                shown.log(name, LogLine(logging.INFO, f"waiting for a licence ({seconds} s)"))
+            shown.refresh()
+    assert output.getvalue() == "[n0, n1] waiting for a licence (5 s)\n"
 
 
 def test_a_warning_of_the_start_is_printed_once_even_if_a_node_is_late() -> None:

@@ -57,7 +57,7 @@ def training(*starts: Callable[[], zpala.Gossip]) -> Iterator[None]:
 
 
 def look(peers: Path, key: Path | None) -> list[NodeReport]:
-    return Nodes(peers, key).reports()
+    return Nodes(peers, key, answer_s=1.0).reports()
 
 
 def found(
@@ -112,6 +112,9 @@ def test_nodes_that_differ_from_most_others() -> None:
         "it belongs to run 0202020202020202, most nodes to 0101010101010101",
         "it does not average",
     ]
+    header, row = (" ".join(line.split()) for line in as_text(reports).splitlines()[:2])
+    assert header == "node state env_steps since start averaged with round trip", "empty columns are left out"
+    assert row == "n0 running 0 1/1 peers 0.0 ms"
 
 
 def write_facts(run: Path, node: str, **facts: object) -> None:

@@ -142,7 +142,7 @@ def survive_everything(tmp_path: Path, processes: Processes, cut_s: float) -> No
         command += ["--eval-every", "14000", "--set", "run.eval_episodes=1"]
         with captured(first, processes, tmp_path / "capture"):
             launcher = desk.zpala(*command)
-            launcher.wait_for("peers 2/2", LIMIT_S)
+            launcher.wait_for("2/2 peers", LIMIT_S)
         assert parameters_in(tmp_path / "capture", old / "nodes/n0") == 0
         assert "starting with the weights of" in (node_directory(third) / "log.txt").read_text()
         assert_keys_are_private(place, desk)
@@ -307,7 +307,7 @@ def test_machines_with_their_own_users_pythons_and_modules(
             assert (machine.home / "seen").read_text() == repr(
                 [user, machine.address, "sumo", "27000@licences", None, None]
             )
-        assert "peers 1/1" in launcher.text
+        assert "1/1 peers" in launcher.text
         assert launcher.text.count("old solver") == 1, launcher.text
 
 

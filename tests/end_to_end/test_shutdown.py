@@ -145,7 +145,7 @@ def test_a_node_that_loses_its_peer_continues_alone(processes: Processes) -> Non
 def launch(processes: Processes) -> tuple[Process, list[int]]:
     """``zpala launch`` with two nodes that have begun to learn; their process ids."""
     process = processes("launch", "-n", "2", *SMALL, *LONG, "--run-dir", "run")
-    process.wait_for("peers 1/1")
+    process.wait_for("1/1 peers")
     pids = launched_nodes(process.pid)
     assert len(pids) == 2
     assert all(map(alive, pids))

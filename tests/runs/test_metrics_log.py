@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.runs.metrics_log import MetricsLog, averaged_with, format_line, jsonable, read_rows
+from zpala.runs.metrics_log import MetricsLog, format_line, read_rows
 
 ROW: dict[str, float | int | str] = {
     "node": "n0",
@@ -29,26 +29,18 @@ ROW: dict[str, float | int | str] = {
 }
 
 
-def test_rows_are_read_back_as_they_were_logged(tmp_path: Path) -> None:
+def test_rows_are_on_disk_as_soon_as_they_are_logged(tmp_path: Path) -> None:
     with MetricsLog(tmp_path, tensorboard=False) as log:
         log.log(ROW)
         log.log({"env_steps": 2})
-    assert list(read_rows(tmp_path / "metrics.jsonl")) == [ROW, {"env_steps": 2}]
-
-
-def test_a_row_is_on_disk_before_the_run_ends(tmp_path: Path) -> None:
-    log = MetricsLog(tmp_path, tensorboard=False)
-    log.log(ROW)
-    assert len(list(read_rows(tmp_path / "metrics.jsonl"))) == 1
-    log.close()
-    log.close()
+        assert list(read_rows(tmp_path / "metrics.jsonl")) == [ROW, {"env_steps": 2}]
+        log.close()  # It may be closed twice.
 
 
 def test_what_is_not_finite_becomes_null(tmp_path: Path) -> None:
     with MetricsLog(tmp_path, tensorboard=False) as log:
         log.log({"a": float("nan"), "b": float("inf"), "c": 1.5})
     assert json.loads((tmp_path / "metrics.jsonl").read_text()) == {"a": None, "b": None, "c": 1.5}
-    assert jsonable({"a": float("-inf")}) == {"a": None}
 
 
 def test_a_missing_directory_is_logged_once_and_training_continues(
@@ -130,23 +122,6 @@ def test_a_broken_tensorboard_ends_nothing(tmp_path: Path, caplog: pytest.LogCap
 
 
 def test_the_line_for_people() -> None:
-    line = format_line(ROW)
-    for part in (
-        "[n0]",
-        "120,000",
-        "480,000",
-        "1,234",
-        "return 431.2",
-        "averaged with 3/3 peers",
-    ):
-        assert part in line
-    assert "running" not in line
-
-
-def test_a_line_says_what_it_does_not_know() -> None:
-    line = format_line(
-        {"env_steps": 5, "charts/episodic_return": 20.0, "charts/episodic_return_count": 7, "phase": "waiting"}
-    )
-    assert "return 20.0" in line
-    assert line.endswith("waiting")
-    assert averaged_with({}) == "averaged with -/- peers"
+    line = "[n0]  env_steps 120,000 (cluster 480,000)  SPS 1,234  return 431.2  averaged with 3/3 peers"
+    assert format_line(ROW) == line
+    assert format_line({"env_steps": 5, "phase": "waiting"}) == "env_steps 5 (cluster -)  SPS -  return -  waiting"

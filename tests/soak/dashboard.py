@@ -69,7 +69,7 @@ def check(processes: Processes, options: argparse.Namespace) -> dict[str, Any]:
         nodes[1].send(signal.SIGSTOP)
         nodes[2].send(signal.SIGKILL)
         began = time.monotonic()
-        for text in ("n1 stopped", "n2 killed"):
+        for text in ("n1 unreachable", "n2 failed"):
             page.get_by_text(text).wait_for(timeout=30_000)
         shown_s = time.monotonic() - began
         if shown_s > LIMIT_S:

@@ -1,6 +1,6 @@
-"""``zpala status``: finds the nodes of a run, and asks them for their state.
+"""``zpala status``: finds the nodes of a run, asks them for their state, and gives advice.
 
-For a node that doesn't answer or can't average, it also gives advice.
+``_cells`` defines the columns of its table.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from pathlib import Path
 from statistics import mode
 from typing import NamedTuple
 
-from rich import box
 from rich.console import Console
 from rich.live import Live
 from rich.table import Table
@@ -35,24 +34,13 @@ from zpala.network.keys import SecretKey, read_key, secret_keys
 from zpala.network.status_client import ANSWER_S, key_among
 from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, node_path
 from zpala.runs.meeting import facts_of
-from zpala.runs.metrics_log import format_return
+from zpala.runs.metrics_log import summarise
 from zpala.runs.node_state import read_process_facts
 from zpala.system.stdio import own_stdout, print_result, printable
 from zpala.system.tables_and_progress import render_table
 
 WATCH_S = 2.0
-_COLUMNS = (
-    "node",
-    "state",
-    "job",
-    "machine",
-    "env_steps since start",
-    "return",
-    "averaged with",
-    "not heard",
-    "round trip",
-)
-_NUMBERS = ("env_steps since start", "return", "round trip")
+_TEXT_COLUMNS = ("node", "state", "job", "machine", "not heard")  # All others are aligned right.
 
 
 class NodeReport(NamedTuple):
@@ -66,12 +54,8 @@ class NodeReport(NamedTuple):
 class Nodes:
     """The nodes of a run that another command has started. It keeps its connections until closed.
 
-    Args:
-        peers: The hosts.txt that lists the nodes, or a run directory. A run directory also tells
-            how nodes have ended, and where the keys of a launch are.
-        key: The secret key file or folder, for nodes that require a key.
-        answer_s: Seconds to wait for a node's answer.
-        fetches: Whether the caller has locked the run directory, so that files may be fetched.
+    ``peers`` is a hosts.txt or a run directory, which also tells how nodes have ended, and where
+    the keys of a launch are. With ``fetches``, the caller must have locked that directory.
     """
 
     def __init__(
@@ -85,18 +69,11 @@ class Nodes:
         self._source: object = None  # what the backends were made from
 
     def sightings(self) -> list[Sighting]:
-        """Observes all nodes at once.
-
-        Raises:
-            RunDirectoryError: ``peers`` is no hosts.txt and no run directory, or is a copy of a
-                run that is under way.
-            Error: hosts.txt or the key is invalid, see ``read_hosts`` and ``secret_keys``.
-        """
+        """Observes all nodes at once. Raises ``Error`` if ``peers`` or the key can't be used."""
         self._find_backends()
         return at_once(self.backends, sight)
 
     def reports(self) -> list[NodeReport]:
-        """Observes all nodes as ``sightings`` does, and adds advice."""
         sightings = self.sightings()
         return compared([backend.host for backend in self.backends], sightings)
 
@@ -173,10 +150,7 @@ def advice_of(sighting: Sighting) -> str:
 
 
 def watch(peers: Path, key: Path | None, render: Callable[[Sequence[NodeReport]], str]) -> None:
-    """Shows the status of all nodes, refreshed every ``WATCH_S`` seconds, until Ctrl-C.
-
-    ``render`` converts the reports to text. Without a terminal, one is printed below the other.
-    """
+    """Keeps showing the status of all nodes until Ctrl-C."""
     console = Console(file=own_stdout())
     with suppress(KeyboardInterrupt), closing(Nodes(peers, key)) as nodes:
         if not console.is_terminal or console.is_dumb_terminal:
@@ -225,38 +199,65 @@ def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str]) -> str:
 def as_text(reports: Sequence[NodeReport]) -> str:
     """Returns a table with a row for every node, then one line of advice for every problem."""
     names = {report.host.rank: report.host.name for report in reports}
-    rows = [_cells(report, names) for report in reports]
-    columns = [column for column in _COLUMNS if any(column in row for row in rows)]
-    table = Table(*columns, box=box.SIMPLE_HEAD, pad_edge=False)
-    for column in table.columns:
-        column.justify = "right" if column.header in _NUMBERS else "left"
-    for row in rows:
-        table.add_row(*(Text(row.get(column, "")) for column in columns))
+    table = render_table(node_table([_cells(report, names) for report in reports]))
     advice = [f"{report.host.label}: {report.advice}" for report in reports if report.advice]
-    return "\n".join([render_table(table), "", *advice] if advice else [render_table(table)])
+    return "\n".join([table, "", *advice]) if advice else table
 
 
 def _cells(report: NodeReport, names: Mapping[int, str]) -> dict[str, str]:
-    """Returns the texts of a node's row by column. ``names`` has the nodes' names by rank."""
+    """Returns the texts of a node's row by column. Add a key here to add a column."""
     sighting = report.sighting
-    state = f"{sighting.state} ({sighting.reason})" if sighting.reason else sighting.state
-    known = {"node": report.host.name, "state": state}
-    known |= {"job": sighting.job, "machine": sighting.machine}
-    cells = {column: text for column, text in known.items() if text}
-    if sighting.status is None:
+    cells = {
+        "node": report.host.name,
+        "state": state_text(sighting.state, sighting.reason),
+        "job": sighting.job,
+        "machine": sighting.machine,
+    }
+    if (status := sighting.status) is None:
         return cells
-    condition = sighting.status.condition
-    peers = remaining_peers(sighting.status)
-    episodes = condition.progress.episodes
-    mean_return = episodes.return_mean if episodes.return_count else None
-    cells["env_steps since start"] = f"{condition.progress.env_steps:,}"
-    cells["return"] = format_return(mean_return, episodes.crashed_share)
-    cells["averaged with"] = f"{sum(peer.averaged for peer in peers)}/{len(peers)} peers"
+    cells["env_steps since start"] = f"{status.condition.progress.env_steps:,}"
+    cells |= summarise(metrics_of(status))
     if report.host.address:  # Otherwise the status comes from a file.
-        unheard = [peer.rank for peer in peers if peer.liveness != Liveness.ALIVE]
+        unheard = [peer.rank for peer in remaining_peers(status) if peer.liveness != Liveness.ALIVE]
         cells["not heard"] = ", ".join(names.get(rank, str(rank)) for rank in unheard)
         cells["round trip"] = f"{1000 * sighting.round_trip_s:.1f} ms"
     return cells
+
+
+def node_table(rows: Sequence[Mapping[str, str]]) -> Table:
+    """Builds the table of ``status`` and ``launch``, without the columns that no node fills."""
+    headers = dict.fromkeys(header for row in rows for header in row)
+    columns = [name for name in headers if any(row.get(name, "").strip("-") for row in rows)]
+    table = Table(box=None, pad_edge=False, padding=(0, 3, 0, 0), header_style="bold")
+    for name in columns:
+        # A minimum width keeps the shape of a live table while numbers grow.
+        table.add_column(
+            name,
+            justify="left" if name in _TEXT_COLUMNS else "right",
+            min_width=6 if name == "SPS" else None,
+        )
+    for row in rows:
+        table.add_row(*(Text(row.get(name, "")) for name in columns))
+    return table
+
+
+def state_text(state: State, queue_reason: str) -> str:
+    return f"{state} ({queue_reason})" if queue_reason else state
+
+
+def metrics_of(status: Status) -> dict[str, float]:
+    """Converts a node's status reply to a row of metrics, with the keys of metrics.jsonl."""
+    progress = status.condition.progress
+    peers = remaining_peers(status)
+    row: dict[str, float] = {
+        "env_steps": progress.env_steps,
+        "gossip/averaged": sum(peer.averaged for peer in peers),
+        "gossip/live": len(peers),
+    }
+    if progress.episodes.return_count:
+        row["charts/episodic_return"] = progress.episodes.return_mean
+        row["charts/crashed_share"] = progress.episodes.crashed_share
+    return row
 
 
 def remaining_peers(status: Status) -> list[PeerStatus]:
@@ -265,22 +266,20 @@ def remaining_peers(status: Status) -> list[PeerStatus]:
 
 
 def as_json(reports: Sequence[NodeReport]) -> str:
-    """Returns the reports as one JSON document."""
     return json.dumps({"nodes": [_json_fields(report) for report in reports]}, indent=2)
 
 
 def _json_fields(report: NodeReport) -> Mapping[str, object]:
-    """Returns a node's name, address, state and progress, for ``zpala status --json``."""
+    sighting = report.sighting
     facts: dict[str, object] = {
         "node": report.host.name,
         "address": report.host.host_port if report.host.address else None,
-        "state": report.sighting.state,
+        "state": sighting.state,
         "advice": report.advice,
     }
-    sighting = report.sighting
     known = {"job": sighting.job, "machine": sighting.machine, "reason": sighting.reason}
     facts |= {name: text for name, text in known.items() if text}
-    if (status := report.sighting.status) is not None:
+    if (status := sighting.status) is not None:
         condition = status.condition
         episodes = condition.progress.episodes
         facts |= {
@@ -294,6 +293,6 @@ def _json_fields(report: NodeReport) -> Mapping[str, object]:
                 {"rank": peer.rank, "liveness": peer.liveness, "averaged": peer.averaged}
                 for peer in status.peers
             ],
-            "round_trip_s": round(report.sighting.round_trip_s, 6),
+            "round_trip_s": round(sighting.round_trip_s, 6),
         }
     return facts

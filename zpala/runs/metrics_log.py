@@ -2,10 +2,6 @@
 
 To add a metric, see ``node/metrics.py``, which computes the rows. Statistics of a loss belong to
 their algorithm.
-
-Only one thread may use the writer. The keys of a row are the same in metrics.jsonl and TensorBoard,
-such as ``charts/SPS``. A full disk or an error of TensorBoard never ends a run, and only the first
-failure is logged.
 """
 
 from __future__ import annotations
@@ -33,14 +29,11 @@ _log = logging.getLogger(__name__)
 
 
 class MetricsLog:
-    """Writes one node's metrics to metrics.jsonl in ``node_directory``, and to TensorBoard.
+    """Writes one node's metrics to metrics.jsonl and TensorBoard, from one thread.
 
-    Args:
-        tensorboard: Whether to also write TensorBoard events under ``tb/``, if the tb extra is
-            installed.
-        hyperparameters: The resolved settings as TOML, which TensorBoard shows as text.
-        env_steps: The env_steps of the checkpoint that the node resumes from. TensorBoard discards
-            later points.
+    A full disk or an error of TensorBoard never ends a run, and only the first failure is logged.
+    TensorBoard shows the text ``hyperparameters``, and discards the points after ``env_steps``, at
+    which the node resumes.
     """
 
     def __init__(
@@ -60,7 +53,6 @@ class MetricsLog:
             self._writer = self._open_tensorboard(node_directory / "tb", hyperparameters, env_steps)
 
     def log(self, row: Row) -> None:
-        """Writes one row of metrics to metrics.jsonl and TensorBoard. Never raises."""
         try:
             self._append(row)
         except (OSError, ValueError, TypeError) as error:
@@ -74,7 +66,6 @@ class MetricsLog:
                 self._warn_once("TensorBoard", error)
 
     def close(self) -> None:
-        """Flushes and closes metrics.jsonl and the TensorBoard writer. It may be called twice."""
         if self._file is not None:
             os.close(self._file)
             self._file = None
@@ -93,8 +84,11 @@ class MetricsLog:
         self.close()
 
     def _append(self, row: Row) -> None:
-        """Appends ``row`` to metrics.jsonl as one line. Raises OSError if writing fails."""
-        line = json.dumps(jsonable(row), allow_nan=False).encode() + b"\n"
+        finite = {  # JSON has no NaN and no infinity.
+            key: None if isinstance(value, float) and not math.isfinite(value) else value
+            for key, value in row.items()
+        }
+        line = json.dumps(finite, allow_nan=False).encode() + b"\n"
         if self._file is None:
             self._file = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644)
             if size := os.fstat(self._file).st_size:
@@ -106,7 +100,6 @@ class MetricsLog:
         self._cut_off = False
 
     def _warn_once(self, output: str, error: Exception) -> None:
-        """Logs that ``output``, such as "TensorBoard", can't be written, once per output."""
         if output not in self._failed_outputs:
             self._failed_outputs.add(output)
             _log.warning("can't write %s (%s); training continues without it", output, error)
@@ -114,11 +107,7 @@ class MetricsLog:
     def _open_tensorboard(
         self, directory: Path, hyperparameters: str, env_steps: int
     ) -> SummaryWriter | None:
-        """Returns a TensorBoard writer, or None if it is not installed or can't write.
-
-        The writer shows ``hyperparameters`` as text. If the node resumes at ``env_steps``, later
-        points of the earlier process are discarded.
-        """
+        """Returns a TensorBoard writer, or None if it is not installed or can't write."""
         try:
             from torch.utils.tensorboard import SummaryWriter
         except ImportError:
@@ -136,11 +125,7 @@ class MetricsLog:
 
 
 def scalars(row: Row) -> dict[str, float]:
-    """Returns the metrics of ``row`` that are plotted in TensorBoard and Weights & Biases, by name.
-
-    These are the numbers with a "/" in their name, and the step counters, which get the prefix
-    "charts/".
-    """
+    """Returns the metrics of ``row`` that TensorBoard and Weights & Biases plot, by name."""
     tagged = {tag: value for tag, value in row.items() if "/" in tag}
     tagged |= {
         f"charts/{name}": row[name]
@@ -151,13 +136,12 @@ def scalars(row: Row) -> dict[str, float]:
 
 
 def read_rows(path: Path) -> Iterator[dict[str, Any]]:
-    """Yields each line of the JSONL file ``path`` as a dict of metrics. Skips broken lines."""
     with path.open(encoding="utf-8", errors="replace") as file:
         yield from parse_rows(file)
 
 
 def parse_rows(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
-    """Parses each JSON line into a dict of metrics. Skips broken lines, such as a crash leaves."""
+    """Yields the rows in ``lines`` of JSON, and skips broken lines, such as a crash leaves."""
     for line in lines:
         try:
             row = json.loads(line)
@@ -167,44 +151,40 @@ def parse_rows(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
             yield row
 
 
-def jsonable(row: Row) -> dict[str, Value | None]:
-    """Returns ``row`` with None in place of NaN and infinity, which JSON doesn't have."""
-    return {
-        key: None if isinstance(value, float) and not math.isfinite(value) else value
-        for key, value in row.items()
+def summarise(row: Row, *, verbose: bool = False) -> dict[str, str]:
+    """Formats the main metrics of ``row`` by their labels, for ``node``, ``launch`` and ``status``.
+
+    The commands print them in a line, or as the columns of a table. An empty text is left out.
+    """
+    mean_return = format_return(row.get("charts/episodic_return"), row.get("charts/crashed_share"))
+    peers = f"{format_number(row, 'gossip/averaged')}/{format_number(row, 'gossip/live')} peers"
+    texts = {
+        "SPS": _format_speed(row.get("charts/SPS")),
+        "return": mean_return,
+        "averaged with": peers if "gossip/live" in row else "",
     }
+    if verbose:
+        waiting = format_number(row, "gossip/staleness_wait_fraction", ".1%")
+        texts["exchanges"] = format_number(row, "gossip/exchanges")
+        texts["time waiting"] = waiting.replace("%", " %")
+        texts["distance to peers"] = format_number(row, "gossip/consensus_distance", ".1e")
+    return texts
+
+
+def as_line(texts: Mapping[str, str]) -> str:
+    """Joins labels and their ``texts``, as in ``SPS 1,234  return 431.2``."""
+    return "  ".join(f"{label} {text}" for label, text in texts.items() if text)
 
 
 def format_line(row: Row) -> str:
-    """Formats a row of metrics as the console's progress line: steps, speed, return and peers.
-
-    Missing values are shown as "-".
-    """
-    env_steps = format_number(row, "env_steps")
+    """Formats a row of metrics as the progress line of ``zpala node``."""
     cluster_env_steps = format_number(row, "cluster_env_steps")
-    mean_return = format_return(row.get("charts/episodic_return"), row.get("charts/crashed_share"))
-    parts = [
-        f"[{row['node']}]" if "node" in row else "",
-        f"env_steps {env_steps} (cluster {cluster_env_steps})",
-        f"SPS {format_speed(row.get('charts/SPS'))}",
-        f"return {mean_return}",
-        averaged_with(row),
-    ]
-    phase = str(row.get("phase", "running")).lower()
-    if phase != "running":
-        parts.append(phase)
-    return "  ".join(part for part in parts if part)
-
-
-def averaged_with(row: Row) -> str:
-    """Formats the peer counts in a row of metrics, such as ``averaged with 2/3 peers``.
-
-    The first number counts the peers that the node has averaged its parameters with in the last 30
-    s. The second counts the live peers that it can average with.
-    """
-    averaged = format_number(row, "gossip/averaged")
-    live = format_number(row, "gossip/live")
-    return f"averaged with {averaged}/{live} peers"
+    env_steps = f"{format_number(row, 'env_steps')} (cluster {cluster_env_steps})"
+    parts = [f"[{row['node']}]"] if "node" in row else []
+    parts.append(as_line({"env_steps": env_steps, **summarise(row)}))
+    if row.get("phase", "running") != "running":
+        parts.append(str(row["phase"]))
+    return "  ".join(parts)
 
 
 def format_number(row: Row, key: str, form: str = ",.0f") -> str:
@@ -213,8 +193,7 @@ def format_number(row: Row, key: str, form: str = ",.0f") -> str:
     return format(value, form) if isinstance(value, int | float) else "-"
 
 
-def format_speed(value: object) -> str:
-    """Formats steps per second, with two digits below 10, or gives "-" if it is not a number."""
+def _format_speed(value: object) -> str:
     if not isinstance(value, int | float):
         return "-"
     return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
@@ -236,18 +215,8 @@ def format_return(value: object, crashed_share: object = None) -> str:
 
 
 def format_evaluation(row: Row, measure: str) -> str:
-    """Formats the evaluation result in a row of metrics, such as ``return -20.5``.
-
-    ``measure`` is the name of the metric that ranks models. Unless it is "return", its value is
-    added: ``return -20.5 and env/waiting_time 8.1``.
-    """
+    """Formats an evaluation's return, and the metric ``measure`` that ranks models."""
     text = f"return {format_return(row.get(EVAL_RETURN), row.get(EVAL_CRASHED))}"
     if EVAL + measure == EVAL_RETURN:
         return text
     return f"{text} and {measure} {format_number(row, EVAL + measure, '.4g')}"
-
-
-def format_percent(row: Row, key: str) -> str:
-    """Formats the fraction ``row[key]`` as a percentage such as "12.5 %", or "-" if missing."""
-    value = row.get(key)
-    return f"{100 * value:.1f} %" if isinstance(value, int | float) else "-"

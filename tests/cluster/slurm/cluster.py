@@ -78,7 +78,7 @@ class SlurmCluster:
         return str(done.stdout)
 
     def jobs(self) -> dict[str, tuple[str, str, str]]:
-        """Returns the id, state and machine of kim's jobs that haven't ended, by the end of their names, such as "s1-n0"."""
+        """Returns the id, state and machine of kim's jobs that haven't ended, by names such as "s1-n0"."""
         lines = [line.split(",") for line in self.run("squeue --noheader --me --format %j,%i,%T,%N").split()]
         return {name.removeprefix("zpala-"): (number, state, machine) for name, number, state, machine in lines}
 

@@ -107,7 +107,7 @@ def test_a_run_outlives_its_jobs_and_belongs_to_its_owner(cluster: SlurmCluster)
     # The same command returns to the run, with another number of nodes. Ctrl-C stops it.
     watcher = cluster.start(f"exec {launch} -n 2")
     watcher.wait_for("continuing this run", LIMIT_S)
-    watcher.wait_for("peers 1/1", LIMIT_S)
+    watcher.wait_for("1/1 peers", LIMIT_S)
     assert cluster.jobs()["s1-n0"][0] == jobs["s1-n0"][0]
     cluster.send("zpala launch", signal.SIGINT)
     watcher.wait_for("stopped by Ctrl-C")
