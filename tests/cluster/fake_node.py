@@ -1,6 +1,7 @@
-"""Replaces ``python -m zpala`` in the tests of ``launch``: writes the files of a node, and ends as planned.
+"""Replaces ``zpala node`` in the tests of ``launch``: writes the files of a node, and ends as planned.
 
-The plan is the file plan.json beside the run directory: node name -> what to do. The pipe "ready" beside it joins two nodes.
+The plan is the file plan.json beside the run directory: node name -> what to do.
+The pipe "ready" beside it joins two nodes.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from zpala.runs.metrics_log import MetricsLog, Row
 _log = logging.getLogger("zpala.fake")
 
 
-def main(connection: Connection, arguments: Sequence[str]) -> None:
+def main(connection: Connection, trial: object, arguments: Sequence[str]) -> None:
     with Console(followed=FOLLOWED_VARIABLE in os.environ) as console:
         sys.exit(start(arguments, console))
 

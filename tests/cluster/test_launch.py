@@ -9,6 +9,7 @@ import re
 import shutil
 import signal
 import socket
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -16,8 +17,8 @@ import pytest
 from tests.cluster import fake_node
 from tests.node.test_resume import launch_command, start_run
 from tests.runs.test_record import untrained
+from zpala.cluster import children, limits, reconciler
 from zpala.cluster import launch as launching
-from zpala.cluster import reconciler
 from zpala.cluster.launch import choose_nodes, launch
 from zpala.cluster.plan import Machines
 from zpala.config.precedence import load_config
@@ -26,6 +27,11 @@ from zpala.errors import ConfigError, ExitCode, RunDirectoryError
 from zpala.network.binding import PORTS, free_ports
 from zpala.runs import directory
 from zpala.runs.directory import Resume, lock
+
+
+@pytest.fixture(autouse=True)
+def _fake_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(children, "_run_node", fake_node.main)
 
 
 def configure(tmp_path: Path, **plan: int | str) -> Config:
@@ -37,19 +43,21 @@ def configure(tmp_path: Path, **plan: int | str) -> Config:
     )
 
 
-def start(config: Config, *, verbose: bool = False) -> tuple[int, str]:
-    output = io.StringIO()
-    _, status = launch(config, nodes=2, verbose=verbose, node_main=fake_node.main, output=output)
+def start(config: Config, *, resume: bool | None = None, verbose: bool = False) -> tuple[int, str]:
+    with redirect_stdout(io.StringIO()) as output:
+        _, status = launch(config, nodes=2, resume=resume, verbose=verbose)
     return status, output.getvalue()
 
 
 def test_nodes_that_finish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZPALA_RESUME", "never")  # The launcher decides this for its nodes.
+    handlers = signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)
     status, text = start(configure(tmp_path, n0=0, n1=0))
     assert status == 0
+    assert (signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)) == handlers
     assert "is here" not in text, "INFO lines are for the log files"
     (line,) = [line for line in text.splitlines() if "SPS 500" in line]
-    for part in ("env_steps 1,000 (50 %)", "return 98.5", "peers 1/1"):
+    for part in ("env_steps 1,000 (50 %)", "return 98.5", "averaged with 1/1 peers"):
         assert part in line
     assert "finished: target return 98 reached after" in text
     assert f"zpala eval {tmp_path / 'run'}" in text
@@ -73,11 +81,9 @@ def test_an_error_is_shown_once_even_if_the_log_file_cannot_be_written(tmp_path:
 
 def test_the_files_of_an_earlier_process_are_not_taken_for_those_of_a_resumed_node(tmp_path: Path) -> None:
     start(configure(tmp_path, n0=0, n1="fail"))
-    config = configure(tmp_path, n0="exit early", n1="stopped")
-    output = io.StringIO()
-    launch(config, nodes=2, resume=True, node_main=fake_node.main, output=output)
-    assert "[n0] ended before the run was finished" in output.getvalue()
-    assert "the arm is broken" not in output.getvalue()
+    _, text = start(configure(tmp_path, n0="exit early", n1="stopped"), resume=True)
+    assert "[n0] ended before the run was finished" in text
+    assert "the arm is broken" not in text
 
 
 def test_the_status_is_that_of_the_child_that_failed(tmp_path: Path) -> None:
@@ -104,9 +110,7 @@ def test_nodes_that_are_stopped_over_the_network_have_not_failed(tmp_path: Path)
 def test_a_child_that_ends_early_with_status_0_has_failed(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0=0, n1="exit"))
     assert status == ExitCode.UNEXPECTED
-    assert 0 <= text.find("[n1] no licence\n") < text.find("[n1] ended before the run was finished"), (
-        text
-    )  # n0's row may come between
+    assert 0 <= text.find("[n1] no licence\n") < text.find("[n1] ended before the run was finished"), text
 
 
 def test_a_child_that_cannot_start_ends_the_others(tmp_path: Path) -> None:
@@ -164,15 +168,6 @@ def test_ctrl_c_reaches_every_child_and_ends_all(tmp_path: Path) -> None:
     assert len(re.findall(r"^n[01] .* stopped", text, re.MULTILINE)) == 2, "once per node in the table"
 
 
-def test_a_resumed_node_shows_what_it_had_reached(tmp_path: Path) -> None:
-    assert launching._counts_before(tmp_path, "n0") == {}
-    (tmp_path / "nodes/n0").mkdir(parents=True)
-    (tmp_path / "nodes/n0/metrics.jsonl").write_text(
-        '{"env_steps": 5}\n{"env_steps": 700, "charts/SPS": 9.0}\n{"env_st'
-    )
-    assert launching._counts_before(tmp_path, "n0") == {"env_steps": 700}
-
-
 def test_a_run_that_another_launch_has_just_taken_is_left_to_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -188,19 +183,13 @@ def test_a_run_that_another_launch_has_just_taken_is_left_to_it(
 
 
 def test_a_child_that_does_not_leave_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(launching, "STOP_LIMIT_S", 0.25)
+    monkeypatch.setattr(limits, "CHECKPOINT_S", 0.25)
     config = configure(tmp_path, n0="interrupt", n1="deaf")
     environment = config.environment.model_copy(update={"timeout_s": 0.25})  # Closing a simulator may take this time.
     status, text = start(config.model_copy(update={"environment": environment}))
     assert status == ExitCode.INTERRUPTED
     assert "[n1] still running 0.5 s after the signal: killed" in text
     assert "exit status" not in text, "it blames something else"
-
-
-def test_the_handlers_of_signals_are_put_back(tmp_path: Path) -> None:
-    before = signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)
-    start(configure(tmp_path, n0=0, n1=0))
-    assert (signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)) == before
 
 
 def test_nohup_is_respected(tmp_path: Path) -> None:
@@ -222,13 +211,19 @@ def test_without_nohup_a_closed_terminal_ends_all(tmp_path: Path) -> None:
 def test_a_reader_that_has_gone_ends_nothing(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)
-    with os.fdopen(writing, "w") as output:
-        assert launch(configure(tmp_path, n0=0, n1=0), nodes=2, node_main=fake_node.main, output=output).status == 0
+    with os.fdopen(writing, "w") as output, redirect_stdout(output):
+        assert launch(configure(tmp_path, n0=0, n1=0), nodes=2).status == 0
 
 
 def test_a_run_directory_in_use_is_rejected_before_anything_starts(tmp_path: Path) -> None:
     config = configure(tmp_path, n0=0, n1=0)
     start(config)
+    hosts = (tmp_path / "run/hosts.txt").read_text()
+    descriptor = lock(tmp_path / "run/nodes/n1")
+    with pytest.raises(RunDirectoryError, match="still running"):
+        start(config, resume=True)
+    os.close(descriptor)
+    assert (tmp_path / "run/hosts.txt").read_text() == hosts, "its nodes read this file"
     shutil.rmtree(tmp_path / "run/nodes/n0")
     with pytest.raises(RunDirectoryError, match="n1"):
         start(config)
@@ -246,19 +241,8 @@ def test_settings_that_dont_fit_the_checkpoint_are_not_kept_for_the_next_resume(
     before = [file.read_text() for file in files]
     other = load_config(run / "config.toml", {name: value, "run.directory": str(run)}, {})
     with pytest.raises(ConfigError, match=name):
-        launch(other, nodes=2, resume=True, node_main=fake_node.main, output=io.StringIO())
+        start(other, resume=True)
     assert [file.read_text() for file in files] == before
-
-
-def test_a_running_run_is_not_resumed(tmp_path: Path) -> None:
-    config = configure(tmp_path, n0=0, n1=0)
-    start(config)
-    hosts = (tmp_path / "run/hosts.txt").read_text()
-    descriptor = lock(tmp_path / "run/nodes/n1")
-    with pytest.raises(RunDirectoryError, match="still running"):
-        launch(config, nodes=2, resume=True, node_main=fake_node.main, output=io.StringIO())
-    os.close(descriptor)
-    assert (tmp_path / "run/hosts.txt").read_text() == hosts, "its nodes read this file"
 
 
 def test_ports_are_free_different_and_not_those_of_outgoing_connections() -> None:

@@ -9,12 +9,13 @@ import subprocess
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from zpala.cluster.limits import stop_limit_s
 from zpala.cluster.plan import Plan
 from zpala.cluster.preload import preload_nodes
 from zpala.cluster.reconciler import NodeAction, Sighting, Signal, Stage, Start, ended
@@ -24,47 +25,30 @@ from zpala.gossip.hosts import Host
 from zpala.runs.directory import node_path
 from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.node_state import ProcessFacts, read_process_facts
-from zpala.system.child_process import ChildProcess
+from zpala.system.child_process import ChildProcess, run_command
 from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
 
 if TYPE_CHECKING:
     from zpala.simulators.trial import Trial
 
-# A function that runs in a node's process, and gets the arguments of the command ``zpala``.
-NodeMain = Callable[[Connection, Sequence[str]], object]
-
 
 class ChildNode:
     """Starts, signals and observes the node ``host`` of ``plan`` on this machine.
 
-    Args:
-        trial: The launcher's result of testing the environment, which the node needn't repeat.
-        stop_s: Seconds that the node gets for its checkpoint if the launcher is killed.
-        resume: Whether the first process continues the node's directory. Later ones always do.
-
-    Attributes:
-        output: The lines of the node's stderr that nobody has taken yet.
+    ``trial`` is the launcher's test of the environment, which the node needn't repeat. ``resume``
+    says whether the first process continues the node's directory. Later ones always do.
     """
 
     poll_s = 0.1
 
     def __init__(
-        self,
-        plan: Plan,
-        host: Host,
-        config: Config,
-        run: Path,
-        trial: Trial,
-        node_main: NodeMain,
-        *,
-        stop_s: float,
-        resume: bool,
+        self, plan: Plan, host: Host, config: Config, run: Path, trial: Trial, *, resume: bool
     ) -> None:
         self.host = host
-        self.output: deque[str] = deque()
+        self.output: deque[str] = deque()  # the lines of its stderr that nobody has taken yet
         self._directory = node_path(run, host.name)
-        self._stop_s = stop_s
-        self._function = (_run_node, node_main, trial)
+        self._stop_s = stop_limit_s(config)
+        self._trial = trial
         self._arguments = ["node", "--peers", str(run / "hosts.txt"), str(run / "config.toml")]
         self._arguments += ["--name", host.name, "--run-dir", str(run)]
         self._arguments += ["--key", str(plan.key_file(host))]
@@ -109,7 +93,8 @@ class ChildNode:
         self._earlier_facts = read_process_facts(self._directory)
         try:
             self._process = ChildProcess(
-                *self._function,
+                _run_node,
+                self._trial,
                 [*self._arguments, "--resume", "auto"] if self._resume else self._arguments,
                 start_method=preload_nodes(),
                 stdout=subprocess.DEVNULL,
@@ -139,10 +124,8 @@ class ChildNode:
             self._process = None
 
 
-def _run_node(
-    connection: Connection, node_main: NodeMain, trial: Trial, arguments: Sequence[str]
-) -> None:
+def _run_node(connection: Connection, trial: Trial, arguments: Sequence[str]) -> None:
     from zpala.node.environments import inherited_trials
 
     inherited_trials.append(trial)
-    node_main(connection, arguments)
+    run_command(connection, arguments)

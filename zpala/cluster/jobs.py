@@ -19,11 +19,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from zpala.cluster.launch_display import Display
+from zpala.cluster.limits import checkpoint_limit_s, stop_limit_s
 from zpala.cluster.loop import Loop, sight
-from zpala.cluster.machines import changed_settings, exported, refuse_changes, warn_of_edits
+from zpala.cluster.machines import changed_settings, check_changes
 from zpala.cluster.plan import Machines, find_plan, new_plan
-from zpala.cluster.reconciler import Goal, Wanted, first_seen
-from zpala.cluster.slurm.commands import FOLDER, Job, Queue, call, job_file, stop_job
+from zpala.cluster.reconciler import Goal, Wanted
+from zpala.cluster.slurm.commands import FOLDER, LIMIT_S, Job, Queue, call, job_file, stop_job
 from zpala.cluster.slurm.node import SlurmNode
 from zpala.cluster.watch import Watch
 from zpala.errors import ConfigError, Error, NetworkError, RunDirectoryError
@@ -33,9 +34,6 @@ from zpala.runs.frozen import freeze, protect
 from zpala.runs.meeting import Meeting, RunFacts, hosts_of, node_name, open_meeting
 from zpala.runs.record import add_revision, newest_record
 
-CHECKPOINT_S = 60.0  # A job stops its node this long before its time limit.
-REPLAY_CHECKPOINT_S = 600.0
-ENDING_S = 120.0  # longest wait for jobs that Slurm is ending
 # zpala couldn't find or release the jobs with these options of sbatch.
 _REFUSED_OPTIONS = {
     "-a|--array": "Use -n for the number of nodes, and --seeds for several runs",
@@ -65,11 +63,6 @@ class SlurmRun:
 
     Call ``submit`` for every rank, then ``release``, then ``watch``. Before ``release``, ``close``
     cancels the new jobs, and deletes the directory of a new run.
-
-    Raises:
-        ConfigError: Slurm's commands are missing, or sbatch refuses a job.
-        NetworkError: Slurm doesn't answer.
-        RunDirectoryError: The directory can't be used, or the command changes a run that runs.
     """
 
     def __init__(self, command: Command, run: Path, machines: Machines, display: Display) -> None:
@@ -96,10 +89,7 @@ class SlurmRun:
         if machines.slurm is None and plan.slurm is None:
             raise ConfigError(f"{run}: give the options of its jobs with --slurm.")
         earlier_options = plan.slurm
-        plan.slurm = plan.slurm if machines.slurm is None else machines.slurm
-        plan.python = machines.python or plan.python
-        plan.setup = machines.setup or plan.setup
-        plan.variables |= exported(machines.export)
+        plan.take_options(machines)
         self._plan = plan
         self._alive = {} if machines.dry_run and self._is_new else self._lasting_jobs()
         if self._alive and earlier_options not in (None, plan.slurm):
@@ -110,25 +100,22 @@ class SlurmRun:
         self._is_finished = not changes and Meeting(run).listing().is_finished()
         self._attaches = before is not None and (bool(self._alive) or self._is_finished)
         if before is not None:
-            refuse_changes(run, changes if self._attaches else "")
-            warn_of_edits(before, self._command.record, attaches=self._attaches)
+            check_changes(run, changes, before, self._command.record, attaches=self._attaches)
 
     def _lasting_jobs(self) -> dict[int, Job]:
         """Returns the jobs by rank, once it is known whether those that are ending come back."""
-        deadline = time.monotonic() + ENDING_S
+        deadline = time.monotonic() + LIMIT_S
         while True:
-            jobs = {rank: job for rank, job in self._queue.by_rank().items() if not job.has_ended}
+            jobs = self._queue.living()
             if not any(job.is_ending for job in jobs.values()) or time.monotonic() > deadline:
                 return jobs
             time.sleep(1.0)
 
     def script(self, rank: int) -> str:
-        """Returns the batch script of the node ``rank``."""
         plan = self._plan
         config = self._command.config
         output = str(job_file(self._run, rank, ".out")).replace("%", "%%")
-        keeps_replay = getattr(config.algorithm, "keep_replay", False)
-        checkpoint_s = REPLAY_CHECKPOINT_S if keeps_replay else CHECKPOINT_S
+        checkpoint_s = checkpoint_limit_s(config)
         job = ["-P", "-m", "zpala.cluster.slurm.job", self._run.resolve(), rank, checkpoint_s]
         python = os.path.expanduser(plan.python or sys.executable)
         lines = [
@@ -182,7 +169,7 @@ class SlurmRun:
             self._is_released = True
             return
         self._queue.forget()
-        jobs = {rank: job for rank, job in self._queue.by_rank().items() if not job.has_ended}
+        jobs = self._queue.living()
         if missing := sorted(self._submitted - jobs.keys()):
             raise ConfigError(
                 f"squeue doesn't list a job for {node_name(missing[0])}. --slurm may hold only "
@@ -198,17 +185,17 @@ class SlurmRun:
         if not all(job.may_requeue for job in jobs.values()):
             _log.warning("Slurm will not requeue these jobs. After their end, repeat the command")
 
-    def watch(self, goal: Goal, stop_s: float) -> tuple[int, Goal]:
+    def watch(self, goal: Goal) -> tuple[int, Goal]:
         """Follows the jobs, and returns the exit status with the goal that signals have left."""
         nodes = [
             SlurmNode(self._run, host, self._queue) for host in hosts_of((), self._facts.nodes)
         ]
-        now = time.monotonic()
-        seen = [first_seen(node.host.rank, sight(node), now) for node in nodes]
-        for rank in self._submitted:
-            seen[rank] = replace(seen[rank], starts=(now,))
-        watch = Watch(self._run, nodes, Wanted(goal, now, stop_s, starts=False), self.display)
-        with self.display, closing(Loop(nodes, seen, begun=True)) as loop:
+        wanted = Wanted(goal, time.monotonic(), stop_limit_s(self._command.config), starts=False)
+        sightings = list(map(sight, nodes))
+        watch = Watch(self._run, nodes, wanted, self.display)
+        with self.display, closing(Loop(nodes, sightings)) as loop:
+            for rank in self._submitted:
+                loop.nodes[rank] = replace(loop.nodes[rank], starts=(wanted.since,))
             self.display.introduce()
             observed = watch.run(loop)
             if not any(node.last.is_alive or node.last.problem for node in observed.nodes):

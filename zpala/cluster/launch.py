@@ -12,22 +12,30 @@ import os
 import shlex
 import time
 import warnings
-from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zpala.cluster.children import ChildNode, NodeMain
+from zpala.cluster.children import ChildNode
 from zpala.cluster.jobs import SlurmRun, sbatch_options
 from zpala.cluster.launch_display import Display, zpala_executable
+from zpala.cluster.limits import stop_limit_s
 from zpala.cluster.loop import Loop
-from zpala.cluster.machines import RemoteRun, exported
-from zpala.cluster.plan import Machines, Plan, find_plan, is_on_machines, load_plan, new_plan
+from zpala.cluster.machines import RemoteRun
+from zpala.cluster.plan import (
+    Machines,
+    Plan,
+    exported,
+    find_plan,
+    is_on_machines,
+    load_plan,
+    new_plan,
+)
 from zpala.cluster.preload import preload_nodes
-from zpala.cluster.reconciler import Goal, Sighting, Wanted, first_seen
+from zpala.cluster.reconciler import Goal, Sighting, Wanted
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.shipping import data_files
 from zpala.cluster.slurm.commands import call
@@ -49,16 +57,13 @@ from zpala.runs.directory import (
     UNFETCHED,
     Resume,
     lock,
-    node_path,
     reserve_run,
     unwritable,
     write_run_files,
 )
 from zpala.runs.meeting import facts_of, hosts_of, new_facts, written_by_owner
-from zpala.runs.metrics_log import read_rows
 from zpala.runs.record import DataFile, make_record
 from zpala.runs.trust import note_as_trusted
-from zpala.system.child_process import run_command
 from zpala.system.global_state import torch_threads
 from zpala.system.signals import exit_status_after, signal_name
 from zpala.system.stdio import own_stdout, print_result
@@ -67,18 +72,11 @@ from zpala.system.tables_and_progress import progress
 if TYPE_CHECKING:
     from zpala.simulators.trial import Trial
 
-# After a signal, the nodes have this much time to save a checkpoint before they are killed. They
-# get ``environment.timeout_s`` in addition, to close their simulators.
-STOP_LIMIT_S = 25.0
-REPLAY_LIMIT_S = 600.0  # The limit is longer if the checkpoint includes a replay buffer.
 _RESUME = {None: Resume.UNFINISHED, True: Resume.AUTO, False: Resume.NEVER}
 
 
 class Outcome(NamedTuple):
-    """The run directory and the exit status of a finished ``launch``.
-
-    ``status`` is that of the first node that failed, 130 after Ctrl-C, 75 after SIGTERM, or else 0.
-    """
+    """The run directory, and the exit status of the first node that failed, a signal, or 0."""
 
     run: Path
     status: int
@@ -87,20 +85,10 @@ class Outcome(NamedTuple):
 def choose_nodes(
     nodes: int | None, machines: Machines, resumed: Path | None, default: int = 1
 ) -> int | Machines:
-    """Decides from the command-line options whether a run uses this machine or other machines.
+    """Returns ``machines`` if the run uses other machines, or else its number of local nodes.
 
-    Args:
-        nodes: The number of nodes (``-n``), if it was given.
-        machines: The options for other machines.
-        resumed: The directory of the run to resume, if any.
-        default: The number of nodes if none was given.
-
-    Returns:
-        ``machines`` if it has --peers or --slurm, or the resumed run had one of them. Otherwise the
-        number of nodes.
-
-    Raises:
-        ConfigError: Options for different kinds of machines are mixed.
+    ``nodes`` is the option -n, and ``resumed`` is the directory of the run to resume. Raises
+    ConfigError if options for different kinds of machines are mixed.
     """
     if machines.slurm is not None or (resumed is not None and facts_of(resumed) is not None):
         if machines.peers is not None or machines.data:
@@ -128,39 +116,20 @@ def choose_nodes(
 
 
 def launch(
-    config: Config,
-    *,
-    nodes: int | Machines,
-    resume: bool | None = None,
-    verbose: bool = False,
-    node_main: NodeMain = run_command,
-    output: IO[str] | None = None,
+    config: Config, *, nodes: int | Machines, resume: bool | None = None, verbose: bool = False
 ) -> Outcome:
     """Starts the nodes of a run, shows their progress, and waits until all have ended.
 
-    The errors below are raised before any node trains. A later failure shows in the exit status.
+    It raises ``Error`` only before any node trains. A later failure shows in the exit status.
 
     Args:
-        config: The run's settings.
-        nodes: The number of nodes on this machine (1 to 256), or the machines that run one each.
+        nodes: The number of nodes on this machine, or the machines that run one each.
         resume: True resumes the run in ``config.run.directory``, and additional nodes join it.
             False starts a new run. None resumes the last run with the same settings if it is
             unfinished (see ``zpala.node.resume``), and otherwise starts a new one.
-        verbose: Whether to show every column, and the nodes' INFO lines. Their log.txt always has
-            these lines.
-        node_main: The function that runs in the process of each local node. Tests replace it.
-        output: The stream for the display. The default is stdout.
-
-    Raises:
-        ConfigError: A setting is wrong, or Slurm refuses a job.
-        RunDirectoryError: The run directory can't be used.
-        NetworkError: Another machine can't be reached.
-        SecurityError: ssh doesn't accept a machine, or a machine doesn't accept the user.
     """
-    launcher = _Launcher(config, nodes, resume, verbose, output or own_stdout())
-    if launcher.is_on_slurm:
-        return launcher.run_on_slurm([config])[0]
-    return launcher.run(config, node_main)
+    launcher = _Launcher(config, nodes, resume, verbose)
+    return launcher.run_on_slurm([config])[0] if launcher.is_on_slurm else launcher.run(config)
 
 
 def launch_seeds(
@@ -174,7 +143,7 @@ def launch_seeds(
     """Makes one run for each of the ``seeds``, and returns the first exit status that isn't 0.
 
     On Slurm they run side by side, and elsewhere one after another. A seed that has finished before
-    is not repeated. The other arguments and the errors are those of ``launch``.
+    is not repeated.
     """
     if resume:
         raise ConfigError("--seeds continues its runs if you repeat the command, without --resume.")
@@ -186,11 +155,10 @@ def launch_seeds(
     configs = [
         config.with_run(seed=seed, directory=parent and parent / f"seed-{seed}") for seed in seeds
     ]
-    output = own_stdout()
-    launcher = _Launcher(configs[0], nodes, resume, verbose, output, has_seeds=True)
+    launcher = _Launcher(configs[0], nodes, resume, verbose, has_seeds=True)
     outcomes = launcher.run_on_slurm(configs) if launcher.is_on_slurm else []
     for seed_config in configs[len(outcomes) :]:
-        outcomes.append(launcher.run(seed_config, run_command))
+        outcomes.append(launcher.run(seed_config))
         if outcomes[-1].status not in FINISHED_CODES:
             return outcomes[-1].status
     runs = " ".join(shlex.quote(str(outcome.run)) for outcome in outcomes)
@@ -213,13 +181,11 @@ class _Launcher:
         nodes: int | Machines,
         resume: bool | None,
         verbose: bool,
-        output: IO[str],
         *,
         has_seeds: bool = False,
     ) -> None:
         self._resume = resume
         self._verbose = verbose
-        self._output = output
         self._has_seeds = has_seeds
         self._machines = machines = nodes if isinstance(nodes, Machines) else Machines()
         self._is_local = isinstance(nodes, int)
@@ -257,34 +223,27 @@ class _Launcher:
             with progress("reading the files of --data"):
                 self._data, amount = data_files(self._machines.data)
             self._facts.append(amount)
-        keeps_replay = getattr(config.algorithm, "keep_replay", False)
-        self._stop_s = REPLAY_LIMIT_S if keeps_replay else STOP_LIMIT_S
-        self._stop_s += config.environment.timeout_s
 
-    def run(self, config: Config, node_main: NodeMain) -> Outcome:
+    def run(self, config: Config) -> Outcome:
         """Makes one run on this machine, or on those of hosts.txt."""
         with self._opened(config) as (command, run, display, resume):
             is_over = resume and has_finished(run) and not (run / UNFETCHED).exists()
             if self._has_seeds and is_over:
                 display.tell(f"seed {config.run.seed} has finished before, in {run}")
                 return Outcome(run, ExitCode.FINISHED)
-            if resume:
-                _show_earlier_counts(display, run)
             if not self._is_local:
                 remote = RemoteRun(command, run, self._hosts, self._machines, display)
                 with closing(remote):
-                    return Outcome(run, remote.run(self._stop_s))
+                    return Outcome(run, remote.run())
             with _local_plan(command, run, resume) as plan, display:
                 display.introduce()
-                options: dict[str, Any] = {"stop_s": self._stop_s, "resume": resume}
                 children = [
-                    ChildNode(plan, host, config, run, self._trial, node_main, **options)
+                    ChildNode(plan, host, config, run, self._trial, resume=resume)
                     for host in plan.hosts
                 ]
-                now = time.monotonic()
-                seen = [first_seen(host.rank, Sighting(), now) for host in plan.hosts]
-                watch = Watch(run, children, Wanted(Goal.RUN, now, self._stop_s), display)
-                with closing(Loop(children, seen, begun=True)) as loop:
+                wanted = Wanted(Goal.RUN, time.monotonic(), stop_limit_s(config))
+                watch = Watch(run, children, wanted, display)
+                with closing(Loop(children, [Sighting()] * len(children))) as loop:
                     return Outcome(run, watch.summarise(watch.run(loop)))
 
     def run_on_slurm(self, configs: Sequence[Config]) -> list[Outcome]:
@@ -311,14 +270,13 @@ class _Launcher:
             for run, slurm_run in runs.items():
                 status: int = ExitCode.FINISHED
                 if machines.dry_run:
-                    slurm_run.display.tell(slurm_run.script(0).rstrip())
                     slurm_run.display.tell(
+                        slurm_run.script(0),
                         f"# This is the first of {machines.jobs} job(s) for {run}. None was "
-                        "submitted; repeat the command without --dry-run."
+                        "submitted; repeat the command without --dry-run.",
                     )
                 else:
-                    _show_earlier_counts(slurm_run.display, run)
-                    status, goal = slurm_run.watch(goal, self._stop_s)
+                    status, goal = slurm_run.watch(goal)
                 outcomes.append(Outcome(run, status))
             return outcomes
 
@@ -347,7 +305,7 @@ class _Launcher:
                 others = "; the other seeds don't wait for it" if self.is_on_slurm else ""
                 facts.append(f"seed {config.run.seed}{others}")
             names = [host.name for host in self._hosts]
-            display = Display(config, run, names, self._output, facts=facts, verbose=self._verbose)
+            display = Display(config, run, names, own_stdout(), facts=facts, verbose=self._verbose)
             display.omit(self._warned)
             yield command, run, display, bool(resume or used_directories)
 
@@ -386,37 +344,11 @@ def _shown_warnings() -> Iterator[list[str]]:
             warnings.showwarning = show
 
 
-def _show_earlier_counts(display: Display, run: Path) -> None:
-    """Shows each node's last counts until it logs again."""
-    for name in display.nodes:
-        display.take_row(name, _counts_before(run, name), outdated=True)
-
-
-def _counts_before(run: Path, node: str) -> dict[str, object]:
-    """Returns the env_steps, returns and crash rates in a node's last row of metrics, or {}."""
-    file = node_path(run, node) / "metrics.jsonl"
-    last = deque(read_rows(file), maxlen=1) if file.exists() else ()
-    shown = (
-        "env_steps",
-        "cluster_env_steps",
-        "charts/episodic_return",
-        "charts/cluster_return",
-        "charts/crashed_share",
-        "charts/cluster_crashed_share",
-    )
-    return {key: row[key] for row in last for key in shown if row.get(key) is not None}
-
-
 @contextmanager
 def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
     """Yields the run directory for ``command``, locked so that no other ``zpala launch`` uses it.
 
-    ``resume`` decides between an earlier run and a new one. The nodes' own locks are not enough,
-    because the nodes need seconds to take them.
-
-    Raises:
-        RunDirectoryError: Another launch has the lock, and this command can't start a new run
-            instead.
+    The nodes' own locks are not enough, because the nodes need seconds to take them.
     """
     run = choose_run(command, resume)
     reserve_run(run, command.hosts_text)
@@ -445,12 +377,7 @@ def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
 
 @contextmanager
 def _local_plan(command: Command, run: Path, resume: bool) -> Iterator[Plan]:
-    """Gives local nodes keys for the time of the block, and writes their hosts.txt and config.toml.
-
-    Raises:
-        RunDirectoryError: A node is running there, or the directory is unwritable or belongs to
-            another run.
-    """
+    """Gives local nodes keys for the time of the block, and writes hosts.txt and config.toml."""
     config_toml = command.config.to_toml()
     plan = new_plan(run, remote=False)
     try:
@@ -501,13 +428,9 @@ def _check_before_start(config: Config, nodes: int, resume: bool | None, *, loca
     record = make_record(config, spec)
     # Check this now, before config.toml gets settings that the nodes would refuse.
     if resume and config.run.directory is not None:
-        saved = [
-            folder.parent
-            for folder in sorted(config.run.directory.glob("nodes/*/checkpoints"))
-            if checkpoint_paths(folder)
-        ]
-        if saved:
-            check_resumable(load_checkpoint(saved[0]), record, network)
+        folders = sorted(config.run.directory.glob("nodes/*/checkpoints"))
+        if saved := next(filter(checkpoint_paths, folders), None):
+            check_resumable(load_checkpoint(saved.parent), record, network)
     note_as_trusted(record)
     if local:  # other machines have their own memory
         check_memory(config, spec, nodes, free_bytes())

@@ -9,18 +9,19 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple, Protocol, TypeVar
 
+from zpala.cluster.limits import CLOSE_S
 from zpala.cluster.reconciler import (
     NodeAction,
     Observed,
-    Seen,
     Sighting,
     after_action,
     after_sighting,
+    first_seen,
     submitted,
 )
 from zpala.errors import Error, SecurityError
@@ -29,22 +30,16 @@ from zpala.gossip.hosts import Host
 TICK_S = 0.25  # usual pause between two calls of ``reconcile``
 RETRY_S = 3.0  # pause between two attempts to connect
 REFUSED_RETRY_S = 180.0  # pause after a refused login; many machines ban clients that retry fast
-JOIN_S = 10.0
 
 B = TypeVar("B", bound="Backend")
 T = TypeVar("T")
 
 
 class Backend(Protocol):
-    """Observes and controls one node. Its methods raise ``Error``; any thread may call ``close``.
-
-    Attributes:
-        host: The node's line of hosts.txt.
-        poll_s: The pause between two looks at the node.
-    """
+    """Observes and controls one node. Its methods raise ``Error``; any thread may close it."""
 
     host: Host
-    poll_s: float
+    poll_s: float  # pause between two looks at the node
 
     def observe(self) -> Sighting: ...
 
@@ -63,14 +58,24 @@ class Report(NamedTuple):
 
 
 class Loop:
-    """Keeps observing the ``backends``, and hands them actions. ``close`` closes them.
+    """Keeps observing the ``backends`` after their first ``sightings``, and hands them actions.
 
-    Attributes:
-        nodes: What is known about each node, by rank.
+    ``used`` names the nodes that may have left files on their machines.
     """
 
-    def __init__(self, backends: Sequence[Backend], nodes: Sequence[Seen], *, begun: bool) -> None:
-        self.nodes = list(nodes)
+    def __init__(
+        self,
+        backends: Sequence[Backend],
+        sightings: Sequence[Sighting],
+        *,
+        begun: bool = True,
+        used: Container[str] = (),
+    ) -> None:
+        now = time.monotonic()
+        self.nodes = [
+            first_seen(backend.host.rank, sighting, now, used=backend.host.name in used)
+            for backend, sighting in zip(backends, sightings, strict=True)
+        ]
         self.begun = begun
         self._backends = backends
         self._tick_s = max(TICK_S, backends[0].poll_s / 2)  # A shared disk must not be read often.
@@ -80,7 +85,7 @@ class Loop:
         self._threads = []
         for backend in backends:
             self._inboxes.append(queue.SimpleQueue())
-            arguments = (backend, self._inboxes[-1], nodes[backend.host.rank].last)
+            arguments = (backend, self._inboxes[-1], self.nodes[backend.host.rank].last)
             self._threads.append(threading.Thread(target=self._serve, args=arguments, daemon=True))
             self._threads[-1].start()
 
@@ -89,7 +94,6 @@ class Loop:
         return Observed(time.monotonic(), tuple(self.nodes), self.begun)
 
     def submit(self, action: NodeAction) -> None:
-        """Has ``action`` performed in its node's thread."""
         self.nodes[action.rank] = submitted(self.nodes[action.rank], action)
         self._inboxes[action.rank].put(action)
 
@@ -122,7 +126,7 @@ class Loop:
     def close(self) -> None:
         self.stop(0.0)
         close_all(self._backends)  # This ends the calls that wait for a machine.
-        self.stop(JOIN_S)
+        self.stop(CLOSE_S)
 
     def _serve(
         self, backend: Backend, inbox: queue.SimpleQueue[NodeAction | None], last: Sighting

@@ -6,8 +6,6 @@ The problems of all machines are reported together, and a start that fails leave
 from __future__ import annotations
 
 import logging
-import os
-import re
 import secrets
 import shlex
 import time
@@ -16,6 +14,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from zpala.cluster.launch_display import Display
+from zpala.cluster.limits import stop_limit_s
 from zpala.cluster.loop import Loop, at_once, close_all, sight
 from zpala.cluster.plan import Machines, is_on_machines, load_plan, new_plan
 from zpala.cluster.reconciler import (
@@ -27,7 +26,6 @@ from zpala.cluster.reconciler import (
     Stage,
     Step,
     Wanted,
-    first_seen,
     is_fetched,
     is_finished,
     must_attach,
@@ -70,7 +68,12 @@ class RemoteRun:
         self._display = display
         self._goal = Goal.DETACH if machines.detach else Goal.RUN
         self._is_new = not is_on_machines(run)
-        self._check_directory()
+        hosts_text = (run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
+        if not hosts_text.startswith(PEERS_HEADER):
+            raise RunDirectoryError(
+                f"{run}: this run was not started with zpala launch --peers. Give another "
+                "--run-dir; --init-from starts a new run with its weights."
+            )
         plan = self._plan = new_plan(run, remote=True) if self._is_new else load_plan(run)
         self._earlier_hosts = plan.hosts
         before = [host.name for host in plan.hosts]
@@ -79,40 +82,32 @@ class RemoteRun:
                 f"--peers: the file must begin with the nodes of {run}: {', '.join(before)}. "
                 "You can append lines, and change the address of a line that has a name."
             )
-        plan.python = machines.python or plan.python
-        plan.setup = machines.setup or plan.setup
-        plan.variables |= exported(machines.export)
-        plan.data = list(machines.data)
+        plan.take_options(machines)
         plan.set_hosts(hosts)
         self._unfetched: set[str] = set()
         with suppress(OSError, ValueError):
             self._unfetched = set((run / UNFETCHED).read_text(encoding="utf-8").split())
         self._nodes = [RemoteNode(plan, host, run) for host in plan.hosts]
 
-    def run(self, stop_s: float) -> int:
-        """Starts or finds the nodes, watches them, and returns the launcher's exit status.
-
-        Raises:
-            Error: No node was started. The message lists the problems of all machines.
-        """
+    def run(self) -> int:
+        """Starts or finds the nodes, watches them, and returns the launcher's exit status."""
         with progress("connecting to the machines"):
             sightings = at_once(self._nodes, sight)
         attaches = self._attaches(sightings)
         if not attaches:
             self._renew_plan()
             sightings = list(map(renewed, sightings))
-        now = time.monotonic()
-        seen = [
-            first_seen(rank, sighting, now, used=self._nodes[rank].host.name in self._unfetched)
-            for rank, sighting in enumerate(sightings)
-        ]
-        wait_for = self._command.config.gossip.wait_for
-        needed = len(seen) if wait_for == "all" else min(wait_for, len(seen))
-        wanted = Wanted(self._goal, now, stop_s, wait_for=needed)
+        config = self._command.config
+        wait_for = config.gossip.wait_for
+        needed = len(sightings) if wait_for == "all" else min(wait_for, len(sightings))
+        wanted = Wanted(self._goal, time.monotonic(), stop_limit_s(config), wait_for=needed)
         watch = Watch(self._run, self._nodes, wanted, self._display, self._before_action)
         if attaches:
             self._save()
-        with self._display, closing(Loop(self._nodes, seen, begun=attaches)) as loop:
+        with (
+            self._display,
+            closing(Loop(self._nodes, sightings, begun=attaches, used=self._unfetched)) as loop,
+        ):
             observed = watch.run(loop)
             if not observed.begun:
                 return watch.cancelled() or self._raise_problems(observed)
@@ -139,14 +134,6 @@ class RemoteRun:
                 self._run.rmdir()
                 RUNS.rmdir()
 
-    def _check_directory(self) -> None:
-        text = (self._run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
-        if not text.startswith(PEERS_HEADER):
-            raise RunDirectoryError(
-                f"{self._run}: this run was not started with zpala launch --peers. Give another "
-                "--run-dir; --init-from starts a new run with its weights."
-            )
-
     def _attaches(self, sightings: Sequence[Sighting]) -> bool:
         """Returns whether to follow the nodes of an earlier command, instead of starting them.
 
@@ -159,8 +146,7 @@ class RemoteRun:
         if [host.line for host in self._earlier_hosts] != [host.line for host in self._plan.hosts]:
             changes = "it has another hosts.txt"
         attaches = must_attach(sightings, may_fetch=bool(self._unfetched) and not changes)
-        refuse_changes(self._run, changes if attaches else "")
-        warn_of_edits(before, self._command.record, attaches=attaches)
+        check_changes(self._run, changes, before, self._command.record, attaches=attaches)
         return attaches
 
     def _renew_plan(self) -> None:
@@ -248,37 +234,15 @@ def changed_settings(before: Record, now: Record) -> str:
     return describe_differences({name: differences[name] for name in differences.keys() - files})
 
 
-def refuse_changes(run: Path, changes: str) -> None:
-    """Raises RunDirectoryError if a command has ``changes`` for a run that is still running."""
-    if changes:
+def check_changes(run: Path, changes: str, before: Record, now: Record, *, attaches: bool) -> None:
+    """Refuses ``changes`` to a run that is still running, and warns of edited files."""
+    if changes and attaches:
         raise RunDirectoryError(
             f"{run}: this run is still running, and the command changes it: "
             f"{changes}. Stop it first: zpala stop {shlex.quote(str(run))}"
         )
-
-
-def warn_of_edits(before: Record, now: Record, *, attaches: bool) -> None:
-    """Warns of the files that have changed, and says which version the nodes have."""
     files = before.checksums().keys() | now.checksums().keys()
     if edited := sorted(before.differences(now).keys() & files):
         version = "The nodes keep the earlier version" if attaches else "The run goes on with it"
         more = f" and {len(edited) - 5} more" if len(edited) > 5 else ""
         _log.warning("%s%s changed since the last start. %s", ", ".join(edited[:5]), more, version)
-
-
-def exported(names: Sequence[str]) -> dict[str, str]:
-    """Returns the variables of ``--export``, each NAME=VALUE or the NAME of one here."""
-    variables = {}
-    for text in names:
-        name, has_value, value = text.partition("=")
-        if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name) or name.startswith("ZPALA_"):
-            raise ConfigError(
-                f"--export {name}: write the NAME of one environment variable, or NAME=VALUE. "
-                "zpala's own settings reach the nodes without it."
-            )
-        if not has_value and name not in os.environ:
-            raise ConfigError(
-                f"--export {name}: this shell has no such variable. Write {name}=VALUE."
-            )
-        variables[name] = value if has_value else os.environ[name]
-    return variables

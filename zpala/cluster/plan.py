@@ -18,7 +18,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from zpala.errors import RunDirectoryError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import Host
 from zpala.network.keys import SUFFIX, new_key, read_key
 from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, directory_name, write_atomically
@@ -30,19 +30,7 @@ _FILE = "plan.json"
 
 @dataclass(frozen=True, slots=True)
 class Machines:
-    """The options of ``zpala launch`` for other machines. A resumed run keeps those not given.
-
-    Attributes:
-        peers: The hosts.txt that lists the nodes.
-        python: The path of Python on the machines whose lines name none.
-        setup: A shell command that runs before that Python.
-        export: The environment variables for the nodes, each as NAME or NAME=VALUE.
-        data: The files and folders to ship besides the code.
-        detach: Whether the command returns as soon as the nodes have been started.
-        slurm: The options of sbatch, if the machines come from Slurm.
-        jobs: The number of nodes on Slurm, or 0 elsewhere; see ``choose_nodes``.
-        dry_run: Whether to print a job's script instead of submitting the jobs.
-    """
+    """The options of ``zpala launch`` for other machines. A resumed run keeps those not given."""
 
     peers: Path | None = None
     python: str | None = None
@@ -51,36 +39,24 @@ class Machines:
     data: Sequence[Path] = ()
     detach: bool = False
     slurm: str | None = None
-    jobs: int = 0
+    jobs: int = 0  # the number of nodes on Slurm, or 0 elsewhere; see ``choose_nodes``
     dry_run: bool = False
 
 
 class Plan(BaseModel):
-    """Everything that a later command needs to find the nodes of a run, and to start them again.
-
-    Attributes:
-        id: The run's random identifier, in hex digits.
-        run: The absolute path of the run directory.
-        folder: The name of the run's folder on other machines, or "" if the nodes are local.
-        hosts: The nodes, with their public keys.
-        launch: A digest of the run and its nodes when all were last started together, and a random
-            word for that start; see ``Helper.view``.
-        config: The settings, in TOML.
-        record: The run's ``Record``, in TOML. The run directory's copy might have been changed.
-        cwd: The working directory of ``zpala launch``.
-        init_files: The checkpoint files with the initial weights (``run.init_from``).
-        slurm: The options of sbatch. A run on Slurm has no ``hosts``, and no keys here.
-    """
+    """Everything that a later command needs to find the nodes of a run, and to start them again."""
 
     id: str
     run: Path
-    folder: str
-    hosts: list[Host] = []
+    folder: str  # the name of the run's folder on other machines, or "" if the nodes are local
+    hosts: list[Host] = []  # the nodes with their public keys; a run on Slurm has none
+    # A digest of the run and its nodes when all were last started together, and a random word for
+    # that start; see ``Helper.view``.
     launch: str = "none yet"
-    config: str = ""
-    record: str = ""
+    config: str = ""  # the settings, in TOML
+    record: str = ""  # the ``Record`` in TOML; the run directory's copy might have been changed
     cwd: Path = Path()
-    init_files: list[Path] = []
+    init_files: list[Path] = []  # the checkpoint files of ``run.init_from``
     python: str | None = None
     setup: str | None = None
     variables: dict[str, str] = {}
@@ -89,12 +65,19 @@ class Plan(BaseModel):
 
     @property
     def hosts_text(self) -> str:
-        """The content of the run's hosts.txt."""
         lines = "".join(f"{host.line} {host.key}\n" for host in self.hosts)
         return f"{PEERS_HEADER if self.folder else LAUNCH_HEADER}# id {self.id}\n{lines}"
 
     def key_file(self, host: Host) -> Path:
         return _folder_of(self.id) / f"{host.rank}{SUFFIX}"
+
+    def take_options(self, machines: Machines) -> None:
+        """Takes the options that a command has given, and keeps the earlier values of the rest."""
+        self.python = machines.python or self.python
+        self.setup = machines.setup or self.setup
+        self.variables |= exported(machines.export)
+        self.data = list(machines.data)
+        self.slurm = self.slurm if machines.slurm is None else machines.slurm
 
     def set_hosts(self, hosts: Sequence[Host]) -> None:
         """Takes ``hosts`` with this run's keys in place of their own, and creates missing keys."""
@@ -129,11 +112,8 @@ def is_on_machines(run: Path) -> bool:
 def find_plan(run: Path) -> Plan | None:
     """Returns the plan of ``run``, or None if this user has not launched it from this machine.
 
-    If the run directory was moved, the result has its new path.
-
-    Raises:
-        RunDirectoryError: ``run`` is a copy of a run directory that still exists. A command would
-            act on the nodes of the original.
+    The directory may have been moved. A copy of one that still exists raises RunDirectoryError,
+    because a command would act on the nodes of the original.
     """
     identifier = _id_of(run)
     if identifier is None:
@@ -167,6 +147,24 @@ def copy_error(copy: Path, original: Path) -> RunDirectoryError:
         f"{copy}: this is a copy of {original}, and the nodes belong to that directory. Name it "
         "instead. --init-from starts a new run with the weights of the copy."
     )
+
+
+def exported(names: Sequence[str]) -> dict[str, str]:
+    """Returns the variables of ``--export``, each NAME=VALUE or the NAME of one here."""
+    variables = {}
+    for text in names:
+        name, has_value, value = text.partition("=")
+        if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name) or name.startswith("ZPALA_"):
+            raise ConfigError(
+                f"--export {name}: write the NAME of one environment variable, or NAME=VALUE. "
+                "zpala's own settings reach the nodes without it."
+            )
+        if not has_value and name not in os.environ:
+            raise ConfigError(
+                f"--export {name}: this shell has no such variable. Write {name}=VALUE."
+            )
+        variables[name] = value if has_value else os.environ[name]
+    return variables
 
 
 def _id_of(run: Path, header: str = "") -> str | None:

@@ -24,13 +24,9 @@ class PortClosed(NetworkError):
 
 
 class PortNode:
-    """Observes and stops the node ``host``.
+    """Observes and stops the node ``host``, whose ``directory`` the user may have named.
 
-    Args:
-        directory: The node's directory in the run that the user has named, or None.
-        key: The key pair to connect with, if the nodes have keys.
-        answer_s: Seconds to wait for an answer.
-        launched: Whether ``zpala launch`` has started the run, so that its directory is complete.
+    ``launched`` says that ``zpala launch`` has started the run, so that its directory is complete.
     """
 
     poll_s = 0.2

@@ -10,9 +10,5 @@ from zpala.system.child_process import StartMethod, start_fork_server
 
 
 def preload_nodes() -> StartMethod:
-    """Starts multiprocessing's fork server, which imports PyTorch once for all local nodes.
-
-    Returns:
-        The multiprocessing start method to use for the nodes' processes.
-    """
+    """Starts the fork server for all local nodes, and returns the start method for them."""
     return start_fork_server("zpala.node.node", "zpala.cli.commands", "torch.utils.tensorboard")

@@ -36,8 +36,8 @@ STOPPED_CODES = (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED)
 SETUP_CODES = (ExitCode.USAGE, ExitCode.NETWORK)  # They would hit every node.
 
 
-class Stage(Enum):
-    """How far a node's process is."""
+class Stage(StrEnum):
+    """How far a node's process is, for the reconciler. The user sees a ``State``."""
 
     IDLE = auto()  # It has not been started since the run was last launched as a whole.
     OUTDATED = auto()  # A process of a lost connection, or with other settings, still runs.
@@ -64,33 +64,20 @@ class State(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Sighting:
-    """What a backend reports about its node.
-
-    Attributes:
-        exit_code: The exit status of an ended process, or None if it has left none.
-        failure: The reason why the process has failed its checks, ended early, or doesn't answer.
-        problem: The reason why the backend can't see the node. The other fields are older then.
-        fetched: Whether the run directory has all files of the node.
-        listens: Whether the node's port is open for a ``Probe``.
-        phase: The ``Phase`` of a training node, or "" if it is unknown.
-        status: The node's own answer, if the backend has asked it.
-        job: The id of its Slurm job.
-        machine: The machine on which it runs, if hosts.txt doesn't say so.
-        reason: Slurm's reason why the job waits.
-    """
+    """What a backend reports about its node."""
 
     stage: Stage = Stage.IDLE
-    exit_code: int | None = None
-    failure: Error | None = None
-    problem: Error | None = None
-    fetched: bool = True
-    listens: bool = False
-    phase: str = ""
-    status: Status | None = None
+    exit_code: int | None = None  # An ended process may have left none.
+    failure: Error | None = None  # The process has failed its checks, ended early, or is silent.
+    problem: Error | None = None  # The backend can't see the node, so the other fields are older.
+    fetched: bool = True  # The run directory has all files of the node.
+    listens: bool = False  # The node's port is open for a ``Probe``.
+    phase: str = ""  # the ``Phase`` of a training node, or "" if it is unknown
+    status: Status | None = None  # the node's own answer, if the backend has asked it
     round_trip_s: float = 0.0
-    job: str = ""
-    machine: str = ""
-    reason: str = ""
+    job: str = ""  # the id of its Slurm job
+    machine: str = ""  # the machine on which it runs, if hosts.txt doesn't say so
+    reason: str = ""  # Slurm's reason why the job waits
 
     @property
     def is_alive(self) -> bool:
@@ -102,7 +89,6 @@ class Sighting:
 
     @property
     def state(self) -> State:
-        """The node's state, for the user."""
         if self.stage is Stage.ENDED and self.exit_code in FINISHED_CODES:
             return State.FINISHED
         if self.stage is Stage.ENDED and self.exit_code in STOPPED_CODES:
@@ -144,62 +130,38 @@ class Goal(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """A command's goal, which it has had ``since`` a monotonic time.
-
-    Attributes:
-        stop_s: Seconds that a node gets for its checkpoint after ``stop_signal``.
-        kills: Whether a node is killed after that time, or only reported.
-        wait_for: The number of machines that must answer for a run to begin.
-        starts: Whether the command starts the nodes that don't run.
-    """
+    """A command's goal, which it has had ``since`` a monotonic time."""
 
     goal: Goal
     since: float
-    stop_s: float
+    stop_s: float  # time that a node gets for its checkpoint after ``stop_signal``
     stop_signal: int = signal.SIGTERM
-    kills: bool = True
-    wait_for: int = 1
-    starts: bool = True
+    kills: bool = True  # A node is killed after that time, and not only reported.
+    wait_for: int = 1  # number of machines that must answer for a run to begin
+    starts: bool = True  # The command starts the nodes that don't run.
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """Everything that a command knows about one node. All times are monotonic.
-
-    Attributes:
-        last: The newest sighting.
-        since: The time at which the stage last changed.
-        lost_at: The time at which the current problem began.
-        busy: Whether an action is under way, or no sighting has followed it yet.
-        used: Whether the node may have trained on its machine, and left files there.
-        was_alive: Whether this command has seen the node train, or has started it.
-        starts: The times at which this command has started it.
-        late: Whether its last start was a restart, or came after other nodes had trained.
-        failures: The errors of its last start, of stopping it, or of fetching its last files.
-        signal: The last signal that its process was sent, or 0.
-        dismissed: Whether that signal has ended a process that came too late for the run.
-        tries: The number of actions that have not changed its stage; see ``TRIES_MAX``.
-        rows: The times at which the first and the last metrics of its process arrived.
-        unmet: The ranks that it had never heard of in those last metrics.
-    """
+    """Everything that a command knows about one node. All times are monotonic."""
 
     rank: int
     last: Sighting
-    since: float
-    lost_at: float
-    busy: bool = False
-    used: bool = False
-    was_alive: bool = False
-    starts: tuple[float, ...] = ()
-    late: bool = False
+    since: float  # the time at which the stage last changed
+    lost_at: float  # the time at which the current problem began
+    busy: bool = False  # An action is under way, or no sighting has followed it yet.
+    used: bool = False  # The node may have trained on its machine, and left files there.
+    was_alive: bool = False  # This command has seen the node train, or has started it.
+    starts: tuple[float, ...] = ()  # the times at which this command has started it
+    late: bool = False  # Its last start was a restart, or came after other nodes had trained.
     probed: bool = False
-    failures: tuple[Error, ...] = ()
-    signal: int = 0
+    failures: tuple[Error, ...] = ()  # errors of its last start, of a stop, or of the last fetch
+    signal: int = 0  # the last signal that its process was sent, or 0
     signalled_at: float = 0.0
-    dismissed: bool = False
-    tries: int = 0
-    rows: tuple[float, float] | None = None
-    unmet: frozenset[int] = frozenset()
+    dismissed: bool = False  # That signal has ended a process that came too late for the run.
+    tries: int = 0  # number of actions that have not changed its stage; see ``TRIES_MAX``
+    rows: tuple[float, float] | None = None  # arrival times of its process's first and last metrics
+    unmet: frozenset[int] = frozenset()  # the ranks that it had never heard of in the last metrics
 
     @property
     def has_joined(self) -> bool:
@@ -273,13 +235,11 @@ Action = NodeAction | Step
 
 
 def first_seen(rank: int, sighting: Sighting, now: float, *, used: bool = False) -> Seen:
-    """Returns what is known about a node after its first sighting."""
     unknown = Seen(rank, Sighting(fetched=not used), now, now, used=used)
     return after_sighting(unknown, sighting, now)
 
 
 def after_sighting(node: Seen, sighting: Sighting, now: float) -> Seen:
-    """Returns what is known about ``node`` after a report of its backend."""
     if sighting.problem is not None:
         lost_at = node.lost_at if node.last.problem else now
         return replace(node, last=replace(node.last, problem=sighting.problem), lost_at=lost_at)
@@ -322,7 +282,6 @@ def after_action(node: Seen, action: NodeAction, error: Error | None, now: float
 
 
 def after_row(node: Seen, unmet: frozenset[int], now: float) -> Seen:
-    """Returns what is known about ``node`` after a row of its metrics."""
     return replace(node, rows=(node.rows[0] if node.rows else now, now), unmet=unmet)
 
 
@@ -369,7 +328,6 @@ def renewed(sighting: Sighting) -> Sighting:
 
 
 def is_finished(observed: Observed) -> bool:
-    """Returns whether a node has trained to the end of the run."""
     return any(node.last.state is State.FINISHED for node in observed.nodes)
 
 

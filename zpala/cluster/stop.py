@@ -8,9 +8,10 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from zpala.cluster.limits import REPLAY_CHECKPOINT_S
 from zpala.cluster.loop import TICK_S, Loop
 from zpala.cluster.ports import PortClosed
-from zpala.cluster.reconciler import Goal, Seen, State, Step, Wanted, first_seen, reconcile
+from zpala.cluster.reconciler import Goal, Seen, State, Step, Wanted, reconcile
 from zpala.cluster.status import Nodes, advice_of
 from zpala.errors import RunDirectoryError
 from zpala.gossip.membership import ENDED
@@ -19,8 +20,7 @@ from zpala.simulators.settings import EnvironmentConfig
 from zpala.system.stdio import printable
 
 START_S = 15.0  # A starting node may need this long to answer, because it loads PyTorch.
-# A node may need ten minutes to write a large replay buffer, and then closes its simulators.
-END_S = 600.0 + EnvironmentConfig().timeout_s
+END_S = REPLAY_CHECKPOINT_S + EnvironmentConfig().timeout_s  # The run's settings are unknown here.
 
 
 class Result(NamedTuple):
@@ -32,19 +32,13 @@ class Result(NamedTuple):
 
 
 def stop(peers: Path, key: Path | None) -> list[Result]:
-    """Tells all nodes to save a checkpoint and exit, waits for that, and returns a result for each.
-
-    ``peers`` is a run directory or a hosts.txt, and ``key`` is the secret key file for nodes that
-    require one. Raises RunDirectoryError if ``peers`` is neither, or is a copy of a run.
-    """
+    """Stops the nodes of a run directory or hosts.txt, and waits until they have ended."""
     with ExitStack() as stack:
         is_watched = peers.is_dir() and not _take_over(peers, stack)
         nodes = stack.enter_context(closing(Nodes(peers, key, START_S, fetches=not is_watched)))
         before = nodes.sightings()
-        now = time.monotonic()
-        seen = [first_seen(rank, sighting, now) for rank, sighting in enumerate(before)]
-        loop = stack.enter_context(closing(Loop(nodes.backends, seen, begun=True)))
-        wanted = Wanted(Goal.STOP, now, END_S, kills=False)
+        loop = stack.enter_context(closing(Loop(nodes.backends, before)))
+        wanted = Wanted(Goal.STOP, time.monotonic(), END_S, kills=False)
         while (actions := reconcile(wanted, loop.observed)) != [Step.FINISH]:
             for action in actions:
                 assert not isinstance(action, Step)  # noqa: S101  # The run has begun.
@@ -83,9 +77,8 @@ def _outcome(node: Seen, had_finished: bool) -> tuple[str, bool]:
     if last.is_alive:
         return "still running: it writes a large checkpoint, or hangs; read its log.txt", False
     if not last.fetched:
-        return " ".join(
-            ["ended, but its last files are not fetched.", *map(str, node.failures)]
-        ), False
+        reasons = map(str, node.failures)
+        return " ".join(["ended, but its last files are not fetched.", *reasons]), False
     if had_finished or last.state is State.FINISHED:
         return "finished already", True
     if node.signal and last.exit_code is None:  # A port doesn't tell an exit status.
@@ -96,5 +89,4 @@ def _outcome(node: Seen, had_finished: bool) -> tuple[str, bool]:
 
 
 def as_text(results: list[Result]) -> str:
-    """Formats the results of ``zpala stop`` as one line per node, such as "n0: stopped"."""
     return "\n".join(f"{result.node}: {printable(result.text)}" for result in results)

@@ -54,15 +54,7 @@ _TRYING_AGAIN = "Trying again; a running node continues meanwhile."
 
 
 class Watch:
-    """Drives the nodes of a launch towards ``wanted``, which signals and ``zpala stop`` change.
-
-    Args:
-        backends: The nodes' backends, by rank.
-        before_action: Is called with each action before it is performed.
-
-    Attributes:
-        wanted: The current goal.
-    """
+    """Drives the nodes of a launch towards ``wanted``, which signals and ``zpala stop`` change."""
 
     def __init__(
         self,
@@ -199,11 +191,8 @@ class Watch:
         elif self._told[name].endswith(_TRYING_AGAIN):
             self._display.note(name, "connected again")
             self._told[name] = ""
-        if (
-            node.signal
-            and node.last.stage is Stage.ENDED
-            and (node.dismissed or node.last.was_killed)
-        ):
+        was_signalled = node.signal and node.last.stage is Stage.ENDED
+        if was_signalled and (node.dismissed or node.last.was_killed):
             return
         if text and text != self._told[name]:
             self._display.note(name, text)

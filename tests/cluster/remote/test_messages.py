@@ -10,7 +10,7 @@ from zpala.cluster.remote.messages import MESSAGE_MAX, PING, NodeView, encode, r
 from zpala.system.stdio import printable
 
 VIEW = {
-    "stage": "IDLE",
+    "stage": "idle",
     "exit_code": None,
     "has_reason": False,
     "listens": False,

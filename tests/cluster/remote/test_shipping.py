@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.faults.machines import make_key
-from zpala.cluster.machines import exported
-from zpala.cluster.plan import load_plan, new_plan
+from zpala.cluster.plan import exported, load_plan, new_plan
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.files import Changed, Folder
 from zpala.cluster.remote.shipping import Shipment, data_files

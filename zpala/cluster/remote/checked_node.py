@@ -29,11 +29,7 @@ from zpala.system.user_code.objects import add_pickles
 
 
 def check(folder: Path, name: str) -> None:
-    """Checks that this machine can run the node ``name``, whose uploaded files are in ``folder``.
-
-    It creates the environment and the neural network, imports the callbacks, and compares the
-    imported code with the uploaded code. It raises the errors that the node would raise.
-    """
+    """Raises the errors that the node ``name`` would raise, with its files in ``folder``."""
     file = folder / messages.RECORD
     shipped = parse_record(file.read_text(encoding="utf-8"), file)
     if ":" in shipped.settings["environment.id"] and shipped.settings["environment.workers"] != 0:
@@ -57,10 +53,9 @@ def check(folder: Path, name: str) -> None:
 
 
 def _refuse_other_code(shipped: Record, here: Record) -> None:
-    """Raises ConfigError if a source file imported on this machine differs from the uploaded one.
+    """Raises ConfigError if a source file that was imported ``here`` differs from the shipped one.
 
-    ``shipped`` has the uploaded sources, and ``here`` the imported ones. They can differ if the
-    code imports from an absolute path, where this machine has an older copy.
+    That happens if the code imports from an absolute path, where this machine has an older copy.
     """
     for name, file in here.sources.items():
         if name in shipped.sources and file.text != shipped.sources[name].text:
@@ -71,12 +66,7 @@ def _refuse_other_code(shipped: Record, here: Record) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Checks that this machine can run a node, waits for the signal to begin, and runs the node.
-
-    ``arguments`` is the command line ``["node", "--peers", ...]``. A line on stdout reports that
-    the checks have passed, and a line on stdin lets the node begin. If stdin closes instead, the
-    process kills itself.
-    """
+    """Runs ``zpala <arguments>`` after the checks and a line on stdin. It dies if stdin closes."""
     end_on_signals()
     end_programs_with_this_process()
     prepare_import()

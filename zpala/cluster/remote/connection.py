@@ -24,6 +24,7 @@ from typing import IO, Any, TypeVar
 
 from pydantic import TypeAdapter
 
+from zpala.cluster.limits import CLOSE_S
 from zpala.cluster.remote import messages
 from zpala.errors import ConfigError, Error, ExitCode, NetworkError, SecurityError
 from zpala.gossip.hosts import LOOPBACK, Host, HostList, parse_hosts
@@ -35,8 +36,6 @@ from zpala.version import exact_version
 LOGIN_S = 15.0  # timeout of the ssh login
 IMPORT_S = 120.0  # timeout of the helper's start after the login; a network drive is slow
 ANSWER_S = 60.0  # timeout of a call that copies no files; ssh notices a dead link sooner
-CLOSE_S = 5.0
-EXIT_S = 1.0  # time that ssh has to exit after the helper has failed to start
 
 _SSH_OPTIONS = (
     "BatchMode=yes",
@@ -72,13 +71,10 @@ class Unreachable(NetworkError):
 
 
 class Connection:
-    """An ssh connection for remote calls to ``Helper``, a process on the machine of one node.
+    """An ssh connection for calls to the ``Helper`` on the machine of one node.
 
-    If ``host`` is this machine, the process is started without ssh. Any thread may call ``close``.
-
-    Args:
-        python: The interpreter on another machine, unless the host's line names one.
-        setup: A shell command to run before that interpreter, such as ``module load sumo``.
+    If ``host`` is this machine, the helper is started without ssh. The shell command ``setup`` runs
+    before ``python``. Any thread may call ``close``.
     """
 
     def __init__(self, host: Host, python: str | None, setup: str | None) -> None:
@@ -95,9 +91,7 @@ class Connection:
         self._process: subprocess.Popen[bytes] | None = None
 
     def open(self) -> None:
-        """Logs in to the machine, starts zpala's helper process there, and checks its version.
-
-        A background thread then keeps the connection alive with pings.
+        """Logs in to the machine, starts the helper there, and checks its version.
 
         Raises:
             Unreachable: The machine doesn't answer.
@@ -111,12 +105,10 @@ class Connection:
         threading.Thread(target=self._ping, args=(stream,), daemon=True).start()
 
     def call(self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
-        """Calls ``Helper.<method>`` on the machine, and returns its result as the type ``result``.
-
-        The call may take ``ANSWER_S`` plus ``extra_s`` seconds.
+        """Calls ``Helper.<method>``, which may take ``ANSWER_S`` plus ``extra_s`` seconds.
 
         Raises:
-            Unreachable: The connection has ended, or the answer is invalid. Close this object.
+            Unreachable: The connection has ended, or the answer isn't a ``result``. Close it then.
             Error: The method has failed.
         """
         stream: Any = self._socket
@@ -144,24 +136,17 @@ class Connection:
         raise ConfigError(printable(reply.error), exit_code)
 
     def close(self) -> None:
-        """Closes the connection, and waits briefly for the remote helper process to exit."""
         self._closed.set()
         if self._socket is not None and self._process is not None:
-            _end(self._socket, self._process, CLOSE_S)
+            _end(self._socket, self._process)
 
     def install_command(self, python: str, requirement: str) -> str:
-        """Returns a shell command for the user, which installs ``requirement`` on the machine.
-
-        ``python`` is the path of the interpreter there.
-        """
+        """Returns a command for the user that installs ``requirement`` for a ``python`` there."""
         command = f"{_quoted(python)} -m pip install {shlex.quote(requirement)}"
         return command if self._is_local else shlex.join(["ssh", self._login, command])
 
     def _log_in(self) -> tuple[socket.socket, str, str]:
-        """Starts the helper, and returns a socket to it, its zpala version and its Python.
-
-        It retries while sshd is too busy to accept the login. Other failures raise an ``Error``.
-        """
+        """Starts the helper, and returns a socket to it, its zpala version and its Python."""
         deadline = time.monotonic() + (IMPORT_S if self._is_local else LOGIN_S)
         while True:
             stream, process = self._start()
@@ -172,8 +157,8 @@ class Connection:
                 return stream, *_read_greeting(stream, deadline)
             except (OSError, EOFError) as error:
                 timed_out = isinstance(error, TimeoutError)
-            _end(stream, process, EXIT_S)
-            reader.join(EXIT_S)
+            _end(stream, process)
+            reader.join(1.0)  # A program that ssh has started may still hold the pipe.
             output = printable(b"".join(errors.copy()).decode(errors="replace")).strip()
             if _BUSY not in output or time.monotonic() > deadline - CLOSE_S:
                 raise self._start_error(None if timed_out else process.returncode, output)
@@ -181,7 +166,6 @@ class Connection:
                 raise Unreachable("the connection was closed.")
 
     def _command(self) -> list[str]:
-        """Returns the command that starts the helper process: through ssh, or directly if local."""
         # The login shell may be csh or fish, so it only starts another. Only a login shell of bash
         # knows commands such as ``module``.
         shell = "sh -c" if self._setup is None else "bash -lc"
@@ -215,20 +199,14 @@ class Connection:
         return stream, self._process
 
     def _ping(self, stream: socket.socket) -> None:
-        """Sends a keep-alive every ``PING_S`` seconds until ``close``.
-
-        Without it, the helper process on the other machine would exit when idle.
-        """
+        """Keeps the helper from exiting while the connection is idle."""
         with suppress(OSError):
             while not self._closed.wait(messages.PING_S):
                 with self._sending:
                     stream.sendall(messages.PING)
 
     def _start_error(self, status: int | None, output: str) -> Error:
-        """Returns the error that explains why the helper process has not started on the machine.
-
-        ``status`` is the exit status of ssh, or None after a timeout. ``output`` is its stderr.
-        """
+        """Explains a failed start by ssh's exit ``status``, None after a timeout, and stderr."""
         last_line = output.rpartition("\n")[2]
         if status == _SSH_FAILED:
             return _ssh_failure(self._login, output)
@@ -250,7 +228,6 @@ class Connection:
         )
 
     def _zpala_advice(self, python: str) -> str:
-        """Returns advice on installing this zpala version for the remote ``python``."""
         command = self.install_command(python, "./zpala")
         return (
             f"{_NAME_PYTHON}, or copy this machine's clone of zpala into the folder zpala there, "
@@ -265,9 +242,7 @@ def with_real_address(host: Host) -> Host:
     with suppress(OSError, subprocess.SubprocessError, ConfigError):
         command = ["ssh", "-G", "--", host.login]
         settings = subprocess.run(command, capture_output=True, timeout=LOGIN_S, check=True).stdout
-        for name in re.findall(
-            r"^hostname (\S+)$", settings.decode(errors="replace"), re.MULTILINE
-        ):
+        for name in re.findall(r"(?m)^hostname (\S+)$", settings.decode(errors="replace")):
             (real,) = parse_hosts(f"[{name}]:1" if ":" in name else f"{name}:1", "")
             # A loopback address is the entry of a tunnel, which only this machine can use.
             if real.address not in ("localhost", *LOOPBACK):
@@ -347,15 +322,12 @@ def _keep_tail(pipe: IO[bytes], lines: deque[bytes]) -> None:
         lines.extend(iter(lambda: pipe.readline(1000), b""))
 
 
-def _end(stream: socket.socket, process: subprocess.Popen[bytes], limit_s: float) -> None:
-    """Closes ``stream``, the stdin of ``process``, and waits for the process to exit.
-
-    The process is ssh or a local helper. It is killed after ``limit_s`` seconds.
-    """
+def _end(stream: socket.socket, process: subprocess.Popen[bytes]) -> None:
+    """Closes ``stream``, the stdin of ``process``, and kills the process unless it exits."""
     with suppress(OSError):
         stream.shutdown(socket.SHUT_WR)
     try:
-        process.wait(limit_s)
+        process.wait(CLOSE_S)
     except subprocess.TimeoutExpired:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)  # with the ssh to a jump host

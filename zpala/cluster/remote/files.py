@@ -104,9 +104,8 @@ def _batches(files: Listing, offsets: Mapping[str, int]) -> Iterator[list[Range]
 class Folder:
     """The files below ``root`` on this machine. The methods raise OSError.
 
-    Args:
-        private: Whether only this user may read the files that it writes, as for a secret key.
-        contents: Names that it reads from other files or from memory instead.
+    With ``private``, only this user may read the files that it writes, as a secret key needs. It
+    reads the names in ``contents`` from other files or from memory instead.
     """
 
     def __init__(

@@ -26,6 +26,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from zpala.cluster.limits import CLOSE_S
 from zpala.cluster.ports import PortNode
 from zpala.cluster.reconciler import Stage
 from zpala.cluster.remote import messages
@@ -46,7 +47,6 @@ from zpala.version import exact_version
 
 IDLE_S = 30  # The helper exits after this much silence; sshd may need hours to notice a dead link.
 REACH_S = 4.0
-KILL_S = 10.0
 OUTPUT_BYTES = 1 << 14  # maximum size of a node's stderr in one answer
 
 _OUTPUT = "output.txt"
@@ -89,7 +89,7 @@ class Helper:
         facts = read_process_facts(self._directory)
         state = newest_state(self._directory)
         return NodeView(
-            stage=stage.name,
+            stage=stage,
             exit_code=self._number(_STATUS) if has_ended else None,
             has_reason=facts is not None and facts.reason is not None,
             listens=self._listener is not None,
@@ -200,8 +200,7 @@ class Helper:
         threading.Thread(target=node.communicate, daemon=True).start()  # leaves no zombie
 
     def signal(self, number: int) -> None:
-        """Sends a signal to the node's process, if there is one."""
-        deadline = time.monotonic() + KILL_S
+        deadline = time.monotonic() + CLOSE_S
         while is_locked(self._folder) and time.monotonic() < deadline:
             if pid := self._number(_PID):  # A new process needs a moment to write it.
                 with suppress(ProcessLookupError):
@@ -245,7 +244,7 @@ class Helper:
         self._stop_listening()
         if self._held is not None and self._held.poll() is None:
             os.killpg(self._held.pid, signal.SIGKILL)
-            self._held.wait(KILL_S)
+            self._held.wait(CLOSE_S)
         elif is_locked(self._folder):  # The helper of a later connection may have started a node.
             return
         if self._is_new and not (self._folder / _LAUNCH).exists():
@@ -311,10 +310,7 @@ def _environment(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _tail(path: Path, offset: int) -> tuple[bytes, int]:
-    """Returns the bytes of a file after ``offset``, and the offset for the next call.
-
-    If there are more than ``OUTPUT_BYTES``, only the last ones are returned.
-    """
+    """Returns at most a file's last ``OUTPUT_BYTES`` after ``offset``, and the next offset."""
     if not path.exists():
         return b"", 0
     with path.open("rb") as file:
@@ -361,7 +357,6 @@ def _raise_eof(number: int, frame: FrameType | None) -> None:
 
 
 def _serve(helper: Helper, method: str, arguments: Mapping[str, Any]) -> Reply:
-    """Calls ``helper.<method>(**arguments)``, and returns its result or its error as a reply."""
     try:
         return Reply(result=getattr(helper, method)(**arguments))
     except Error as error:
@@ -373,10 +368,7 @@ def _serve(helper: Helper, method: str, arguments: Mapping[str, Any]) -> Reply:
 
 
 def main() -> None:
-    """Reads calls of ``Helper`` methods from stdin, executes them, and writes replies to stdout.
-
-    It returns when the ssh connection closes, or is silent for ``IDLE_S`` seconds.
-    """
+    """Serves calls of ``Helper`` until stdin closes, or is silent for ``IDLE_S`` seconds."""
     answers = os.dup(STDOUT)
     os.dup2(STDERR, STDOUT)  # output of a library must not get between the messages
     for number in (signal.SIGALRM, signal.SIGHUP, signal.SIGTERM):
@@ -384,10 +376,8 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     with closing(Helper()) as helper, suppress(EOFError, ConnectionError):
         try:
-            _write(
-                answers,
-                b"\n" + messages.GREETING + os.fsencode(f"{exact_version()} {sys.executable}\n"),
-            )
+            identity = os.fsencode(f"{exact_version()} {sys.executable}\n")
+            _write(answers, b"\n" + messages.GREETING + identity)
             while True:
                 request = messages.receive(_read)
                 signal.alarm(0)  # Verifying large data takes minutes.

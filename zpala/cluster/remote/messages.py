@@ -8,11 +8,12 @@ limits the size of every answer and validates it with the classes below.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final
 
 import msgpack
 from pydantic import BaseModel, Field, NonNegativeInt
 
+from zpala.cluster.reconciler import Stage
 from zpala.cluster.remote.files import CHECKPOINT, CHUNK_BYTES, GROWING, REPLACED, Entry
 
 GREETING: Final = b"zpala-helper "  # the helper's first line, which goes on with its version
@@ -40,26 +41,16 @@ class Place(BaseModel, frozen=True):
 
 
 class NodeView(BaseModel, frozen=True):
-    """A snapshot of a node's process and files on another machine.
+    """A snapshot of a node's process and files on another machine."""
 
-    Attributes:
-        stage: The name of the process's ``Stage``.
-        exit_code: The exit status of an ended process, also of one that has failed its checks.
-        has_reason: Whether the node's run.json says why its training has ended.
-        listens: Whether the helper holds the node's port open, for a test of the connections.
-        output: The new bytes of its stderr, or the last of them if they are many.
-        output_size: The length of its stderr so far, in bytes.
-        env_steps: The node's env_steps in its newest checkpoint, or None without one.
-    """
-
-    stage: Literal["IDLE", "OUTDATED", "CHECKING", "READY", "TRAINING", "ENDED"]
-    exit_code: Annotated[int, Field(ge=0, le=255)] | None
-    has_reason: bool
+    stage: Stage
+    exit_code: Annotated[int, Field(ge=0, le=255)] | None  # also after a failed check
+    has_reason: bool  # The node's run.json says why its training has ended.
     listens: bool
-    output: bytes
-    output_size: NonNegativeInt
+    output: bytes  # the new bytes of its stderr, or the last of them if they are many
+    output_size: NonNegativeInt  # the length of its stderr so far
     files: dict[_FileName, Entry] = Field(max_length=20_000)
-    env_steps: int | None
+    env_steps: int | None  # the node's count in its newest checkpoint, or None without one
 
 
 class NodeAnswer(BaseModel, frozen=True):
@@ -80,19 +71,14 @@ class Reply(BaseModel, frozen=True):
 
 
 def encode(message: object) -> bytes:
-    """Returns ``message`` as MessagePack, with its length in four bytes in front."""
     body: bytes = msgpack.packb(message, unicode_errors="surrogateescape")
     return len(body).to_bytes(len(PING)) + body
 
 
 def receive(read: Callable[[int], bytes]) -> Any:
-    """Reads and decodes the next length-prefixed MessagePack message, and skips keep-alive pings.
+    """Returns the next message after any pings. ``read(n)`` must return at most n bytes.
 
-    ``read(n)`` must return at most n bytes, and b"" at the end of the stream.
-
-    Raises:
-        EOFError: The stream has ended.
-        ValueError: The message is too large, or is not MessagePack.
+    Raises EOFError if the stream ends, and ValueError if the message is too large or invalid.
     """
     length = 0
     while not length:
@@ -103,7 +89,6 @@ def receive(read: Callable[[int], bytes]) -> Any:
 
 
 def _read_exactly(read: Callable[[int], bytes], length: int) -> bytes:
-    """Calls ``read`` until it has ``length`` bytes. Raises EOFError if the stream ends before."""
     data = bytearray()
     while len(data) < length:
         part = read(length - len(data))

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from zpala.cluster.reconciler import Stage
 from zpala.cluster.remote.files import GROWING, Changed, Entry, Files, Folder, Listing, copy
 from zpala.cluster.remote.messages import NodeView
 from zpala.errors import RunDirectoryError
@@ -35,7 +36,7 @@ class Mirror:
 
         This happens after a node has moved to another machine and back.
         """
-        if view.stage == "TRAINING" or view.env_steps is None:
+        if view.stage is Stage.TRAINING or view.env_steps is None:
             return False
         state = newest_state(self.directory)
         return state is not None and state.env_steps > view.env_steps
@@ -52,16 +53,8 @@ class Mirror:
         """Downloads the new files in ``view``, and deletes the checkpoints that are gone there.
 
         While the node trains, it downloads only one checkpoint, so that a signal needn't wait long.
-
-        Args:
-            source: Returns a folder on the machine, by its path relative to the node's directory.
-
-        Returns:
-            A message for each damaged checkpoint. It is not downloaded again.
-
-        Raises:
-            Error: The connection has ended, or a file is too large.
-            OSError: A file can't be written.
+        ``source`` returns a folder on the machine, by its path within the node's directory. The
+        result has a message for each damaged checkpoint.
         """
         refuse_links(self.directory)
         if self.is_ahead_of(view):
@@ -76,7 +69,7 @@ class Mirror:
         with suppress(Changed):  # The node has replaced a file, and the next view lists that.
             copy(source(""), Folder(self.directory), files)
             missing = self._missing(checkpoints)
-            for name in missing[:1] if view.stage == "TRAINING" else missing:
+            for name in missing[:1] if view.stage is Stage.TRAINING else missing:
                 messages += self._fetch_checkpoint(source, name, checkpoints[name])
             if not self._missing(checkpoints) and self._superseded(checkpoints):
                 self._folder.keep_only(checkpoints)

@@ -73,12 +73,8 @@ T = TypeVar("T")
 class RemoteNode:
     """Starts, signals and observes the node ``host``, and fetches its files into ``run``.
 
-    Args:
-        fetches: Whether this command has locked the run directory, and may write into it.
-        answer_s: If it is given, ``observe`` also asks the node, and waits this many seconds.
-
-    Attributes:
-        output: The lines of the node's stderr that nobody has taken yet.
+    Only a command that has locked the run directory ``fetches``. If ``answer_s`` is given,
+    ``observe`` also asks the node for its status, and waits that many seconds.
     """
 
     poll_s = 0.4
@@ -87,7 +83,7 @@ class RemoteNode:
         self, plan: Plan, host: Host, run: Path, *, fetches: bool = True, answer_s: float = 0.0
     ) -> None:
         self.host = host
-        self.output: deque[str] = deque(maxlen=1000)
+        self.output: deque[str] = deque(maxlen=1000)  # lines of stderr that nobody has taken yet
         self._plan = plan
         self._fetches = fetches
         self._answer_s = answer_s
@@ -104,11 +100,10 @@ class RemoteNode:
     def observe(self) -> Sighting:
         with self._errors():
             view = self._view()
-            stage = Stage[view.stage]
-            sighting = Sighting(stage, failure=self._failure, listens=view.listens)
-            if stage is Stage.ENDED:
+            sighting = Sighting(view.stage, failure=self._failure, listens=view.listens)
+            if view.stage is Stage.ENDED:
                 sighting = ended(view.exit_code, has_reason=view.has_reason)
-            elif stage is Stage.TRAINING and self._answer_s:
+            elif view.stage is Stage.TRAINING and self._answer_s:
                 sighting = self._ask()
             return replace(sighting, fetched=not self._fetches or self._mirror.is_complete(view))
 
@@ -192,7 +187,7 @@ class RemoteNode:
         lines = []
         has_crashed = view.exit_code not in (None, *FINISHED_CODES, *STOPPED_CODES)
         is_new = self._output_size is not None or has_crashed
-        if is_new and (view.output or view.stage in ("IDLE", "ENDED")):
+        if is_new and (view.output or view.stage in (Stage.IDLE, Stage.ENDED)):
             root = f"{self._open()[1].folder}/{messages.FILES}"
             lines = [line.replace(root, "") for line in self._limiter.take(view.output, now)]
         self._output_size = view.output_size
@@ -205,11 +200,11 @@ class RemoteNode:
         kept, heard_at = check
         kept.extend(line for line in lines if line not in notices)
         self._check = (kept, now if notices else heard_at)
-        if view.stage == "IDLE":
+        if view.stage is Stage.IDLE:
             kept.extend([*self._limiter.take(b"", now), *self._limiter.last_hidden()])
             self._failure = self._failed_check(view.exit_code, printable("\n".join(kept)))
             self._check = None
-        elif view.stage == "CHECKING" and now > heard_at + CHECK_S and not notices:
+        elif view.stage is Stage.CHECKING and now > heard_at + CHECK_S and not notices:
             self._failure = ConfigError(f"its checks have made no progress for {CHECK_S:g} s.")
             self._disconnect()
         return view

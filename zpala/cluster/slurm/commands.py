@@ -22,7 +22,7 @@ from zpala.system.stdio import printable
 from zpala.system.torch_variables import torch_variables
 
 FOLDER = "slurm"
-LIMIT_S = 120.0  # A busy controller makes sbatch try again for up to two minutes.
+LIMIT_S = 120.0  # longest wait for Slurm; a busy controller makes sbatch try again for this long
 # Sites ask programs to call squeue rarely, so the pause grows while nothing happens.
 PAUSES_S = (1.0, 30.0)
 _FIELDS = (
@@ -36,28 +36,18 @@ _ENDED = _FAILED | {"COMPLETED", "CANCELLED", "DEADLINE", "PREEMPTED", "REVOKED"
 
 
 class Job(NamedTuple):
-    """A line of squeue.
-
-    Attributes:
-        state: Slurm's word, such as PENDING.
-        reason: Slurm's reason for that state, such as Priority, or "".
-        may_requeue: Whether Slurm allows the job to be requeued.
-        exit_code: The exit status of its script, or 0 if a signal or Slurm itself has ended it.
-        limit_s: Its time limit, or None if it has none.
-        left_s: The rest of that time.
-        files: The paths of its script and of its output.
-    """
+    """A line of squeue."""
 
     id: str
-    state: str
-    reason: str
+    state: str  # Slurm's word, such as PENDING
+    reason: str  # Slurm's reason for that state, such as Priority, or ""
     machine: str
     may_requeue: bool
-    exit_code: int
+    exit_code: int  # the exit status of its script, or 0 if a signal or Slurm itself has ended it
     is_preempted: bool
     limit_s: int | None
     left_s: int
-    files: tuple[Path, Path]
+    files: tuple[Path, Path]  # its script and its output
 
     @property
     def is_running(self) -> bool:
@@ -180,14 +170,16 @@ class Queue:
         with self._lock:
             now = time.monotonic()
             shortest_s, longest_s = PAUSES_S
-            if now - self._asked_at >= min(
-                max((now - self._changed_at) / 4, shortest_s), longest_s
-            ):
+            pause_s = min(max((now - self._changed_at) / 4, shortest_s), longest_s)
+            if now - self._asked_at >= pause_s:
                 self._ask()
             if self._error is not None:
                 raise self._error
             jobs = sorted(self._jobs, key=lambda job: (not job.has_ended, int(job.id)))
         return {rank: job for job in jobs if (rank := self._rank_of(job)) is not None}
+
+    def living(self) -> dict[int, Job]:
+        return {rank: job for rank, job in self.by_rank().items() if not job.has_ended}
 
     def expect_change(self) -> None:
         """Makes the next calls ask Slurm more often, because a job is about to change its state."""

@@ -46,25 +46,15 @@ FINAL_CODES = (ExitCode.NETWORK, ExitCode.NUMERICAL)
 
 
 class JobNote(BaseModel):
-    """What a node's job remembers across its starts, and tells the user.
-
-    Attributes:
-        job: The job's id.
-        fruitless: The number of starts in a row that have not got beyond ``furthest``.
-        furthest: The env_steps of all nodes at the furthest update that this node has made.
-        has_moved: Whether it has left a machine during these starts.
-        last_end: The way in which the last start has ended.
-        exit_code: The job's exit status, once it has ended for good.
-        problem: The reason why it has ended before the run, with advice, or "".
-    """
+    """What a node's job remembers across its starts, and tells the user."""
 
     job: str = ""
-    fruitless: int = 0
-    furthest: int = 0
-    has_moved: bool = False
-    last_end: str = ""
-    exit_code: int | None = None
-    problem: str = ""
+    fruitless: int = 0  # number of starts in a row that have not got beyond ``furthest``
+    furthest: int = 0  # the env_steps of all nodes at the furthest update that this node has made
+    has_moved: bool = False  # The job has left a machine during these starts.
+    last_end: str = ""  # the way in which the last start has ended
+    exit_code: int | None = None  # the job's exit status, once it has ended for good
+    problem: str = ""  # the reason why it has ended before the run, with advice
 
 
 def read_note(run: Path, rank: int) -> JobNote:
@@ -88,8 +78,7 @@ def _works_elsewhere(entry: Entry | None) -> bool:
 class Supervisor:
     """Runs the node ``rank`` of ``run`` in the current job.
 
-    Args:
-        checkpoint_s: Seconds that the node gets to stop, but at most a quarter of the time limit.
+    The node gets ``checkpoint_s`` seconds to stop, but at most a quarter of the time limit.
     """
 
     def __init__(self, run: Path, rank: int, checkpoint_s: float) -> None:

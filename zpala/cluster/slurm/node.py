@@ -103,15 +103,11 @@ class MeetingNode:
 
 
 class SlurmNode(MeetingNode):
-    """Observes and stops the job of a node.
-
-    Attributes:
-        output: The lines of the job's output that nobody has taken yet.
-    """
+    """Observes and stops the job of a node."""
 
     def __init__(self, run: Path, host: Host, queue: Queue) -> None:
         super().__init__(run, host)
-        self.output: deque[str] = deque(maxlen=1000)
+        self.output: deque[str] = deque(maxlen=1000)  # lines that nobody has taken yet
         self._queue = queue
         self._output_file = GrowingFile(job_file(run, host.rank, ".out"))
         self._note = JobNote()
@@ -216,7 +212,7 @@ class Backends:
         # Without Slurm, as on a laptop, the files still tell how the nodes have ended.
         submitted = set(range(facts.nodes if facts and shutil.which("squeue") else 0))
         if submitted:  # An earlier command may have submitted more.
-            submitted |= {rank for rank, job in self._queue.by_rank().items() if not job.has_ended}
+            submitted |= self._queue.living().keys()
         started: set[int] = set()
         with suppress(OSError):
             started = set(Meeting(self._run).listing().starts)
