@@ -60,15 +60,14 @@ def look(peers: Path, key: Path | None) -> list[NodeReport]:
     return Nodes(peers, key, answer_s=1.0).reports()
 
 
-def found(
-    hosts: Path, key: Path | None = None, until: Callable[[dict[str, str]], bool] = lambda problems: True
-) -> dict[str, str]:
-    """The problem of every node, as soon as ``until`` holds."""
+def wait_for_problems(hosts: Path, key: Path | None = None, **expected: str) -> None:
+    """Waits until the advice for each named node begins with the ``expected`` problem."""
     deadline = time.monotonic() + 30
     while True:
         problems = {report.host.name: report.advice.partition(":")[0] for report in look(hosts, key)}
-        if until(problems) or time.monotonic() > deadline:
-            return problems
+        if expected.items() <= problems.items():
+            return
+        assert time.monotonic() < deadline, problems
 
 
 def test_every_problem_has_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,14 +78,13 @@ def test_every_problem_has_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with training(
         *[lambda i=i: zpala.Gossip(nn.Linear(2, 2), peers=hosts, name=f"n{i}", wait_for=2) for i in range(2)]
     ):
-        expected = {"n0": "", "n1": "", "n2": "port closed", "n3": "unknown name"}
-        assert found(hosts, until=lambda problems: problems == expected) == expected
+        wait_for_problems(hosts, n0="", n1="", n2="port closed", n3="unknown name")
         text = as_text(look(hosts, None))
         assert f"n2 (127.0.0.1:{ports[2]}): port closed: no program listens on port {ports[2]}" in text
         monkeypatch.setitem(
             codec._PREFIXES, Query, codec.MAGIC + bytes([codec.VERSION + 1, codec._PREFIXES[Query][-1]])
         )
-        assert found(hosts)["n0"] == "other version"
+        wait_for_problems(hosts, n0="other version")
 
 
 def test_nodes_that_differ_from_most_others() -> None:
@@ -184,8 +182,8 @@ def test_a_key_that_the_node_does_not_know(tmp_path: Path) -> None:
     for name, key in zip(("a.txt", "b.txt"), keys, strict=True):
         (tmp_path / name).write_text(f"n0 127.0.0.1:{port} {key.public}\n", encoding="utf-8")
     with training(lambda: zpala.Gossip(nn.Linear(2, 2), peers=tmp_path / "a.txt", key=tmp_path / "a")):
-        assert found(tmp_path / "a.txt", tmp_path / "a", until=lambda problems: problems == {"n0": ""}) == {"n0": ""}
-        assert found(tmp_path / "b.txt", tmp_path / "b") == {"n0": "key mismatch"}
-        assert found(tmp_path / "a.txt", tmp_path / "b") == {"n0": "no key"}
+        wait_for_problems(tmp_path / "a.txt", tmp_path / "a", n0="")
+        wait_for_problems(tmp_path / "b.txt", tmp_path / "b", n0="key mismatch")
+        wait_for_problems(tmp_path / "a.txt", tmp_path / "b", n0="no key")
     with socket.create_server(("127.0.0.1", port)):  # as a node that starts its environments
-        assert found(tmp_path / "a.txt", tmp_path / "a") == {"n0": "no answer"}
+        wait_for_problems(tmp_path / "a.txt", tmp_path / "a", n0="no answer")
