@@ -278,7 +278,7 @@ class Display:
         ]
         rows = [node.row for node in current or nodes]
         connected = [row for row in rows if "gossip/live" in row]
-        totals = dict(min(connected, key=_connectivity, default={}))
+        totals = min(connected, key=_connectivity, default={}).copy()
         for key, combine in _TOTALS.items():
             if values := [row[key] for row in rows if key in row]:
                 totals[key] = combine(values)
