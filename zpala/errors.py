@@ -175,10 +175,3 @@ def suggest_names(word: str, names: Iterable[str]) -> str:
     known = sorted(names)
     close = difflib.get_close_matches(word, known)
     return f"Did you mean {' or '.join(close)}?" if close else f"Known: {', '.join(known)}."
-
-
-def first_few(names: Iterable[object], count: int = 5) -> str:
-    """Joins the first ``count`` names for a message, such as "a, b and 3 more"."""
-    words = [str(name) for name in names]
-    more = f" and {len(words) - count:,} more" if len(words) > count else ""
-    return ", ".join(words[:count]) + more

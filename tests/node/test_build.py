@@ -12,6 +12,7 @@ import torch
 
 from tests.rl.rollouts import act_everywhere, fill_with_noise
 from tests.simulators.pools import specification
+from tests.system.stored_names import name_of
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.codec import UP_MAX
@@ -25,7 +26,6 @@ from zpala.rl.learning.cuda_graphs import Graphs
 from zpala.rl.registry import ALGORITHMS
 from zpala.rl.rollout import Rollout
 from zpala.runs.directory import Resume
-from zpala.system.user_code.objects import name_of
 
 HOSTS = "127.0.0.1:5670\n127.0.0.1:5671\n"
 

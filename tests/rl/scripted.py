@@ -111,16 +111,6 @@ class RecallEnv(gymnasium.Env[Observation, np.int64]):
         return np.zeros(2, dtype=np.float32), float(over and action == self._mark), over, False, {}
 
 
-class ShiftedActionsEnv(ScriptedEnv):
-    """Actions are 5 and 6; the reward is the action."""
-
-    action_space = spaces.Discrete(2, start=5)
-
-    def step(self, action: np.int64) -> tuple[Observation, float, bool, bool, dict[str, Any]]:
-        observation, _, terminated, truncated, info = super().step(action)
-        return observation, float(action), terminated, truncated, info
-
-
 class WordsEnv(ScriptedEnv):
     observation_space = spaces.Text(5)  # type: ignore[assignment]
 
@@ -151,10 +141,6 @@ def make(number: int = 0) -> ScriptedEnv:
     return ScriptedEnv(number)
 
 
-def make_shifted() -> ScriptedEnv:
-    return ShiftedActionsEnv()
-
-
 def make_words() -> ScriptedEnv:
     return WordsEnv()
 
@@ -165,10 +151,6 @@ def make_levers() -> ScriptedEnv:
 
 def make_mixed() -> ScriptedEnv:
     return MixedEnv()
-
-
-class DoublesEnv(ScriptedEnv):
-    observation_space = spaces.Box(-1000.0, 1000.0, (3,), np.float64)  # type: ignore[arg-type]
 
 
 def make_number() -> ScriptedEnv:

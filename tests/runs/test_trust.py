@@ -14,6 +14,7 @@ import torch
 import zpala
 from tests.results.test_evaluate import change_record
 from tests.runs.test_record import SOURCE, configure, untrained
+from tests.system.stored_names import name_of
 from zpala.config.toml_files import toml_document
 from zpala.errors import ExitCode, RunDirectoryError
 from zpala.network.topology_files import load_topology
@@ -28,7 +29,6 @@ from zpala.runs.trained_models import load_trained
 from zpala.runs.trust import settings_for_resuming
 from zpala.simulators.trial import find_format
 from zpala.system.stdio import print_error
-from zpala.system.user_code.objects import name_of
 
 # Each of these settings needs trust. The file leaves a marker when it is imported.
 PLAYING: list[tuple[str, object]] = [

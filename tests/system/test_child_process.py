@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from tests.system import child_functions
+from tests.system.stored_names import name_of
 from zpala.cluster.preload import preload_nodes
 from zpala.system.child_process import ChildProcess, StartMethod
-from zpala.system.user_code.objects import name_of
 
 LIMIT_S = 30.0
 ROOT = Path(__file__).resolve().parents[2]

@@ -14,11 +14,13 @@ import gymnasium
 import pytest
 from gymnasium.envs.classic_control import CartPoleEnv
 
+from tests.system.stored_names import name_of
 from zpala.errors import ConfigError
 from zpala.system.user_code import objects
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import load
-from zpala.system.user_code.objects import add_pickles, comparable_name, is_stored_object, name_of, names_of, pickle_of
+from zpala.system.user_code.objects import add_pickles, names_of, pickle_of
+from zpala.system.user_code.references import Reference, comparable_name
 
 NOTEBOOK = """
 LEVEL = 1
@@ -55,7 +57,6 @@ def notebook(cell: str = NOTEBOOK) -> dict[str, Any]:
 def test_an_object_of_a_module_gets_the_name_that_other_processes_import() -> None:
     assert name_of(make) == f"{Path(__file__).resolve()}:make"
     assert name_of(CartPoleEnv) == "gymnasium.envs.classic_control.cartpole:CartPoleEnv"
-    assert not is_stored_object(name_of(make))
 
 
 @pytest.mark.parametrize(
@@ -63,7 +64,7 @@ def test_an_object_of_a_module_gets_the_name_that_other_processes_import() -> No
 )
 def test_other_objects_are_stored_under_a_name_that_depends_on_their_content(value: object, label: str) -> None:
     name = name_of(value)
-    assert is_stored_object(name)
+    assert Reference.parse(name).is_stored
     assert file_label(name) == label
     assert name_of(value) == name
     assert load(name) is load(name)
@@ -93,7 +94,7 @@ def test_the_script_is_stored_by_value_in_a_worker_of_multiprocessing(monkeypatc
 def test_a_module_that_trains_during_its_import_does_not_run_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    naming = "from zpala.system.user_code.objects import name_of\nNAMES = [name_of(Game), name_of(lambda: Game())]"
+    naming = "from tests.system.stored_names import name_of\nNAMES = [name_of(Game), name_of(lambda: Game())]"
     (tmp_path / "imported_experiment.py").write_text(NOTEBOOK + naming)
     monkeypatch.syspath_prepend(tmp_path)
     names = importlib.import_module("imported_experiment").NAMES

@@ -9,7 +9,7 @@ from pathlib import Path
 import gymnasium
 import pytest
 
-from zpala.system.user_code.objects import name_of
+from tests.system.stored_names import name_of
 from zpala.system.user_code.sources import checksum, source_files
 
 ENTRY = """

@@ -20,7 +20,7 @@ from zpala.config.toml_files import file_source, preset_source
 from zpala.config.validation import check_source, explain_invalid_value
 from zpala.errors import ConfigError
 from zpala.system.user_code.files import absolute_file, file_label
-from zpala.system.user_code.objects import is_stored_object
+from zpala.system.user_code.references import Reference
 
 if TYPE_CHECKING:
     from zpala.rl.learning.algorithm import Algorithm
@@ -146,8 +146,9 @@ def _is_subclass(algorithm: type[Algorithm], name: str) -> bool:
     """Returns whether ``algorithm`` is the algorithm called ``name``, or a subclass of it."""
     from zpala.rl.registry import find_algorithm
 
-    if is_stored_object(name):  # Each stored copy is a distinct class, so compare the names.
-        return file_label(name) in [base.__name__ for base in algorithm.__mro__]
+    reference = Reference.parse(name)
+    if reference.is_stored:  # Each stored copy is a distinct class, so compare the names.
+        return reference.label in [base.__name__ for base in algorithm.__mro__]
     try:
         return issubclass(algorithm, find_algorithm(name))
     except ConfigError:

@@ -35,7 +35,8 @@ from zpala.rl.models.settings import NetworkConfig, Patterns
 from zpala.settings_base import Section
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.system.paths import user_path
-from zpala.system.user_code.files import absolute_calls, shipped_path
+from zpala.system.user_code.files import absolute_file, shipped_path
+from zpala.system.user_code.references import Reference
 
 UserPath = Annotated[Path | None, AfterValidator(lambda path: path and user_path(path))]
 
@@ -167,15 +168,14 @@ class RunConfig(Section):
     @field_validator("callbacks")
     @classmethod
     def _check_callbacks(cls, callbacks: tuple[str, ...]) -> tuple[str, ...]:
-        if callbacks:
-            from zpala.system.user_code.imports import parse_call
-
-            for text in callbacks:
-                if ":" not in parse_call(text)[0]:
-                    raise ValueError(
-                        f"{text!r} has no colon: write path/to/mine.py:Class or module:Class"
-                    )
-        return absolute_calls(callbacks)
+        for text in callbacks:
+            reference = Reference.parse(text)
+            reference.literals()  # It raises for arguments that can't be read.
+            if not reference.place:
+                raise ValueError(
+                    f"{text!r} has no colon: write path/to/mine.py:Class or module:Class"
+                )
+        return tuple(map(absolute_file, callbacks))
 
     @model_validator(mode="after")
     def _check_evaluation(self) -> RunConfig:
@@ -356,7 +356,7 @@ class Config(Section):
         Built-in names such as "CartPole-v1" are not filtered out.
         """
         wrappers_and_callbacks = [
-            text.partition("(")[0] for text in (*self.environment.wrappers, *self.run.callbacks)
+            Reference.parse(text).name for text in (*self.environment.wrappers, *self.run.callbacks)
         ]
         algorithm_names = [
             value

@@ -37,6 +37,7 @@ from zpala.system.allocation import lacks_gpu
 from zpala.system.global_state import network_lock
 from zpala.system.memory import STOP_SHARE
 from zpala.system.user_code.files import file_label
+from zpala.system.user_code.references import Reference
 from zpala.system.user_code.sources import checksum, source_files
 from zpala.version import exact_version
 
@@ -240,7 +241,7 @@ def agreement(
             f"{sharing.columns // spec.agents} x {sharing.num_steps} steps (num_envs x num_steps; "
             "node.num_envs sets a node's own number of environments)"
         )
-    callbacks = [file_label(call.partition("(")[0]) for call in config.run.callbacks]
+    callbacks = [Reference.parse(call).label for call in config.run.callbacks]
     fields = {
         "zpala": exact_version(),
         **spec.agreement(),

@@ -22,7 +22,8 @@ from zpala.simulators.attributes import Argument, Arguments
 from zpala.simulators.wrapper_state import decoded, encoded
 from zpala.system.global_state import preserve_global_state
 from zpala.system.user_code.files import file_label
-from zpala.system.user_code.imports import load, parse_call, raised_at
+from zpala.system.user_code.imports import load, raised_at
+from zpala.system.user_code.references import Reference
 
 _ADVICE = "Write a subclass of zpala.Callback"
 _METHODS = [name for name in vars(Callback) if name.startswith("on_")]
@@ -58,9 +59,10 @@ def find_callback(text: str) -> Callable[[], Any]:
 
     Instead of a class, ``text`` may name a function that returns a callback, or a callback object.
     """
-    name, args, kwargs = parse_call(text)
+    reference = Reference.parse(text)
+    args, kwargs = reference.literals()
     try:
-        loaded = load(name)
+        loaded = load(reference.name)
         if isinstance(loaded, Callback):
             return lambda: loaded
         if not callable(loaded) or (isinstance(loaded, type) and not issubclass(loaded, Callback)):

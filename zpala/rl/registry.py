@@ -24,6 +24,7 @@ from zpala.rl.learning.optimizers import Optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network
 from zpala.system.user_code.imports import NotDefined, load, raised_at
+from zpala.system.user_code.references import Reference
 
 ALGORITHMS: Mapping[str, type[Algorithm]] = {
     "a2c": A2C,
@@ -38,8 +39,9 @@ def find_algorithm(name: str) -> type[Algorithm]:
     """Returns the class of the algorithm ``name``. Raises ConfigError if it is missing or unfit."""
     if name in ALGORITHMS:
         return ALGORITHMS[name]
-    module_name, _, attribute = name.rpartition(":")
-    if not module_name:
+    reference = Reference.parse(name)
+    attribute = reference.attribute
+    if not reference.place:
         similar = difflib.get_close_matches(name.lower(), ALGORITHMS, n=1, cutoff=0.5)
         hint = f" Did you mean {similar[0]!r}?" if similar else ""
         raise ConfigError(
@@ -59,7 +61,7 @@ def find_algorithm(name: str) -> type[Algorithm]:
             hint = f"its algorithms are {', '.join(class_names)}"
         else:
             hint = "it has no subclass of zpala.Algorithm"
-        raise ConfigError(f"{name}: {module_name} has no class {attribute!r}; {hint}") from None
+        raise ConfigError(f"{name}: {reference.place} has no class {attribute!r}; {hint}") from None
     except ConfigError as error:
         raise ConfigError(f"{name}: {error}") from error
     if not _is_algorithm(loaded):

@@ -40,7 +40,7 @@ from enum import StrEnum
 from importlib import metadata
 from pathlib import Path
 
-from zpala.errors import RunDirectoryError
+from zpala.errors import RunDirectoryError, list_names
 from zpala.system.paths import flush_to_disk
 from zpala.version import __version__, exact_version
 
@@ -198,13 +198,12 @@ def _log_checkpoints_of_other_nodes(run: Path, node: str) -> None:
     others = sorted({path.parts[-3] for path in (run / "nodes").glob("*/checkpoints/*")})
     if not others:
         return
-    more = " and others" if len(others) > 4 else ""
     _log.info(
         "%s has no checkpoint of %s, only of %s: starting without one. "
         "A node finds its own by its name in hosts.txt.",
         run,
         node,
-        ", ".join(others[:4]) + more,
+        list_names(others, 4),
     )
 
 

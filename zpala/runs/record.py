@@ -32,7 +32,8 @@ from zpala.runs.directory import (
     write_atomically,
 )
 from zpala.system.user_code.files import original_path, shipped_path, source_bytes
-from zpala.system.user_code.objects import comparable_name, is_stored_object, pickle_of
+from zpala.system.user_code.objects import pickle_of
+from zpala.system.user_code.references import Reference, comparable_name
 from zpala.system.user_code.sources import checksum, source_files
 
 if TYPE_CHECKING:
@@ -160,7 +161,9 @@ def make_record(config: Config, spec: EnvironmentSpec) -> Record:
         versions=package_versions(),
         sources={name: _source_file(path) for name, path in source_files(names).items()},
         objects={
-            name: b64encode(pickle_of(name)).decode() for name in names if is_stored_object(name)
+            name: b64encode(pickle_of(name)).decode()
+            for name in names
+            if Reference.parse(name).is_stored
         },
     )
 
@@ -254,8 +257,7 @@ def task_checksum(config: Config) -> str:
         for name, value in config.values().items()
         if name.startswith(("environment.", "run.eval_args")) and name not in _STEPPING_SETTINGS
     }
-    wrappers = [text.partition("(")[0] for text in config.environment.wrappers]
-    files = source_files([config.environment.id, *wrappers])
+    files = source_files([config.environment.id, *config.environment.wrappers])
     return digest([settings, {name: checksum(path) for name, path in files.items()}])
 
 
@@ -278,10 +280,7 @@ def _comparable(value: object) -> object:
     """Removes what may differ between machines from a setting: folders, and a pickle's hash."""
     if isinstance(value, list):
         return [_comparable(entry) for entry in value]
-    if not isinstance(value, str):
-        return value
-    file, separator, attribute = value.partition(".py:")
-    return os.path.basename(file) + separator + attribute if separator else comparable_name(value)
+    return comparable_name(value) if isinstance(value, str) else value
 
 
 def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Differences:

@@ -32,8 +32,8 @@ from zpala.runs.record import Record, digest, newest_record
 from zpala.simulators.instances import EVALUATION_MAX
 from zpala.system.paths import state_folder
 from zpala.system.user_code.files import SHIPPED_VARIABLE, absolute_file, import_root, shipped_path
-from zpala.system.user_code.imports import parse_call
 from zpala.system.user_code.objects import add_pickles
+from zpala.system.user_code.references import Reference
 from zpala.system.user_code.sources import source_files
 
 _ADVICE = "If you trust the run and its files, add --trust, or trust=True in Python."
@@ -151,7 +151,7 @@ def _refuse_unknown_files(
     for setting, value in _needing_trust(settings).items():
         if setting not in given and table_of(setting) is None:
             names += value if isinstance(value, list) else [str(value)]
-    calls = [absolute_file(name.partition("(")[0]) for name in names]
+    calls = [absolute_file(name) for name in names]
     folders = [import_root(path) for path in source_files(calls).values()]
     for folder in dict.fromkeys([*folders, Path.cwd()] if calls else []):
         if not _is_trusted(_folder_checksum(folder)) and (path := _unknown_code(folder)):
@@ -213,11 +213,13 @@ def _is_harmless_wrapper(text: object) -> bool:
 
     A string among the arguments could be a path.
     """
+    reference = Reference.parse(str(text))
     try:
-        name, args, kwargs = parse_call(str(text))
+        args, kwargs = reference.literals()
     except ValueError:
         return False
-    is_plain = name.isidentifier() and not {":", "#"} & set(str(text))  # A comment could be a path.
+    # A comment could be a path, too.
+    is_plain = reference.name.isidentifier() and not {":", "#"} & set(str(text))
     return is_plain and _has_only_numbers([*args, *kwargs.values()])
 
 

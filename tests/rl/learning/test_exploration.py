@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 import torch
 
+from tests.system.stored_names import name_of
 from zpala.rl.learning.exploration import EpsilonGreedy, assign_final_epsilons, epsilon_greedy_actions
 from zpala.rl.learning.hyperparameters import value_at
-from zpala.system.user_code.objects import name_of
 
 PAPER = {0.1: 0.4, 0.01: 0.3, 0.5: 0.3}  # final value -> share of the environments
 FINALS = [final for final, share in PAPER.items() for _ in range(round(10 * share))]

@@ -9,6 +9,7 @@ from pydantic import BeforeValidator, Field, field_validator
 
 from zpala.settings_base import Section
 from zpala.system.user_code.files import absolute_file
+from zpala.system.user_code.references import Reference
 
 # The names of the built-in networks, which ``trunks.py`` defines.
 NETWORK_NAMES = ("auto", "mlp", "nature_cnn", "nips_cnn", "impala_resnet")
@@ -99,8 +100,8 @@ class NetworkConfig(Section):
         """Accepts a built-in network or ``file_or_module:Class``, and makes a path absolute."""
         if name in NETWORK_NAMES:
             return name
-        module, _, attribute = name.rpartition(":")
-        if module and attribute.isidentifier():
+        reference = Reference.parse(name)
+        if reference.place and reference.attribute.isidentifier() and not reference.arguments:
             return absolute_file(name)
         if name.endswith(".py"):
             similar = [f"{name}:Class"]

@@ -26,8 +26,8 @@ from torch.func import functional_call
 from zpala.errors import ConfigError
 from zpala.rl.models.trunks import Trunk, as_numbers, part_of
 from zpala.rl.spec import EnvironmentSpec
-from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import load, raised_at
+from zpala.system.user_code.references import Reference
 
 _BATCH = 3  # The number of random observations with which a module is checked.
 
@@ -40,10 +40,10 @@ class UserTrunk(Trunk):
 
     def __init__(self, name: str, args: Mapping[str, Any], spec: EnvironmentSpec) -> None:
         super().__init__()
-        module, _, class_name = name.rpartition(":")
+        reference = Reference.parse(name)
         arguments = ", ".join(f"{key}={args[key]!r}" for key in sorted(args))
         # Nodes compare this name, so it contains no path of this machine.
-        self.name = f"{file_label(name)}({arguments})"
+        self.name = f"{reference.label}({arguments})"
         self._parts = spec.parts
         shape: Any = {part.name: part.shape for part in spec.parts} or spec.observation_shape
         try:
@@ -52,7 +52,8 @@ class UserTrunk(Trunk):
             raise ConfigError(f"{name}: {error}") from error
         if not isinstance(make, type) or not issubclass(make, nn.Module):
             raise ConfigError(
-                f"{name}: {module} has no subclass of torch.nn.Module called {class_name!r}"
+                f"{name}: {reference.place} has no subclass of torch.nn.Module called "
+                f"{reference.attribute!r}"
             )
         try:
             self.module = _unshared(lambda: make(shape, **args))

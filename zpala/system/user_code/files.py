@@ -264,7 +264,3 @@ def _digest(folder: str) -> str:
 
 
 sys.meta_path.insert(0, _Finder())
-
-
-def absolute_calls(calls: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(map(absolute_file, calls))

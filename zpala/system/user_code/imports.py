@@ -64,11 +64,6 @@ def install_advice(error: BaseException) -> str:
     return "Install the package that has it"
 
 
-def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
-    reference = Reference.parse(text)
-    return reference.name, *reference.literals()
-
-
 def raised_at(error: BaseException) -> str:
     """Returns " (file:line)" for the place where ``error`` was raised.
 

@@ -67,11 +67,6 @@ class Header:
     folders: list[str]  # the user's folders on ``sys.path``, which have these modules
 
 
-def name_of(value: Any) -> str:
-    label = _label(value)
-    return names_of({label: value})[label]
-
-
 def names_of(values: Mapping[str, Any]) -> dict[str, str]:
     """Returns, for each setting in ``values``, the name by which other processes load its value.
 
@@ -88,15 +83,6 @@ def names_of(values: Mapping[str, Any]) -> dict[str, str]:
             names[setting] = name
             _pickles[name] = pickled
     return names
-
-
-def is_stored_object(name: str) -> bool:
-    return Reference.parse(name).is_stored
-
-
-def comparable_name(name: str) -> str:
-    """Removes the digest from a stored object's name, because equal code can have other pickles."""
-    return name[:-8] if is_stored_object(name) else name
 
 
 def pickle_of(name: str) -> bytes:
@@ -156,7 +142,7 @@ def registrations_of(name: str) -> Iterator[None]:
     """
     import gymnasium
 
-    stored = _unpickle(_pickles[name])[1] if is_stored_object(name) else {}
+    stored = _unpickle(_pickles[name])[1] if Reference.parse(name).is_stored else {}
     replaced = {
         env_id: entry
         for env_id, entry in gymnasium.registry.items()

@@ -78,3 +78,11 @@ class Reference:
                 f"can't read {self.name + self.arguments!r}: "
                 "write Name or Name(key=value), with numbers, quoted strings, lists, True or None"
             ) from None
+
+
+def comparable_name(text: str) -> str:
+    """Removes what may differ between machines for equal code: a folder, or a pickle's digest."""
+    reference = Reference.parse(text)
+    if reference.is_stored:
+        return reference.name[:-8] + reference.arguments
+    return reference.label + reference.arguments if reference.is_file else text
