@@ -186,11 +186,11 @@ def test_ctrl_c_ends_a_loop_over_several_runs(tmp_path: Path, monkeypatch: pytes
 def test_a_failed_run_is_an_exception_that_other_processes_can_raise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zpala.api.launch", lambda *args, **kwargs: (tmp_path / "run", ExitCode.ACTORS))
+    monkeypatch.setattr("zpala.api.launch", lambda *args, **kwargs: (tmp_path / "run", ExitCode.ENVIRONMENT))
     with pytest.raises(zpala.TrainingFailed) as caught:
         zpala.train(preset="cartpole", run_dir=tmp_path / "run")
     copy = pickle.loads(pickle.dumps(caught.value))  # noqa: S301  # it is our own
-    assert (copy.run, copy.exit_code, str(copy)) == (tmp_path / "run", ExitCode.ACTORS, str(caught.value))
+    assert (copy.run, copy.exit_code, str(copy)) == (tmp_path / "run", ExitCode.ENVIRONMENT, str(caught.value))
 
 
 def settings_of_process() -> list[object]:

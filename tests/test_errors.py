@@ -34,7 +34,7 @@ def test_an_error_reaches_another_process_with_its_exit_status(error: zpala.Erro
 @pytest.mark.parametrize(
     ("status", "words"),
     [
-        (ExitCode.ACTORS, "an environment failed or timed out"),
+        (ExitCode.ENVIRONMENT, "an environment failed or timed out"),
         (128 + signal.SIGTERM, "killed by signal 15 (SIGTERM)"),
         (ExitCode.STOPPED, "stopped by zpala stop, SIGTERM or SIGUSR1"),
         (128 + signal.SIGKILL, "out of memory"),

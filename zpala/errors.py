@@ -16,7 +16,7 @@ class ExitCode(IntEnum):
     USAGE = 2
     NETWORK = 3
     NUMERICAL = 5
-    ACTORS = 7
+    ENVIRONMENT = 7
     DUPLICATE = 8
     TARGET_MISSED = 10
     STOPPED = 75
@@ -45,7 +45,7 @@ _MEANINGS = {
         "addresses, start timeout, or keys that are missing, unsafe or refused"
     ),
     ExitCode.NUMERICAL: "numerical: loss or gradient is not finite",
-    ExitCode.ACTORS: "environment: an environment failed or timed out",
+    ExitCode.ENVIRONMENT: "environment: an environment failed or timed out",
     ExitCode.DUPLICATE: "duplicate: this node is already running elsewhere",
     ExitCode.TARGET_MISSED: (
         "target missed: budget used before the target was reached; the final checkpoint is saved"
@@ -154,7 +154,7 @@ class EnvironmentFailed(Error):
     It raised an exception, returned a value that is not finite, or did not return in time.
     """
 
-    exit_code = ExitCode.ACTORS
+    exit_code = ExitCode.ENVIRONMENT
 
 
 class Interrupted(Exception):

@@ -135,7 +135,7 @@ LEARNERS = {"zpala": "zpala", "zpala-plain": "zpala, not compiled", "sb3": "stab
 
 
 def task_config(task: Task) -> Config:
-    return load_config(None, {**COMMON, **task.settings}, {})
+    return load_config(None, {**COMMON, **task.settings})
 
 
 def measure_learner(learner: str, config: Config, timing: Timing) -> Measurement:

@@ -68,9 +68,7 @@ def train(library: str, seed: int, env_steps: int, folder: Path) -> list[Model]:
     output = folder / "output"
     output.mkdir(parents=True)
     run_file = folder / "run.toml"
-    run_file.write_text(
-        load_config(ROOT / "examples" / "traffic_lights.toml", settings, {}).to_toml(), encoding="utf-8"
-    )
+    run_file.write_text(load_config(ROOT / "examples" / "traffic_lights.toml", settings).to_toml(), encoding="utf-8")
     if library == "zpala":
         command = ["zpala", "launch", str(run_file), "-n", "1", "--run-dir", str(output)]
     else:

@@ -39,7 +39,7 @@ def configure(tmp_path: Path, **plan: int | str) -> Config:
     if {"interrupt", "hangup", "patient"} & set(plan.values()):
         os.mkfifo(tmp_path / "ready")
     return load_config(
-        None, {"run.directory": str(tmp_path / "run"), "run.total_env_steps": 2000, "run.target_return": 98}, {}
+        None, {"run.directory": str(tmp_path / "run"), "run.total_env_steps": 2000, "run.target_return": 98}
     )
 
 
@@ -62,7 +62,7 @@ def test_nodes_that_finish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     assert "finished: target return 98 reached after" in text
     assert f"zpala eval {tmp_path / 'run'}" in text
     assert (tmp_path / "run/hosts.txt").read_text().splitlines()[2].startswith("n0 127.0.0.1:")
-    assert load_config(tmp_path / "run/config.toml", {}, {}).run.total_env_steps == 2000
+    assert load_config(tmp_path / "run/config.toml", {}).run.total_env_steps == 2000
 
 
 def test_verbose_shows_the_log_lines_of_the_nodes(tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_the_status_is_that_of_the_child_that_failed(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0=0, n1=7))
     assert status == 7
     assert "[n1] what went wrong" in text
-    assert f"[n1] ended with exit status 7: {ExitCode.ACTORS.meaning}" in text
+    assert f"[n1] ended with exit status 7: {ExitCode.ENVIRONMENT.meaning}" in text
     assert "failed: n1 ended with exit status 7 after" in text
 
 
@@ -239,7 +239,7 @@ def test_settings_that_dont_fit_the_checkpoint_are_not_kept_for_the_next_resume(
     run = untrained(tmp_path / "run")
     files = run / "config.toml", run / "hosts.txt"  # the second has the number of nodes
     before = [file.read_text() for file in files]
-    other = load_config(run / "config.toml", {name: value, "run.directory": str(run)}, {})
+    other = load_config(run / "config.toml", {name: value, "run.directory": str(run)})
     with pytest.raises(ConfigError, match=name):
         start(other, resume=True)
     assert [file.read_text() for file in files] == before

@@ -38,7 +38,7 @@ def row(env_steps: int, averaged: int, live: int, waiting: float = 0.0, **more: 
 
 
 def display(output: io.StringIO, config: Config | None = None, *, verbose: bool = False) -> Display:
-    config = config or load_config(None, {"run.total_env_steps": 1000}, {})
+    config = config or load_config(None, {"run.total_env_steps": 1000})
     return Display(config, Path("runs/x"), ["n0", "n1", "n2"], output, verbose=verbose)
 
 
@@ -90,7 +90,7 @@ def test_a_resumed_node_shows_what_it_had_reached(tmp_path: Path) -> None:
     (tmp_path / "nodes/n0").mkdir(parents=True)
     rows = '{"env_steps": 5}\n{"env_steps": 700, "charts/SPS": 9.0}\n{"env_st'
     (tmp_path / "nodes/n0/metrics.jsonl").write_text(rows)
-    with Display(load_config(None, {}, {}), tmp_path, ["n0", "n1"], io.StringIO()) as shown:
+    with Display(load_config(None, {}), tmp_path, ["n0", "n1"], io.StringIO()) as shown:
         assert [node.row for node in shown.nodes.values()] == [{"env_steps": 700}, {}]
 
 
@@ -110,9 +110,9 @@ def test_a_file_that_a_remote_node_lacks_gets_the_advice_to_ship_it(tmp_path: Pa
     if on_machines:
         (tmp_path / "hosts.txt").write_text(f"{PEERS_HEADER}# id {16 * 'a'}\n")
     output = io.StringIO()
-    with Display(load_config(None, {}, {}), tmp_path, ["n0"], output) as shown:
+    with Display(load_config(None, {}), tmp_path, ["n0"], output) as shown:
         shown.note("n0", "FileNotFoundError: [Errno 2] No such file or directory: 'weather.csv'")
-        shown.summarise(ExitCode.ACTORS)
+        shown.summarise(ExitCode.ENVIRONMENT)
     assert ("add --data FILE" in output.getvalue()) is on_machines
 
 
@@ -221,7 +221,7 @@ def test_a_dumb_terminal_gets_lines_and_no_colour_is_obeyed(monkeypatch: pytest.
 
 def test_a_missed_target_offers_a_larger_budget() -> None:
     output = io.StringIO()
-    with display(output, load_config(None, {"run.total_env_steps": 1000, "run.target_return": 475}, {})) as shown:
+    with display(output, load_config(None, {"run.total_env_steps": 1000, "run.target_return": 475})) as shown:
         shown.take_row("n0", {"charts/cluster_SPS": 10.0})
         assert "at most 0:01:40 left" in shown.line(), "the target may end the run earlier"
         shown.summarise(ExitCode.TARGET_MISSED)
@@ -264,7 +264,7 @@ def test_a_low_terminal_counts_the_nodes_that_it_has_no_lines_for(monkeypatch: p
 
 def test_without_gossip_no_peers_are_counted() -> None:
     output = io.StringIO()
-    with display(output, load_config(None, {"gossip.enabled": False}, {})) as shown:
+    with display(output, load_config(None, {"gossip.enabled": False})) as shown:
         shown.introduce()
         shown.take_row("n0", row(1, 0, 0))
         assert "peers" not in shown.line()

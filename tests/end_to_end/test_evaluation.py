@@ -65,7 +65,7 @@ def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: P
         "run.eval_every": 200,
         "run.eval_args.reward": 0.5,
     }
-    config = load_config(None, {"preset": "cartpole", **settings}, {})
+    config = load_config(None, {"preset": "cartpole", **settings})
     task = make_record(config, specification(config.environment)).task
     gone = CheckpointFolder(processes.folder / "run/nodes/gone/checkpoints", "gone", 1.0)
     model = gone.write_model(Content({}, {}, {"task": task}))

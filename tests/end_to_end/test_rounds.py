@@ -53,7 +53,7 @@ def test_three_nodes_make_the_update_that_one_makes_from_their_batch(
     successors = np.where(first["truncated"][..., None], first["final_observations"], first["observations"][1:])
     assert (successors - first["observations"][:-1] == [0, 1, 0]).all()
 
-    config = load_config(run_file, {"algorithm.folder": str(tmp_path / "run")}, {})
+    config = load_config(run_file, {"algorithm.folder": str(tmp_path / "run")})
     spec = specification(config.environment)
     alone = build_parts(config, spec, 0, torch.device("cpu")).algorithm
     rollout = Rollout(spec, NUM_STEPS, NUM_ENVS * agents, extra=alone.per_step())

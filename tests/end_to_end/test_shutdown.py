@@ -221,10 +221,10 @@ def test_launch_ends_with_the_status_and_the_words_of_a_broken_environment(proce
     process = processes(
         "launch", "-n", "2", *SMALL, *FAULTY, *SHORT_OUTAGE, "--env-arg", "fault=exception", "--run-dir", "run"
     )
-    assert process.end() == ExitCode.ACTORS
+    assert process.end() == ExitCode.ENVIRONMENT
     process.wait_for(r"\[n[01].*\] .*RuntimeError: the joint of the arm is broken")
-    process.wait_for(rf"\[n[01].*\] ended with exit status 7: {ExitCode.ACTORS.meaning}")
-    directories = [path for path in processes.folder.glob("run/nodes/*") if status_of(path) == ExitCode.ACTORS]
+    process.wait_for(rf"\[n[01].*\] ended with exit status 7: {ExitCode.ENVIRONMENT.meaning}")
+    directories = [path for path in processes.folder.glob("run/nodes/*") if status_of(path) == ExitCode.ENVIRONMENT]
     log = (directories[0] / "log.txt").read_text()
     assert re.search("env_step 50: RuntimeError: the joint of the arm is broken.* Replacing it", log)
     assert re.search("RuntimeError: the joint of the arm is broken.* No simulator has worked for", log)

@@ -43,7 +43,7 @@ def test_stable_baselines3_has_the_settings_of_every_task(task: str) -> None:
 
 def test_settings_that_stable_baselines3_lacks_are_refused() -> None:
     with pytest.raises(ConfigError, match=r"algorithm\.double"):
-        sb3.translate(load_config(None, {"algorithm.name": "dqn"}, {}))
+        sb3.translate(load_config(None, {"algorithm.name": "dqn"}))
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ def test_a_day_of_research_ends_with_a_fine_tuned_model(processes: Processes) ->
     assert done.end(300.0) == 0, done.text
     second = processes.folder / done.wait_for(r"both runs: (.*)/success\.png")[1]
     assert (second / "success.png").read_bytes().startswith(b"\x89PNG")
-    best = processes.folder / str(load_config(second / "config.toml", {}, {}).run.init_from)
+    best = processes.folder / str(load_config(second / "config.toml", {}).run.init_from)
     before, after = (zpala.load_policy(path).module.state_dict() for path in (best, second))
     changed = {name: not torch.equal(before[name], after[name]) for name in before if name.endswith("weight")}
     assert all(different == ("camera" not in name) for name, different in changed.items()), changed
@@ -52,8 +52,6 @@ def test_a_sweep_ends_bad_trials_early_and_repeats_the_best(processes: Processes
     done = processes("sweep.py", "found", "best", command=ZPALA[:1])
     assert done.end(50.0) == 0, done.text
     assert (processes.folder / "found/best.png").read_bytes().startswith(b"\x89PNG")
-    trial, again = (
-        load_config(processes.folder / run / "config.toml", {}, {}) for run in ("found/trial4", "runs/latest")
-    )
+    trial, again = (load_config(processes.folder / run / "config.toml", {}) for run in ("found/trial4", "runs/latest"))
     assert (trial.run.seed, again.run.seed) == (1, 2)
     assert again.algorithm == trial.algorithm

@@ -36,9 +36,7 @@ def attend(tmp_path: Path) -> Iterator[Attend]:
 
     def make(settings: dict[str, object] | None = None, **environ: str) -> Attendance:
         made.append(
-            Attendance(
-                tmp_path / "run", load_config(None, {"node.listen": "127.0.0.1", **(settings or {})}, {}), environ
-            )
+            Attendance(tmp_path / "run", load_config(None, {"node.listen": "127.0.0.1", **(settings or {})}), environ)
         )
         return made[-1]
 

@@ -47,7 +47,7 @@ MINE = "from zpala import A2C\nclass Mine(A2C): ...\nclass Other(A2C): ...\n"
 def agreed(name: str = "a2c", **settings: dict[str, object]) -> dict[str, str]:
     """With ``section={field: value}``."""
     given = {f"{section}.{field}": value for section, fields in settings.items() for field, value in fields.items()}
-    config = load_config(None, {"algorithm.name": name, **given}, {})
+    config = load_config(None, {"algorithm.name": name, **given})
     spec = specification(config.environment)
     parts = build_parts(config, spec, 0, torch.device("cpu"))
     return dict(agreement(config, spec, parts, parse_hosts(HOSTS, "hosts.txt"), load_topology("full", 2)))
@@ -142,13 +142,13 @@ def test_a_part_that_cannot_be_created_names_its_setting(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "broken.py").write_text(BROKEN)
-    config = load_config(None, settings, {})
+    config = load_config(None, settings)
     with pytest.raises(ConfigError, match=named):
         check_parts(config, specification(config.environment))
 
 
 def test_a_missing_cuda_device_has_its_own_exit_status() -> None:
-    config = load_config(None, {"node.device": "cuda:77"}, {})
+    config = load_config(None, {"node.device": "cuda:77"})
     with pytest.raises(Error, match=r"^node\.device: cuda:77") as caught:
         choose_device(config.node, 0)
     assert caught.value.exit_code == ExitCode.UNEXPECTED
@@ -169,14 +169,14 @@ def test_the_nodes_of_a_machine_take_its_gpus_in_turn() -> None:
     ],
 )
 def test_graphs_are_for_algorithms_that_are_known_to_be_fit(settings: dict[str, object], replays: bool) -> None:
-    config = load_config(None, settings, {})
+    config = load_config(None, settings)
     parts = build_parts(config, specification(config.environment), 0, torch.device("cuda"))
     assert isinstance(parts.algorithm.executor, Graphs) is replays
 
 
 def test_a_frozen_layer_stays_when_its_optimiser_still_has_momentum() -> None:
     """As after a resume with another network file."""
-    config = load_config(None, {"algorithm.name": "ppo"}, {})
+    config = load_config(None, {"algorithm.name": "ppo"})
     parts = build_parts(config, specification(config.environment), 0, torch.device("cpu"))
     for vector in parts.algorithm.optimizer.state.values():
         vector.fill_(1.0)
@@ -205,7 +205,7 @@ def test_exactly_the_frozen_parameters_stay(name: str, settings: dict[str, objec
         else {}
     )
     config = load_config(
-        None, {"algorithm.name": name, "environment.id": environment, "network.freeze": freeze, **small, **settings}, {}
+        None, {"algorithm.name": name, "environment.id": environment, "network.freeze": freeze, **small, **settings}
     )
     spec = specification(config.environment)
     parts = build_parts(config, spec, 0, torch.device("cpu"))
@@ -233,7 +233,7 @@ def test_exactly_the_frozen_parameters_stay(name: str, settings: dict[str, objec
     [("trnk", r"network.freeze: 'trnk' .*trunk.hidden.0.weight, .*value.bias"), ("*", r"network.freeze: \* ")],
 )
 def test_a_pattern_that_freezes_nothing_or_everything_is_an_error(freeze: str, words: str) -> None:
-    config = load_config(None, {"network.freeze": freeze}, {})
+    config = load_config(None, {"network.freeze": freeze})
     with pytest.raises(ConfigError, match=words):
         build_parts(config, specification(config.environment), 0, torch.device("cpu"))
 
@@ -244,7 +244,7 @@ def test_arguments_of_evaluations_keep_the_spaces(tmp_path: Path) -> None:
     def check(**args: object) -> None:
         run = {"run.eval_every": 1, "run.eval_args": args}
         config = load_config(
-            None, {"environment.id": f"{tmp_path}/line.py:make", "environment.args": {"size": 3}, **run}, {}
+            None, {"environment.id": f"{tmp_path}/line.py:make", "environment.args": {"size": 3}, **run}
         )
         check_environment(config.with_workers(0), 0, Resume.NEVER)
 

@@ -89,7 +89,7 @@ def collector_for(algorithm: str, **settings: object) -> Collector:
         "environment.num_envs": 4,
         "environment.workers": 4,
     }
-    config = load_config(None, given | {name.replace("__", "."): value for name, value in settings.items()}, {})
+    config = load_config(None, given | {name.replace("__", "."): value for name, value in settings.items()})
     spec = environment_spec(f"{__name__}:Numbered")
     parts = build_parts(config, spec, 0, torch.device("cpu"))
     return build_collector(config, spec, parts.algorithm, Report(1, 1.0, 0.0))

@@ -160,7 +160,7 @@ def compiler_of(
     interrupted: Callable[[], bool] = lambda: False,
     **settings: object,
 ) -> Compiler:
-    config = load_config(None, {"node.compile": compile, "run.deterministic": deterministic, **settings}, {})
+    config = load_config(None, {"node.compile": compile, "run.deterministic": deterministic, **settings})
     compiler = build_compiler(config, spec(), FlatParameters(nn.Linear(1, 1)), interrupted)
     assert compiler is not None
     return compiler
@@ -209,7 +209,7 @@ def test_a_step_is_compiled_if_it_takes_much_of_a_long_run(
 
 
 def test_a_deterministic_run_does_not_decide_by_time() -> None:
-    config = load_config(None, {"run.deterministic": True}, {})
+    config = load_config(None, {"run.deterministic": True})
     assert build_compiler(config, spec(), FlatParameters(nn.Linear(1, 1)), lambda: False) is None
 
 

@@ -88,7 +88,7 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
         directory = NodeDirectory(tmp_path, tmp_path / "nodes" / node, node)
         directory.path.mkdir(parents=True, exist_ok=True)
         run = {f"run.{name}": value for name, value in {"eval_every": 100, **settings}.items()}
-        config = load_config(None, {"environment.workers": 1, "environment.timeout_s": limit_s / 10, **run}, {})
+        config = load_config(None, {"environment.workers": 1, "environment.timeout_s": limit_s / 10, **run})
         folder = CheckpointFolder(directory.checkpoints_path, node, 1.0)
         made.append(Evaluations(config, directory, 0, folder, model, env_steps))
         return made[-1]

@@ -23,8 +23,8 @@ def warned_of(
 ) -> list[str]:
     """The settings of which a node warns that reads them from the resolved config.toml, as the nodes of launch do."""
     file = folder / "config.toml"
-    file.write_text(load_config(None, settings, {}).to_toml())
-    config = load_config(file, {}, {})
+    file.write_text(load_config(None, settings).to_toml())
+    config = load_config(file, {})
     environment = IMAGES if images else VECTORS
     network = network_of(environment, hidden_sizes=(4,))
     caplog.clear()
@@ -87,7 +87,7 @@ def test_a_key_has_no_effect_without_keys_in_the_hosts_file(tmp_path: Path, capl
 
 
 def test_with_images_the_critics_of_sac_use_the_hidden_sizes(caplog: pytest.LogCaptureFixture) -> None:
-    config = load_config(None, {"algorithm.name": "sac", "network.hidden_sizes": [8]}, {})
+    config = load_config(None, {"algorithm.name": "sac", "network.hidden_sizes": [8]})
     environment = replace(IMAGES, actions=Box((-1.0,), (1.0,)))
     network = network_of(environment, "twin_critics", hidden_sizes=(8,), activation="relu")
     warn_of_ignored_settings(config, environment, network, parse_hosts("127.0.0.1:5670\n", "hosts.txt"))

@@ -51,7 +51,7 @@ class Node:
         self, rank: int, hosts: HostList, folder: Path, over: Sequence[threading.Event], **settings: object
     ) -> None:
         given = {key.replace("__", "."): value for key, value in settings.items()}
-        self.config: Config = load_config(None, {**SMALL, **given}, {})
+        self.config: Config = load_config(None, {**SMALL, **given})
         self.rank, self.hosts, self.folder, self.over = rank, hosts, folder, over
         self.enough: Callable[[Node], bool] = lambda node: False
         self.turned_at = 0
@@ -237,6 +237,6 @@ def test_a_node_that_averages_makes_longer_steps_by_default(
 
 def test_a_batch_that_cannot_be_saved_does_not_hide_the_loss(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    rollout = Rollout(specification(load_config(None, SMALL, {}).environment), 1, 1)
+    rollout = Rollout(specification(load_config(None, SMALL).environment), 1, 1)
     assert "update 3 is not finite" in (text := _save_batch(rollout.copies(), tmp_path / "file/faults", 3))
     assert "can't be saved ([Errno 20] Not a directory" in text

@@ -24,7 +24,7 @@ def disk_of_100_gb(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def keeping(node: Path, keep_replay: object = "auto", *, deterministic: bool = False) -> ReplayKeeping:
     settings = {"algorithm.name": "dqn", "algorithm.capacity": 10**6, "algorithm.keep_replay": keep_replay}
-    return ReplayKeeping(load_config(None, {**settings, "run.deterministic": deterministic}, {}), node)
+    return ReplayKeeping(load_config(None, {**settings, "run.deterministic": deterministic}), node)
 
 
 def write(node: Path, reward: float | None) -> Path:

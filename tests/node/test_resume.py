@@ -32,7 +32,7 @@ def in_own_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 def command(node: str | None = "n0", hosts: str = HOSTS, code: str = "first", **settings: object) -> Command:
     config = load_config(
-        None, {"preset": "cartpole", **{name.replace("__", "."): value for name, value in settings.items()}}, {}
+        None, {"preset": "cartpole", **{name.replace("__", "."): value for name, value in settings.items()}}
     )
     sources = {"mine.py": SourceFile(path="/mine.py", checksum=code, text="")}
     record = Record(task="", settings=config.values(), spaces={}, versions={}, sources=sources, objects={})

@@ -18,7 +18,7 @@ def test_a_new_budget_names_every_schedule_that_jumps(tmp_path: Path, caplog: py
         "algorithm.lr": f"{tmp_path}/rates.py:falling",
     }
     warn_of_jumps(
-        load_config(None, {**settings, "run.total_env_steps": 100_000}, {}),
+        load_config(None, {**settings, "run.total_env_steps": 100_000}),
         budget_before=1_000,
         cluster_env_steps=1_000,
     )
@@ -28,5 +28,5 @@ def test_a_new_budget_names_every_schedule_that_jumps(tmp_path: Path, caplog: py
 
 def test_a_new_budget_is_not_mentioned_if_no_value_jumps(caplog: pytest.LogCaptureFixture) -> None:
     settings = {"algorithm.name": "dqn", "algorithm.epsilon": [1.0, 0.05, 0.1], "run.total_env_steps": 2_000}
-    warn_of_jumps(load_config(None, settings, {}), budget_before=1_000, cluster_env_steps=1_000)
+    warn_of_jumps(load_config(None, settings), budget_before=1_000, cluster_env_steps=1_000)
     assert not caplog.text

@@ -26,5 +26,5 @@ from zpala.node.scaling import own_environments
 def test_four_nodes_divide_only_environments_that_take_turns(
     env: str, settings: dict[str, object], cores: int, expected: int
 ) -> None:
-    config = load_config(None, {"environment.num_envs": 16, "environment.workers": 0, **settings}, {})
+    config = load_config(None, {"environment.num_envs": 16, "environment.workers": 0, **settings})
     assert own_environments(config, environment_spec(env), 4, cores) == expected

@@ -12,7 +12,7 @@ from zpala.node.shared_batch import Sharing, plan_sharing
 
 
 def sharing_for(settings: dict[str, object], env: str = "CartPole-v1") -> Sharing | None:
-    config = load_config(None, {"algorithm.name": "ppo", "algorithm.num_steps": 256, **settings}, {})
+    config = load_config(None, {"algorithm.name": "ppo", "algorithm.num_steps": 256, **settings})
     spec = environment_spec(env)
     return plan_sharing(config, spec, build_parts(config, spec, 0, torch.device("cpu")).algorithm, rank=0, hosts=2)
 

@@ -122,15 +122,15 @@ def test_all_presets_and_topologies_are_described() -> None:
 def test_the_run_file_loads(tmp_path: Path) -> None:
     path = tmp_path / "run.toml"
     path.write_text(blocks(MANUAL["guides/run-files.md"], "toml")[0])
-    config = load_config(path, {}, {})
+    config = load_config(path, {})
     assert (config.preset, config.environment.id, config.run.total_env_steps) == ("pala", "ALE/Pong-v5", 4_000_000)
 
 
 def test_the_settings_of_the_zoo_are_those_of_the_preset(tmp_path: Path) -> None:
     path = tmp_path / "zoo.toml"
     path.write_text(blocks(MANUAL["start/stable-baselines3.md"], "toml")[0])
-    preset = load_config(None, {"preset": "ppo-cartpole"}, {})
-    assert load_config(path, {}, {}).algorithm.model_dump() == preset.algorithm.model_dump()
+    preset = load_config(None, {"preset": "ppo-cartpole"})
+    assert load_config(path, {}).algorithm.model_dump() == preset.algorithm.model_dump()
 
 
 def test_the_hosts_files_parse() -> None:
@@ -155,7 +155,7 @@ def test_the_networks_have_the_sizes_that_are_given() -> None:
 
 @pytest.mark.parametrize("name", ["cartpole", "pong", "breakout"])
 def test_the_examples_are_valid_run_files(name: str) -> None:
-    config = load_config(ROOT / "examples" / f"{name}.toml", {}, {})
+    config = load_config(ROOT / "examples" / f"{name}.toml", {})
     assert config.preset in preset_names()
 
 

@@ -74,7 +74,7 @@ def configure(environment: str = "CartPole-v1", **args: object) -> Config:
         "network.hidden_sizes": [8],
         "environment.args": args,
     }
-    return load_config(None, overrides, {})
+    return load_config(None, overrides)
 
 
 def spec_of(config: Config) -> EnvironmentSpec:
@@ -288,7 +288,7 @@ def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> 
     parameters: dict[str, NDArray[np.float32]] = {}
     for separate in (False, True):
         overrides: dict[str, object] = {"network.separate_critic": separate, "network.name": "mlp"}
-        config = load_config(None, overrides, {})
+        config = load_config(None, overrides)
         spec = spec_of(config)
         network = network_of(spec, name="mlp", hidden_sizes=config.network.hidden_sizes, separate_critic=separate)
         parameters = {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
@@ -296,7 +296,7 @@ def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> 
         save(tmp_path / f"run{separate}", "n0", config, parameters)
         (score,) = evaluated([tmp_path / f"run{separate}"], episodes=2, node="n0").scores
         assert score.episodes == 2
-    save(tmp_path / "other", "n0", load_config(None, {"network.separate_critic": False}, {}), parameters)
+    save(tmp_path / "other", "n0", load_config(None, {"network.separate_critic": False}), parameters)
     with pytest.raises(RunDirectoryError, match="does not fit"):
         evaluated([tmp_path / "other"], episodes=1)
 
@@ -336,7 +336,7 @@ def only_twenty(num_envs: int, render_mode: str | None = None) -> Any:
 
 
 def test_a_vector_environment_is_evaluated_with_the_size_of_training(tmp_path: Path) -> None:
-    config = load_config(None, {"environment.id": f"{__name__}:only_twenty", "environment.num_envs": 20}, {})
+    config = load_config(None, {"environment.id": f"{__name__}:only_twenty", "environment.num_envs": 20})
     save(tmp_path, "n0", config, parameters_of(config, 0))
     assert CliRunner().invoke(app, ["eval", str(tmp_path), "--episodes", "4"], catch_exceptions=False).exit_code == 0
 
@@ -455,7 +455,7 @@ def test_metrics_of_the_environment_are_beside_the_return(tmp_path: Path) -> Non
 
 
 def test_nodes_of_different_networks_have_no_mean(run: Path) -> None:
-    config = load_config(None, {"network.hidden_sizes": [9]}, {})
+    config = load_config(None, {"network.hidden_sizes": [9]})
     save(run, "n2", config, parameters_of(config, 0))
     with pytest.raises(RunDirectoryError, match=r"n2.*differs"):
         evaluated([run], episodes=1)
@@ -464,7 +464,7 @@ def test_nodes_of_different_networks_have_no_mean(run: Path) -> None:
 def test_a_missing_algorithm_file_is_taken_from_the_record_or_named(tmp_path: Path) -> None:
     path = tmp_path / "mine.py"
     path.write_text("from zpala import A2C\nclass Mine(A2C): ...\n")
-    config = load_config(None, {"network.hidden_sizes": [8], "algorithm.name": f"{path}:Mine"}, {})
+    config = load_config(None, {"network.hidden_sizes": [8], "algorithm.name": f"{path}:Mine"})
     save(tmp_path / "run", "n0", config, parameters_of(config, 0))
     assert evaluated([tmp_path / "run"], episodes=1).scores[0].episodes == 1
     path.unlink()
@@ -530,7 +530,7 @@ class Stuck(Lengths):
 
 def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
     config = load_config(
-        None, {"environment.id": f"{__name__}:Stuck", "environment.timeout_s": 0.3, "environment.workers": 0}, {}
+        None, {"environment.id": f"{__name__}:Stuck", "environment.timeout_s": 0.3, "environment.workers": 0}
     )
     try:
         with pytest.raises(EnvironmentFailed, match=r"has not returned.*--workers"):

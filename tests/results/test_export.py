@@ -82,9 +82,7 @@ def untrained(
     """A run directory with the first weights of a network, which vary with the observation."""
     overrides: dict[str, object] = {"environment.id": "tests.results.test_export:Random"}
     overrides["environment.args"] = {"observation": observation, "action": action, "masked": masked}
-    config = load_config(
-        None, {**overrides, **{name.replace("__", "."): value for name, value in settings.items()}}, {}
-    )
+    config = load_config(None, {**overrides, **{name.replace("__", "."): value for name, value in settings.items()}})
     save(folder / "run", "n0", config, parameters_of(config))
     return folder / "run"
 

@@ -19,7 +19,7 @@ from zpala.results.video import record_video
 
 
 def untrained(folder: Path, env_id: str, settings: dict[str, Any] | None = None) -> Path:
-    config = load_config(None, {"environment.id": env_id, "environment.num_envs": 2, **(settings or {})}, {})
+    config = load_config(None, {"environment.id": env_id, "environment.num_envs": 2, **(settings or {})})
     save(folder / "run", "n0", config, parameters_of(config))
     return folder / "run"
 

@@ -50,7 +50,7 @@ def rows_of(speeds: Sequence[float], interval_s: float = 10.0) -> list[dict[str,
 
 
 def make_run(run: Path, nodes: Mapping[str, Sequence[Mapping[str, Any]]], **overrides: object) -> Path:
-    config = load_config(None, {key.replace("__", "."): value for key, value in overrides.items()}, {})
+    config = load_config(None, {key.replace("__", "."): value for key, value in overrides.items()})
     for name, rows in nodes.items():
         directory = create_node_directory(run, name, config_toml=config.to_toml(), hosts_text="")
         add_revision(directory.path, make_record(config, SPEC))

@@ -75,7 +75,7 @@ def test_an_atari_video_shows_a_new_game_after_a_time_limit() -> None:
     settings = {"environment.id": "pong", "environment.max_episode_steps": 9}
     game = resolve("pong")
     assert isinstance(game, AtariGame)
-    render = _atari_renderer(game, load_config(None, settings, {}).environment, 0)
+    render = _atari_renderer(game, load_config(None, settings).environment, 0)
     frames = [np.array(render(np.array([2]))) for _ in range(20)]
     assert [step for step in range(20) if np.array_equal(frames[step], frames[0])] == [0, 9, 18]
 

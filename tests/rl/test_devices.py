@@ -95,7 +95,7 @@ def test_evaluation_on_a_gpu_equals_that_on_the_cpu(
     name: str, cuda: PretendedCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)
-    config = load_config(None, {"algorithm.name": name, "network.lstm_size": 128 if name == "ppo" else 0}, {})
+    config = load_config(None, {"algorithm.name": name, "network.lstm_size": 128 if name == "ppo" else 0})
     given = find_format(config.environment).spec
     observations, begins = (
         torch.randn(5, 4, generator=torch.Generator().manual_seed(1)),

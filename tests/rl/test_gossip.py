@@ -36,7 +36,7 @@ class Agent:
     """
 
     def __init__(self, name: str, rank: int, **overrides: object) -> None:
-        config = load_config(None, {"algorithm.name": name, "network.hidden_sizes": [16], **overrides}, {})
+        config = load_config(None, {"algorithm.name": name, "network.hidden_sizes": [16], **overrides})
         self.environments = started("tests.rl.scripted:GuessEnv", ENVS, seeds=[100 * rank + i for i in range(ENVS)])
         spec = self.environments.format.spec
         network = build_network(spec, config.network, ALGORITHMS[name].HEADS, seed=1)

@@ -49,7 +49,7 @@ class Spaces(gymnasium.Env[Any, Any]):
 
 
 def configure(**settings: object) -> Config:
-    return load_config(None, {name.replace("__", "."): value for name, value in settings.items()}, {})
+    return load_config(None, {name.replace("__", "."): value for name, value in settings.items()})
 
 
 def record_with(**settings: object) -> Record:
@@ -62,7 +62,7 @@ def test_a_preset_does_not_replace_a_none_in_a_written_run_file(tmp_path: Path, 
     assert configure(preset="ppo-mujoco").values()["algorithm.clip_range_values"] is not None
     file = tmp_path / "config.toml"
     file.write_text(configure(preset="ppo-mujoco", algorithm__clip_range_values=None).to_toml(everything=everything))
-    assert load_config(file, {}, {}).values()["algorithm.clip_range_values"] is None
+    assert load_config(file, {}).values()["algorithm.clip_range_values"] is None
 
 
 def test_a_record_keeps_every_kind_of_value() -> None:

@@ -144,4 +144,4 @@ def test_a_missing_key_costs_one_warning(tmp_path: Path) -> None:
 def test_without_the_extra_nothing_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "wandb", None)
     with pytest.raises(ConfigError, match=r"\[wandb\]"):
-        check_wandb(load_config(None, {"run.wandb": "project"}, {}))
+        check_wandb(load_config(None, {"run.wandb": "project"}))

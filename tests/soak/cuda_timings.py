@@ -41,7 +41,7 @@ def _config(device: torch.device, num_envs: int, *, graphs: bool = False) -> Con
         "node.device": device.type,
         "node.compile": graphs and cuda,
     }
-    return load_config(None, settings, {})
+    return load_config(None, settings)
 
 
 class Played:

@@ -123,7 +123,7 @@ def learn(name: str, options: str) -> None:
             settings.update(
                 [parse_assignment(value) if option == "--set" else parse_argument("environment.args", value)]
             )
-    found = examine(load_config(None, settings, {}).environment, steps=200)
+    found = examine(load_config(None, settings).environment, steps=200)
     if not found.usable:
         raise ValueError("\n".join(found.errors))
     with tempfile.TemporaryDirectory() as folder:

@@ -91,7 +91,7 @@ def main() -> None:
         "--dead-s", type=float, default=20.0, help="gossip.dead_s; two cores can't make 64 nodes' heartbeats at 5"
     )
     options = parser.parse_args()
-    config = load_config(None, {"node.listen": "127.0.0.1", "gossip.dead_s": options.dead_s}, {})
+    config = load_config(None, {"node.listen": "127.0.0.1", "gossip.dead_s": options.dead_s})
     context = multiprocessing.get_context("fork")
     results = context.Queue()
     with tempfile.TemporaryDirectory() as folder:

@@ -418,7 +418,7 @@ class Display:
                 lines.append(f"continue: {resume} --total-env-steps {budget}")
             return lines
         lines = []
-        if status == ExitCode.ACTORS and self._file_was_missing and is_on_machines(self._run):
+        if status == ExitCode.ENVIRONMENT and self._file_was_missing and is_on_machines(self._run):
             lines.append("a node did not find a file. If you have it here, add --data FILE")
         if any(map(checkpoint_paths, self._run.glob("nodes/*/checkpoints"))):
             return [*lines, f"continue: {resume}"]

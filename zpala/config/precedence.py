@@ -40,9 +40,7 @@ _TUNED = (
 )
 
 
-def load_config(
-    run_file: Path | Source | None, overrides: Mapping[str, object], environ: object = None
-) -> Config:
+def load_config(run_file: Path | Source | None, overrides: Mapping[str, object]) -> Config:
     """Merges the settings from all sources into one validated ``Config``, or raises ConfigError.
 
     ``overrides`` has the settings of the command line, by dotted name such as "run.seed".

@@ -81,7 +81,7 @@ def settings_for_playing(
     used only if training used them.
     """
     settings = _admitted(record.settings, record, overrides, place, trust, _PLAYING_SETTINGS)
-    config = load_config(Source(f"the record of {place}", settings, {}), overrides, {})
+    config = load_config(Source(f"the record of {place}", settings, {}), overrides)
     if config.environment.workers == "auto":
         return config.with_workers(EVALUATION_MAX if record.workers else 0)
     return config

@@ -65,7 +65,7 @@ def test_the_settings_find_the_shipped_copies_of_the_recorded_code(
         file.write_text("edited since the start")
     callbacks = [f"{own}:Log('a.py:b')"]
     config = load_config(
-        None, {"run.callbacks": callbacks, "node.metrics_port": 9000, "gossip.topology": f"{tmp_path}/line.edges"}, {}
+        None, {"run.callbacks": callbacks, "node.metrics_port": 9000, "gossip.topology": f"{tmp_path}/line.edges"}
     )
     sources = {
         "mine.py": SourceFile(path=str(own), checksum="", text="recorded"),
@@ -93,7 +93,7 @@ def test_the_settings_find_the_shipped_copies_of_the_recorded_code(
     assert (there / "node.key").read_bytes() == plan.key_file(plan.hosts[1]).read_bytes()
     assert shipment.variables()["PYTHONPATH"] == f"{there}/files{tmp_path}/editable:/exported"
     monkeypatch.setenv(SHIPPED_VARIABLE, shipment.variables()[SHIPPED_VARIABLE])
-    settings = load_config(there / "config.toml", {}, {}).values()
+    settings = load_config(there / "config.toml", {}).values()
     assert settings["run.callbacks"] == [f"{there}/files{own}:Log('a.py:b')"]
     assert settings["gossip.topology"] == f"{there}/files{tmp_path}/line.edges"
     assert settings["node.metrics_port"] == 9001

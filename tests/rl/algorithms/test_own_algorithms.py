@@ -163,7 +163,7 @@ def fill(folder: Path, text: str, **values: object) -> Any:
     """The settings in a run of the algorithm ``Mine`` of ``text``."""
     name = f"{write(folder, text)}:Mine"
     return load_config(
-        None, {"algorithm.name": name, **{f"algorithm.{field}": value for field, value in values.items()}}, {}
+        None, {"algorithm.name": name, **{f"algorithm.{field}": value for field, value in values.items()}}
     ).algorithm
 
 
@@ -188,7 +188,10 @@ def test_a_subclass_inherits_settings_and_may_change_and_add_some(tmp_path: Path
             "--set algorithm.depht: unknown field 'depht' in [algorithm] of mine.py:Mine. Did you mean depth?",
         ),
         ({"epochs": 3, "depth": 2}, "unknown field 'epochs' in [algorithm] of mine.py:Mine. It is a setting of ppo."),
-        ({"depth": "deep"}, "--set algorithm.depth: algorithm.depth = 'deep' is not allowed: it should be a valid integer"),
+        (
+            {"depth": "deep"},
+            "--set algorithm.depth: algorithm.depth = 'deep' is not allowed: it should be a valid integer",
+        ),
         ({"depth": 1.5}, "algorithm.depth = 1.5 is not allowed: it should be a valid integer"),
         ({"depth": True}, "algorithm.depth = True is not allowed: it should be a valid integer"),
         ({"depth": 0}, "--set algorithm.depth: [algorithm] depth must be at least 1"),
@@ -230,8 +233,8 @@ class Mine(A2C):
     settings = fill(tmp_path, text, setting=given)
     assert getattr(settings.setting, "value", settings.setting) == value
     run_file = tmp_path / "config.toml"
-    run_file.write_text(load_config(None, {"algorithm.name": settings.name, "algorithm.setting": given}, {}).to_toml())
-    assert load_config(run_file, {}, {}).algorithm == settings
+    run_file.write_text(load_config(None, {"algorithm.name": settings.name, "algorithm.setting": given}).to_toml())
+    assert load_config(run_file, {}).algorithm == settings
 
 
 def test_a_type_that_cannot_be_written_is_reported(tmp_path: Path) -> None:
@@ -259,7 +262,7 @@ CONTINUOUS = replace(spec(), actions=Box((-1.0,), (1.0,)))
 def example_with(settings: dict[str, object]) -> Algorithm:
     """The example's algorithm, which has no code for ``settings``."""
     name = f"{Path(__file__).parents[3]}/examples/custom_algorithm.py:Reinforce"
-    config = load_config(None, {"algorithm.name": name, **settings}, {})
+    config = load_config(None, {"algorithm.name": name, **settings})
     return build_parts(config, CONTINUOUS, 0, torch.device("cpu")).algorithm
 
 
@@ -292,7 +295,7 @@ def test_a_network_that_needs_code_in_the_algorithm_is_refused(name: str, value:
 def test_td3_needs_only_public_names_and_learns() -> None:
     environments = started("tests.rl.marks:Aim", 4, seeds=[0, 1, 2, 3])
     settings = {"algorithm.name": "tests.rl.td3:TD3", "algorithm.gamma": 0.5, "network.activation": "relu"}
-    agent = build_parts(load_config(None, settings, {}), environments.format.spec, 0, torch.device("cpu")).algorithm
+    agent = build_parts(load_config(None, settings), environments.format.spec, 0, torch.device("cpu")).algorithm
     train(agent, environments, 100, lr=3e-3)
     chosen = agent.choose(torch.eye(3), torch.ones(3, dtype=torch.bool), None)
     torch.testing.assert_close(chosen, torch.tensor([[-1.0, -1.0], [0.0, 0.0], [1.0, 1.0]]), rtol=0, atol=0.35)

@@ -40,7 +40,7 @@ def check(folder: Path, name: str) -> None:
     from zpala.node.start import check_wandb
 
     add_pickles({label: b64decode(pickle) for label, pickle in shipped.objects.items()})
-    config = load_config(folder / messages.CONFIG, {}, {})
+    config = load_config(folder / messages.CONFIG, {})
     check_wandb(config)
     _, hosts = read_hosts(folder / messages.HOSTS)
     host = next(host for host in hosts if host.name == name)
