@@ -74,6 +74,13 @@ def test_a_stored_object_leads_to_the_files_that_it_imports(project: Path) -> No
     assert list(source_files([name_of(make)])) == ["spaced/inner/late.py"]
 
 
+def test_a_folder_may_have_brackets_in_its_name(project: Path) -> None:
+    file = project / "old (2)" / "env.py"
+    file.parent.mkdir()
+    file.touch()
+    assert source_files([f"{file}:make"]) == source_files([f"{file}:Mine(1)"]) == {"env.py": file}
+
+
 def test_two_files_of_one_name_are_both_listed(project: Path) -> None:
     other = project / "spaced" / "maze.py"
     other.touch()

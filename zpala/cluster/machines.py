@@ -33,7 +33,7 @@ from zpala.cluster.reconciler import (
 )
 from zpala.cluster.remote.node import RemoteNode
 from zpala.cluster.watch import Watch
-from zpala.errors import ConfigError, Error, ExitCode, NetworkError, RunDirectoryError
+from zpala.errors import ConfigError, Error, ExitCode, NetworkError, RunDirectoryError, list_names
 from zpala.gossip.hosts import Host
 from zpala.node.resume import Command
 from zpala.runs.checkpoints import portable_files
@@ -244,5 +244,4 @@ def check_changes(run: Path, changes: str, before: Record, now: Record, *, attac
     files = before.checksums().keys() | now.checksums().keys()
     if edited := sorted(before.differences(now).keys() & files):
         version = "The nodes keep the earlier version" if attaches else "The run goes on with it"
-        more = f" and {len(edited) - 5} more" if len(edited) > 5 else ""
-        _log.warning("%s%s changed since the last start. %s", ", ".join(edited[:5]), more, version)
+        _log.warning("%s changed since the last start. %s", list_names(edited, 5), version)

@@ -59,7 +59,7 @@ from zpala.simulators.instances import (
     numbered_instances,
     temporary_instances,
 )
-from zpala.simulators.layers import wrapped_by
+from zpala.simulators.layers import layers_of
 from zpala.simulators.names import AtariGame, resolve
 from zpala.simulators.pool import Options, Pool
 from zpala.simulators.settings import EnvironmentConfig
@@ -458,10 +458,7 @@ def _has_declared_end(settings: EnvironmentConfig, pool: Pool) -> bool:
 
 
 def _has_time_limit(simulator: Simulator) -> bool:
-    env = simulator.env
-    while env is not None and not isinstance(env, TimeLimit):
-        env = wrapped_by(env)
-    return env is not None
+    return any(isinstance(layer, TimeLimit) for layer in layers_of(simulator.env))
 
 
 def _score(

@@ -24,17 +24,13 @@ def is_pettingzoo(env: object) -> bool:
     return is_parallel(env) or is_turn_based(env)
 
 
-def wrapped_by(env: Any) -> Any:
-    """Returns the environment directly inside the wrapper ``env``, or None if it is no wrapper."""
-    if isinstance(env, gymnasium.Wrapper):
-        return env.env
-    if (isinstance(env, gymnasium.Env) or is_pettingzoo(env)) and env.unwrapped is not env:
-        return vars(env).get("aec_env", vars(env).get("env"))
-    return None
-
-
 def layers_of(env: Any) -> Iterator[Any]:
     """Yields the wrappers of ``env``, the outermost first, and then the environment itself."""
     while env is not None:
         yield env
-        env = wrapped_by(env)
+        if isinstance(env, gymnasium.Wrapper):
+            env = env.env
+        elif (isinstance(env, gymnasium.Env) or is_pettingzoo(env)) and env.unwrapped is not env:
+            env = vars(env).get("aec_env", vars(env).get("env"))
+        else:
+            return

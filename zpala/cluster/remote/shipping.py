@@ -19,12 +19,13 @@ from zpala.cluster.plan import Plan
 from zpala.cluster.remote import messages
 from zpala.cluster.remote.files import Entry, Files, Folder, copy, digest_of
 from zpala.config.toml_files import toml_document, toml_tables
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, list_names
 from zpala.gossip.hosts import Host
 from zpala.runs.directory import RUNS
 from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.record import DataFile, Record, parse_record
 from zpala.system.user_code.files import SHIPPED_VARIABLE, import_root
+from zpala.system.user_code.references import Reference
 
 # A file holds a secret key if its first bytes have one of these. Names don't tell: the input files
 # of some simulators end in .key.
@@ -116,10 +117,9 @@ def data_files(paths: Sequence[Path]) -> tuple[dict[str, DataFile], str]:
     size = filesize.decimal(sum(file.size for file in data.values()))
     text = f"--data ships {size} in {len(data):,} file(s)"
     if names := [name for name in map(os.path.relpath, left_out) if name not in data]:
-        more = f" and {len(names) - 3:,} more" if len(names) > 3 else ""
         text += (
             f"; secret keys and files that git ignores are left out unless you name them: "
-            f"{', '.join(names[:3])}{more}"
+            f"{list_names(names, 3)}"
         )
     return data, text
 
@@ -181,8 +181,8 @@ def _search_folders(record: Record, cwd: Path) -> list[Path]:
     searched = {cwd}
     for value in record.settings.values():
         for entry in value if isinstance(value, list) else [value]:
-            file, is_file, _ = str(entry).partition(".py:")
-            if is_file:
-                path = Path(f"{file}.py")
+            reference = Reference.parse(str(entry))
+            if reference.is_file:
+                path = Path(reference.place)
                 searched |= {path.parent, import_root(path)}
     return [folder for folder in record.import_roots() if folder not in searched]
