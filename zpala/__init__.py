@@ -16,16 +16,7 @@ import typing
 from zpala.version import __version__
 
 if typing.TYPE_CHECKING:
-    from zpala.api import (
-        Run,
-        TrainingFailed,
-        TrainOptions,
-        evaluate,
-        load_policy,
-        plot,
-        train,
-        video,
-    )
+    from zpala.api import Run, TrainingFailed, TrainOptions, evaluate, load_policy, plot, train, video
     from zpala.averaging.training_loop import Gossip, rank
     from zpala.callback import Callback
     from zpala.errors import (
@@ -112,16 +103,7 @@ __all__ = [
 ]
 
 _NAMES_BY_MODULE = {
-    "zpala.api": [
-        "Run",
-        "TrainOptions",
-        "TrainingFailed",
-        "evaluate",
-        "load_policy",
-        "plot",
-        "train",
-        "video",
-    ],
+    "zpala.api": ["Run", "TrainOptions", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"],
     "zpala.averaging.training_loop": ["Gossip", "rank"],
     "zpala.callback": ["Callback"],
     "zpala.errors": [

@@ -187,9 +187,7 @@ def load_policy(
         action = policy(observation)
         ```
     """
-    agent = load_trained(
-        Path(run), node, checkpoint, _overrides(env, algorithm, network), trust=trust
-    )
+    agent = load_trained(Path(run), node, checkpoint, _overrides(env, algorithm, network), trust=trust)
     return Policy(agent, stochastic=stochastic, seed=index(seed))
 
 
@@ -354,20 +352,11 @@ class Run(os.PathLike[str]):
         directories = node_directories(self.path)
         nodes = [directory.name for directory in directories]
         if node is not None and node not in nodes:
-            raise ConfigError(
-                f"{self}: there is no node {node!r}. Its nodes are {', '.join(nodes)}."
-            )
-        files = [
-            directory / "metrics.jsonl"
-            for directory in directories
-            if node in (None, directory.name)
-        ]
+            raise ConfigError(f"{self}: there is no node {node!r}. Its nodes are {', '.join(nodes)}.")
+        files = [directory / "metrics.jsonl" for directory in directories if node in (None, directory.name)]
         rows = [row for file in files if file.exists() for row in read_rows(file)]
         names = dict.fromkeys(name for row in rows for name in row)
-        return {
-            name: [math.nan if row.get(name) is None else row[name] for row in rows]
-            for name in names
-        }
+        return {name: [math.nan if row.get(name) is None else row[name] for row in rows] for name in names}
 
 
 class TrainingFailed(Error):
@@ -389,10 +378,7 @@ class TrainingFailed(Error):
     """
 
     def __init__(self, run: Path, exit_code: int) -> None:
-        super().__init__(
-            f"{run}: {describe_status(exit_code)}. The nodes' logs are {run}/nodes/*/log.txt.",
-            exit_code,
-        )
+        super().__init__(f"{run}: {describe_status(exit_code)}. The nodes' logs are {run}/nodes/*/log.txt.", exit_code)
         self.run = Run(run)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -517,10 +503,7 @@ def _paths(one_or_several: AnyPath | Sequence[AnyPath]) -> list[Path]:
 
 
 def _overrides(
-    env: Code | None,
-    algorithm: Code | None,
-    network: Code | None,
-    env_args: Mapping[str, object] | None = None,
+    env: Code | None, algorithm: Code | None, network: Code | None, env_args: Mapping[str, object] | None = None
 ) -> dict[str, object]:
     """Returns the arguments that are not None as settings, to replace those of a trained run."""
     given = {"environment.id": env, "algorithm.name": algorithm, "network.name": network}

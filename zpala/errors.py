@@ -37,8 +37,7 @@ _MEANINGS = {
         "GPU, or a final checkpoint that can't be written"
     ),
     ExitCode.USAGE: (
-        "invalid input: option, run file, topology, environment, run directory, or settings that "
-        "differ between nodes"
+        "invalid input: option, run file, topology, environment, run directory, or settings that differ between nodes"
     ),
     ExitCode.NETWORK: (
         "network: port in use, no line for this machine in hosts.txt, another run on these "
@@ -47,9 +46,7 @@ _MEANINGS = {
     ExitCode.NUMERICAL: "numerical: loss or gradient is not finite",
     ExitCode.ENVIRONMENT: "environment: an environment failed or timed out",
     ExitCode.DUPLICATE: "duplicate: this node is already running elsewhere",
-    ExitCode.TARGET_MISSED: (
-        "target missed: budget used before the target was reached; the final checkpoint is saved"
-    ),
+    ExitCode.TARGET_MISSED: ("target missed: budget used before the target was reached; the final checkpoint is saved"),
     ExitCode.STOPPED: (
         "stopped by zpala stop, SIGTERM or SIGUSR1, with a checkpoint if it has trained; to "
         "continue, repeat the command"
@@ -72,8 +69,7 @@ def describe_status(status: int) -> str:
         return f"{text}; probably out of memory (see dmesg): use fewer nodes or environments"
     if signal_number in _CRASH_SIGNALS:
         return (
-            f"{text}: native code of the environment or a library crashed. With --workers, such a "
-            "simulator is replaced"
+            f"{text}: native code of the environment or a library crashed. With --workers, such a simulator is replaced"
         )
     return text
 

@@ -20,9 +20,7 @@ class Section(BaseModel):
     tuples nor paths.
     """
 
-    model_config = ConfigDict(
-        extra="forbid", frozen=True, allow_inf_nan=False, validate_default=True
-    )
+    model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False, validate_default=True)
 
     @field_validator("*", mode="wrap")
     @classmethod
@@ -43,10 +41,7 @@ class Section(BaseModel):
         changed = False
         for name, field in cls.model_fields.items():
             parents = [base for base in cls.__mro__[1:] if issubclass(base, Section)]
-            inherited = next(
-                (parent.model_fields[name] for parent in parents if name in parent.model_fields),
-                None,
-            )
+            inherited = next((parent.model_fields[name] for parent in parents if name in parent.model_fields), None)
             if inherited is not None and field.description is None:
                 field.annotation = inherited.annotation
                 field.metadata = list(inherited.metadata)

@@ -122,8 +122,7 @@ class Connection:
         while not self._has_view:
             if time.monotonic() > deadline:
                 raise NetworkError(
-                    f"the run did not start within {limit_s:g} s. The log lines above name the "
-                    "missing peers"
+                    f"the run did not start within {limit_s:g} s. The log lines above name the missing peers"
                 )
             self._receive(WAIT_SLICE_S)
             self._apply()
@@ -323,9 +322,6 @@ class Connection:
         buffer = self._handover.snapshot(urgent=urgent, alone=not self.view.live)
         if buffer is not None:
             published = events.Published(
-                version=self.version,
-                applied_through=self._handover.applied_through,
-                progress=progress,
-                waiting=urgent,
+                version=self.version, applied_through=self._handover.applied_through, progress=progress, waiting=urgent
             )
             self.proxy.call(self.protocol.on_published, published, buffer)

@@ -33,21 +33,13 @@ class FlatModel(FlatVector):
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         all_parameters = dict(model.named_parameters())  # A shared parameter appears only once.
-        parameters = {
-            name: parameter for name, parameter in all_parameters.items() if parameter.requires_grad
-        }
-        self.frozen = {
-            name: parameter for name, parameter in all_parameters.items() if name not in parameters
-        }
+        parameters = {name: parameter for name, parameter in all_parameters.items() if parameter.requires_grad}
+        self.frozen = {name: parameter for name, parameter in all_parameters.items() if name not in parameters}
         if not parameters:
             reason = " (requires_grad is False for all)" if self.frozen else ""
             raise TypeError(f"the model has no parameters that train{reason}")
         device = next(iter(parameters.values())).device
-        buffers = {
-            name: buffer
-            for name, buffer in model.named_buffers()
-            if self._is_averaged(name, buffer, device)
-        }
+        buffers = {name: buffer for name, buffer in model.named_buffers() if self._is_averaged(name, buffer, device)}
         for name, parameter in parameters.items():
             _check_parameter(name, parameter, device)
         super().__init__(buffers | parameters, statistics=buffers, device=device)
@@ -87,9 +79,7 @@ class FlatModel(FlatVector):
                 sample = parameter.detach().flatten()[::stride]
                 digest.update(sample.cpu().contiguous().view(torch.uint8).numpy().data)
         return torch.tensor(
-            [digest.intdigest() >> shift & 0xFFFF for shift in (0, 16, 32, 48)],
-            dtype=torch.float32,
-            device="cpu",
+            [digest.intdigest() >> shift & 0xFFFF for shift in (0, 16, 32, 48)], dtype=torch.float32, device="cpu"
         )
 
     @torch.no_grad()
@@ -110,8 +100,7 @@ class FlatModel(FlatVector):
                 continue
             if tensor is None or not _is_like(tensor, view):
                 raise RuntimeError(
-                    f"{name} was removed or has another shape, dtype or device than in "
-                    "Gossip(model). Change it before."
+                    f"{name} was removed or has another shape, dtype or device than in Gossip(model). Change it before."
                 )
             if not isinstance(tensor, nn.Parameter):  # Pruning computes it from a new parameter.
                 raise RuntimeError(f"{name} was removed after Gossip(model). Change it before.")
@@ -155,11 +144,7 @@ class FlatModel(FlatVector):
         out.
         """
         for (name, view), tensor in zip(self._views.items(), self.tensors(), strict=True):
-            if (
-                name not in self._trainable_names
-                and tensor is not None
-                and tensor.shape == view.shape
-            ):
+            if name not in self._trainable_names and tensor is not None and tensor.shape == view.shape:
                 yield name, view, tensor.data
 
     def _find_tensors(self) -> None:
@@ -176,9 +161,7 @@ class FlatModel(FlatVector):
         added = trainable - self._trainable_names
         removed = self._trainable_names - parameters.keys()
         if changed := sorted(added | removed):
-            raise RuntimeError(
-                f"{changed[0]} was added or removed after Gossip(model). Create all layers before."
-            )
+            raise RuntimeError(f"{changed[0]} was added or removed after Gossip(model). Create all layers before.")
         # Asking these modules is much faster than calling ``named_parameters``.
         paths = [name.rpartition(".") for name in self._views]
         self._owners = [(self._model.get_submodule(path), leaf) for path, _, leaf in paths]
@@ -200,8 +183,7 @@ def _is_running_statistic(name: str) -> bool:
 def _check_parameter(name: str, tensor: Tensor, device: torch.device) -> None:
     if tensor.device != device:
         raise TypeError(
-            f"{name} is on {tensor.device}, other parameters are on {device}. Move the whole model "
-            "to one device."
+            f"{name} is on {tensor.device}, other parameters are on {device}. Move the whole model to one device."
         )
     if tensor.dtype is not torch.float32:
         raise TypeError(
@@ -209,9 +191,7 @@ def _check_parameter(name: str, tensor: Tensor, device: torch.device) -> None:
             "torch.autocast for speed."
         )
     if not tensor.isfinite().all():
-        raise ValueError(
-            f"{name} has elements that are not finite. Load a model that is not damaged."
-        )
+        raise ValueError(f"{name} has elements that are not finite. Load a model that is not damaged.")
 
 
 def _with_own_storage(view: Tensor) -> Tensor:

@@ -41,24 +41,18 @@ class FlatVector:
     values into the vector ``parameters``, and makes the tensors of its model views of it.
     """
 
-    def __init__(
-        self, tensors: Mapping[str, Tensor], statistics: Container[str], device: torch.device | str
-    ) -> None:
+    def __init__(self, tensors: Mapping[str, Tensor], statistics: Container[str], device: torch.device | str) -> None:
         entries: list[FlatEntry] = []
         self.numel = 0
         for name, tensor in tensors.items():
             entries.append(FlatEntry(name, tuple(tensor.shape), self.numel, tensor.numel()))
             self.numel = entries[-1].stop
         self.entries = tuple(entries)
-        self.trainable_from = next(
-            (entry.offset for entry in entries if entry.name not in statistics), self.numel
-        )
+        self.trainable_from = next((entry.offset for entry in entries if entry.name not in statistics), self.numel)
         self.parameters = torch.zeros(self.numel, dtype=torch.float32, device=device)
 
     def views(self, vector: Tensor) -> dict[str, Tensor]:
         """Splits ``vector``, f32[numel], into named views that are shaped like the tensors."""
         if vector.shape != (self.numel,):
-            raise ValueError(
-                f"expected a vector of {self.numel} floats, not of shape {tuple(vector.shape)}"
-            )
+            raise ValueError(f"expected a vector of {self.numel} floats, not of shape {tuple(vector.shape)}")
         return {entry.name: entry.view(vector) for entry in self.entries}

@@ -59,11 +59,7 @@ class Handover:
         interval_s = max(self._copy_s / PUBLISH_SHARE, ALONE_S if alone else 0.0)
         # The buffer of a delta becomes free only when a snapshot contains the delta, so such a
         # snapshot doesn't wait.
-        due = (
-            urgent
-            or self.applied_through > self._published_through
-            or now - self._published_at >= interval_s
-        )
+        due = urgent or self.applied_through > self._published_through or now - self._published_at >= interval_s
         buffer = self.lent_buffer
         if buffer is None or not self.changed or not due:
             return None
@@ -121,8 +117,7 @@ class Handover:
     def keep_state(self) -> None:
         """Makes ``capture`` copy the current state until the next call of ``updated``."""
         self._kept_state = {
-            name: torch.empty_like(vector, device=self._model.device)
-            for name, vector in self._state.items()
+            name: torch.empty_like(vector, device=self._model.device) for name, vector in self._state.items()
         }
         self._model.capture(self._kept_state)
 

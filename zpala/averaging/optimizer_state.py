@@ -122,18 +122,12 @@ class OptimizerStates:
     def _places(self, vectors: Mapping[str, Tensor], index: int) -> tuple[Tensor, list[Tensor]]:
         """Returns the views for the slots and the state tensors of the parameter ``index``."""
         entry = self._model.entries[index]
-        tensors = [
-            entry.view(vector) for name, vector in vectors.items() if name.startswith("state ")
-        ]
+        tensors = [entry.view(vector) for name, vector in vectors.items() if name.startswith("state ")]
         return vectors[NUMBERS][SLOTS * index : SLOTS * (index + 1)], tensors
 
     def _parameters(self) -> Iterator[tuple[Optimizer, StateLayout | None, Tensor, int]]:
         """Yields every optimised parameter, with its optimiser, layout and index in the model."""
-        indices = {
-            tensor: index
-            for index, tensor in enumerate(self._model.tensors())
-            if tensor is not None
-        }
+        indices = {tensor: index for index, tensor in enumerate(self._model.tensors()) if tensor is not None}
         for optimizer_number, optimizer in enumerate(self._optimizers):
             for group_number, group in enumerate(optimizer.param_groups):
                 for parameter in group["params"]:
@@ -160,10 +154,7 @@ class OptimizerStates:
 
 def _unwrapped(optimizer: Optimizer) -> Optimizer:
     """Returns the optimiser inside a forwarding wrapper, such as Accelerate's or Lightning's."""
-    while (
-        isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer)
-        and inner.state is optimizer.state
-    ):
+    while isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer) and inner.state is optimizer.state:
         optimizer = inner
     return optimizer
 
@@ -184,9 +175,7 @@ def _state_layout(
     trial_group = {**group, "params": [small]}
     vars(trial).update(vars(optimizer))
     # The attributes of a new optimiser replace the state and the hooks.
-    vars(trial).update(
-        vars(Optimizer([small], {})), defaults=optimizer.defaults, param_groups=[trial_group]
-    )
+    vars(trial).update(vars(Optimizer([small], {})), defaults=optimizer.defaults, param_groups=[trial_group])
     vars(trial).pop("step", None)  # A scheduler wraps ``step`` to count the real optimiser's steps.
     try:
         trial.step()
@@ -200,20 +189,10 @@ def _state_layout(
         if (value == group.get(name)) is not True:  # Comparing tensors doesn't return a bool.
             return None  # The step has changed the group, so a part of the state is there.
     tensors = {
-        name: value
-        for name, value in sorted(state.items())
-        if isinstance(value, Tensor) and value.shape == shape
+        name: value for name, value in sorted(state.items()) if isinstance(value, Tensor) and value.shape == shape
     }
-    numbers = {
-        name: value
-        for name, value in sorted(state.items())
-        if name not in tensors and _is_number(value)
-    }
-    constants = {
-        name: value
-        for name, value in state.items()
-        if value is None or isinstance(value, bool | str)
-    }
+    numbers = {name: value for name, value in sorted(state.items()) if name not in tensors and _is_number(value)}
+    constants = {name: value for name, value in state.items() if value is None or isinstance(value, bool | str)}
     layout = StateLayout(tensors, numbers, constants)
     if layout.names != state.keys() or len(tensors) > TENSORS_MAX or len(numbers) >= SLOTS:
         return None
@@ -227,6 +206,4 @@ def _is_number(value: object) -> bool:
 
 
 def _fits(state: Mapping[str, Any], layout: StateLayout, parameter: Tensor) -> bool:
-    return state.keys() == layout.names and all(
-        state[name].shape == parameter.shape for name in layout.tensors
-    )
+    return state.keys() == layout.names and all(state[name].shape == parameter.shape for name in layout.tensors)

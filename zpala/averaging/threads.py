@@ -30,18 +30,11 @@ class NetworkThreads:
     """Runs ``protocol`` in a proxy, and tells it of nodes that are appended to ``hosts_file``."""
 
     def __init__(
-        self,
-        protocol: Protocol,
-        claim: Claim,
-        cluster: Cluster,
-        control: ProcessControl,
-        hosts_file: Path | None,
+        self, protocol: Protocol, claim: Claim, cluster: Cluster, control: ProcessControl, hosts_file: Path | None
     ) -> None:
         dead_link_s = max(DEAD_LINK_S, 2.0 * cluster.settings.exchange_timeout_s)
         terminate = control.terminate or (lambda: None)
-        self.proxy = Proxy(
-            control.supervisor, protocol, cluster.hosts, claim, dead_link_s, terminate
-        )
+        self.proxy = Proxy(control.supervisor, protocol, cluster.hosts, claim, dead_link_s, terminate)
         self._hosts_file: HostsFile | None = None
         if hosts_file is not None:
             self._hosts_file = HostsFile(hosts_file, cluster.hosts, cluster.topology)

@@ -40,12 +40,7 @@ NO_END = 2**62  # a number of steps that is never reached: the training loop dec
 FROZEN = "frozen"  # name of the state vector that holds the checksum of the frozen parameters
 
 # Errors name options of ``zpala node``. These are the matching arguments of ``Gossip``.
-_ARGUMENTS = {
-    "--insecure": "insecure=True",
-    "--peers": "peers",
-    "--name": "name",
-    "--key": "key",
-}
+_ARGUMENTS = {"--insecure": "insecure=True", "--peers": "peers", "--name": "name", "--key": "key"}
 _listeners: set[int] = set()  # file descriptors of the ports of all open ``Gossip`` objects
 # The claims that ``rank`` has made and no ``Gossip`` has taken over yet, by ``_peers_key``.
 _pending_claims: dict[str, Claim] = {}
@@ -145,13 +140,10 @@ class Gossip:
             first = error.errors()[0]
             setting = ".".join(map(str, first["loc"]))
             raise ConfigError(
-                f"Gossip(): {setting}: {first['msg']}. "
-                "examples/docs/reference/settings.md lists the settings."
+                f"Gossip(): {setting}: {first['msg']}. examples/docs/reference/settings.md lists the settings."
             ) from None
         if not isinstance(model, nn.Module):
-            raise TypeError(
-                "model must be a torch.nn.Module. Combine several: nn.ModuleList([actor, critic])"
-            )
+            raise TypeError("model must be a torch.nn.Module. Combine several: nn.ModuleList([actor, critic])")
         optimizers = [optimizer] if isinstance(optimizer, Optimizer) else list(optimizer or ())
         if not all(isinstance(candidate, Optimizer) for candidate in optimizers):
             raise TypeError("optimizer must be a torch.optim.Optimizer, or a list of them")
@@ -186,9 +178,7 @@ class Gossip:
         # The finalizer also runs at the end of the program, and when this object is collected.
         self._leave = weakref.finalize(self, _leave, self._connection, claim, listener, os.getpid())
         wait_for = self.size if gossip_settings.wait_for == "all" else gossip_settings.wait_for
-        _log.info(
-            "waiting for %d processes, at most %g s", wait_for, gossip_settings.start_timeout_s
-        )
+        _log.info("waiting for %d processes, at most %g s", wait_for, gossip_settings.start_timeout_s)
         try:
             self._connection.__enter__()
             self._connection.join(gossip_settings.start_timeout_s + JOIN_MARGIN_S)
@@ -215,9 +205,7 @@ class Gossip:
                 unfrozen, or has changed its shape, dtype or device.
         """
         if not self._leave.alive:
-            raise RuntimeError(
-                "Gossip.step() was called after close(). Create a new Gossip object."
-            )
+            raise RuntimeError("Gossip.step() was called after close(). Create a new Gossip object.")
         with self._stepping:
             connection = self._connection
             check = self._seed_check
@@ -256,13 +244,7 @@ class Gossip:
         self.close()
 
 
-def rank(
-    peers: str | Path,
-    *,
-    name: str | None = None,
-    key: str | Path | None = None,
-    insecure: bool = False,
-) -> int:
+def rank(peers: str | Path, *, name: str | None = None, key: str | Path | None = None, insecure: bool = False) -> int:
     """Returns the position of this process in ``peers``, from 0, before there is a model.
 
     Use it to give every process its own seed and data. The process reserves its rank, so no other
@@ -300,12 +282,7 @@ def _peers_key(peers: str | Path) -> str:
     return str(peers) if str(peers).startswith(SLURM) else str(user_path(peers).absolute())
 
 
-def _claim(
-    peers: str | Path,
-    name: str | None,
-    key: str | Path | None,
-    insecure: bool,
-) -> tuple[HostList, Claim]:
+def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure: bool) -> tuple[HostList, Claim]:
     """Reads ``peers``, and claims this process's rank by listening, unless ``rank`` has done so."""
     path = user_path(peers)
     peers_key = _peers_key(peers)
@@ -320,18 +297,11 @@ def _claim(
             key_path = user_path(key) if hosts.keyed and key is not None else None
             keys = secret_keys(key_path) if hosts.keyed else ()
             claimed_before = [_claimed_hosts[peers_key].name] if peers_key in _claimed_hosts else []
-            claim = claim_rank(
-                hosts,
-                name=name or task,
-                insecure=insecure,
-                keys=keys,
-                resumed=claimed_before,
-            )
+            claim = claim_rank(hosts, name=name or task, insecure=insecure, keys=keys, resumed=claimed_before)
         elif name not in (None, hosts[claim.rank].name, hosts[claim.rank].host_port):
             claim.close()
             raise ConfigError(
-                f"name is {name!r}, but zpala.rank() has chosen {hosts[claim.rank].name}. Give "
-                "rank() the same name."
+                f"name is {name!r}, but zpala.rank() has chosen {hosts[claim.rank].name}. Give rank() the same name."
             )
     except Error as error:  # The message names options of the command line.
         text = str(error)

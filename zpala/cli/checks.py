@@ -27,9 +27,7 @@ def bench(run_file: RunFile = None, as_json: Json = False, *, overrides: dict[st
 
 
 def env_list(
-    word: Annotated[
-        str, typer.Argument(metavar="WORD", help="Show only names that contain WORD.")
-    ] = "",
+    word: Annotated[str, typer.Argument(metavar="WORD", help="Show only names that contain WORD.")] = "",
     as_json: Json = False,
 ) -> None:
     """List the installed environments."""
@@ -42,24 +40,15 @@ def env_list(
 @with_settings("env_args", "wrappers")
 def env_check(
     name: Annotated[
-        str,
-        typer.Argument(
-            metavar="ID", help="Gymnasium id, Atari id, module:factory or path/to/file.py:factory."
-        ),
+        str, typer.Argument(metavar="ID", help="Gymnasium id, Atari id, module:factory or path/to/file.py:factory.")
     ],
     num_envs: Annotated[
-        int,
-        typer.Option(
-            metavar="N", min=1, max=65_536, help="Number of environments that step together."
-        ),
+        int, typer.Option(metavar="N", min=1, max=65_536, help="Number of environments that step together.")
     ] = 8,
     steps: Annotated[
-        int,
-        typer.Option(metavar="N", min=10, help="Number of random steps, over all environments."),
+        int, typer.Option(metavar="N", min=10, help="Number of random steps, over all environments.")
     ] = 4_000,
-    episode: Annotated[
-        bool, typer.Option("--episode", help="Play a whole episode, or at most 100,000 steps.")
-    ] = False,
+    episode: Annotated[bool, typer.Option("--episode", help="Play a whole episode, or at most 100,000 steps.")] = False,
     as_json: Json = False,
     *,
     overrides: dict[str, object],

@@ -14,12 +14,8 @@ from zpala.errors import Error, ExitCode
 from zpala.system.stdio import print_error, print_result
 from zpala.system.tables_and_progress import progress
 
-KeyFile = Annotated[
-    Path | None, path_option("--key", metavar="FILE", help="Secret key file or folder.")
-]
-MoreRuns = Annotated[
-    list[Path] | None, path_argument(metavar="RUN", help="Further runs, such as other seeds.")
-]
+KeyFile = Annotated[Path | None, path_option("--key", metavar="FILE", help="Secret key file or folder.")]
+MoreRuns = Annotated[list[Path] | None, path_argument(metavar="RUN", help="Further runs, such as other seeds.")]
 
 
 def status(
@@ -33,9 +29,7 @@ def status(
         ),
     ] = None,
     more: MoreRuns = None,
-    watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until Ctrl-C.")
-    ] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until Ctrl-C.")] = False,
     key: KeyFile = None,
     as_json: Json = False,
 ) -> None:
@@ -46,8 +40,7 @@ def status(
     if peers is None:
         if watch:
             raise typer.BadParameter(
-                "name the HOSTS.txt or the run directory to watch, such as runs/latest.",
-                param_hint="--watch",
+                "name the HOSTS.txt or the run directory to watch, such as runs/latest.", param_hint="--watch"
             )
         with progress("checking this machine"):
             from zpala.diagnostics import machine
@@ -126,19 +119,14 @@ def _exit_after_each(act: Callable[[Path], bool], first: Path, more: list[Path] 
 def dashboard(
     runs: Annotated[
         list[Path] | None,
-        path_argument(
-            metavar="RUN",
-            help="Run directories, of running or finished runs (default runs/latest).",
-        ),
+        path_argument(metavar="RUN", help="Run directories, of running or finished runs (default runs/latest)."),
     ] = None,
     peers: Annotated[
-        Path | None,
-        path_option(metavar="HOSTS.txt", help="Show a run whose files are on other machines."),
+        Path | None, path_option(metavar="HOSTS.txt", help="Show a run whose files are on other machines.")
     ] = None,
     key: KeyFile = None,
     port: Annotated[
-        int,
-        typer.Option(metavar="N", min=0, max=65_535, help="Port on this machine; 0: any free one."),
+        int, typer.Option(metavar="N", min=0, max=65_535, help="Port on this machine; 0: any free one.")
     ] = 8265,
 ) -> None:
     """Show learning curves, nodes and alerts on a web page.

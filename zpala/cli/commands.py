@@ -42,8 +42,7 @@ def _group(summary: str, commands: Mapping[str, Callable[..., None]]) -> typer.T
 
 
 app = _group(
-    "Reinforcement learning on several machines: every node learns, and nodes average their "
-    "models over the network.",
+    "Reinforcement learning on several machines: every node learns, and nodes average their models over the network.",
     {
         "node": training.node,
         "launch": training.launch,
@@ -57,19 +56,12 @@ app = _group(
         "bench": checks.bench,
     },
 )
+app.add_typer(_group("List and check environments.", {"list": checks.env_list, "check": checks.env_check}), name="env")
 app.add_typer(
-    _group("List and check environments.", {"list": checks.env_list, "check": checks.env_check}),
-    name="env",
+    _group("Show settings and presets.", {"show": checks.config_show, "presets": checks.presets}), name="config"
 )
 app.add_typer(
-    _group("Show settings and presets.", {"show": checks.config_show, "presets": checks.presets}),
-    name="config",
-)
-app.add_typer(
-    _group(
-        "Create and show the keys that secure connections.", {"new": keys.new, "show": keys.show}
-    ),
-    name="keys",
+    _group("Create and show the keys that secure connections.", {"new": keys.new, "show": keys.show}), name="keys"
 )
 
 
@@ -82,10 +74,7 @@ def _print_version(is_given: bool) -> None:
 @app.callback()
 def _root(
     version: Annotated[
-        bool,
-        typer.Option(
-            "--version", help="Print the version and exit.", is_eager=True, callback=_print_version
-        ),
+        bool, typer.Option("--version", help="Print the version and exit.", is_eager=True, callback=_print_version)
     ] = False,
 ) -> None:
     pass

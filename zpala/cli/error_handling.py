@@ -45,9 +45,7 @@ class Command(TyperCommand):
         Typer would suggest options that only look similar.
         """
         options = {
-            option
-            for parameter in self.get_params(ctx)
-            for option in (*parameter.opts, *parameter.secondary_opts)
+            option for parameter in self.get_params(ctx) for option in (*parameter.opts, *parameter.secondary_opts)
         }
         if "--set" in options and not ctx.resilient_parsing:
             given = [argument.partition("=")[0] for argument in args if argument.startswith("--")]
@@ -55,10 +53,7 @@ class Command(TyperCommand):
                 if option in options:
                     continue
                 if hint := hint_for_option(option.removeprefix("--").replace("-", "_")):
-                    ctx.fail(
-                        f"No such option: {option}. {hint} Any setting can be given as --set "
-                        "section.field=value"
-                    )
+                    ctx.fail(f"No such option: {option}. {hint} Any setting can be given as --set section.field=value")
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
@@ -87,20 +82,15 @@ def _explain(error: BaseException) -> tuple[str, ExitCode]:
     """Returns advice for an unexpected exception, or else its traceback, and the exit status."""
     if isinstance(error, PermissionError) and error.filename is not None:
         return (
-            f"zpala: {error.filename}: permission denied. Ask its owner for access, or name "
-            "another path.",
+            f"zpala: {error.filename}: permission denied. Ask its owner for access, or name another path.",
             ExitCode.USAGE,
         )
     # The module ``tempfile`` raises this error.
     if isinstance(error, FileNotFoundError) and "temporary directory" in str(error):
         return (
-            "zpala: there is no folder for temporary files. Set the variable TMPDIR to one that "
-            "you can write.",
+            "zpala: there is no folder for temporary files. Set the variable TMPDIR to one that you can write.",
             ExitCode.USAGE,
         )
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return (
-            "zpala: the disk is full. Free some space, then repeat the command.",
-            ExitCode.UNEXPECTED,
-        )
+        return ("zpala: the disk is full. Free some space, then repeat the command.", ExitCode.UNEXPECTED)
     return "".join(traceback.format_exception(error)).rstrip(), ExitCode.UNEXPECTED

@@ -16,18 +16,11 @@ from zpala.system.stdio import print_error, print_result
 
 def new(
     folder: Annotated[
-        Path | None,
-        path_option(
-            "--dir", metavar="DIR", help="Folder for the secret key (default ~/.config/zpala)."
-        ),
+        Path | None, path_option("--dir", metavar="DIR", help="Folder for the secret key (default ~/.config/zpala).")
     ] = None,
     name: Annotated[
         str | None,
-        typer.Option(
-            "--name",
-            metavar="NAME",
-            help="Name of the key file, NAME.key (default: this machine's name).",
-        ),
+        typer.Option("--name", metavar="NAME", help="Name of the key file, NAME.key (default: this machine's name)."),
     ] = None,
 ) -> None:
     """Create a key pair.
@@ -50,8 +43,7 @@ def new(
 
 def show(
     location: Annotated[
-        Path | None,
-        path_argument(metavar="FILE", help="Secret key file or folder (default ~/.config/zpala)."),
+        Path | None, path_argument(metavar="FILE", help="Secret key file or folder (default ~/.config/zpala).")
     ] = None,
     as_json: Json = False,
 ) -> None:
@@ -61,8 +53,7 @@ def show(
     keys = secret_keys(location)
     if not keys:
         raise ConfigError(
-            f"{location or default_folder()}: no secret key here (*.key). Make one with 'zpala "
-            "keys new'."
+            f"{location or default_folder()}: no secret key here (*.key). Make one with 'zpala keys new'."
         )
     if as_json:
         print_result(json.dumps([{"public": key.public, "path": str(key.path)} for key in keys]))

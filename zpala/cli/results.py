@@ -17,11 +17,7 @@ AGENT_HELP = "Run directory, a node's folder in it, one checkpoint, or RUN/best.
 
 ChangedEnvArgs = Annotated[
     list[str] | None,
-    typer.Option(
-        "--env-arg",
-        metavar="KEY=VALUE",
-        help="Argument of the environment that differs from training.",
-    ),
+    typer.Option("--env-arg", metavar="KEY=VALUE", help="Argument of the environment that differs from training."),
 ]
 Checkpoint = Annotated[
     str | None,
@@ -38,38 +34,25 @@ Axis = StrEnum("Axis", ["env_steps", "env_steps_per_node", "minutes"])
 def evaluate(
     runs: Annotated[
         list[Path],
-        path_argument(
-            metavar="RUN",
-            help=f"{AGENT_HELP} One per seed, or per machine if the run had several.",
-        ),
+        path_argument(metavar="RUN", help=f"{AGENT_HELP} One per seed, or per machine if the run had several."),
     ],
     episodes: Annotated[int, typer.Option(metavar="N", min=1, help="Episodes per agent.")] = 30,
-    node: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Evaluate only this node.")
-    ] = None,
+    node: Annotated[str | None, typer.Option(metavar="NAME", help="Evaluate only this node.")] = None,
     checkpoint: Checkpoint = None,
     env_arg: ChangedEnvArgs = None,
     constant_action: Annotated[
         str | None,
-        typer.Option(
-            metavar="ACTION",
-            help="Also play with this action in every step, as a baseline: 0, or [0,0.5].",
-        ),
+        typer.Option(metavar="ACTION", help="Also play with this action in every step, as a baseline: 0, or [0,0.5]."),
     ] = None,
     stochastic: Annotated[
         bool,
         typer.Option(
-            "--stochastic",
-            help="Sample actions instead of taking the best one. Q-learning uses epsilon 0.05.",
+            "--stochastic", help="Sample actions instead of taking the best one. Q-learning uses epsilon 0.05."
         ),
     ] = False,
     seed: Annotated[
         int,
-        typer.Option(
-            metavar="N",
-            min=0,
-            help="Seed of the environments; they always differ from those of training.",
-        ),
+        typer.Option(metavar="N", min=0, help="Seed of the environments; they always differ from those of training."),
     ] = 0,
     device: Annotated[str, typer.Option(metavar="NAME", help="cpu, cuda or cuda:1.")] = "cpu",
     num_envs: Annotated[
@@ -108,37 +91,25 @@ def evaluate(
 def plot(
     runs: Annotated[
         list[Path],
-        path_argument(
-            metavar="RUN",
-            help="Run directories, also of running ones, or CSV files of earlier plots.",
-        ),
+        path_argument(metavar="RUN", help="Run directories, also of running ones, or CSV files of earlier plots."),
     ],
     out: Annotated[
-        Path | None,
-        path_option(metavar="FILE", help="FILE.png or FILE.svg; the data go to FILE.csv."),
+        Path | None, path_option(metavar="FILE", help="FILE.png or FILE.svg; the data go to FILE.csv.")
     ] = None,
     labels: Annotated[
-        list[str] | None,
-        typer.Option("--label", metavar="TEXT", help="Label of a line; repeat it for each line."),
+        list[str] | None, typer.Option("--label", metavar="TEXT", help="Label of a line; repeat it for each line.")
     ] = None,
     over: Annotated[
-        Axis,
-        typer.Option(
-            metavar="AXIS", help="Horizontal axis: env_steps, env_steps_per_node or minutes."
-        ),
+        Axis, typer.Option(metavar="AXIS", help="Horizontal axis: env_steps, env_steps_per_node or minutes.")
     ] = Axis.env_steps,
     metric: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME", help="Draw this instead of the return, such as env/is_success."
-        ),
+        str | None, typer.Option(metavar="NAME", help="Draw this instead of the return, such as env/is_success.")
     ] = None,
     baseline: Annotated[
         float | None,
         typer.Option(
             metavar="VALUE",
-            help="Draw a horizontal line at this value, such as the return that zpala eval "
-            "--constant-action reports.",
+            help="Draw a horizontal line at this value, such as the return that zpala eval --constant-action reports.",
         ),
     ] = None,
     sps: Annotated[bool, typer.Option("--sps", help="Also draw env_steps per second.")] = False,
@@ -151,15 +122,7 @@ def plot(
     from zpala.results.plot import plot_runs
 
     print_result(
-        plot_runs(
-            runs,
-            out=out,
-            labels=labels or (),
-            over=over.value,
-            metric=metric,
-            baseline=baseline,
-            sps=sps,
-        )
+        plot_runs(runs, out=out, labels=labels or (), over=over.value, metric=metric, baseline=baseline, sps=sps)
     )
 
 
@@ -167,17 +130,11 @@ def video(
     run: Annotated[Path, path_argument(metavar="RUN", help=AGENT_HELP)],
     out: Annotated[
         Path | None,
-        path_option(
-            metavar="FILE",
-            help="FILE.mp4 or FILE.gif (default RUN/video.mp4, or beside the checkpoints).",
-        ),
+        path_option(metavar="FILE", help="FILE.mp4 or FILE.gif (default RUN/video.mp4, or beside the checkpoints)."),
     ] = None,
     episodes: Annotated[int, typer.Option(metavar="N", min=1, help="Number of episodes.")] = 1,
     seconds: Annotated[
-        float,
-        typer.Option(
-            metavar="X", min=0.1, help="Longest duration in seconds; a GIF has at most 20 s."
-        ),
+        float, typer.Option(metavar="X", min=0.1, help="Longest duration in seconds; a GIF has at most 20 s.")
     ] = 60.0,
     seed: Annotated[int, typer.Option(metavar="N", min=0, help="Seed of the environment.")] = 0,
     stochastic: Annotated[
@@ -210,10 +167,7 @@ def video(
 def export(
     run: Annotated[Path, path_argument(metavar="RUN", help=AGENT_HELP)],
     out: Annotated[
-        Path | None,
-        path_option(
-            metavar="FILE.onnx", help="Default: RUN/policy.onnx, or beside the checkpoints."
-        ),
+        Path | None, path_option(metavar="FILE.onnx", help="Default: RUN/policy.onnx, or beside the checkpoints.")
     ] = None,
     checkpoint: Checkpoint = None,
     trust: Trust = False,
@@ -223,7 +177,5 @@ def export(
         from zpala.results.export import export as export_policy
         from zpala.runs.checkpoints import result_path
 
-        summary = export_policy(
-            run, out or result_path(run, "policy.onnx"), checkpoint, trust=trust
-        )
+        summary = export_policy(run, out or result_path(run, "policy.onnx"), checkpoint, trust=trust)
     print_result(summary)

@@ -66,24 +66,21 @@ def launch(
             metavar="N",
             min=1,
             max=256,
-            help="Number of nodes on this machine, or of jobs with --slurm (default 4; with "
-            "--resume as before).",
+            help="Number of nodes on this machine, or of jobs with --slurm (default 4; with --resume as before).",
         ),
     ] = None,
     slurm: Annotated[
         str | None,
         typer.Option(
             metavar="OPTIONS",
-            help="Submit one Slurm job for each node, with these options of sbatch, such as '-p "
-            "cpu -c 16 -t 4:00:00'.",
+            help="Submit one Slurm job for each node, with these options of sbatch, such as '-p cpu -c 16 -t 4:00:00'.",
         ),
     ] = None,
     dry_run: Annotated[
         bool,
         typer.Option(
             "--dry-run",
-            help="With --slurm: prepare the run, and print the first job's script instead of "
-            "submitting the jobs.",
+            help="With --slurm: prepare the run, and print the first job's script instead of submitting the jobs.",
         ),
     ] = False,
     seeds: Annotated[
@@ -98,8 +95,7 @@ def launch(
         Path | None,
         path_option(
             metavar="HOSTS.txt",
-            help="Start one node for each line '[name] user@host:port' of this file, over ssh, and "
-            "fetch the results.",
+            help="Start one node for each line '[name] user@host:port' of this file, over ssh, and fetch the results.",
         ),
     ] = None,
     python: Annotated[
@@ -114,32 +110,26 @@ def launch(
         str | None,
         typer.Option(
             metavar="COMMAND",
-            help="With --peers or --slurm: a shell command that prepares each machine, such as "
-            "'module load sumo'.",
+            help="With --peers or --slurm: a shell command that prepares each machine, such as 'module load sumo'.",
         ),
     ] = None,
     export: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="With --peers: pass on this environment variable, or set it with NAME=VALUE. "
-            "Repeatable.",
+            help="With --peers: pass on this environment variable, or set it with NAME=VALUE. Repeatable.",
         ),
     ] = None,
     data: Annotated[
         list[Path] | None,
         path_option(
-            metavar="PATH",
-            help="With --peers: a file or folder that the machines need besides your code. "
-            "Repeatable.",
+            metavar="PATH", help="With --peers: a file or folder that the machines need besides your code. Repeatable."
         ),
     ] = None,
     detach: Annotated[
         bool,
         typer.Option(
-            "--detach",
-            help="With --peers or --slurm: return as soon as the nodes have been started or "
-            "submitted.",
+            "--detach", help="With --peers or --slurm: return as soon as the nodes have been started or submitted."
         ),
     ] = False,
     resume: Annotated[
@@ -152,8 +142,7 @@ def launch(
         ),
     ] = None,
     verbose: Annotated[
-        bool,
-        typer.Option("--verbose", "-v", help="Show all columns and every log line of the nodes."),
+        bool, typer.Option("--verbose", "-v", help="Show all columns and every log line of the nodes.")
     ] = False,
     trust: Trust = False,
     *,
@@ -183,12 +172,8 @@ def launch(
         settings, default_nodes = resumed_launch(run_file, overrides, trust=trust)
     else:
         settings = load_config(run_file, overrides)
-    machines = Machines(
-        peers, python, setup, tuple(export or ()), tuple(data or ()), detach, slurm, dry_run=dry_run
-    )
-    chosen = choose_nodes(
-        nodes, machines, settings.run.directory if resume else None, default_nodes
-    )
+    machines = Machines(peers, python, setup, tuple(export or ()), tuple(data or ()), detach, slurm, dry_run=dry_run)
+    chosen = choose_nodes(nodes, machines, settings.run.directory if resume else None, default_nodes)
     if seed_list is not None:
         status = launch_seeds(settings, seed_list, nodes=chosen, resume=resume, verbose=verbose)
     else:

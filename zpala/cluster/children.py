@@ -41,9 +41,7 @@ class ChildNode:
 
     poll_s = 0.1
 
-    def __init__(
-        self, plan: Plan, host: Host, config: Config, run: Path, trial: Trial, *, resume: bool
-    ) -> None:
+    def __init__(self, plan: Plan, host: Host, config: Config, run: Path, trial: Trial, *, resume: bool) -> None:
         self.host = host
         self.output: deque[str] = deque()  # the lines of its stderr that nobody has taken yet
         self._directory = node_path(run, host.name)

@@ -77,8 +77,7 @@ def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: i
         from starlette.staticfiles import StaticFiles
     except ImportError as error:
         raise ConfigError(
-            f"zpala dashboard needs starlette and uvicorn ({error}). "
-            "Install it: pip install 'zpala[dashboard]'."
+            f"zpala dashboard needs starlette and uvicorn ({error}). Install it: pip install 'zpala[dashboard]'."
         ) from None
     directories = dict.fromkeys(map(Path.resolve, runs))
     watched = [WatchedRun(run / "hosts.txt", key, run) for run in directories]
@@ -102,9 +101,7 @@ def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: i
     try:
         listener = socket.create_server((HOST, port))
     except OSError as error:
-        raise NetworkError(
-            f"port {port}: can't listen on it ({error.strerror}). Choose another --port."
-        ) from None
+        raise NetworkError(f"port {port}: can't listen on it ({error.strerror}). Choose another --port.") from None
     for run in watched:
         run.start()
     print_result(f"http://{HOST}:{listener.getsockname()[1]}   (Ctrl-C stops it)")
@@ -140,13 +137,7 @@ class WatchedRun:
         self.curves = RunCurves(name, name, ())
         # The error of each thread's last call, or "" if the call has succeeded.
         self._problems: dict[Callable[[], None], str] = {}
-        self.state: dict[str, object] = {
-            "name": name,
-            "facts": "",
-            "problem": "",
-            "nodes": [],
-            "edges": [],
-        }
+        self.state: dict[str, object] = {"name": name, "facts": "", "problem": "", "nodes": [], "edges": []}
         # The sizes of the metrics files at the last reading. Modification times can't be used,
         # because files from several machines have the times of several clocks.
         self._sizes: list[int] = []
@@ -263,9 +254,7 @@ def _newest_metrics(node_curve: Curve) -> dict[str, float]:
     return {name: value for name in names if (value := node_curve.newest(name)) is not None}
 
 
-def chart_lines(
-    runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None
-) -> dict[str, object]:
+def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None) -> dict[str, object]:
     """Returns the data of the charts: all curves on one common x axis, of minutes or env_steps.
 
     "metrics" has the names that ``metric`` can have. "lines" has a dict for each node, with its

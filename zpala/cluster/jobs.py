@@ -83,9 +83,7 @@ class SlurmRun:
         with suppress(OSError):  # ``open_meeting`` says so if it belongs to another user.
             run.chmod(stat.S_IMODE(run.stat().st_mode) & ~0o022)
         self._facts = RunFacts(open_meeting(run).id, len(self.display.nodes))
-        plan = find_plan(run) or new_plan(run, remote=True).model_copy(
-            update={"id": self._facts.id}
-        )
+        plan = find_plan(run) or new_plan(run, remote=True).model_copy(update={"id": self._facts.id})
         if machines.slurm is None and plan.slurm is None:
             raise ConfigError(f"{run}: give the options of its jobs with --slurm.")
         earlier_options = plan.slurm
@@ -187,9 +185,7 @@ class SlurmRun:
 
     def watch(self, goal: Goal) -> tuple[int, Goal]:
         """Follows the jobs, and returns the exit status with the goal that signals have left."""
-        nodes = [
-            SlurmNode(self._run, host, self._queue) for host in hosts_of((), self._facts.nodes)
-        ]
+        nodes = [SlurmNode(self._run, host, self._queue) for host in hosts_of((), self._facts.nodes)]
         wanted = Wanted(goal, time.monotonic(), stop_limit_s(self._command.config), starts=False)
         sightings = list(map(sight, nodes))
         watch = Watch(self._run, nodes, wanted, self.display)
@@ -243,8 +239,6 @@ class SlurmRun:
             Meeting(run).reopen()
             # The directory may be moved between two launches.
             config_toml = command.config.with_run(directory=None).to_toml()
-            write_run_files(
-                run, config_toml=config_toml, hosts_text=self._facts.hosts_text, resume=True
-            )
+            write_run_files(run, config_toml=config_toml, hosts_text=self._facts.hosts_text, resume=True)
         protect(run)
         plan.save()

@@ -25,15 +25,7 @@ from zpala.cluster.launch_display import Display, zpala_executable
 from zpala.cluster.limits import stop_limit_s
 from zpala.cluster.loop import Loop
 from zpala.cluster.machines import RemoteRun
-from zpala.cluster.plan import (
-    Machines,
-    Plan,
-    exported,
-    find_plan,
-    is_on_machines,
-    load_plan,
-    new_plan,
-)
+from zpala.cluster.plan import Machines, Plan, exported, find_plan, is_on_machines, load_plan, new_plan
 from zpala.cluster.preload import preload_nodes
 from zpala.cluster.reconciler import Goal, Sighting, Wanted
 from zpala.cluster.remote.connection import with_real_address
@@ -82,9 +74,7 @@ class Outcome(NamedTuple):
     status: int
 
 
-def choose_nodes(
-    nodes: int | None, machines: Machines, resumed: Path | None, default: int = 1
-) -> int | Machines:
+def choose_nodes(nodes: int | None, machines: Machines, resumed: Path | None, default: int = 1) -> int | Machines:
     """Returns ``machines`` if the run uses other machines, or else its number of local nodes.
 
     ``nodes`` is the option -n, and ``resumed`` is the directory of the run to resume. Raises
@@ -103,8 +93,7 @@ def choose_nodes(
     if machines.peers is not None or (resumed is not None and is_on_machines(resumed)):
         if nodes is not None:
             raise ConfigError(
-                "-n (in Python, nodes): this run has one node for each line of its hosts.txt. "
-                "Leave out the number."
+                "-n (in Python, nodes): this run has one node for each line of its hosts.txt. Leave out the number."
             )
         return machines
     if machines != Machines():
@@ -115,9 +104,7 @@ def choose_nodes(
     return nodes or default
 
 
-def launch(
-    config: Config, *, nodes: int | Machines, resume: bool | None = None, verbose: bool = False
-) -> Outcome:
+def launch(config: Config, *, nodes: int | Machines, resume: bool | None = None, verbose: bool = False) -> Outcome:
     """Starts the nodes of a run, shows their progress, and waits until all have ended.
 
     It raises ``Error`` only before any node trains. A later failure shows in the exit status.
@@ -133,12 +120,7 @@ def launch(
 
 
 def launch_seeds(
-    config: Config,
-    seeds: Sequence[int],
-    *,
-    nodes: int | Machines,
-    resume: bool | None,
-    verbose: bool,
+    config: Config, seeds: Sequence[int], *, nodes: int | Machines, resume: bool | None, verbose: bool
 ) -> int:
     """Makes one run for each of the ``seeds``, and returns the first exit status that isn't 0.
 
@@ -148,13 +130,9 @@ def launch_seeds(
     if resume:
         raise ConfigError("--seeds continues its runs if you repeat the command, without --resume.")
     if isinstance(nodes, Machines) and nodes.detach and not nodes.jobs:
-        raise ConfigError(
-            "--seeds uses the machines for one run after another. Leave out --detach."
-        )
+        raise ConfigError("--seeds uses the machines for one run after another. Leave out --detach.")
     parent = config.run.directory
-    configs = [
-        config.with_run(seed=seed, directory=parent and parent / f"seed-{seed}") for seed in seeds
-    ]
+    configs = [config.with_run(seed=seed, directory=parent and parent / f"seed-{seed}") for seed in seeds]
     launcher = _Launcher(configs[0], nodes, resume, verbose, has_seeds=True)
     outcomes = launcher.run_on_slurm(configs) if launcher.is_on_slurm else []
     for seed_config in configs[len(outcomes) :]:
@@ -176,13 +154,7 @@ class _Launcher:
     """Checks ``config`` once, and then makes runs that differ from it at most in their seeds."""
 
     def __init__(
-        self,
-        config: Config,
-        nodes: int | Machines,
-        resume: bool | None,
-        verbose: bool,
-        *,
-        has_seeds: bool = False,
+        self, config: Config, nodes: int | Machines, resume: bool | None, verbose: bool, *, has_seeds: bool = False
     ) -> None:
         self._resume = resume
         self._verbose = verbose
@@ -210,14 +182,10 @@ class _Launcher:
         load_topology(config.gossip.topology, len(self._hosts))
         preload_nodes()  # The fork server prepares while the settings are checked.
         with progress("trying the environment and the network"), _shown_warnings() as self._warned:
-            self._trial = _check_before_start(
-                config, len(self._hosts), resume, local=self._is_local
-            )
+            self._trial = _check_before_start(config, len(self._hosts), resume, local=self._is_local)
         spec = self._trial.spec
         images = "images " if spec.images else ""
-        self._facts = [
-            f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"
-        ]
+        self._facts = [f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"]
         self._data: dict[str, DataFile] = {}
         if self._machines.data:
             with progress("reading the files of --data"):
@@ -237,10 +205,7 @@ class _Launcher:
                     return Outcome(run, remote.run())
             with _local_plan(command, run, resume) as plan, display:
                 display.introduce()
-                children = [
-                    ChildNode(plan, host, config, run, self._trial, resume=resume)
-                    for host in plan.hosts
-                ]
+                children = [ChildNode(plan, host, config, run, self._trial, resume=resume) for host in plan.hosts]
                 wanted = Wanted(Goal.RUN, time.monotonic(), stop_limit_s(config))
                 watch = Watch(run, children, wanted, display)
                 with closing(Loop(children, [Sighting()] * len(children))) as loop:
@@ -285,9 +250,7 @@ class _Launcher:
         """Yields a run's command, locked directory and display, and whether it is continued."""
         resume = self._resume
         record = make_record(config, self._trial.spec).model_copy(update={"data": self._data})
-        hosts_text = (
-            new_facts(len(self._hosts)).hosts_text if self.is_on_slurm else self._hosts_text
-        )
+        hosts_text = new_facts(len(self._hosts)).hosts_text if self.is_on_slurm else self._hosts_text
         command = Command(config, record, hosts_text, node=None, is_seed=self._has_seeds)
         with _taken_run(command, _RESUME[resume]) as run:
             facts = list(self._facts)
@@ -298,9 +261,7 @@ class _Launcher:
                     f"{command.advice(run)}."
                 )
             if resume is None and used_directories:
-                facts.append(
-                    "continuing this run; --no-resume (in Python, resume=False) starts a new one"
-                )
+                facts.append("continuing this run; --no-resume (in Python, resume=False) starts a new one")
             if self._has_seeds:
                 others = "; the other seeds don't wait for it" if self.is_on_slurm else ""
                 facts.append(f"seed {config.run.seed}{others}")
@@ -310,9 +271,7 @@ class _Launcher:
             yield command, run, display, bool(resume or used_directories)
 
 
-def _hosts_and_data(
-    machines: Machines, config: Config, resume: bool | None
-) -> tuple[Sequence[Host], Machines]:
+def _hosts_and_data(machines: Machines, config: Config, resume: bool | None) -> tuple[Sequence[Host], Machines]:
     """Returns the nodes, and the options with absolute paths. A resumed run keeps its own."""
     run = config.run.directory
     plan = load_plan(run) if resume and run is not None and is_on_machines(run) else None

@@ -38,14 +38,7 @@ from zpala.node.evaluation import describe_best
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.directory import node_path
 from zpala.runs.log_file import LogLine
-from zpala.runs.metrics_log import (
-    as_line,
-    format_evaluation,
-    format_number,
-    format_return,
-    read_rows,
-    summarise,
-)
+from zpala.runs.metrics_log import as_line, format_evaluation, format_number, format_return, read_rows, summarise
 from zpala.runs.node_state import ProcessFacts
 from zpala.system.stdio import discard_output, printable
 from zpala.system.tables_and_progress import console_for, in_notebook
@@ -138,9 +131,7 @@ class Display:
         self._live: Live | None = None
         in_main = threading.current_thread() is threading.main_thread()
         if self._console.is_terminal and not self._console.is_dumb_terminal and in_main:
-            self._live = Live(
-                console=self._console, auto_refresh=False, transient=True, get_renderable=self._view
-            )
+            self._live = Live(console=self._console, auto_refresh=False, transient=True, get_renderable=self._view)
         self._evaluated_env_steps = 0  # env_steps of the newest evaluation
         self._returns: list[float] = []  # the cluster's return after each interval
         self._messages = _Messages(names)
@@ -210,9 +201,7 @@ class Display:
         # An evaluation that ends after training repeats the time of the last row.
         repeated = "eval/return" in row and row.get("time_s") == node.row.get("time_s")
         node.row |= {
-            key: value
-            for key, value in row.items()
-            if isinstance(value, int | float) and abs(value) < NUMBER_MAX
+            key: value for key, value in row.items() if isinstance(value, int | float) and abs(value) < NUMBER_MAX
         }
         if not self._gossips:
             node.row.pop("gossip/live", None)
@@ -272,9 +261,7 @@ class Display:
         # A node that has left early knows an old return, and has an old speed.
         furthest = max((node.row.get("cluster_env_steps", 0) for node in healthy), default=0)
         current = [
-            node
-            for node in healthy
-            if not node.has_ended or node.row.get("cluster_env_steps", 0) >= 0.99 * furthest
+            node for node in healthy if not node.has_ended or node.row.get("cluster_env_steps", 0) >= 0.99 * furthest
         ]
         rows = [node.row for node in current or nodes]
         connected = [row for row in rows if "gossip/live" in row]
@@ -325,9 +312,7 @@ class Display:
             return Text(self._count_states())
         budget = self._config.run.total_env_steps
         width = self._bar_width()
-        bar = ProgressBar(
-            budget, self._env_steps(), width, complete_style="cyan", finished_style="cyan"
-        )
+        bar = ProgressBar(budget, self._env_steps(), width, complete_style="cyan", finished_style="cyan")
         progress = f"{self._percent()} of {budget:,} env_steps"
         if left := self._time_left():
             progress += f", {left}"
@@ -369,8 +354,7 @@ class Display:
         values = [self._returns[round(index * last / (width - 1))] for index in range(width)]
         least, greatest = min(values), max(values)
         return "".join(
-            BLOCKS[int((value - least) / ((greatest - least) or 1) * (len(BLOCKS) - 1) + 0.5)]
-            for value in values
+            BLOCKS[int((value - least) / ((greatest - least) or 1) * (len(BLOCKS) - 1) + 0.5)] for value in values
         )
 
     def _bar_width(self) -> int:

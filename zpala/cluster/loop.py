@@ -15,15 +15,7 @@ from contextlib import suppress
 from typing import NamedTuple, Protocol, TypeVar
 
 from zpala.cluster.limits import CLOSE_S
-from zpala.cluster.reconciler import (
-    NodeAction,
-    Observed,
-    Sighting,
-    after_action,
-    after_sighting,
-    first_seen,
-    submitted,
-)
+from zpala.cluster.reconciler import NodeAction, Observed, Sighting, after_action, after_sighting, first_seen, submitted
 from zpala.errors import Error, SecurityError
 from zpala.gossip.hosts import Host
 
@@ -128,9 +120,7 @@ class Loop:
         close_all(self._backends)  # This ends the calls that wait for a machine.
         self.stop(CLOSE_S)
 
-    def _serve(
-        self, backend: Backend, inbox: queue.SimpleQueue[NodeAction | None], last: Sighting
-    ) -> None:
+    def _serve(self, backend: Backend, inbox: queue.SimpleQueue[NodeAction | None], last: Sighting) -> None:
         """Performs the actions in ``inbox``, and observes the node in between, until None comes."""
         try:
             while True:

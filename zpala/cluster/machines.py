@@ -37,14 +37,7 @@ from zpala.errors import ConfigError, Error, ExitCode, NetworkError, RunDirector
 from zpala.gossip.hosts import Host
 from zpala.node.resume import Command
 from zpala.runs.checkpoints import portable_files
-from zpala.runs.directory import (
-    PEERS_HEADER,
-    RUNS,
-    UNFETCHED,
-    unwritable,
-    write_atomically,
-    write_run_files,
-)
+from zpala.runs.directory import PEERS_HEADER, RUNS, UNFETCHED, unwritable, write_atomically, write_run_files
 from zpala.runs.record import Record, add_revision, describe_differences, digest, parse_record
 from zpala.runs.trained_models import load_agents
 from zpala.system.tables_and_progress import progress
@@ -56,12 +49,7 @@ class RemoteRun:
     """Runs ``command`` on the machines ``hosts``, with ``run`` as the locked run directory."""
 
     def __init__(
-        self,
-        command: Command,
-        run: Path,
-        hosts: Sequence[Host],
-        machines: Machines,
-        display: Display,
+        self, command: Command, run: Path, hosts: Sequence[Host], machines: Machines, display: Display
     ) -> None:
         self._command = command
         self._run = run
@@ -104,22 +92,15 @@ class RemoteRun:
         watch = Watch(self._run, self._nodes, wanted, self._display, self._before_action)
         if attaches:
             self._save()
-        with (
-            self._display,
-            closing(Loop(self._nodes, sightings, begun=attaches, used=self._unfetched)) as loop,
-        ):
+        with self._display, closing(Loop(self._nodes, sightings, begun=attaches, used=self._unfetched)) as loop:
             observed = watch.run(loop)
             if not observed.begun:
                 return watch.cancelled() or self._raise_problems(observed)
-            self._unfetched = {
-                self._nodes[node.rank].host.name for node in observed.nodes if not is_fetched(node)
-            }
+            self._unfetched = {self._nodes[node.rank].host.name for node in observed.nodes if not is_fetched(node)}
             self._save_unfetched()
             loop.stop()
             if is_finished(observed) and not self._unfetched:
-                self._tidy(
-                    [self._nodes[node.rank] for node in observed.nodes if not node.last.problem]
-                )
+                self._tidy([self._nodes[node.rank] for node in observed.nodes if not node.last.problem])
             return watch.summarise(observed)
 
     def close(self) -> None:
@@ -174,9 +155,7 @@ class RemoteRun:
         plan = self._plan
         try:
             plan.save()
-            write_run_files(
-                self._run, config_toml=plan.config, hosts_text=plan.hosts_text, resume=True
-            )
+            write_run_files(self._run, config_toml=plan.config, hosts_text=plan.hosts_text, resume=True)
         except OSError as error:
             raise unwritable(self._run, error) from None
         self._is_new = False
@@ -197,9 +176,7 @@ class RemoteRun:
                 folder = node.tidy()
             except Error as error:
                 return f"its copy of the run is not deleted: {error}"
-            return (
-                folder and f"{folder} keeps the files that are not fetched, such as a replay buffer"
-            )
+            return folder and f"{folder} keeps the files that are not fetched, such as a replay buffer"
 
         for node, text in zip(nodes, at_once(nodes, tidy), strict=True):
             self._display.note(node.host.name, text)
@@ -207,9 +184,7 @@ class RemoteRun:
     def _raise_problems(self, observed: Observed) -> int:
         """Raises one error that lists the problems of all machines."""
         if any(node.last.stage is Stage.TRAINING for node in observed.nodes):
-            raise NetworkError(
-                "a machine has answered late, and the run goes on there. Repeat the command."
-            )
+            raise NetworkError("a machine has answered late, and the run goes on there. Repeat the command.")
         labels: dict[str, list[str]] = {}  # the nodes, by error message
         errors = []
         for node in observed.nodes:

@@ -160,9 +160,7 @@ def exported(names: Sequence[str]) -> dict[str, str]:
                 "zpala's own settings reach the nodes without it."
             )
         if not has_value and name not in os.environ:
-            raise ConfigError(
-                f"--export {name}: this shell has no such variable. Write {name}=VALUE."
-            )
+            raise ConfigError(f"--export {name}: this shell has no such variable. Write {name}=VALUE.")
         variables[name] = value if has_value else os.environ[name]
     return variables
 

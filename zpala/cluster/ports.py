@@ -32,13 +32,7 @@ class PortNode:
     poll_s = 0.2
 
     def __init__(
-        self,
-        host: Host,
-        directory: Path | None,
-        key: SecretKey | None,
-        answer_s: float,
-        *,
-        launched: bool = False,
+        self, host: Host, directory: Path | None, key: SecretKey | None, answer_s: float, *, launched: bool = False
     ) -> None:
         self.host = host
         self._directory = directory
@@ -67,9 +61,7 @@ class PortNode:
         answer = ask_node(self.host, self._key, self._answer_s)
         if (status := answer.status) is not None:
             phase = status.condition.phase
-            return Sighting(
-                Stage.TRAINING, phase=phase, status=status, round_trip_s=answer.round_trip_s
-            )
+            return Sighting(Stage.TRAINING, phase=phase, status=status, round_trip_s=answer.round_trip_s)
         return self._without_answer(answer, self._facts())  # It may have ended meanwhile.
 
     def _without_answer(self, answer: Answer, facts: ProcessFacts | None) -> Sighting:
@@ -86,8 +78,7 @@ class PortNode:
         has_no_keys = self._launched and self._key is None  # They go when a launch has ended.
         if facts.host != platform.node() and self.host.address.startswith("127."):
             raise NetworkError(
-                f"it was started on {facts.host}, and only programs there can connect to it: run "
-                "this command there"
+                f"it was started on {facts.host}, and only programs there can connect to it: run this command there"
             )
         if is_refused or (has_no_keys and not facts.alive):
             return Sighting(Stage.ENDED)

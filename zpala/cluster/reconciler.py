@@ -106,9 +106,7 @@ class Sighting:
         return State.RUNNING if self.phase == Phase.RUNNING else State.STARTING
 
 
-_EXITED = Error(
-    "ended before the run was finished: code of the environment or a library called exit"
-)
+_EXITED = Error("ended before the run was finished: code of the environment or a library called exit")
 
 
 def ended(exit_code: int | None, *, has_reason: bool) -> Sighting:
@@ -520,9 +518,7 @@ class _Run:
         """Returns whether to wait for the machines of the ``absent`` nodes, which aren't done."""
         if self._wanted.goal is Goal.DETACH:
             return False
-        lost_at = [
-            node.lost_at for node in absent if (node.was_alive if self.is_stopping else node.used)
-        ]
+        lost_at = [node.lost_at for node in absent if (node.was_alive if self.is_stopping else node.used)]
         changed_at = [node.since for node in self._observed.nodes]
         limit_s = ENDING_S if self.is_stopping or self._over_at is not None else ABSENT_S
         return bool(lost_at) and self._now < max(*lost_at, *changed_at) + limit_s

@@ -58,9 +58,7 @@ class Nodes:
     the keys of a launch are. With ``fetches``, the caller must have locked that directory.
     """
 
-    def __init__(
-        self, peers: Path, key: Path | None, answer_s: float = ANSWER_S, *, fetches: bool = False
-    ) -> None:
+    def __init__(self, peers: Path, key: Path | None, answer_s: float = ANSWER_S, *, fetches: bool = False) -> None:
         self.backends: Sequence[Backend] = []
         self._peers = peers
         self._key = key
@@ -101,8 +99,7 @@ class Nodes:
                 self.close()
                 self._source = plan
                 self.backends = [
-                    RemoteNode(plan, host, run, fetches=self._fetches, answer_s=self._answer_s)
-                    for host in plan.hosts
+                    RemoteNode(plan, host, run, fetches=self._fetches, answer_s=self._answer_s) for host in plan.hosts
                 ]
             return
         self.close()
@@ -182,10 +179,7 @@ def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str]) -> str:
         if (value := status.agreement.get(name, "")) != usual:
             return f"its {name} is {value}, that of most nodes {usual}; start it with the same"
     if status.run_id and status.run_id != run_id:
-        return (
-            f"it belongs to run {status.run_id.hex()}, most nodes to {run_id.hex()}; stop it and "
-            "repeat its command"
-        )
+        return f"it belongs to run {status.run_id.hex()}, most nodes to {run_id.hex()}; stop it and repeat its command"
     peers = remaining_peers(status)
     condition = status.condition
     is_warm = condition.phase == Phase.RUNNING and condition.progress.updates >= WARM_UPDATES
@@ -232,9 +226,7 @@ def node_table(rows: Sequence[Mapping[str, str]]) -> Table:
     for name in columns:
         # A minimum width keeps the shape of a live table while numbers grow.
         table.add_column(
-            name,
-            justify="left" if name in _TEXT_COLUMNS else "right",
-            min_width=6 if name == "SPS" else None,
+            name, justify="left" if name in _TEXT_COLUMNS else "right", min_width=6 if name == "SPS" else None
         )
     for row in rows:
         table.add_row(*(Text(row.get(name, "")) for name in columns))
@@ -290,8 +282,7 @@ def _json_fields(report: NodeReport) -> Mapping[str, object]:
             "return": episodes.return_mean if episodes.return_count else None,
             "crashed_share": episodes.crashed_share,
             "peers": [
-                {"rank": peer.rank, "liveness": peer.liveness, "averaged": peer.averaged}
-                for peer in status.peers
+                {"rank": peer.rank, "liveness": peer.liveness, "averaged": peer.averaged} for peer in status.peers
             ],
             "round_trip_s": round(sighting.round_trip_s, 6),
         }

@@ -25,9 +25,7 @@ _NO_COUNTERPART = (
 )
 _EPSILON = Counterpart("algorithm.epsilon", "It is [start, end, fraction of the run].")
 _ONE_RATE = Counterpart("algorithm.lr", "Policy and critics have the same learning rate.")
-_TARGET_UPDATES = Counterpart(
-    "algorithm.target_update_steps", "It counts optimiser steps, not env_steps."
-)
+_TARGET_UPDATES = Counterpart("algorithm.target_update_steps", "It counts optimiser steps, not env_steps.")
 
 COUNTERPARTS: Mapping[str, Counterpart] = {
     **dict.fromkeys(_NO_COUNTERPART.split(), Counterpart()),
@@ -39,9 +37,7 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
     "buffer_size": Counterpart("algorithm.capacity"),
     "clip_coef": Counterpart("algorithm.clip_range"),
     "clip_range_vf": Counterpart("algorithm.clip_range_values"),
-    "clip_vloss": Counterpart(
-        "algorithm.clip_range_values", "It is the range itself, such as 0.2."
-    ),
+    "clip_vloss": Counterpart("algorithm.clip_range_values", "It is the range itself, such as 0.2."),
     "cuda": Counterpart("node.device"),
     "end_e": _EPSILON,
     "ent_coef": Counterpart("algorithm.entropy_coefficient"),
@@ -52,36 +48,26 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
     "exploration_final_eps": _EPSILON,
     "exploration_fraction": _EPSILON,
     "exploration_initial_eps": _EPSILON,
-    "frame_stack": Counterpart(
-        "environment.wrappers", "Name the wrapper FrameStackObservation(stack_size=4)."
-    ),
+    "frame_stack": Counterpart("environment.wrappers", "Name the wrapper FrameStackObservation(stack_size=4)."),
     "gradient_steps": Counterpart(
-        "algorithm.train_frequency",
-        "It is env_steps per optimiser step: train_freq x n_envs / gradient_steps.",
+        "algorithm.train_frequency", "It is env_steps per optimiser step: train_freq x n_envs / gradient_steps."
     ),
     "learning_rate": Counterpart(
-        "algorithm.lr",
-        "A function gets the progress, which rises from 0 to 1, not progress_remaining.",
+        "algorithm.lr", "A function gets the progress, which rises from 0 to 1, not progress_remaining."
     ),
     "log_interval": Counterpart("run.log_interval_s", "It is in seconds."),
     "n_envs": Counterpart("environment.num_envs"),
     "n_epochs": Counterpart("algorithm.epochs"),
     "n_eval_episodes": Counterpart("run.eval_episodes"),
-    "n_steps": Counterpart(
-        "algorithm.num_steps", "num_steps is the rollout length.", only_with="algorithm.gae_lambda"
-    ),
+    "n_steps": Counterpart("algorithm.num_steps", "num_steps is the rollout length.", only_with="algorithm.gae_lambda"),
     "n_timesteps": Counterpart("run.total_env_steps"),
     "net_arch": Counterpart("network.hidden_sizes"),
     "norm_adv": Counterpart("algorithm.normalize_advantage"),
     "norm_obs": Counterpart("network.normalize_observations"),
     "norm_reward": Counterpart("environment.wrappers", "Name the wrapper NormalizeReward."),
-    "normalize": Counterpart(
-        "network.normalize_observations", "For rewards, name the wrapper NormalizeReward."
-    ),
+    "normalize": Counterpart("network.normalize_observations", "For rewards, name the wrapper NormalizeReward."),
     "num_iterations": Counterpart("run.total_env_steps", "It counts env_steps, not updates."),
-    "num_minibatches": Counterpart(
-        "algorithm.minibatch_size", "It is num_steps x num_envs / num_minibatches."
-    ),
+    "num_minibatches": Counterpart("algorithm.minibatch_size", "It is num_steps x num_envs / num_minibatches."),
     "policy": Counterpart("network.name", "The default fits the observations."),
     "policy_frequency": Counterpart("algorithm.policy_delay"),
     "policy_kwargs": Counterpart(
@@ -98,17 +84,13 @@ COUNTERPARTS: Mapping[str, Counterpart] = {
     "total_timesteps": Counterpart("run.total_env_steps"),
     "track": Counterpart("run.wandb", "It is the name of the project."),
     "train_freq": Counterpart(
-        "algorithm.train_frequency",
-        "It is env_steps per optimiser step: train_freq x n_envs / gradient_steps.",
+        "algorithm.train_frequency", "It is env_steps per optimiser step: train_freq x n_envs / gradient_steps."
     ),
     "update_epochs": Counterpart("algorithm.epochs"),
-    "use_sde": Counterpart(
-        "network.state_dependent_std", "It isn't gSDE: the noise is drawn again in every step."
-    ),
+    "use_sde": Counterpart("network.state_dependent_std", "It isn't gSDE: the noise is drawn again in every step."),
     "use_rms_prop": Counterpart("algorithm.optimizer"),
     "vf_coef": Counterpart(
-        "algorithm.value_coefficient",
-        "Halve a value of CleanRL, whose loss is half the squared error.",
+        "algorithm.value_coefficient", "Halve a value of CleanRL, whose loss is half the squared error."
     ),
     "wandb_project_name": Counterpart("run.wandb"),
 }

@@ -48,8 +48,7 @@ def parse_measure(text: str) -> Measure:
     match = re.fullmatch(rf"(min|max)\s+({RETURN}|env/\S+)", text.strip())
     if match is None:
         raise ValueError(
-            "expected min or max, then return or a metric of the environment, such as 'min "
-            "env/waiting_time'"
+            "expected min or max, then return or a metric of the environment, such as 'min env/waiting_time'"
         )
     return Measure(match[2], lower_is_better=match[1] == "min")
 

@@ -65,9 +65,7 @@ _FLAGS = {option.setting: option.flag for option in OPTIONS.values()}
 
 # The user chooses the keys of these settings, and their option sets one entry at a time.
 TABLES = tuple(name for name, field in fields() if get_origin(field.annotation) is dict)
-_STRING_SETTINGS = {
-    name for name, field in fields() if field.annotation in (str, str | None, Path | None)
-}
+_STRING_SETTINGS = {name for name, field in fields() if field.annotation in (str, str | None, Path | None)}
 _CONSTANTS = {"true": True, "false": False, "none": None, "inf": math.inf, "nan": math.nan}
 
 
@@ -99,10 +97,7 @@ def parse_assignment(text: str) -> tuple[str, object]:
     """Parses an argument of ``--set``: "run.seed=3" gives ``("run.seed", 3)``."""
     name, separator, value_text = map(str.strip, text.partition("="))
     if not separator or not name:
-        raise ConfigError(
-            f"--set {text!r}: expected section.field=value, for example --set "
-            "gossip.max_staleness=32."
-        )
+        raise ConfigError(f"--set {text!r}: expected section.field=value, for example --set gossip.max_staleness=32.")
     value = parse_value(value_text)
     if name in _STRING_SETTINGS and not isinstance(value, str | None):
         return name, value_text  # "5" is a valid name of a node.
@@ -133,8 +128,7 @@ def _parse_target(text: str) -> tuple[str, object]:
     name, comparison, value = match.groups()
     if name == RETURN and comparison == AT_MOST:
         raise ConfigError(
-            f"--target {text!r}: training increases the return. Use 'return>={value}', or a "
-            "metric of the environment."
+            f"--target {text!r}: training increases the return. Use 'return>={value}', or a metric of the environment."
         )
     if name == RETURN:
         return "run.target_return", parse_value(value)

@@ -70,9 +70,7 @@ def load_config(run_file: Path | Source | None, overrides: Mapping[str, object])
     except Exception as error:  # A validator in the user's own settings has raised it.
         from zpala.system.user_code.imports import raised_at
 
-        raise ConfigError(
-            f"{label}: invalid settings: {type(error).__name__}: {error}{raised_at(error)}."
-        ) from error
+        raise ConfigError(f"{label}: invalid settings: {type(error).__name__}: {error}{raised_at(error)}.") from error
 
 
 def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
@@ -80,8 +78,7 @@ def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
     from zpala.rl.registry import find_algorithm
 
     source = next(
-        (source for source in sources if "algorithm.name" in source.values),
-        Source("", {"algorithm.name": "a2c"}, {}),
+        (source for source in sources if "algorithm.name" in source.values), Source("", {"algorithm.name": "a2c"}, {})
     )
     try:
         name = absolute_file(str(source.values["algorithm.name"]))
@@ -90,9 +87,7 @@ def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
         raise ConfigError(f"{source.place('algorithm.name')}: algorithm.name: {error}.") from None
 
 
-def _without_values_for_others(
-    sources: Sequence[Source], name: str, algorithm: type[Algorithm]
-) -> list[Source]:
+def _without_values_for_others(sources: Sequence[Source], name: str, algorithm: type[Algorithm]) -> list[Source]:
     """Returns ``sources`` without the hyperparameters that were tuned for another algorithm.
 
     A TOML file or preset may be written for DQN while the command line selects PPO. Its values for

@@ -29,9 +29,7 @@ def as_settings(values: Mapping[str, object]) -> dict[str, object]:
     that has no such form, or can't be pickled, raises ConfigError.
     """
     lists = {
-        field: value
-        for field, value in values.items()
-        if field in _LISTS_OF_CODE and isinstance(value, list | tuple)
+        field: value for field, value in values.items() if field in _LISTS_OF_CODE and isinstance(value, list | tuple)
     }
     entries = {field: _shipped_name(value) for field, value in values.items() if field not in lists}
     for field, value in lists.items():
@@ -43,10 +41,7 @@ def as_settings(values: Mapping[str, object]) -> dict[str, object]:
         if (code_object := _code_object(place, value)) is not None
     }
     names = names_of(code)
-    settings = {
-        place: names.get(place) or to_builtin_types(place, value)
-        for place, value in entries.items()
-    }
+    settings = {place: names.get(place) or to_builtin_types(place, value) for place, value in entries.items()}
     for field, value in lists.items():
         settings[field] = [settings.pop(f"{field}[{index}]") for index in range(len(value))]
     return settings
@@ -70,10 +65,7 @@ def to_builtin_types(place: str, value: object) -> Any:
     if isinstance(value, list | tuple | range):
         return [to_builtin_types(f"{place}[{index}]", entry) for index, entry in enumerate(value)]
     if isinstance(value, Mapping):
-        return {
-            to_builtin_types(place, key): to_builtin_types(f"{place}.{key}", entry)
-            for key, entry in value.items()
-        }
+        return {to_builtin_types(place, key): to_builtin_types(f"{place}.{key}", entry) for key, entry in value.items()}
     type_name = type(value).__name__
     if place == "environment.id":
         raise ConfigError(

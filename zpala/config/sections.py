@@ -16,14 +16,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import (
-    AfterValidator,
-    BeforeValidator,
-    Field,
-    SerializeAsAny,
-    field_validator,
-    model_validator,
-)
+from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
 from zpala.config.measures import RETURN, Measure, Target, parse_bound, parse_measure, parse_target
 from zpala.config.toml_files import toml_document, toml_source
@@ -59,10 +52,7 @@ class RunConfig(Section):
     """The section ``[run]``: seed, budget, targets, evaluations, logs and checkpoints."""
 
     seed: int = Field(
-        1,
-        ge=0,
-        lt=2**31,
-        description="Root seed. Nodes, actors and environments derive their seeds from it.",
+        1, ge=0, lt=2**31, description="Root seed. Nodes, actors and environments derive their seeds from it."
     )
     total_env_steps: int = Field(
         1_000_000,
@@ -71,9 +61,7 @@ class RunConfig(Section):
         "The last rollouts may exceed it.",
     )
     target_return: float | None = Field(
-        None,
-        description="Stop when the mean raw return of the cluster's last 100 episodes reaches "
-        "this value.",
+        None, description="Stop when the mean raw return of the cluster's last 100 episodes reaches this value."
     )
     target: dict[
         Annotated[str, AfterValidator(_check_metric_name)],
@@ -84,9 +72,7 @@ class RunConfig(Section):
         description="Stop when the means of the environment's metrics reach all these bounds, such "
         "as '<= 10' or '>= 0.9'. On the command line: --target 'env/waiting_time<=10'.",
     )
-    directory: UserPath = Field(
-        None, description="Run directory; by default a new one under runs/."
-    )
+    directory: UserPath = Field(None, description="Run directory; by default a new one under runs/.")
     init_from: Path | None = Field(
         None,
         description="Start a new run with the weights and observation statistics of an earlier "
@@ -99,10 +85,7 @@ class RunConfig(Section):
         "*.bias. The other parts get new initial weights.",
     )
     eval_every: int | None = Field(
-        None,
-        ge=1,
-        description="Evaluate the model every N env_steps of all nodes together, and keep the "
-        "best model.",
+        None, ge=1, description="Evaluate the model every N env_steps of all nodes together, and keep the best model."
     )
     eval_episodes: int = Field(10, ge=1, description="Number of episodes in each evaluation.")
     eval_envs: int | None = Field(
@@ -113,13 +96,11 @@ class RunConfig(Section):
         "training. By default 1 with workers, otherwise num_envs but at most 16.",
     )
     eval_args: dict[str, Any] = Field(
-        default_factory=dict,
-        description="Arguments of the environment that differ in evaluations.",
+        default_factory=dict, description="Arguments of the environment that differ in evaluations."
     )
     best_by: Annotated[str, AfterValidator(lambda text: str(parse_measure(text)))] = Field(
         "max return",
-        description="The measure that chooses the best model among the evaluations, such as 'min "
-        "env/waiting_time'.",
+        description="The measure that chooses the best model among the evaluations, such as 'min env/waiting_time'.",
     )
     eval_patience: int | None = Field(
         None, ge=1, description="Stop after N evaluations in a row without an improvement."
@@ -131,20 +112,13 @@ class RunConfig(Section):
         "shorter in the first half minute.",
     )
     wandb: str | None = Field(
-        None,
-        min_length=1,
-        description="Weights & Biases project that gets the metrics; needs the extra wandb.",
+        None, min_length=1, description="Weights & Biases project that gets the metrics; needs the extra wandb."
     )
     checkpoint_interval_s: float = Field(
-        300.0,
-        gt=0,
-        description="Seconds between two checkpoints. The end of a run always writes one.",
+        300.0, gt=0, description="Seconds between two checkpoints. The end of a run always writes one."
     )
     checkpoint_keep_h: float = Field(
-        6.0,
-        gt=0,
-        description="Keep one older checkpoint for every N hours, besides the last three and the "
-        "best.",
+        6.0, gt=0, description="Keep one older checkpoint for every N hours, besides the last three and the best."
     )
     deterministic: bool = Field(
         False,
@@ -172,9 +146,7 @@ class RunConfig(Section):
             reference = Reference.parse(text)
             reference.literals()  # It raises for arguments that can't be read.
             if not reference.place:
-                raise ValueError(
-                    f"{text!r} has no colon: write path/to/mine.py:Class or module:Class"
-                )
+                raise ValueError(f"{text!r} has no colon: write path/to/mine.py:Class or module:Class")
         return tuple(map(absolute_file, callbacks))
 
     @model_validator(mode="after")
@@ -183,8 +155,7 @@ class RunConfig(Section):
             default = RunConfig.model_fields[name].get_default(call_default_factory=True)
             if self.eval_every is None and getattr(self, name) != default:
                 raise ValueError(
-                    f"{name} has no effect without eval_every, the env_steps between two "
-                    "evaluations. Set it, too"
+                    f"{name} has no effect without eval_every, the env_steps between two evaluations. Set it, too"
                 )
         return self
 
@@ -213,11 +184,7 @@ class RunConfig(Section):
     @property
     def targets(self) -> list[Target]:
         """The thresholds that stop training once all are reached, the episode return's first."""
-        targets = [
-            parse_target(name, bound, self.measure)
-            for name, bound in self.target.items()
-            if bound is not None
-        ]
+        targets = [parse_target(name, bound, self.measure) for name, bound in self.target.items() if bound is not None]
         if self.target_return is not None:
             targets.insert(0, Target(Measure(RETURN), self.target_return))
         return targets
@@ -229,8 +196,7 @@ class NodeConfig(Section):
     device: str = Field(
         "auto",
         pattern=r"^(auto|cpu|cuda(:\d+)?)$",
-        description="cpu, cuda or cuda:1; auto: CUDA if available. The nodes of a machine take "
-        "its GPUs in turn.",
+        description="cpu, cuda or cuda:1; auto: CUDA if available. The nodes of a machine take its GPUs in turn.",
     )
     compile: bool | Literal["auto"] = Field(
         "auto",
@@ -257,13 +223,10 @@ class NodeConfig(Section):
         "or all but 2 GB.",
     )
     key: UserPath = Field(
-        None,
-        description="Secret key file or folder, if hosts.txt has keys; by default ~/.config/zpala.",
+        None, description="Secret key file or folder, if hosts.txt has keys; by default ~/.config/zpala."
     )
     insecure: bool = Field(
-        False,
-        description="Allow connections from other machines without keys: unencrypted and "
-        "unauthenticated.",
+        False, description="Allow connections from other machines without keys: unencrypted and unauthenticated."
     )
     metrics_port: int | None = Field(
         None,
@@ -294,9 +257,7 @@ class Config(Section):
     """All settings of one node of one run."""
 
     preset: str | None = Field(
-        None,
-        description="Name of a preset, which has tuned settings for one task. zpala config "
-        "presets lists them.",
+        None, description="Name of a preset, which has tuned settings for one task. zpala config presets lists them."
     )
     run: RunConfig = RunConfig()
     environment: EnvironmentConfig = EnvironmentConfig()
@@ -336,18 +297,14 @@ class Config(Section):
         return self
 
     def with_workers(self, workers: int) -> Config:
-        return self.model_copy(
-            update={"environment": self.environment.model_copy(update={"workers": workers})}
-        )
+        return self.model_copy(update={"environment": self.environment.model_copy(update={"workers": workers})})
 
     def with_run(self, **values: object) -> Config:
         """Returns a copy with other values in the section ``[run]``, which are not validated."""
         return self.model_copy(update={"run": self.run.model_copy(update=values)})
 
     def with_num_envs(self, num_envs: int) -> Config:
-        return self.model_copy(
-            update={"environment": self.environment.model_copy(update={"num_envs": num_envs})}
-        )
+        return self.model_copy(update={"environment": self.environment.model_copy(update={"num_envs": num_envs})})
 
     def user_code_names(self) -> list[str]:
         """Returns the settings' strings that may refer to the user's code, like "mine.py:Class".
@@ -358,11 +315,7 @@ class Config(Section):
         wrappers_and_callbacks = [
             Reference.parse(text).name for text in (*self.environment.wrappers, *self.run.callbacks)
         ]
-        algorithm_names = [
-            value
-            for value in dict(self.algorithm).values()
-            if isinstance(value, str) and ":" in value
-        ]
+        algorithm_names = [value for value in dict(self.algorithm).values() if isinstance(value, str) and ":" in value]
         return [self.environment.id, self.network.name, *algorithm_names, *wrappers_and_callbacks]
 
     def values(self) -> dict[str, object]:

@@ -26,9 +26,7 @@ def file_source(path: Path) -> Source:
     try:
         return toml_source(decode_text(path.read_bytes()), str(path))
     except OSError as error:
-        raise ConfigError(
-            f"{path}: cannot read the run file ({error.strerror}). Name an existing TOML file."
-        ) from None
+        raise ConfigError(f"{path}: cannot read the run file ({error.strerror}). Name an existing TOML file.") from None
     except UnicodeDecodeError:
         raise ConfigError(f"{path}: the run file is not UTF-8 text. Save it as UTF-8.") from None
 
@@ -37,10 +35,7 @@ def preset_source(name: object, asked_by: Source) -> Source:
     """Reads the settings of a preset. The ConfigError for an unknown name cites ``asked_by``."""
     names = preset_names()
     if name not in names:
-        raise ConfigError(
-            f"{asked_by.place('preset')}: unknown preset {name!r}. "
-            f"{suggest_names(str(name), names)}"
-        )
+        raise ConfigError(f"{asked_by.place('preset')}: unknown preset {name!r}. {suggest_names(str(name), names)}")
     return toml_source((_PRESETS / f"{name}.toml").read_text(encoding="utf-8"), f"preset {name}")
 
 

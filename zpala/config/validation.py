@@ -30,9 +30,7 @@ def check_source(source: Source, algorithm_name: str, algorithm: type[AlgorithmS
         try:
             toml_document({key: value})
         except ValueError as error:
-            raise ConfigError(
-                f"{source.place(key)}: {value!r} can't be written in a run file: {error}."
-            ) from None
+            raise ConfigError(f"{source.place(key)}: {value!r} can't be written in a run file: {error}.") from None
 
 
 def _explain_unknown(key: str, settings: Collection[str], algorithm_name: str) -> str:
@@ -86,9 +84,7 @@ def _algorithms() -> dict[str, type[AlgorithmSettings]]:
     return {name: algorithm.Settings for name, algorithm in ALGORITHMS.items()}
 
 
-def explain_invalid_value(
-    error: ValidationError, places: Mapping[str, str], algorithm: type[AlgorithmSettings]
-) -> str:
+def explain_invalid_value(error: ValidationError, places: Mapping[str, str], algorithm: type[AlgorithmSettings]) -> str:
     """Turns pydantic's first error into a message: where the value was set, and what is allowed.
 
     ``places`` has the line or option that has set each setting, by dotted name.
@@ -126,8 +122,7 @@ def _explain_conflict(message: str, section: str, places: Mapping[str, str]) -> 
     mentioned = [
         place
         for name, place in places.items()
-        if name.startswith(prefix)
-        and re.search(rf"\b{re.escape(name.removeprefix(prefix))}\b", message)
+        if name.startswith(prefix) and re.search(rf"\b{re.escape(name.removeprefix(prefix))}\b", message)
     ]
     place = "; ".join(dict.fromkeys(mentioned)) or "configuration"
     return f"{place}: [{section}] {message}." if section else f"{place}: {message}."

@@ -72,10 +72,7 @@ def bench(config: Config, *, as_json: bool = False) -> int:
             raise StopTraining
 
     hosts_text = f"n0 127.0.0.1:{free_ports(1)[0]}\n"
-    with (
-        tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder,
-        waiting_for("the measurement"),
-    ):
+    with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder, waiting_for("the measurement"):
         peers = Peers(parse_hosts(hosts_text, "hosts.txt"), hosts_text, Path("hosts.txt"))
         status = run_node(endless(config, Path(folder, "run")), peers, watch=watch)
     if status == ExitCode.FINISHED and stopwatch.speed is None:
@@ -145,10 +142,7 @@ class Stopwatch:
 def _speed(first: Totals, last: Totals, env_steps: int, rollouts: float) -> NodeSpeed:
     """Returns the speed between two totals that are ``env_steps`` and ``rollouts`` apart."""
     seconds = last.time_s - first.time_s
-    stages_s = {
-        name: last.stages_s.get(stage, 0.0) - first.stages_s.get(stage, 0.0)
-        for stage, name in STAGES.items()
-    }
+    stages_s = {name: last.stages_s.get(stage, 0.0) - first.stages_s.get(stage, 0.0) for stage, name in STAGES.items()}
     stages_s["other"] = max(0.0, seconds - sum(stages_s.values()))
     if last.updates == first.updates:
         # Within a rollout, an algorithm learns only while it waits for the environments.

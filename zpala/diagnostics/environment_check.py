@@ -35,13 +35,7 @@ from zpala.simulators.names import resolve
 from zpala.simulators.pool import Options, Pool
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.simulator import MASK_METHOD, Simulator, SingleSimulator, mask_of
-from zpala.simulators.trial import (
-    first_results,
-    is_shipped,
-    random_steps,
-    trial_pool,
-    try_environment,
-)
+from zpala.simulators.trial import first_results, is_shipped, random_steps, trial_pool, try_environment
 from zpala.system.cgroups import available_cores
 from zpala.system.tables_and_progress import progress
 
@@ -104,11 +98,7 @@ class _Check:
     """Plays one simulator, then all that the settings ask for, and then the first one again."""
 
     def __init__(
-        self,
-        settings: EnvironmentConfig,
-        steps: int,
-        show: Callable[[str], object],
-        in_process: bool,
+        self, settings: EnvironmentConfig, steps: int, show: Callable[[str], object], in_process: bool
     ) -> None:
         self.report = Examination(settings.id, settings.wrappers, num_envs=settings.num_envs)
         self._settings = settings
@@ -146,9 +136,7 @@ class _Check:
             return
 
         together = alone if size == settings.num_envs else self._play_together(steps)
-        self._summarise(
-            max(together, alone, key=lambda play: (len(play.episodes), len(play.rewards)))
-        )
+        self._summarise(max(together, alone, key=lambda play: (len(play.episodes), len(play.rewards))))
         with self._started(size) as pool:
             self._compare(alone, self._play(pool, len(alone.results)), together)
             try:
@@ -279,9 +267,7 @@ class _Check:
         else:
             made = len(play.durations)
             advice = ". --episode waits for one" if made < EPISODE_STEPS else ""
-            report.not_checked.append(
-                f"the end of an episode, because none came within {made:,} steps{advice}"
-            )
+            report.not_checked.append(f"the end of an episode, because none came within {made:,} steps{advice}")
         if play.truncations and all(play.truncations):
             report.warnings.append(
                 "the last step of an episode is both terminated and truncated. zpala treats it as "
@@ -306,10 +292,7 @@ class _Check:
         elif (step := _first_difference(alone, together)) is not None:
             remedy = "Look for a file or a server that they share"
             if self._workers < self._settings.num_envs:
-                remedy = (
-                    "Look for a class attribute or a global that they share, or "
-                    f"{self._one_worker_each()}"
-                )
+                remedy = f"Look for a class attribute or a global that they share, or {self._one_worker_each()}"
             self.report.errors.append(
                 f"environments influence each other: step {step} of one differs when others are "
                 f"stepped beside it. {remedy}"
@@ -350,9 +333,7 @@ def _checker_warnings(simulator: Simulator) -> list[str]:
         except Exception as error:  # The environment may raise anything.
             errors.append(error)
     texts = dict.fromkeys(map(_plain_text, [*errors, *(warning.message for warning in warned)]))
-    return problems + [
-        f"Gymnasium's checker: {text}" for text in texts if not _HARMLESS.search(text)
-    ]
+    return problems + [f"Gymnasium's checker: {text}" for text in texts if not _HARMLESS.search(text)]
 
 
 def _plain_text(value: object) -> str:

@@ -26,13 +26,8 @@ class Listing:
     def text(self) -> str:
         lines = []
         if self.atari:
-            lines.append(
-                "Atari: all names of a game mean the same; frame skip and sticky actions are "
-                "settings\n"
-            )
-            lines += [
-                f"  {game:<20} {''.join(ids[:1])}".rstrip() for game, ids in self.atari.items()
-            ]
+            lines.append("Atari: all names of a game mean the same; frame skip and sticky actions are settings\n")
+            lines += [f"  {game:<20} {''.join(ids[:1])}".rstrip() for game, ids in self.atari.items()]
             lines.append("")
         if self.gymnasium:
             lines.append("Gymnasium: 'zpala env check ID' shows the spaces, or a missing package\n")
@@ -64,7 +59,6 @@ def listing(word: str = "") -> Listing:
     ids = list(filter(matches, others))
     if not atari and not ids:
         raise ConfigError(
-            f"no installed environment has {word!r} in its name. "
-            f"{suggest_names(word, [*games, *others])}"
+            f"no installed environment has {word!r} in its name. {suggest_names(word, [*games, *others])}"
         )
     return Listing(atari, ids)

@@ -48,9 +48,7 @@ def examine(root: Path = Path("/")) -> list[Finding]:
         Finding("Python, PyTorch", f"{platform.python_version()}, {torch.__version__}"),
         Finding("cores", f"{cores}{quota_note}"),
         Finding(
-            "memory",
-            _gigabytes(memory),
-            "" if memory >= MEMORY_MIN_BYTES else "a node for images needs about 0.6 GB",
+            "memory", _gigabytes(memory), "" if memory >= MEMORY_MIN_BYTES else "a node for images needs about 0.6 GB"
         ),
         Finding("CUDA devices", ", ".join(devices) or "none, nodes use the CPU"),
         Finding("Atari games", str(len(roms.get_all_rom_ids()))),

@@ -30,9 +30,7 @@ DOWN_HEADER_MAX = 16_384  # The largest "down" header in bytes, without the payl
 # These tables map the type number in a frame to the class of the message.
 _UP_TYPES: dict[int, type] = dict(enumerate(get_args(m.UpMessage), start=1))
 _DOWN_TYPES: dict[int, type] = dict(enumerate(get_args(m.DownMessage), start=64))
-_PREFIXES = {
-    cls: MAGIC + bytes([VERSION, number]) for number, cls in (_UP_TYPES | _DOWN_TYPES).items()
-}
+_PREFIXES = {cls: MAGIC + bytes([VERSION, number]) for number, cls in (_UP_TYPES | _DOWN_TYPES).items()}
 _ADAPTERS: dict[type, TypeAdapter[Any]] = {cls: TypeAdapter(cls) for cls in _PREFIXES}
 
 
@@ -71,9 +69,7 @@ def decode_down(frame: bytes | memoryview) -> m.DownMessage:
 def _decode(frame: bytes | memoryview, limit: int, types: dict[int, type]) -> Any:
     """Parses and validates a header frame of at most ``limit`` bytes, with one of ``types``."""
     if not HEADER_BYTES < len(frame) <= limit:
-        raise ProtocolError(
-            "limit", f"a header of {len(frame)} bytes; it has {HEADER_BYTES + 1} to {limit}"
-        )
+        raise ProtocolError("limit", f"a header of {len(frame)} bytes; it has {HEADER_BYTES + 1} to {limit}")
     magic = bytes(frame[: len(MAGIC)])
     version = frame[len(MAGIC)]
     number = frame[len(MAGIC) + 1]
@@ -82,17 +78,14 @@ def _decode(frame: bytes | memoryview, limit: int, types: dict[int, type]) -> An
     if version != VERSION:
         raise ProtocolError(
             "version",
-            f"the sender speaks version {version}, this node version {VERSION}; install the same "
-            "zpala on both",
+            f"the sender speaks version {version}, this node version {VERSION}; install the same zpala on both",
         )
     cls = types.get(number)
     if cls is None:
         raise ProtocolError("type", f"type {number} does not travel in this direction")
     try:
         fields = msgpack.unpackb(
-            memoryview(frame)[HEADER_BYTES:],
-            max_array_len=m.ENTRIES_SENT_MAX,
-            max_map_len=m.ENTRIES_SENT_MAX,
+            memoryview(frame)[HEADER_BYTES:], max_array_len=m.ENTRIES_SENT_MAX, max_map_len=m.ENTRIES_SENT_MAX
         )
     except Exception as error:  # msgpack raises a dozen types, which all mean the same here.
         raise ProtocolError("msgpack", f"{cls.__name__}: {type(error).__name__}: {error}") from None

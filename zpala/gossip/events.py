@@ -25,16 +25,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from zpala.gossip.messages import (
-    RETURNS,
-    UNDECIDED,
-    Decision,
-    DownMessage,
-    PartId,
-    Progress,
-    Round,
-    UpMessage,
-)
+from zpala.gossip.messages import RETURNS, UNDECIDED, Decision, DownMessage, PartId, Progress, Round, UpMessage
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 
@@ -162,16 +153,7 @@ class Fatal:
 
 
 ToLearnerEvent = (
-    Start
-    | AdoptState
-    | SnapshotLent
-    | DeltaQueued
-    | PartArrived
-    | View
-    | RunRecord
-    | CaptureState
-    | Drained
-    | Fatal
+    Start | AdoptState | SnapshotLent | DeltaQueued | PartArrived | View | RunRecord | CaptureState | Drained | Fatal
 )
 
 # ---- from the learner ----------------------------------------------------------------------------

@@ -170,17 +170,13 @@ class Exchanges:
             return snapshot
         self._counters["own_nonfinite"] += 1
         if self._counters["own_nonfinite"] == 1:
-            self._node.out.log(
-                "warning", "this node's parameters are not finite, so it doesn't average"
-            )
+            self._node.out.log("warning", "this node's parameters are not finite, so it doesn't average")
         self._abort(exchange, "not_running", now)
         return None
 
     # ---- the peer's answers ----------------------------------------------------------------------
 
-    def on_data(
-        self, member: Member, message: Data, payload: memoryview | None, now: float
-    ) -> None:
+    def on_data(self, member: Member, message: Data, payload: memoryview | None, now: float) -> None:
         """Checks the peer's snapshot, and computes the delta. Then A sends DATA, and B adds."""
         exchange = self._find(member, message.xid)
         if exchange is None or exchange.state is State.SENT:
@@ -198,9 +194,7 @@ class Exchanges:
         if self._node.shares_batch and snapshot.version != message.version and not exchange.final:
             self._abort(exchange, "version", now)
             return
-        exchange.distance, problem = self._snapshots.compare(
-            snapshot, payload, message.checksum, exchange.delta
-        )
+        exchange.distance, problem = self._snapshots.compare(snapshot, payload, message.checksum, exchange.delta)
         if problem is not None:
             self._counters[f"rejected_{problem}"] += 1
             self._abort(exchange, problem, now)
@@ -302,10 +296,7 @@ class Exchanges:
     def _send_data(self, exchange: Exchange, snapshot: Snapshot) -> None:
         """Sends the snapshot, whose buffer stays in use until ``Protocol.on_sent``."""
         data = Data(
-            session=exchange.peer.session_in,
-            xid=exchange.xid,
-            version=snapshot.version,
-            checksum=snapshot.checksum,
+            session=exchange.peer.session_in, xid=exchange.xid, version=snapshot.version, checksum=snapshot.checksum
         )
         if self._node.answer(exchange.peer, data, Payload("buffer", snapshot.buffer)):
             self._pool.share(snapshot.buffer)

@@ -264,9 +264,7 @@ class KnownProcesses:
             if rank not in neighbours
         ]
         return [
-            (rank, process)
-            for rank, process in newest
-            if process.heard_at >= since and process.phase != Phase.LEAVING
+            (rank, process) for rank, process in newest if process.heard_at >= since and process.phase != Phase.LEAVING
         ]
 
     def distant_ranks(self, now: float) -> set[int]:
@@ -333,9 +331,7 @@ class _Urgent(NamedTuple):
 class Heartbeats:
     """Sends heartbeats to the connected peers, and the cluster's state to the learner."""
 
-    def __init__(
-        self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, parts: Parts
-    ) -> None:
+    def __init__(self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, parts: Parts) -> None:
         self.due_at = math.inf
         self._told = _Urgent()
         self._parts = parts
@@ -396,9 +392,7 @@ class Heartbeats:
         self._told = self._urgent(now)
         neighbours = node.live()
         live = {member.rank for member in neighbours} | known.distant_ranks(now)
-        joining = [
-            member for member in node.members if member.live and member.condition.phase in STARTING
-        ]
+        joining = [member for member in node.members if member.live and member.condition.phase in STARTING]
         averaged = [member for member in neighbours if node.averaged_with(member, now)]
         episodes = known.episodes(now)
         view = View(

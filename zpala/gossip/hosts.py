@@ -161,13 +161,11 @@ def parse_hosts(text: str, source: str) -> HostList:
         hosts.append(host)
     if not hosts:
         raise ConfigError(
-            f"{source}:1: no node in the file; write one 'host:port' per line, for example "
-            "'127.0.0.1:5670'"
+            f"{source}:1: no node in the file; write one 'host:port' per line, for example '127.0.0.1:5670'"
         )
     if len(hosts) > NODES_MAX:
         raise ConfigError(
-            f"{source}:{hosts[NODES_MAX].source_line}: too many nodes; a run has at most "
-            f"{NODES_MAX} nodes"
+            f"{source}:{hosts[NODES_MAX].source_line}: too many nodes; a run has at most {NODES_MAX} nodes"
         )
     return HostList(tuple(hosts))
 
@@ -199,8 +197,7 @@ def _claim_unique_values(host: Host, seen: dict[tuple[str, str], Host]) -> None:
         if subject == "address" and owner.host_port != shown:
             spelled = f" as {owner.host_port}"
         raise ConfigError(
-            f"the {subject} {shown} is already on line {owner.source_line}{spelled}; give every "
-            f"node its own {subject}"
+            f"the {subject} {shown} is already on line {owner.source_line}{spelled}; give every node its own {subject}"
         )
 
 
@@ -210,8 +207,7 @@ def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
     name = rest.pop(0) if len(rest) > 1 and ":" not in rest[0] else None
     if name is not None and not _NAME.fullmatch(name):
         raise ConfigError(
-            f"the name {name!r} cannot be used; use 1 to 64 letters, digits, '.', '_', '-', the "
-            "first a letter or digit"
+            f"the name {name!r} cannot be used; use 1 to 64 letters, digits, '.', '_', '-', the first a letter or digit"
         )
     user, at, host_port = rest.pop(0).rpartition("@")
     if at and not _USER.fullmatch(user):
@@ -219,13 +215,10 @@ def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
     address, port = _parse_address(host_port)
     key = rest.pop(0) if rest else None
     if rest:
-        raise ConfigError(
-            f"the line has {len(words)} words; write '{_SYNTAX}', and '#' before a comment"
-        )
+        raise ConfigError(f"the line has {len(words)} words; write '{_SYNTAX}', and '#' before a comment")
     if key is not None and not _KEY.fullmatch(key):
         raise ConfigError(
-            f"{_shortened(key)!r} is not a key; a key has 64 hex digits, and a name comes before "
-            "the address"
+            f"{_shortened(key)!r} is not a key; a key has 64 hex digits, and a name comes before the address"
         )
     host = Host(
         rank,
@@ -247,9 +240,7 @@ def _parse_options(words: list[str]) -> dict[str, str]:
     for word in words:
         name, _, value = word.partition("=")
         if name not in _OPTIONS or name in options or not value:
-            raise ConfigError(
-                f"{_shortened(word)!r} is unknown, empty or repeated; write '{_SYNTAX}'"
-            )
+            raise ConfigError(f"{_shortened(word)!r} is unknown, empty or repeated; write '{_SYNTAX}'")
         options[name] = value
     return options
 
@@ -268,9 +259,7 @@ def _parse_address(word: str) -> tuple[str, int]:
     host, colon, digits = word.rpartition(":")
     if not colon or not host or (word.startswith("[") and word.endswith("]")):
         missing = "host" if colon and not host else "port"
-        raise ConfigError(
-            f"{_shortened(word)!r} has no {missing}; write host:port, for example node1:5670"
-        )
+        raise ConfigError(f"{_shortened(word)!r} has no {missing}; write host:port, for example node1:5670")
     port = parse_port(digits)
     return _canonical_address(host), port
 
@@ -279,8 +268,7 @@ def parse_port(digits: str) -> int:
     """Returns the port of a ``host:port``; raises ConfigError if it is invalid."""
     if not (re.fullmatch(r"[0-9]{1,5}", digits) and 1 <= int(digits) <= 65535):
         raise ConfigError(
-            f"port {_shortened(digits)!r} is not between 1 and 65535; write host:port, for "
-            "example node1:5670"
+            f"port {_shortened(digits)!r} is not between 1 and 65535; write host:port, for example node1:5670"
         )
     return int(digits)
 
@@ -308,8 +296,7 @@ def _canonical_address(host: str) -> str:
             address = ipaddress.IPv4Address(numeric)
     except ValueError:
         raise ConfigError(
-            f"{_shortened(host)!r} is not an IP address; write it as 192.168.0.7:5670 or "
-            "[2001:db8::7]:5670"
+            f"{_shortened(host)!r} is not an IP address; write it as 192.168.0.7:5670 or [2001:db8::7]:5670"
         ) from None
     if address.version == 6 and not bracketed:
         raise ConfigError(f"the IPv6 address {host} has no brackets; write [{host}]:port")

@@ -195,9 +195,7 @@ class Membership:
             member.liveness = Liveness.ALIVE
         return before
 
-    def record_progress(
-        self, member: Member, condition: m.Condition, run_id: bytes, now: float
-    ) -> None:
+    def record_progress(self, member: Member, condition: m.Condition, run_id: bytes, now: float) -> None:
         """Records the progress that ``member`` reports. A report with fewer updates is ignored."""
         new_updates = condition.progress.updates - member.updates
         if new_updates < 0:
@@ -269,18 +267,10 @@ class Membership:
     # ---- the caller of these three checks that the peer is in this node's run --------------------
 
     def is_reachable(self, member: Member, now: float) -> bool:
-        return (
-            member.liveness is Liveness.ALIVE
-            and member.established
-            and now >= member.quarantined_until
-        )
+        return member.liveness is Liveness.ALIVE and member.established and now >= member.quarantined_until
 
     def can_offer_to(self, member: Member, now: float) -> bool:
-        return (
-            self.is_reachable(member, now)
-            and member.condition.phase in ACTIVE
-            and now >= member.avoid_until
-        )
+        return self.is_reachable(member, now) and member.condition.phase in ACTIVE and now >= member.avoid_until
 
     def may_wait_for(self, member: Member, now: float) -> bool:
         return (
@@ -352,9 +342,7 @@ class NodeState:
         if member.session_out:
             self.out.append(SendUp(member.rank, message))
 
-    def answer(
-        self, member: Member, message: m.DownMessage, payload: Payload | None = None
-    ) -> bool:
+    def answer(self, member: Member, message: m.DownMessage, payload: Payload | None = None) -> bool:
         """Queues a reply on the peer's incoming connection; returns False if there is none."""
         if member.link is not None:
             self.out.append(SendDown(member.link, message, payload))

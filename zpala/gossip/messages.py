@@ -104,9 +104,7 @@ def _check_json_object(text: str) -> str:
     raise ValueError("not a JSON object")
 
 
-Arguments = Annotated[
-    str, Field(max_length=ARGUMENTS_MAX_BYTES), AfterValidator(_check_json_object)
-]
+Arguments = Annotated[str, Field(max_length=ARGUMENTS_MAX_BYTES), AfterValidator(_check_json_object)]
 
 
 class ExchangeId(NamedTuple):
@@ -326,9 +324,7 @@ class RoundNews:
     newest: Count  # the newest round of which the sender holds a part
     # The ranks of the held parts, for that round and for the one before. Each set is a
     # little-endian integer with the bits 1 << rank.
-    held: Annotated[
-        tuple[Annotated[bytes, Field(max_length=HELD_BYTES_MAX)], ...], Field(max_length=2)
-    ]
+    held: Annotated[tuple[Annotated[bytes, Field(max_length=HELD_BYTES_MAX)], ...], Field(max_length=2)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

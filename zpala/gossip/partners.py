@@ -111,9 +111,7 @@ class Partners:
             node.members.quarantine(member, now)
             ignored_s = member.quarantined_until - now
             node.out.log(
-                "warning",
-                f"rejected parameters of {node.name(member)}: {reason}; ignoring it for "
-                f"{ignored_s:.0f} s",
+                "warning", f"rejected parameters of {node.name(member)}: {reason}; ignoring it for {ignored_s:.0f} s"
             )
         elif started_here:
             self.pacing.news = True
@@ -160,9 +158,7 @@ class Partners:
         near_count = 1 + len(live) - far_count
         behind = (exchange.version, -node.rank) < (exchange.peer_version, -member.rank)
         outvoted = far_count > near_count or (far_count == near_count and behind)
-        text = (
-            f"the parameters of {node.name(member)} are too different from this node's to average"
-        )
+        text = f"the parameters of {node.name(member)} are too different from this node's to average"
         if not (outvoted and node.is_learning and member.condition.phase in ACTIVE):
             node.out.log("warning", text)
             return

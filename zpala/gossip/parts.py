@@ -94,18 +94,11 @@ class Parts:
         if held is None:
             self._node.answer(member, PartData(session=member.session_in, part=request.part))
             return
-        header = PartData(
-            session=member.session_in,
-            part=request.part,
-            columns=held.columns,
-            checksum=held.checksum,
-        )
+        header = PartData(session=member.session_in, part=request.part, columns=held.columns, checksum=held.checksum)
         if self._node.answer(member, header, Payload("part", data=held.data)):
             self._node.counters["bytes_sent"] += len(held.data)
 
-    def on_data(
-        self, member: Member, message: PartData, payload: memoryview | None, now: float
-    ) -> None:
+    def on_data(self, member: Member, message: PartData, payload: memoryview | None, now: float) -> None:
         """Keeps a requested part if its size and checksum are right."""
         request = self._requests.get(member)
         if request is None or request.part != message.part:
@@ -139,9 +132,7 @@ class Parts:
                 node.changed = True
             elif member not in neighbours:
                 del self._requests[member]
-        idle = [
-            peer for peer in neighbours if peer not in self._requests and any(self._missing(peer))
-        ]
+        idle = [peer for peer in neighbours if peer not in self._requests and any(self._missing(peer))]
         requested = {request.part for request in self._requests.values()}
         node.rng.shuffle(idle)
         for member in idle:
@@ -235,15 +226,10 @@ class Parts:
         self._told_at = now
         size = math.ceil(len(self._node.hosts) / 8)
         held = tuple(
-            self._ranks.get(self._newest - age, 0).to_bytes(size, "little")[:HELD_BYTES_MAX]
-            for age in range(2)
+            self._ranks.get(self._newest - age, 0).to_bytes(size, "little")[:HELD_BYTES_MAX] for age in range(2)
         )
         for member in self._node.members:
             news = RoundNews(
-                session=member.session_out,
-                run_id=self._run_id,
-                round=self.round,
-                newest=self._newest,
-                held=held,
+                session=member.session_out, run_id=self._run_id, round=self.round, newest=self._newest, held=held
             )
             self._node.send(member, news)

@@ -25,16 +25,7 @@ from dataclasses import replace
 from zpala.gossip import messages as m
 from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.codec import clip
-from zpala.gossip.events import (
-    Action,
-    Hangup,
-    Payload,
-    Published,
-    SendDown,
-    SnapshotLent,
-    StateCaptured,
-    Terminate,
-)
+from zpala.gossip.events import Action, Hangup, Payload, Published, SendDown, SnapshotLent, StateCaptured, Terminate
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
 from zpala.gossip.hosts import HostList
@@ -111,9 +102,7 @@ class Protocol:
         known = self._known = KnownProcesses(node, goal.budget, history.resumed)
         self._joiner = Joiner(node, memory.state_parts)
         self._donor = Donor(node, memory.state_parts, known)
-        self._startup = Startup(
-            node, known, self._joiner, self._donor, identity.run_id, history, cluster.start_limit_s
-        )
+        self._startup = Startup(node, known, self._joiner, self._donor, identity.run_id, history, cluster.start_limit_s)
         self._sessions = Sessions(node, cluster, self._exchanges, self._startup)
         self._partners = Partners(node, self._exchanges, self._startup)
         self._shutdown = Shutdown(node, known, self._exchanges, self._shadow, goal)
@@ -141,19 +130,14 @@ class Protocol:
 
     def status(self, now: float) -> m.Status:
         node = self._node
-        peers = [
-            m.PeerStatus(peer.rank, peer.liveness, node.averaged_with(peer, now))
-            for peer in node.members
-        ]
+        peers = [m.PeerStatus(peer.rank, peer.liveness, node.averaged_with(peer, now)) for peer in node.members]
         env_steps = max(node.progress.env_steps, self._env_steps_made)
         return m.Status(
             node=node.host.name,
             rank=node.rank,
             run_id=node.run_id,
             agreement=self._sessions.agreement,
-            condition=replace(
-                node.condition(), progress=node.progress._replace(env_steps=env_steps)
-            ),
+            condition=replace(node.condition(), progress=node.progress._replace(env_steps=env_steps)),
             peers=tuple(peers[: m.ENTRIES_SENT_MAX]),
         )
 
@@ -309,9 +293,7 @@ class Protocol:
 
     # ---- from the network ------------------------------------------------------------------------
 
-    def on_up(
-        self, link: bytes, message: m.UpMessage, now: float, key: str | None = None
-    ) -> list[Action]:
+    def on_up(self, link: bytes, message: m.UpMessage, now: float, key: str | None = None) -> list[Action]:
         """Handles a message that has arrived on the ROUTER, with the routing id ``link``.
 
         ``key`` is the public key (64 hex digits) that has authenticated the connection. If
@@ -390,9 +372,7 @@ class Protocol:
             self._known.decide(message.decision)
         self._record_progress(member, message, now)
 
-    def on_down(
-        self, rank: int, message: m.DownMessage, payload: memoryview | None, now: float
-    ) -> list[Action]:
+    def on_down(self, rank: int, message: m.DownMessage, payload: memoryview | None, now: float) -> list[Action]:
         """Handles a reply of the peer ``rank``. Its ``payload`` is not used after the call."""
         member = self._node.members.get(rank)
         if not self._begin_event(now) or member is None:
@@ -408,20 +388,14 @@ class Protocol:
             self._sessions.on_reject(member, message, now)
             if not member.session_out:  # The messages in transit are lost.
                 self._exchanges.on_disconnected(member, now)
-        elif (
-            isinstance(message, m.Status)
-            or not member.session_out
-            or message.session != member.session_out
-        ):
+        elif isinstance(message, m.Status) or not member.session_out or message.session != member.session_out:
             self._counters["stale_session"] += 1
         else:
             self._record_message(member, now)
             self._on_answer(member, message, payload, now)
         return self._advance(now)
 
-    def _on_answer(
-        self, member: Member, message: m.DownMessage, payload: memoryview | None, now: float
-    ) -> None:
+    def _on_answer(self, member: Member, message: m.DownMessage, payload: memoryview | None, now: float) -> None:
         match message:
             case m.Data():
                 self._exchanges.on_data(member, message, payload, now)
@@ -452,16 +426,12 @@ class Protocol:
             self._met_at = now
             self._node.out.log("info", f"{self._node.name(member)} connected")
 
-    def _record_progress(
-        self, member: Member, message: m.Hello | m.Welcome | m.Heartbeat, now: float
-    ) -> None:
+    def _record_progress(self, member: Member, message: m.Hello | m.Welcome | m.Heartbeat, now: float) -> None:
         self._node.members.record_progress(member, message.condition, message.run_id, now)
         self._known.record_peer(member, now)
         self._node.changed = True
 
-    def on_bad_frame(
-        self, rank: int | None, link: bytes | None, error: Exception, now: float
-    ) -> list[Action]:
+    def on_bad_frame(self, rank: int | None, link: bytes | None, error: Exception, now: float) -> list[Action]:
         """Handles an invalid reply of the peer ``rank``, or an invalid request on ``link``."""
         node = self._node
         if self._begin_event(now):

@@ -27,9 +27,7 @@ class ClusterEpisodes:
         self._share = ceil(RETURNS / max(len(with_enough), 1))
         # A node that doesn't know the share yet reports more episodes. It must not outweigh the
         # others.
-        self._counted = [
-            (node, min(node.return_count, self._share)) for node in nodes if node.return_count
-        ]
+        self._counted = [(node, min(node.return_count, self._share)) for node in nodes if node.return_count]
         self.count = sum(count for _, count in self._counted)
 
     def own_share(self, fraction: float) -> int:

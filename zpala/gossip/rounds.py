@@ -60,9 +60,7 @@ class Rounds:
         self._oldest = number - PART_AGE_MAX if number == self._learned + 1 else number
         self.number = number
         self._reported = None
-        self._sizes = {
-            part: size for part, size in self._sizes.items() if part.number >= number - 1
-        }
+        self._sizes = {part: size for part, size in self._sizes.items() if part.number >= number - 1}
         for part in [part for part in self._unlearned if part.number < self._oldest]:
             del self._unlearned[part]
 
@@ -120,9 +118,7 @@ class Rounds:
         numbers = [peer.number for peer in self._neighbours.values()]
         if max(numbers, default=0) > self.number + 1:
             return False  # This node has missed an update, and is about to copy a peer's state.
-        has_begun = self.number + 1 in numbers or any(
-            part.number == self.number for part in self._sizes
-        )
+        has_begun = self.number + 1 in numbers or any(part.number == self.number for part in self._sizes)
         return has_begun or self._missing(collected) <= 0
 
     def take_batch(self) -> list[tuple[PartId, NDArray[Any]]]:
@@ -150,9 +146,7 @@ class Rounds:
         if near_before := sum(size.steps for size in self._last_sizes(is_near=True)):
             distant_before = sum(size.steps for size in self._last_sizes(is_near=False))
             ratio = min(ratio, distant_before / near_before)
-        left_over = sum(
-            len(steps) for part, steps in self._unlearned.items() if part.number < self.number
-        )
+        left_over = sum(len(steps) for part, steps in self._unlearned.items() if part.number < self.number)
         return self.size - left_over - math.floor(near * (1 + ratio))
 
     def _last_sizes(self, is_near: bool) -> list[_Size]:
@@ -162,6 +156,5 @@ class Rounds:
         return [
             size
             for (number, rank), size in self._sizes.items()
-            if number == self.number - 1
-            and (rank == self._rank or rank in self._neighbours) == is_near
+            if number == self.number - 1 and (rank == self._rank or rank in self._neighbours) == is_near
         ]

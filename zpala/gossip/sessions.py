@@ -46,9 +46,7 @@ GRAPH = "topology graph"
 class Sessions:
     """Connects this node to its peers by a handshake that checks keys, settings and run."""
 
-    def __init__(
-        self, node: NodeState, cluster: Cluster, exchanges: Exchanges, startup: Startup
-    ) -> None:
+    def __init__(self, node: NodeState, cluster: Cluster, exchanges: Exchanges, startup: Startup) -> None:
         self.agreement = dict(cluster.agreement)
         self._node = node
         self._counters = node.counters
@@ -95,11 +93,7 @@ class Sessions:
         return min((member.hello_at for member in self._without_session()), default=math.inf)
 
     def _without_session(self) -> list[Member]:
-        return [
-            member
-            for member in self._members
-            if not member.session_out and member.liveness is not Liveness.LEFT
-        ]
+        return [member for member in self._members if not member.session_out and member.liveness is not Liveness.LEFT]
 
     def _send_hello(self, member: Member, now: float, *, at_once: bool = False) -> None:
         """Sends a HELLO, and schedules the next. Shortly after another, it is only scheduled."""
@@ -130,9 +124,7 @@ class Sessions:
         hosts = self._node.hosts
         self._rank_of_key = _ranks_by_key(hosts)
         new_values = {HOSTS: hosts.agreed(len(hosts)), GRAPH: graph}
-        self.agreement.update(
-            {field: value for field, value in new_values.items() if field in self.agreement}
-        )
+        self.agreement.update({field: value for field, value in new_values.items() if field in self.agreement})
         for member in self._members:
             if member.dialled_at == -math.inf:
                 self.connect(member, now)
@@ -141,10 +133,7 @@ class Sessions:
                     self.redial(member, now)
             elif member.session_out:
                 self._send_hello(member, now, at_once=True)
-            elif (
-                before[member.rank].host_port != hosts[member.rank].host_port
-                and member.liveness is not Liveness.LEFT
-            ):
+            elif before[member.rank].host_port != hosts[member.rank].host_port and member.liveness is not Liveness.LEFT:
                 self.redial(member, now)
 
     # ---- HELLO from a peer -----------------------------------------------------------------------
@@ -240,9 +229,7 @@ class Sessions:
             return _difference("unknown_line", HOSTS, mine, theirs, fatal=False)
         member = self._members.get(hello.rank)
         if member is not None and hello.incarnation < member.incarnation:
-            return Reject(
-                code="stale_incarnation", field="incarnation", known_incarnation=member.incarnation
-            )
+            return Reject(code="stale_incarnation", field="incarnation", known_incarnation=member.incarnation)
         return None
 
     def _check_agreement(self, hello: Hello) -> Reject | None:
@@ -291,10 +278,7 @@ class Sessions:
             return None
         mine = self._node.run_id.hex()
         theirs = hello.run_id.hex()
-        text = (
-            f"rejected {self._label(hello.rank)}: it belongs to another run ({theirs}) than "
-            f"this node ({mine})"
-        )
+        text = f"rejected {self._label(hello.rank)}: it belongs to another run ({theirs}) than this node ({mine})"
         self._warn_once(hello.rank, "another run", text)
         has_peer = self._members.has_connected_peer()
         return _difference("other_run", "run", mine, theirs, fatal=has_peer)
@@ -351,10 +335,7 @@ class Sessions:
         if reject.code == "stale_incarnation":
             self._on_newer_process_known(member, reject.known_incarnation, now)
         elif reject.code == "duplicate":
-            text = (
-                f"{peer} is already running with this node's line of hosts.txt; give every node "
-                "its own line"
-            )
+            text = f"{peer} is already running with this node's line of hosts.txt; give every node its own line"
             self._fail_or_warn(rank, reject.code, text, ExitCode.DUPLICATE)
         elif reject.code == "unknown_line" and not reject.fatal:
             self._on_not_listed(rank, reject, now)
@@ -393,14 +374,9 @@ class Sessions:
                 "another program has pretended to be this node"
             )
             self._warn_once(member.rank, "incarnation", text)
-        elif (
-            member.rank in self._welcomed_by
-            or self._incarnation_raised
-            or (self._welcomed_by and node.committed)
-        ):
+        elif member.rank in self._welcomed_by or self._incarnation_raised or (self._welcomed_by and node.committed):
             text = (
-                f"another process runs as line {node.host.source_line} of hosts.txt and started "
-                "later: this one stops"
+                f"another process runs as line {node.host.source_line} of hosts.txt and started later: this one stops"
             )
             node.fail(ExitCode.DUPLICATE, text)
         else:

@@ -18,13 +18,10 @@ class GossipSettings(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
 
     enabled: bool = Field(
-        True,
-        description="Average parameters with peers. Without it the nodes still share one budget.",
+        True, description="Average parameters with peers. Without it the nodes still share one budget."
     )
     topology: str = Field(
-        "full",
-        min_length=1,
-        description="Name of a topology, or path to a .py file or an edge list.",
+        "full", min_length=1, description="Name of a topology, or path to a .py file or an edge list."
     )
     max_staleness: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",
@@ -40,31 +37,18 @@ class GossipSettings(BaseModel):
     wait_for: Annotated[int, Field(ge=1)] | Literal["all"] = Field(
         "all", description="Number of nodes to wait for before training starts."
     )
-    start_timeout_s: float = Field(
-        60.0, ge=0, description="Longest wait at the start; then the connected nodes begin."
-    )
+    start_timeout_s: float = Field(60.0, ge=0, description="Longest wait at the start; then the connected nodes begin.")
     exchange_timeout_s: float = Field(
-        5.0,
-        gt=0,
-        description=(
-            "Timeout of averaging with a peer; must exceed the time to send the model twice."
-        ),
+        5.0, gt=0, description=("Timeout of averaging with a peer; must exceed the time to send the model twice.")
     )
     dead_s: float = Field(
-        5.0,
-        gt=0,
-        description=(
-            "Silence after which a peer counts as dead. Increase it for networks that often pause."
-        ),
+        5.0, gt=0, description=("Silence after which a peer counts as dead. Increase it for networks that often pause.")
     )
     max_share: float = Field(
         0.05,
         gt=0,
         le=1,
-        description=(
-            "Fraction of one CPU core that averaging may use, unless a node waits for new "
-            "parameters."
-        ),
+        description=("Fraction of one CPU core that averaging may use, unless a node waits for new parameters."),
     )
 
     @property

@@ -26,12 +26,7 @@ class Shutdown:
     """Ends the run at its budget or targets, and makes this node leave in order."""
 
     def __init__(
-        self,
-        node: NodeState,
-        known: KnownProcesses,
-        exchanges: Exchanges,
-        shadow: Shadow,
-        goal: Goal,
+        self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, shadow: Shadow, goal: Goal
     ) -> None:
         self._node = node
         self._known = known
@@ -71,10 +66,7 @@ class Shutdown:
         episodes = self._known.episodes(now)
         if episodes.count < RETURNS or episodes.crashed_share() > CRASHED_MAX:
             return False
-        return all(
-            _reaches(episodes.metric_mean(index), target)
-            for index, target in enumerate(self._goal.targets)
-        )
+        return all(_reaches(episodes.metric_mean(index), target) for index, target in enumerate(self._goal.targets))
 
     def finish(self, now: float) -> None:
         """Begins the drain, after the learner's last update."""

@@ -116,10 +116,7 @@ class Shadow:
     def publish(self, buffer: int, version: int, applied_through: int) -> None:
         """Takes over the buffer of a new snapshot, and releases the deltas that it contains."""
         if applied_through > self.sequence:
-            raise ValueError(
-                f"the learner says it applied delta {applied_through}, but only {self.sequence} "
-                "exist"
-            )
+            raise ValueError(f"the learner says it applied delta {applied_through}, but only {self.sequence} exist")
         while len(self._deltas) > self.sequence - applied_through:
             self._pool.release(self._deltas.popleft())
         if self._buffer >= 0:
@@ -145,11 +142,7 @@ class Shadow:
             if not self._pool.is_exclusive(before):
                 self._buffer = self._pool.take()
                 self._pool.release(before)
-            np.add(
-                self._pool[before],
-                self._pool[self._deltas[-self._missing]],
-                out=self._pool[self._buffer],
-            )
+            np.add(self._pool[before], self._pool[self._deltas[-self._missing]], out=self._pool[self._buffer])
             self._missing -= 1
         self._pool.share(self._buffer)
         return self._buffer
@@ -165,9 +158,7 @@ class Squares(NamedTuple):
     distance: float  # ||peer - own||^2
 
 
-def delta_into(
-    peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | None = None
-) -> Squares:
+def delta_into(peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | None = None) -> Squares:
     """Writes ``MIXING_WEIGHT`` * (peer - own) to ``out``, and hashes ``peer``, in one pass.
 
     The peer's delta is exactly the negative, because rounding is symmetric in sign. So averaging
@@ -210,9 +201,7 @@ def square_norm(buffer: Vector, digest: xxhash.xxh3_64 | None = None) -> float:
     return norm
 
 
-def relative_distance(
-    own_square_norm: float, peer_square_norm: float, square_distance: float
-) -> float:
+def relative_distance(own_square_norm: float, peer_square_norm: float, square_distance: float) -> float:
     """Returns ||peer - own|| / max(||own||, ||peer||), given the squares of these norms.
 
     The result is at most 2. It is 0.0 for two zero vectors, and inf if an argument is not finite.
@@ -280,9 +269,7 @@ class Snapshots:
             self._last = (self._shadow.revision, snapshot)
         return self._last[1]._replace(buffer=buffer)
 
-    def compare(
-        self, own: Snapshot, payload: memoryview | None, checksum: int, out: int
-    ) -> tuple[float, str | None]:
+    def compare(self, own: Snapshot, payload: memoryview | None, checksum: int, out: int) -> tuple[float, str | None]:
         """Checks the peer's snapshot in ``payload``, and writes the delta to the buffer ``out``.
 
         Returns the relative distance, and the reason why the snapshot can't be used, or None.

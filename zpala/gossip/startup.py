@@ -56,10 +56,7 @@ def run_to_join(seen: Sequence[LiveNode]) -> bytes:
 
 def leads(rank: int, version: int, seen: Sequence[LiveNode]) -> bool:
     """Returns whether the node ``rank`` should start the run, given the other live nodes."""
-    return all(
-        node.phase == Phase.WAITING and (-version, rank) < (-node.version, node.rank)
-        for node in seen
-    )
+    return all(node.phase == Phase.WAITING and (-version, rank) < (-node.version, node.rank) for node in seen)
 
 
 class Startup:
@@ -141,8 +138,7 @@ class Startup:
             is_unexpected = self._settings.wait_for == "all" and not node.hosts.is_meeting
             without = f" without {labels_of(missing)}" if missing else ""
             node.out.log(
-                "warning" if missing and is_unexpected else "info",
-                f"starting run {self._own_run_id.hex()}{without}",
+                "warning" if missing and is_unexpected else "info", f"starting run {self._own_run_id.hex()}{without}"
             )
             self._was_alone = not seen
             # The state is captured now, so that the others get it even if the first update is slow.
@@ -212,34 +208,21 @@ class Startup:
     def _report_earlier_training(self) -> None:
         """Warns or fails if this node joins a run in which it has trained, without resuming it."""
         node = self._node
-        if (
-            self._predecessor_noticed
-            or not self._known.has_predecessor
-            or node.run_id in (b"", self._own_run_id)
-        ):
+        if self._predecessor_noticed or not self._known.has_predecessor or node.run_id in (b"", self._own_run_id):
             return
         self._predecessor_noticed = True
         donor_names = [node.name(member) for member in self._donors()[:MISSING_SHOWN]]
         names = ", ".join(donor_names) or "other nodes"
-        fact = (
-            f"run {node.run_id.hex()}, in which this node has trained before, is still running on "
-            f"{names}"
-        )
-        advice = (
-            "For a new run, stop all nodes (zpala stop HOSTS.txt), and start them with --resume "
-            "never"
-        )
+        fact = f"run {node.run_id.hex()}, in which this node has trained before, is still running on {names}"
+        advice = "For a new run, stop all nodes (zpala stop HOSTS.txt), and start them with --resume never"
         if self._starts_anew:
             node.fail(
                 ExitCode.NETWORK,
-                f"{fact}. {advice}. To rejoin the old run, add --run-dir with its directory, and "
-                "--resume auto.",
+                f"{fact}. {advice}. To rejoin the old run, add --run-dir with its directory, and --resume auto.",
             )
         else:
             node.out.log(
-                "warning",
-                f"{fact}: this node continues with the model and the env_steps of that run. "
-                f"{advice}",
+                "warning", f"{fact}: this node continues with the model and the env_steps of that run. {advice}"
             )
 
     def _donors(self) -> list[Member]:
@@ -291,9 +274,7 @@ class Startup:
         much older run, which is probably a leftover. ``run`` is the peer's run id in hex digits.
         """
         node = self._node
-        young = (
-            node.phase is Phase.RUNNING and now - node.since < self._young_s and not self._resumed
-        )
+        young = node.phase is Phase.RUNNING and now - node.since < self._young_s and not self._resumed
         if not young or not RUN_ID_PATTERN.fullmatch(run) or run >= node.run_id.hex():
             return False
         older_s = int.from_bytes(node.run_id[:4]) - int(run[:8], 16)
@@ -310,14 +291,8 @@ class Startup:
         failures = self._node.counters["adoption_failures"] - self._failures_before
         if failures < REJOIN_FAILURES and donors:
             self._joiner.advance(donors, now)
-        elif (
-            failures >= REJOIN_FAILURES
-            or self._source is not None
-            or now > self._node.since + self._settings.dead_s
-        ):
-            self._node.out.log(
-                "warning", "no other node can send its state: keeping this node's own"
-            )
+        elif failures >= REJOIN_FAILURES or self._source is not None or now > self._node.since + self._settings.dead_s:
+            self._node.out.log("warning", "no other node can send its state: keeping this node's own")
             self.stay(now)
 
     def stay(self, now: float) -> None:

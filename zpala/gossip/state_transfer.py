@@ -94,16 +94,12 @@ class Joiner:
 
     def _fail(self, donor: Member, reason: str, now: float) -> None:
         self._node.counters["adoption_failures"] += 1
-        self._node.out.log(
-            "warning", f"copying the state of a running node failed: {reason}; trying the next one"
-        )
+        self._node.out.log("warning", f"copying the state of a running node failed: {reason}; trying the next one")
         self._failed_rank = donor.rank
         self._search_at = now + PAUSE_S
         self.reset()
 
-    def on_data(
-        self, member: Member, message: StateData, payload: memoryview | None, now: float
-    ) -> None:
+    def on_data(self, member: Member, message: StateData, payload: memoryview | None, now: float) -> None:
         """Checks and stores one part. Then it asks for the next, or tells the learner to adopt."""
         if member is not self._donor:
             return
@@ -127,9 +123,7 @@ class Joiner:
             return
         self.reset()
         self.arrived = message
-        self._node.out.learner(
-            AdoptState(version=message.version, optimizer_steps=message.optimizer_steps)
-        )
+        self._node.out.learner(AdoptState(version=message.version, optimizer_steps=message.optimizer_steps))
 
 
 def _intact_vector(payload: memoryview | None, nbytes: int, digest: int) -> Vector | None:
@@ -163,9 +157,7 @@ class Donor:
         fresh_s = 0.0 if self._node.shares_batch else FRESH_S
         if held is not None and request.state_id == self._state_id:
             self._send(member, request.part, now)
-        elif held is not None and (
-            held.version == self._node.version or now - self._held_since < fresh_s
-        ):
+        elif held is not None and (held.version == self._node.version or now - self._held_since < fresh_s):
             self._send(member, 0, now)
         else:
             # The peer starts over, so its old transfer must not delay the capture.

@@ -74,7 +74,5 @@ class StepFactor:
             a = max(0.0, 1.0 - w * node_ratio * self._exchanges / self._updates_per_exchange)
             ab = self._momentum * a
             c = (1.0 + ab) / (1.0 - ab)
-            independence = (
-                w * (1.0 - w) * node_ratio * self._square_distance / (self._square_moved * c)
-            )
+            independence = w * (1.0 - w) * node_ratio * self._square_distance / (self._square_moved * c)
             self._independence += SMOOTHING * (min(independence, 1.0) - self._independence)

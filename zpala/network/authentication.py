@@ -55,9 +55,7 @@ class Gatekeeper:
     without a key sends no requests.
     """
 
-    def __init__(
-        self, context: sockets.Context, rejections: Rejections, allowed: Collection[str | None]
-    ) -> None:
+    def __init__(self, context: sockets.Context, rejections: Rejections, allowed: Collection[str | None]) -> None:
         self.allowed = allowed
         self.socket = context.socket(zmq.ROUTER)
         self.socket.bind(ZAP_ADDRESS)
@@ -88,6 +86,4 @@ def explain_failure(value: int, keyed: bool) -> str:
         return "the peer does not speak this protocol"
     if keyed:
         return "the peer doesn't use keys. Check its copy of hosts.txt"
-    return (
-        "the peer uses keys, but this node's hosts.txt has none. Give every node the same hosts.txt"
-    )
+    return "the peer uses keys, but this node's hosts.txt has none. Give every node the same hosts.txt"

@@ -46,9 +46,7 @@ class Claim:
 def is_own_address(address: str) -> bool:
     """Returns whether a numeric address belongs to this machine, by binding a socket to it."""
     try:
-        family, _, _, _, target = socket.getaddrinfo(
-            address, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST
-        )[0]
+        family, _, _, _, target = socket.getaddrinfo(address, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)[0]
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind(target)
     except OSError:
@@ -62,16 +60,13 @@ class Machine:
 
     hostname: str = field(default_factory=socket.gethostname)
     is_own: Callable[[str], bool] = is_own_address
-    look_up: Callable[[tuple[str, ...]], dict[str, tuple[str, ...]]] = field(
-        default_factory=lambda: cache(look_up_all)
-    )
+    look_up: Callable[[tuple[str, ...]], dict[str, tuple[str, ...]]] = field(default_factory=lambda: cache(look_up_all))
 
     def own_addresses(self, hosts: HostList) -> dict[Host, list[str]]:
         """Maps each node to its IP addresses on this machine; nodes elsewhere get an empty list."""
         addresses = self.look_up(tuple(host.address for host in hosts))
         return {
-            host: [address for address in addresses.get(host.address, ()) if self.is_own(address)]
-            for host in hosts
+            host: [address for address in addresses.get(host.address, ()) if self.is_own(address)] for host in hosts
         }
 
 
@@ -119,9 +114,7 @@ def claim_rank(
         if (listener := _listen(host, address)) is not None:
             secret_key = next((key for key in keys if key.public == host.key), None)
             return Claim(host.rank, listener, secret_key)
-    used = "; ".join(
-        f"line {host.source_line} ({host.name}, port {host.port})" for host, _ in candidates
-    )
+    used = "; ".join(f"line {host.source_line} ({host.name}, port {host.port})" for host, _ in candidates)
     raise PortInUse(
         f"all lines of the hosts file for this node are in use: {used}. Stop the node or program "
         "that uses the port ('ss -ltnp' shows it), or add a line for another node."
@@ -151,9 +144,7 @@ def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[_Candidate
             "Add a line with an address that the others can connect to, "
             "or choose a line with --name."
         )
-    candidates = [
-        (host, _listening_address(host, local_addresses[host], machine)) for host in matching
-    ]
+    candidates = [(host, _listening_address(host, local_addresses[host], machine)) for host in matching]
     if len(candidates) > 1 and not all(_is_loopback(address) for _, address in candidates):
         raise NetworkError(
             f"{len(candidates)} lines of the hosts file belong to this machine: "
@@ -162,9 +153,7 @@ def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[_Candidate
     return candidates
 
 
-def _keep_nodes_with_secret_key(
-    candidates: list[_Candidate], keys: Sequence[SecretKey]
-) -> list[_Candidate]:
+def _keep_nodes_with_secret_key(candidates: list[_Candidate], keys: Sequence[SecretKey]) -> list[_Candidate]:
     public_keys = {key.public for key in keys}
     usable = [(host, address) for host, address in candidates if host.key in public_keys]
     if usable:
@@ -211,9 +200,7 @@ def _apply_listen_option(candidates: list[_Candidate], listen: str) -> _Candidat
     hosts = [host for host, _ in candidates]
     chosen = [host for host in hosts if host.port == port] or hosts
     if len(chosen) > 1:
-        raise NetworkError(
-            f"--listen {listen} matches {labels_of(chosen)}. Choose one with --name."
-        )
+        raise NetworkError(f"--listen {listen} matches {labels_of(chosen)}. Choose one with --name.")
     return replace(chosen[0], port=port or chosen[0].port), address
 
 
@@ -232,8 +219,7 @@ def _parse_listen(listen: str) -> tuple[str, int | None]:
         return WILDCARD, port
     if not is_numeric(host):
         raise ConfigError(
-            f"--listen {listen}: {host!r} is not an IP address. "
-            "Write one of this machine's, or * for all of them."
+            f"--listen {listen}: {host!r} is not an IP address. Write one of this machine's, or * for all of them."
         )
     return host, port
 
@@ -249,9 +235,7 @@ def _listen(host: Host, address: str) -> socket.socket | None:
         if error.errno == errno.EACCES:
             raise NetworkError(f"this user may not use {where}. Use a port above 1023.") from None
         if error.errno == errno.EADDRNOTAVAIL:
-            raise ConfigError(
-                f"{where} can't listen on {address}, which is not an address of this machine."
-            ) from error
+            raise ConfigError(f"{where} can't listen on {address}, which is not an address of this machine.") from error
         raise
 
 
@@ -316,6 +300,5 @@ def free_ports(count: int) -> list[int]:
         if len(ports) == count:
             return ports
     raise ConfigError(
-        f"no {count} free ports between {PORTS.start} and {PORTS.stop - 1} on this machine. "
-        "Start fewer nodes (-n)."
+        f"no {count} free ports between {PORTS.start} and {PORTS.stop - 1} on this machine. Start fewer nodes (-n)."
     )

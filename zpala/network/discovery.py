@@ -27,14 +27,10 @@ def read_hosts(path: Path) -> tuple[str, HostList]:
         reason = error.strerror
     except UnicodeDecodeError:
         reason = "it is not UTF-8 text"
-    raise ConfigError(
-        f"{path}: cannot read hosts.txt ({reason}). It must be a file of host:port lines."
-    )
+    raise ConfigError(f"{path}: cannot read hosts.txt ({reason}). It must be a file of host:port lines.")
 
 
-def meeting_place(
-    peers: Path, run: Path | None, settings: str, environ: Mapping[str, str]
-) -> Path | None:
+def meeting_place(peers: Path, run: Path | None, settings: str, environ: Mapping[str, str]) -> Path | None:
     """Returns the run directory if ``--peers`` says that the nodes meet there, and otherwise None.
 
     That is the PATH of ``dir:PATH``. For ``slurm:``, it is the setting ``run``, or else a directory
@@ -44,9 +40,7 @@ def meeting_place(
     if str(peers).startswith(DIRECTORY):
         named = str(peers).removeprefix(DIRECTORY)
         if not named or (run is not None and run.resolve() != user_path(named).resolve()):
-            raise ConfigError(
-                f"--peers {peers}: write dir:PATH with the run directory, and leave out --run-dir."
-            )
+            raise ConfigError(f"--peers {peers}: write dir:PATH with the run directory, and leave out --run-dir.")
         return user_path(named)
     if not str(peers).startswith(SLURM):
         return None

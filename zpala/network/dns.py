@@ -55,11 +55,7 @@ def look_up_all(hosts: Iterable[str], limit_s: float = LIMIT_S) -> dict[str, tup
             list_names(silent, 4),
             limit_s,
         )
-    return {
-        host: () if future.exception() else future.result()
-        for host, future in futures.items()
-        if future.done()
-    }
+    return {host: () if future.exception() else future.result() for host, future in futures.items() if future.done()}
 
 
 def addresses_of(host: str) -> tuple[str, ...]:
@@ -68,14 +64,10 @@ def addresses_of(host: str) -> tuple[str, ...]:
     IPv4 comes first, because a node on "localhost" listens on the first address.
     """
     entries = sorted(
-        socket.getaddrinfo(host, None, type=socket.SOCK_STREAM),
-        key=lambda entry: entry[0] != socket.AF_INET,
+        socket.getaddrinfo(host, None, type=socket.SOCK_STREAM), key=lambda entry: entry[0] != socket.AF_INET
     )
     # getnameinfo keeps the scope of an IPv6 address.
-    numeric = [
-        socket.getnameinfo(entry[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0]
-        for entry in entries
-    ]
+    numeric = [socket.getnameinfo(entry[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for entry in entries]
     return tuple(dict.fromkeys(numeric))
 
 

@@ -58,11 +58,7 @@ class HostsFile:
             return None
         self._parsed_stamps = self._last_stamps
         if problem and problem != self._problem:
-            _log.warning(
-                "%s. This node continues with the %d nodes that it knows.",
-                problem,
-                len(self._hosts),
-            )
+            _log.warning("%s. This node continues with the %d nodes that it knows.", problem, len(self._hosts))
         self._problem = problem
         if change is not None:
             self._log_changes(change.hosts)

@@ -85,13 +85,10 @@ def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
         _write_once(path, _TEXT.format(secret=key.secret.hex()).encode())
     except FileExistsError:
         raise ConfigError(
-            f"{path} exists already. Choose another --name, or print its public key: "
-            f"zpala keys show {path}"
+            f"{path} exists already. Choose another --name, or print its public key: zpala keys show {path}"
         ) from None
     except OSError as error:
-        raise ConfigError(
-            f"{path}: can't write the secret key ({error.strerror}). Choose another --dir."
-        ) from None
+        raise ConfigError(f"{path}: can't write the secret key ({error.strerror}). Choose another --dir.") from None
     return replace(key, path=path)
 
 
@@ -110,8 +107,7 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
         pass
     except OSError as error:
         raise SecurityError(
-            f"{path}: can't read this folder ({error.strerror}). "
-            "Name a key file or folder with --key."
+            f"{path}: can't read this folder ({error.strerror}). Name a key file or folder with --key."
         ) from None
     else:
         return tuple(read_key(path / name) for name in names if name.endswith(SUFFIX))
@@ -154,9 +150,7 @@ def read_key(path: Path) -> SecretKey:
 def _check_owner(path: Path, status: os.stat_result) -> None:
     """Raises SecurityError unless the key file is a regular file that only this user can access."""
     if not stat.S_ISREG(status.st_mode):
-        raise SecurityError(
-            f"{path}: not a regular file. Name a file that 'zpala keys new' created."
-        )
+        raise SecurityError(f"{path}: not a regular file. Name a file that 'zpala keys new' created.")
     mode = stat.S_IMODE(status.st_mode)
     # Kubernetes mounts a Secret for a non-root user as a file of root that its group can read.
     if status.st_uid == 0 and os.geteuid() != 0 and mode & 0o077 == 0o040:

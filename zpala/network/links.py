@@ -149,19 +149,12 @@ class Links:
         link.lookup = None
         host = self.hosts[rank]
         if (error := lookup.exception()) is not None:
-            self._rejections.log(
-                f"can't connect to {host.host_port}: unknown host name ({error}); retrying"
-            )
+            self._rejections.log(f"can't connect to {host.host_port}: unknown host name ({error}); retrying")
             return
         for address in lookup.result():
             endpoint = sockets.endpoint(address, host.port)
             dealer = sockets.dealer_socket(
-                self._context,
-                endpoint,
-                self._payload_bytes,
-                self._dead_link_s,
-                self._own_key,
-                host.key,
+                self._context, endpoint, self._payload_bytes, self._dead_link_s, self._own_key, host.key
             )
             self._poller.register(dealer.socket, zmq.POLLIN)
             self._poller.register(dealer.monitor, zmq.POLLIN)
@@ -195,8 +188,7 @@ class Links:
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self._own_key is not None:
             key = self._own_key.public
             self._rejections.log(
-                f"{peer} rejects this node, "
-                f"because its hosts.txt doesn't contain this node's key {key}"
+                f"{peer} rejects this node, because its hosts.txt doesn't contain this node's key {key}"
             )
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
             explanation = explain_failure(value, keyed=self._own_key is not None)
@@ -205,6 +197,4 @@ class Links:
             # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
             link.failed_handshakes += 1
             if link.failed_handshakes == FAILED_HANDSHAKES_MAX:
-                self._rejections.log(
-                    f"every handshake with {peer} fails. Check the key on its line of hosts.txt"
-                )
+                self._rejections.log(f"every handshake with {peer} fails. Check the key on its line of hosts.txt")

@@ -139,9 +139,7 @@ class Proxy:
             allowed_keys = {host.key for host in self._hosts}
             self._gatekeeper = Gatekeeper(context, self.rejections, allowed_keys)
             stack.callback(self._gatekeeper.socket.close, linger=0)
-            self._router = sockets.router_socket(
-                context, self._claim.listener, self._dead_link_s, self._claim.key
-            )
+            self._router = sockets.router_socket(context, self._claim.listener, self._dead_link_s, self._claim.key)
             stack.callback(self._router.close, sockets.LEAVE_LINGER_MS)
             poller = zmq.Poller()
             poller.register(self._wake_reader, zmq.POLLIN)
@@ -220,9 +218,7 @@ class Proxy:
             now = time.monotonic()
             try:
                 if len(frames) != 1:
-                    raise codec.ProtocolError(
-                        "limit", f"a message of {len(frames)} frames instead of one"
-                    )
+                    raise codec.ProtocolError("limit", f"a message of {len(frames)} frames instead of one")
                 message = codec.decode_up(frames[0].buffer)
             except codec.ProtocolError as error:
                 self._perform(self._protocol.on_bad_frame(None, link, error, now))

@@ -46,9 +46,7 @@ ZAP_DOMAIN: Final = b"zpala"
 DEAD_LINK_S: Final = 10.0
 _HANDSHAKE_MS: Final = 3_000
 _HANDSHAKES_FAILED: Final = (
-    zmq.EVENT_HANDSHAKE_FAILED_AUTH
-    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
 _monitor_ids = itertools.count()
 
@@ -59,9 +57,7 @@ class NetworkSocket:
     A connection that can't transmit for ``dead_link_s`` seconds is closed.
     """
 
-    def __init__(
-        self, context: Context, socket_type: int, dead_link_s: float, options: dict[int, Any]
-    ) -> None:
+    def __init__(self, context: Context, socket_type: int, dead_link_s: float, options: dict[int, Any]) -> None:
         self.socket = context.socket(socket_type)
         common_options = {
             zmq.LINGER: 0,
@@ -109,12 +105,8 @@ def listening_socket(host: str, port: int) -> socket.socket:
     """
     if host == "*":
         host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
-    family, _, _, _, address = socket.getaddrinfo(
-        host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
-    )[0]
-    listener = socket.create_server(
-        address, family=family, backlog=LISTEN_BACKLOG, dualstack_ipv6=host == "::"
-    )
+    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)[0]
+    listener = socket.create_server(address, family=family, backlog=LISTEN_BACKLOG, dualstack_ipv6=host == "::")
     listener.setblocking(False)
     return listener
 
@@ -125,10 +117,7 @@ def endpoint(host: str, port: int) -> str:
 
 
 def router_socket(
-    context: Context,
-    listener: socket.socket,
-    dead_link_s: float = DEAD_LINK_S,
-    own_key: SecretKey | None = None,
+    context: Context, listener: socket.socket, dead_link_s: float = DEAD_LINK_S, own_key: SecretKey | None = None
 ) -> NetworkSocket:
     """Returns the ROUTER on which a node accepts connections. It takes over ``listener``."""
     host, port = listener.getsockname()[:2]

@@ -64,9 +64,7 @@ def key_among(hosts: HostList, keys: Sequence[SecretKey]) -> SecretKey | None:
     return next((key for key in keys if any(host.key == key.public for host in hosts)), None)
 
 
-def ask_node(
-    host: Host, key: SecretKey | None, answer_s: float = ANSWER_S, *, stop: bytes | None = None
-) -> Answer:
+def ask_node(host: Host, key: SecretKey | None, answer_s: float = ANSWER_S, *, stop: bytes | None = None) -> Answer:
     """Returns one node's status, or the reason why none of its addresses gave one.
 
     It waits ``answer_s`` seconds at each address. ``stop`` is the id of a run whose node shall
@@ -92,22 +90,12 @@ def ask_node(
     # Report the most informative failure. A program that listens tells more than a closed port, and
     # a closed port more than an unreachable address.
     return min(
-        failures,
-        key=lambda answer: (
-            answer.problem is NoAnswer.UNREACHABLE,
-            answer.problem is NoAnswer.PORT_CLOSED,
-        ),
+        failures, key=lambda answer: (answer.problem is NoAnswer.UNREACHABLE, answer.problem is NoAnswer.PORT_CLOSED)
     )
 
 
 def _converse(
-    host: Host,
-    address: str,
-    question: bytes,
-    dealer: sockets.NetworkSocket,
-    answer_s: float,
-    *,
-    keyed: bool,
+    host: Host, address: str, question: bytes, dealer: sockets.NetworkSocket, answer_s: float, *, keyed: bool
 ) -> Answer:
     """Sends ``question`` to one address of the node, and waits for the answer or a problem."""
     asked_at: float | None = None
@@ -133,18 +121,14 @@ def _converse(
                     return Answer(host, problem=NoAnswer.OTHER_VERSION, advice=advice)
                 return Answer(host, message, time.monotonic() - (asked_at or now))
             if isinstance(message, Reject):
-                rejection = (
-                    NoAnswer.OTHER_VERSION if "version" in message.mine else NoAnswer.REJECTED
-                )
+                rejection = NoAnswer.OTHER_VERSION if "version" in message.mine else NoAnswer.REJECTED
                 return Answer(host, problem=rejection, advice=message.mine)
         for event, value in dealer.failed_handshakes():
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                 advice = "its copy of hosts.txt doesn't contain this machine's public key"
                 return Answer(host, problem=NoAnswer.KEY_REJECTED, advice=advice)
             if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                return Answer(
-                    host, problem=NoAnswer.KEY_MISMATCH, advice=explain_failure(value, keyed)
-                )
+                return Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=explain_failure(value, keyed))
             # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
             if asked_at is None and keyed and value != errno.EAGAIN:
                 advice = "its key is not that of its line in hosts.txt; check the line"

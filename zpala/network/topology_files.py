@@ -55,9 +55,7 @@ def shipped_topologies() -> dict[str, Path]:
     package = Path(__file__).resolve().parent.parent
     folders = (package / "topologies", package.parent / "topologies")
     folder = next((folder for folder in folders if (folder / "full.py").is_file()), folders[0])
-    return {
-        path.stem: path for path in sorted(folder.glob("*.py")) if not path.stem.startswith("_")
-    }
+    return {path.stem: path for path in sorted(folder.glob("*.py")) if not path.stem.startswith("_")}
 
 
 def _find(name_or_path: str) -> Path:
@@ -68,8 +66,7 @@ def _find(name_or_path: str) -> Path:
     if path.suffix in (".py", ".edges"):
         if not path.is_file():
             raise ConfigError(
-                f"{name_or_path}: no such topology file; the shipped ones have no file ending: "
-                f"{', '.join(shipped)}"
+                f"{name_or_path}: no such topology file; the shipped ones have no file ending: {', '.join(shipped)}"
             )
         return path
     raise ConfigError(
@@ -86,22 +83,15 @@ def _load_function(path: Path) -> Callable[[int, int], Iterable[int]]:
         names = vars(import_file(path)) if belongs_to_user(path) else runpy.run_path(str(path))
     except (Exception, SystemExit) as error:  # any exception is an error in the file
         where = f":{error.lineno}" if isinstance(error, SyntaxError) and error.lineno else ""
-        raise ConfigError(
-            f"{path}{where}: cannot be loaded: {type(error).__name__}: {error}"
-        ) from error
+        raise ConfigError(f"{path}{where}: cannot be loaded: {type(error).__name__}: {error}") from error
     function = names.get("neighbours")
     if not callable(function):
-        raise ConfigError(
-            f"{path}: no function 'neighbours'; define neighbours(index: int, size: "
-            "int) -> set[int]"
-        )
+        raise ConfigError(f"{path}: no function 'neighbours'; define neighbours(index: int, size: int) -> set[int]")
     loaded: Callable[[int, int], Iterable[int]] = function
     return loaded
 
 
-def _neighbours_of(
-    path: Path, function: Callable[[int, int], Iterable[int]], index: int, size: int
-) -> frozenset[int]:
+def _neighbours_of(path: Path, function: Callable[[int, int], Iterable[int]], index: int, size: int) -> frozenset[int]:
     """Calls the ``neighbours`` function of the file ``path``, and checks its result."""
     call = f"neighbours({index}, {size})"
     try:
@@ -114,9 +104,7 @@ def _neighbours_of(
         if neighbour == index:
             raise ConfigError(f"{path}: {call} contains {index} itself; leave it out")
         if not 0 <= neighbour < size:
-            raise ConfigError(
-                f"{path}: {call} contains {neighbour}; nodes are numbered 0 to {size - 1}"
-            )
+            raise ConfigError(f"{path}: {call} contains {neighbour}; nodes are numbered 0 to {size - 1}")
     return neighbours
 
 
@@ -133,15 +121,11 @@ def _read_edges(path: Path, size: int) -> tuple[frozenset[int], ...]:
             continue
         are_ranks = all(word.isascii() and word.isdigit() and len(word) < 10 for word in words)
         if len(words) != 2 or not are_ranks:
-            raise ConfigError(
-                f"{path}:{number}: {line.strip()!r} is not an edge; "
-                "write two ranks, for example '0 1'"
-            )
+            raise ConfigError(f"{path}:{number}: {line.strip()!r} is not an edge; write two ranks, for example '0 1'")
         first, second = map(int, words)
         if max(first, second) >= size:
             raise ConfigError(
-                f"{path}:{number}: node {max(first, second)}; "
-                f"hosts.txt has {size} nodes, numbered 0 to {size - 1}"
+                f"{path}:{number}: node {max(first, second)}; hosts.txt has {size} nodes, numbered 0 to {size - 1}"
             )
         if first == second:
             raise ConfigError(f"{path}:{number}: an edge from {first} to itself; leave it out")

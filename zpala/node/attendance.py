@@ -29,17 +29,7 @@ from zpala.network.keys import key_in_memory
 from zpala.network.proxy import Proxy
 from zpala.network.topology_files import load_topology
 from zpala.runs.directory import unwritable
-from zpala.runs.meeting import (
-    BEAT_S,
-    RANKS_MAX,
-    Entry,
-    Listing,
-    Meeting,
-    hosts_of,
-    node_name,
-    open_meeting,
-    rank_of,
-)
+from zpala.runs.meeting import BEAT_S, RANKS_MAX, Entry, Listing, Meeting, hosts_of, node_name, open_meeting, rank_of
 from zpala.runs.record import digest
 from zpala.system.stdio import print_error
 
@@ -109,8 +99,7 @@ class PeerTable:
         return [
             peer.entry
             for peer in self.peers.values()
-            if peer.missed_since is not None
-            and peer.changed_at > peer.missed_since + self._patience_s
+            if peer.missed_since is not None and peer.changed_at > peer.missed_since + self._patience_s
         ]
 
 
@@ -137,8 +126,7 @@ def topology_of(hosts: HostList) -> Topology:
     ranks = sorted(host.rank for host in hosts if hosts.is_present(host.rank))
     graph = load_topology(TOPOLOGY, len(ranks))
     neighbours = {
-        rank: frozenset(ranks[other] for other in graph.neighbours(index))
-        for index, rank in enumerate(ranks)
+        rank: frozenset(ranks[other] for other in graph.neighbours(index)) for index, rank in enumerate(ranks)
     }
     adjacency = tuple(neighbours.get(rank, frozenset()) for rank in range(len(hosts)))
     return Topology(graph.name, graph.source, len(hosts), adjacency)
@@ -339,8 +327,7 @@ class Attendance:
 
     def _describe(self, unreachable: list[Entry]) -> str:
         tried = [
-            f"{node_name(entry.rank)} on {entry.machine} "
-            f"({', '.join(map(str, entry.addresses))}, port {entry.port})"
+            f"{node_name(entry.rank)} on {entry.machine} ({', '.join(map(str, entry.addresses))}, port {entry.port})"
             for entry in unreachable[:4]
         ]
         return (
@@ -354,9 +341,7 @@ def _has_ended(earlier: Entry | None, own: Entry) -> bool:
     """Returns whether a process has ended, or belongs to an earlier start of this one's job."""
     if earlier is None:
         return False
-    return earlier.exit_code is not None or (
-        earlier.job == own.job and earlier.restarts < own.restarts
-    )
+    return earlier.exit_code is not None or (earlier.job == own.job and earlier.restarts < own.restarts)
 
 
 def _exit(exit_code: int, reason: str) -> NoReturn:

@@ -91,15 +91,11 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
     flat = FlatParameters(network, device)
     optimizer = build_optimizer(config.algorithm, flat)
     try:
-        algorithm = build_algorithm(
-            config.algorithm, network, flat, optimizer, seed=torch_seed(config.run.seed, rank)
-        )
+        algorithm = build_algorithm(config.algorithm, network, flat, optimizer, seed=torch_seed(config.run.seed, rank))
     except ConfigError as error:
         raise ConfigError(f"algorithm: {error}.") from error
     # A GPU recomputes activations faster than it stores them. A subclass may learn differently.
-    algorithm.reuse_activations = (
-        device.type == "cpu" and algorithm.ONE_STEP and config.algorithm.name in ALGORITHMS
-    )
+    algorithm.reuse_activations = device.type == "cpu" and algorithm.ONE_STEP and config.algorithm.name in ALGORITHMS
     # Only built-in code is known to support CUDA graphs.
     is_built_in = config.algorithm.name in ALGORITHMS and config.network.name in NETWORK_NAMES
     if device.type == "cuda" and config.node.compile is not False and is_built_in:
@@ -152,16 +148,11 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
         share = int(STOP_SHARE * available / nodes_here)
     algorithm_class = find_algorithm(config.algorithm.name)
     algorithm_class.check_memory(
-        config.algorithm,
-        spec,
-        spec.columns(config.environment.num_envs),
-        max(0, share - NODE_BYTES),
+        config.algorithm, spec, spec.columns(config.environment.num_envs), max(0, share - NODE_BYTES)
     )
 
 
-def build_collector(
-    config: Config, spec: EnvironmentSpec, algorithm: Algorithm, report: Report
-) -> Collector:
+def build_collector(config: Config, spec: EnvironmentSpec, algorithm: Algorithm, report: Report) -> Collector:
     """Creates the rollout, and the collector that fills it with environment steps."""
     settings = config.environment
     columns = spec.columns(settings.num_envs)
@@ -170,8 +161,7 @@ def build_collector(
         return LockStep(algorithm, rollout, report)
     if not algorithm.SUPPORTS_UNEVEN_STEPS:
         _log.info(
-            "every step waits for the slowest environment, because %s doesn't set "
-            "SUPPORTS_UNEVEN_STEPS",
+            "every step waits for the slowest environment, because %s doesn't set SUPPORTS_UNEVEN_STEPS",
             config.algorithm.label,
         )
         return LockStep(algorithm, rollout, report)

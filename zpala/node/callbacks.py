@@ -45,10 +45,7 @@ class _Metrics(dict[str, Any]):
             return math.nan
         if close := difflib.get_close_matches(name, self, n=1, cutoff=0.85):
             _log.warning(
-                "a callback asks for the metric %r, which doesn't exist, or not yet. Do you mean "
-                "%r?",
-                name,
-                close[0],
+                "a callback asks for the metric %r, which doesn't exist, or not yet. Do you mean %r?", name, close[0]
             )
             self.asked.add(name)
         return math.nan
@@ -99,14 +96,9 @@ class Callbacks:
                     raise TypeError(f"it returned {callback!r}. {_ADVICE}")
             except (Exception, SystemExit) as error:  # The user's code may raise anything.
                 raise ConfigError(
-                    f"run.callbacks: {file_label(text)}: {type(error).__name__}: "
-                    f"{error}{raised_at(error)}."
+                    f"run.callbacks: {file_label(text)}: {type(error).__name__}: {error}{raised_at(error)}."
                 ) from error
-            unknown = [
-                name
-                for name in dir(callback)
-                if name.lstrip("_").startswith("on_") and name not in _METHODS
-            ]
+            unknown = [name for name in dir(callback) if name.lstrip("_").startswith("on_") and name not in _METHODS]
             if unknown:
                 _log.warning(
                     "%s: zpala never calls %s. It calls %s",
@@ -172,11 +164,7 @@ class Callbacks:
         """Adds the metrics custom/NAME and env_args/NAME, and keeps the row for the callbacks."""
         # At the end of the run, the connection's arguments are newer than ``env_args``.
         decided = _parse_arguments(self._connection.decision.args)
-        args = {
-            f"env_args/{name}": value
-            for name, (value, _) in decided.items()
-            if isinstance(value, int | float)
-        }
+        args = {f"env_args/{name}": value for name, (value, _) in decided.items() if isinstance(value, int | float)}
         self.metrics = _Metrics({**row, **args, **self.logged})
         return self.metrics
 
@@ -189,9 +177,7 @@ class Callbacks:
         try:
             self._apply_args(args)
         except ValueError as error:
-            raise ConfigError(
-                f"a callback has set {args} for the environments of all nodes: {error}."
-            ) from error
+            raise ConfigError(f"a callback has set {args} for the environments of all nodes: {error}.") from error
 
     def _apply_args(self, args: str) -> None:
         """Sets the attributes in the JSON ``args``. Raises ValueError if one doesn't exist."""
@@ -211,22 +197,11 @@ class Callbacks:
             calls = arguments[name].calls if name in arguments else 0
             arguments[name] = Argument(value, calls + 1)
         try:
-            text = json.dumps(
-                arguments,
-                default=_to_python,
-                allow_nan=False,
-                sort_keys=True,
-                separators=(",", ":"),
-            )
+            text = json.dumps(arguments, default=_to_python, allow_nan=False, sort_keys=True, separators=(",", ":"))
         except (TypeError, ValueError) as error:
-            raise ValueError(
-                f"set_env_args: {error}. Use finite numbers, strings, lists and dicts"
-            ) from None
+            raise ValueError(f"set_env_args: {error}. Use finite numbers, strings, lists and dicts") from None
         if len(text) > ARGUMENTS_MAX_BYTES:
-            raise ValueError(
-                f"set_env_args: {len(text):,} bytes of JSON; at most {ARGUMENTS_MAX_BYTES:,} are "
-                "allowed"
-            )
+            raise ValueError(f"set_env_args: {len(text):,} bytes of JSON; at most {ARGUMENTS_MAX_BYTES:,} are allowed")
         if self._connection.view.decides and text != self._args:
             self._apply_args(text)
             self._connection.decide(text)
@@ -258,10 +233,7 @@ def _callback_errors(callback: str, method: str) -> Iterator[None]:
     try:
         yield
     except (Exception, SystemExit) as error:  # The user's code may raise anything.
-        text = (
-            f"callback {callback}: {method} raised {type(error).__name__}: "
-            f"{error}{raised_at(error)}"
-        )
+        text = f"callback {callback}: {method} raised {type(error).__name__}: {error}{raised_at(error)}"
         # ``on_run_start`` would fail on every node in turn, each time after a wait for the nodes
         # that failed before. With the status USAGE, ``zpala launch`` stops all nodes at once.
         exit_code = ExitCode.USAGE if method == "on_run_start" else ExitCode.UNEXPECTED

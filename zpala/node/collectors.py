@@ -208,9 +208,7 @@ class FirstReady(Collector):
             for group in idle:
                 busy[group.columns] = False
                 self.queue.versions[group.columns] = self.version
-                current.observation(0, 0, width)[group.columns] = row.next_observation[
-                    group.columns
-                ]
+                current.observation(0, 0, width)[group.columns] = row.next_observation[group.columns]
             extras_of_busy = {name: tensor[0, busy] for name, tensor in current.extra.items()}
             algorithm.begin(current, progress)
             actions = algorithm.act(current, 0, start, stop).cpu()

@@ -82,10 +82,7 @@ def build_compiler(
         return None
     if flat.parameters.device.type != "cpu" or spec.images:
         if wanted is True and flat.parameters.device.type == "cpu":
-            _log.info(
-                "training continues without compiling its steps: only networks for vectors on the "
-                "CPU gain by it"
-            )
+            _log.info("training continues without compiling its steps: only networks for vectors on the CPU gain by it")
         return None
     return Compiler(config, flat, interrupted)
 
@@ -116,9 +113,7 @@ class Compiler(Executor):
     raise Error if compiling fails, and Interrupted once ``interrupted()`` is true.
     """
 
-    def __init__(
-        self, config: Config, flat: FlatParameters, interrupted: Callable[[], bool]
-    ) -> None:
+    def __init__(self, config: Config, flat: FlatParameters, interrupted: Callable[[], bool]) -> None:
         super().__init__(flat.parameters.device)
         self._flat = flat
         self._obstacle = _obstacle(config)  # logged when the first step would be compiled
@@ -165,9 +160,7 @@ class Compiler(Executor):
             self._job.close()
             self._job = None
 
-    def _call(
-        self, purpose: str, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed
-    ) -> Outputs:
+    def _call(self, purpose: str, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
         """Calls the compiled form of ``function`` if it is ready, or else times the plain one."""
         tensors = (*inputs, *fixed.values())
         key = (function, *[None if tensor is None else tensor.shape for tensor in tensors])
@@ -214,10 +207,7 @@ class Compiler(Executor):
             elif self._job is not None:
                 self._job.poll()
             elif may_compile:
-                _log.info(
-                    "compiling the step of %s in another process, which takes about half a minute",
-                    step.purpose,
-                )
+                _log.info("compiling the step of %s in another process, which takes about half a minute", step.purpose)
                 self._job = _Job(step, step.trace.program)
         except Exception as error:  # PyTorch raises many types, and the plain step still works.
             # A deterministic run must stop: another attempt might compile, and give other results.
@@ -275,9 +265,7 @@ class _Job:
         null = subprocess.DEVNULL
         variables = {CACHE_VARIABLE: str(library.parent)}
         self._child = self._stack.enter_context(
-            ChildProcess(
-                _build, self._program, library, stdout=null, stderr=null, variables=variables
-            )
+            ChildProcess(_build, self._program, library, stdout=null, stderr=null, variables=variables)
         )
 
 
@@ -305,9 +293,7 @@ def _cache_folder() -> Path:
     folder = parent / f"zpala-compiled-{os.getuid()}"
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if folder.lstat().st_uid != os.getuid():
-        raise CompileError(
-            f"{folder} belongs to another user; set {CACHE_VARIABLE} to a folder of your own"
-        )
+        raise CompileError(f"{folder} belongs to another user; set {CACHE_VARIABLE} to a folder of your own")
     return folder
 
 

@@ -57,13 +57,7 @@ class Console:
         self._print(format_line(row))
 
     def summary(
-        self,
-        node: str,
-        reason: EndReason,
-        checkpoint: Path | None,
-        unmet: str = "",
-        *,
-        meets: bool = False,
+        self, node: str, reason: EndReason, checkpoint: Path | None, unmet: str = "", *, meets: bool = False
     ) -> None:
         """Prints why the node has ended, its checkpoint, and how to resume an unfinished run.
 
@@ -77,15 +71,9 @@ class Console:
             if meets:
                 text += f"\nto continue, start a node with --run-dir {run} and the same settings"
             else:
-                text += (
-                    "\nto continue, repeat the command; with other settings, add "
-                    f"--run-dir {run} --resume auto"
-                )
+                text += f"\nto continue, repeat the command; with other settings, add --run-dir {run} --resume auto"
         if unmet:
-            text += (
-                f"\n[{node}] never reached {unmet}: a node that ran there has trained apart from "
-                "this one"
-            )
+            text += f"\n[{node}] never reached {unmet}: a node that ran there has trained apart from this one"
         self._print(text)
 
     def _print(self, text: str) -> None:

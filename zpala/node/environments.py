@@ -78,25 +78,19 @@ def check_environment(
     return trial
 
 
-def _check_evaluation(
-    settings: EnvironmentConfig, trial: Trial, rank: int, has_worked: Callable[[], bool]
-) -> None:
+def _check_evaluation(settings: EnvironmentConfig, trial: Trial, rank: int, has_worked: Callable[[], bool]) -> None:
     """Raises ConfigError unless the evaluations' environment starts and has the same spaces."""
     try:
         index = BLOCK * rank + TRAINING_MAX
         spec = find_format(settings, index, evaluation=True, has_worked=has_worked).spec
     except ConfigError as error:
-        raise ConfigError(
-            f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}"
-        ) from error
+        raise ConfigError(f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}") from error
     spaces = (
         ("observations", spec.observation(), trial.spec.observation()),
         ("actions", spec.actions.describe(), trial.spec.actions.describe()),
     )
     differences = [
-        f"{name} {evaluated} instead of {trained}"
-        for name, evaluated, trained in spaces
-        if evaluated != trained
+        f"{name} {evaluated} instead of {trained}" for name, evaluated, trained in spaces if evaluated != trained
     ]
     if differences:
         raise ConfigError(

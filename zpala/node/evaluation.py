@@ -35,21 +35,9 @@ from zpala.runs.checkpoints import (
     task_of,
 )
 from zpala.runs.directory import NodeDirectory
-from zpala.runs.metrics_log import (
-    EVAL,
-    EVAL_CRASHED,
-    EVAL_ENV_STEPS,
-    EVAL_RETURN,
-    format_evaluation,
-)
+from zpala.runs.metrics_log import EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, format_evaluation
 from zpala.runs.ranking import best_of, is_measured
-from zpala.simulators.instances import (
-    BLOCK,
-    EVALUATION_MAX,
-    TRAINING_MAX,
-    Instance,
-    numbered_instances,
-)
+from zpala.simulators.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, Instance, numbered_instances
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod, start_fork_server
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.waiting import Notices
@@ -93,10 +81,7 @@ class Evaluations:
         # A simulator that needs worker processes may be large, or need a licence.
         default_envs = 1 if settings.worker_count else min(settings.num_envs, EVALUATION_MAX)
         self._instances = numbered_instances(
-            BLOCK * rank + TRAINING_MAX,
-            run.eval_envs or default_envs,
-            directory.instances_path,
-            evaluation=True,
+            BLOCK * rank + TRAINING_MAX, run.eval_envs or default_envs, directory.instances_path, evaluation=True
         )
         self._limit_s = settings.start_limit_s
         # The workers' fork server has already imported PyTorch.
@@ -284,13 +269,7 @@ class Evaluations:
         return f"its process gave no sign of life for {limit_s:g} s"
 
 
-def _play(
-    node: Connection,
-    path: Path,
-    episodes: int,
-    args: Mapping[str, Any],
-    instances: Sequence[Instance],
-) -> None:
+def _play(node: Connection, path: Path, episodes: int, args: Mapping[str, Any], instances: Sequence[Instance]) -> None:
     """Evaluates the checkpoint ``path`` in the child process, and sends each ``Message``."""
     sent_at = -math.inf
 
@@ -303,9 +282,7 @@ def _play(
     try:
         evaluation = evaluate_runs(
             [path],
-            PlayOptions(
-                episodes, seed=SEED, instances=instances, has_worked=True, watch=send_progress
-            ),
+            PlayOptions(episodes, seed=SEED, instances=instances, has_worked=True, watch=send_progress),
             overrides={f"environment.args.{name}": value for name, value in args.items()},
             trust=True,
         )
@@ -329,8 +306,4 @@ def describe_best(run: Path, measure: Measure) -> str:
 def _row(score: Mapping[str, Any]) -> Row:
     """Converts the result of ``zpala eval --json`` to a row of metrics."""
     metrics = {EVAL + name: float(f"{mean:.6g}") for name, mean in score["metrics"].items()}
-    return {
-        EVAL_RETURN: round(score["mean"], 3),
-        EVAL_CRASHED: round(score["crashed_share"], 4),
-        **metrics,
-    }
+    return {EVAL_RETURN: round(score["mean"], 3), EVAL_CRASHED: round(score["crashed_share"], 4), **metrics}

@@ -26,9 +26,7 @@ from zpala.rl.spec import EnvironmentSpec
 _log = logging.getLogger(__name__)
 
 
-def warn_of_ignored_settings(
-    config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList
-) -> None:
+def warn_of_ignored_settings(config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList) -> None:
     """Logs a warning for each setting that the user has changed but that this run ignores.
 
     Pass ``config`` as the user gave it, before the node has resolved values such as "auto".
@@ -51,46 +49,28 @@ def _without_effect(
     if run.init_from is None:
         yield "run.init_parts", "without run.init_from"
     if run.deterministic:
-        yield (
-            "run.checkpoint_interval_s",
-            "with run.deterministic: checkpoints follow run.checkpoint_updates",
-        )
+        yield ("run.checkpoint_interval_s", "with run.deterministic: checkpoints follow run.checkpoint_updates")
     else:
-        yield (
-            "run.checkpoint_updates",
-            "without run.deterministic: checkpoints follow run.checkpoint_interval_s",
-        )
+        yield ("run.checkpoint_updates", "without run.deterministic: checkpoints follow run.checkpoint_interval_s")
 
     if environment.workers == 0:
         yield "environment.cores", "on threads with environment.workers = 0"
     if not spec.atari:
-        yield (
-            "environment.sticky_action_probability",
-            f"with {environment.label}: it is for the names of Atari games",
-        )
+        yield ("environment.sticky_action_probability", f"with {environment.label}: it is for the names of Atari games")
 
     if not any(isinstance(module, MLP | TwinMLP) for module in network.modules()):
         for name in ("network.hidden_sizes", "network.activation"):
             yield name, f"with the network {network.trunk.name}: it is for the mlp"
     if not any(isinstance(module, Convolutions) for module in network.modules()):
-        yield (
-            "network.initial_weights",
-            f"with the network {network.trunk.name}: it is for nature_cnn and nips_cnn",
-        )
+        yield ("network.initial_weights", f"with the network {network.trunk.name}: it is for nature_cnn and nips_cnn")
     if not isinstance(network, ActorCritic) or network.log_std is None:
         for name in ("network.log_std_init", "network.state_dependent_std"):
             yield name, f"with {algorithm.name} and these actions: it is for a2c and ppo with a Box"
 
     if algorithm.optimizer != "rmsprop_tf":
-        yield (
-            "algorithm.initial_square_average",
-            f"with the optimiser {algorithm.optimizer}: it is for rmsprop_tf",
-        )
+        yield ("algorithm.initial_square_average", f"with the optimiser {algorithm.optimizer}: it is for rmsprop_tf")
     if isinstance(algorithm, ReplaySettings) and run.deterministic:
-        yield (
-            "algorithm.min_train_frequency",
-            "with run.deterministic: the node makes no additional optimiser steps",
-        )
+        yield ("algorithm.min_train_frequency", "with run.deterministic: the node makes no additional optimiser steps")
     if isinstance(algorithm, NStepQSettings) and algorithm.final_epsilons:
         if not isinstance(algorithm.epsilon, tuple):
             yield (
@@ -98,10 +78,7 @@ def _without_effect(
                 "while algorithm.epsilon is a number or a function, which all environments use",
             )
         elif algorithm.epsilon[1] not in algorithm.final_epsilons:
-            yield (
-                "algorithm.epsilon",
-                "on the final epsilon, unless you set algorithm.final_epsilons to []",
-            )
+            yield ("algorithm.epsilon", "on the final epsilon, unless you set algorithm.final_epsilons to []")
 
     if not config.gossip.enabled:
         for name in ("gossip.max_staleness", "gossip.max_share"):
@@ -118,8 +95,5 @@ def _default_values(config: Config, name: str) -> list[object]:
     sources = [algorithm.DEFAULTS]
     if config.preset is not None:
         sources.append(preset_source(config.preset, Source("", {}, {})).values)
-    values = [
-        dict(fields(algorithm.Settings))[name].default,
-        *(source[name] for source in sources if name in source),
-    ]
+    values = [dict(fields(algorithm.Settings))[name].default, *(source[name] for source in sources if name in source)]
     return [tuple(value) if isinstance(value, list) else value for value in values]

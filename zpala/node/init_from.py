@@ -15,12 +15,7 @@ from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
 from zpala.runs.checkpoints import refers_to_best
 from zpala.runs.record import Record, check_observation_parts, warn_of_changes
-from zpala.runs.trained_models import (
-    load_with_warnings,
-    mean_parameters,
-    record_of,
-    wrapper_states_of,
-)
+from zpala.runs.trained_models import load_with_warnings, mean_parameters, record_of, wrapper_states_of
 from zpala.simulators.wrapper_state import WrapperState
 
 
@@ -45,9 +40,7 @@ class Weights:
 
     def chosen(self, network: Network, parts: Sequence[str]) -> dict[str, torch.Tensor]:
         """Returns the parameters for ``network``, or raises ConfigError if any doesn't fit."""
-        new_shapes = {
-            name: tuple(parameter.shape) for name, parameter in network.named_parameters()
-        }
+        new_shapes = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
         old_shapes = {name: array.shape for name, array in self.parameters.items()}
         names = sorted({*new_shapes, *old_shapes})
         try:
@@ -92,10 +85,4 @@ def weights(run: Path) -> Weights:
     except Error as error:
         raise ConfigError(f"run.init_from: {error}") from None
     network = str(checkpoints[0].state.get("network", ""))
-    return Weights(
-        run,
-        network,
-        mean_parameters(checkpoints),
-        wrapper_states_of(checkpoints),
-        record_of(*checkpoints),
-    )
+    return Weights(run, network, mean_parameters(checkpoints), wrapper_states_of(checkpoints), record_of(*checkpoints))

@@ -226,9 +226,7 @@ class Learner:
         if not self._learns_meanwhile:
             return
         with self.report.timed("learn"):
-            finite = self._algorithm.learn_meanwhile(
-                rollout_env_steps, self._lr, self._run_progress, time_left
-            )
+            finite = self._algorithm.learn_meanwhile(rollout_env_steps, self._lr, self._run_progress, time_left)
         self._check_finite(finite, rollout)
 
     def _average_within_update(self) -> None:

@@ -82,9 +82,7 @@ class Report:
     All times ``now`` are monotonic seconds. ``targets`` has the measures that can end the run.
     """
 
-    def __init__(
-        self, frame_skip: int, interval_s: float, now: float, targets: Sequence[Measure] = ()
-    ) -> None:
+    def __init__(self, frame_skip: int, interval_s: float, now: float, targets: Sequence[Measure] = ()) -> None:
         self._frame_skip = frame_skip
         self._interval_s = interval_s
         self._started = self._last_row_at = now
@@ -168,9 +166,7 @@ class Report:
     def _summary_of(self, episode: Episode) -> _EpisodeSummary:
         return self._summary(episode.return_, episode.length, episode.metrics, episode.crashed)
 
-    def _summary(
-        self, return_: float, length: int, metrics: Mapping[str, float], crashed: bool
-    ) -> _EpisodeSummary:
+    def _summary(self, return_: float, length: int, metrics: Mapping[str, float], crashed: bool) -> _EpisodeSummary:
         return _EpisodeSummary(float(return_), int(length), self._filter(metrics), bool(crashed))
 
     def _add(self, episode: _EpisodeSummary) -> None:
@@ -206,9 +202,7 @@ class Report:
     def check_targets(self) -> None:
         """Warns once if the run should end at a target value of a metric that episodes lack."""
         known = metric_means(episode.metrics for episode in self._episodes)
-        missing = [
-            measure.name for measure in self._targets if measure.name not in (RETURN, *known)
-        ]
+        missing = [measure.name for measure in self._targets if measure.name not in (RETURN, *known)]
         if missing and not self._warned:
             self._warned = True
             _log.warning(
@@ -223,9 +217,7 @@ class Report:
         """Adds the wall time of the ``with`` block to the metric ``time/<stage>_ms``."""
         return self._stopwatches[stage]
 
-    def collecting(
-        self, updates: int, env_steps: int, rollout: Rollout, rollout_env_steps: int
-    ) -> None:
+    def collecting(self, updates: int, env_steps: int, rollout: Rollout, rollout_env_steps: int) -> None:
         """Gives the current totals to ``watch``, if that is set."""
         if self.watch is None:
             return
@@ -241,9 +233,7 @@ class Report:
         )
         self.watch(totals)
 
-    def updated(
-        self, statistics: Statistics, learning_rate: float, staleness: int, step_factor: float = 1.0
-    ) -> None:
+    def updated(self, statistics: Statistics, learning_rate: float, staleness: int, step_factor: float = 1.0) -> None:
         """Records the statistics of an update."""
         self._update_metrics = {
             "charts/learning_rate": learning_rate,

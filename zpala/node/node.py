@@ -36,13 +36,7 @@ from zpala.node.metrics import Report, Totals, gossip_row
 from zpala.node.preparation import Peers, Setup
 from zpala.node.replay_keeping import ReplayKeeping
 from zpala.node.reward_scale import RewardScale
-from zpala.node.save_and_restore import (
-    Saver,
-    all_checkpoints,
-    content_of,
-    furthest_checkpoint,
-    restore,
-)
+from zpala.node.save_and_restore import Saver, all_checkpoints, content_of, furthest_checkpoint, restore
 from zpala.node.shared_batch import plan_sharing
 from zpala.node.shutdown import Ending, exit_code_of, log_error
 from zpala.rl.learning.algorithm import start_run
@@ -70,10 +64,7 @@ class StopTraining(Exception):
 
 
 def run_node(
-    config: Config,
-    peers: Peers,
-    resume: Resume = Resume.NEVER,
-    watch: Callable[[Totals], None] | None = None,
+    config: Config, peers: Peers, resume: Resume = Resume.NEVER, watch: Callable[[Totals], None] | None = None
 ) -> int:
     """Runs one node to the end of the run, and returns its exit status.
 
@@ -123,9 +114,7 @@ class Node:
         self._trained_until = 0.0
         self._run_id = b""
         measures = [target.measure for target in config.run.targets]
-        self.report = Report(
-            setup.spec.frame_skip, config.run.log_interval_s, time.monotonic(), measures
-        )
+        self.report = Report(setup.spec.frame_skip, config.run.log_interval_s, time.monotonic(), measures)
 
         # Open the node's files.
         self._directory = directory = create_node_directory(
@@ -166,9 +155,7 @@ class Node:
             algorithm.executor = self._compiler
             stack.callback(self._compiler.close)
         self._hosts = setup.peers.hosts
-        self._sharing = plan_sharing(
-            setup.run_config, setup.spec, algorithm, setup.claim.rank, len(self._hosts)
-        )
+        self._sharing = plan_sharing(setup.run_config, setup.spec, algorithm, setup.claim.rank, len(self._hosts))
         self._collector = build_collector(config, setup.spec, algorithm, self.report)
         origin = earlier or setup.weights
         self._start_environments(0, () if origin is None else origin.wrapper_states)
@@ -191,12 +178,7 @@ class Node:
         self._connection = self._build_connection(history)
         self._callbacks.connect(self._connection, lambda args: self._collector.pool.set_args(args))
         self._learner = Learner(
-            setup.run_config,
-            self._collector,
-            self._connection,
-            self._sharing,
-            directory.faults_path,
-            self._report_work,
+            setup.run_config, self._collector, self._connection, self._sharing, directory.faults_path, self._report_work
         )
 
         # Prepare checkpoints and evaluations.
@@ -299,9 +281,7 @@ class Node:
         setup = self._setup
         settings = self._config.environment
         rank = setup.claim.rank
-        seeds = environment_seeds(
-            self._config.run.seed, rank, settings.num_envs, self.report.updates(updates)
-        )
+        seeds = environment_seeds(self._config.run.seed, rank, settings.num_envs, self.report.updates(updates))
         seed_process(seeds[0])
         has_trained = updates > 0 or setup.earlier is not None
         options = Options(
@@ -455,11 +435,7 @@ class Node:
             # The connection's copy of this node's return is one update old.
             gossip["charts/cluster_return"] = own["charts/episodic_return"]
             gossip["charts/cluster_crashed_share"] = own["charts/crashed_share"]
-        row = dict(
-            self._callbacks.row(
-                {"node": self._name, **own, **gossip, **self._evaluations.take_result()}
-            )
-        )
+        row = dict(self._callbacks.row({"node": self._name, **own, **gossip, **self._evaluations.take_result()}))
         # The monitor keeps older values, because evaluations are less frequent than rows.
         self._setup.monitor.row = {**self._setup.monitor.row, **row}
         self._metrics.log(row)
@@ -513,9 +489,7 @@ class Node:
             # Without the checkpoint, a script must not take the run for complete.
             ending.exit_code = int(ExitCode.UNEXPECTED)
         self._directory.record(reason=reason, checkpoint=saver.last)
-        unmet = labels_of(
-            [host for host in self._hosts if host.rank in self._connection.view.unmet]
-        )
+        unmet = labels_of([host for host in self._hosts if host.rank in self._connection.view.unmet])
         self._console.summary(self._name, reason, saver.last, unmet, meets=self._hosts.is_meeting)
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:

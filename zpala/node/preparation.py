@@ -64,8 +64,7 @@ class Setup:
         nodes = len(peers.hosts)
         if config.run.deterministic and nodes > 1:  # Their timing always varies.
             raise ConfigError(
-                f"run.deterministic: true works only with one node, not with {nodes}. Start one "
-                "node, or use false."
+                f"run.deterministic: true works only with one node, not with {nodes}. Start one node, or use false."
             )
         self.requested = config  # the settings as the user gave them
         self.peers = peers
@@ -147,10 +146,7 @@ class Setup:
         if requested.node.num_envs or host.num_envs or requested.environment.cores:
             _log.info("%s: this node steps %d environment(s)", name, num_envs)
         elif num_envs < requested.environment.num_envs:
-            text = (
-                "%s: with %d nodes, each steps %d of the %d environments, which would otherwise "
-                "take turns"
-            )
+            text = "%s: with %d nodes, each steps %d of the %d environments, which would otherwise take turns"
             _log.info(text, name, len(self.peers.hosts), num_envs, requested.environment.num_envs)
         observation_type = "images" if spec.images else "vectors"
         text = "%s: observations: %s, %s; network: %s"
@@ -197,10 +193,7 @@ class Setup:
             return resume
         if not node_path(self.run, self.host.name).exists():
             return Resume.NEVER
-        text = (
-            "%s: continuing the run in %s, which has not finished. To start a new one, add "
-            "--resume never"
-        )
+        text = "%s: continuing the run in %s, which has not finished. To start a new one, add --resume never"
         _log.info(text, self.host.name, self.run)
         return Resume.AUTO
 

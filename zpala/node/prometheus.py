@@ -52,8 +52,7 @@ class Monitor:
             listener = listening_socket(address, port)
         except OSError as error:
             raise NetworkError(
-                f"node.metrics_port = {port}: can't listen on it ({error.strerror}). Choose "
-                "another port."
+                f"node.metrics_port = {port}: can't listen on it ({error.strerror}). Choose another port."
             ) from None
         server = _Server(listener, self)
         threading.Thread(target=server.serve_forever, name="metrics", daemon=True).start()

@@ -64,8 +64,7 @@ class ReplayKeeping:
             return _start_empty(f"no checkpoint contains one. With {_ALWAYS}, all checkpoints do")
         if self._setting == "auto" and task_of(source) != task:
             return _start_empty(
-                "the environment has changed, so the saved rewards may be wrong. To use them, "
-                f"resume with {_ALWAYS}"
+                f"the environment has changed, so the saved rewards may be wrong. To use them, resume with {_ALWAYS}"
             )
         try:
             state = load_file(verified_replay(source))

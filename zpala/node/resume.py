@@ -44,13 +44,7 @@ from zpala.runs.directory import (
 )
 from zpala.runs.meeting import Meeting, facts_of
 from zpala.runs.node_state import read_process_facts
-from zpala.runs.record import (
-    Differences,
-    Record,
-    describe_differences,
-    newest_record,
-    task_checksum,
-)
+from zpala.runs.record import Differences, Record, describe_differences, newest_record, task_checksum
 from zpala.runs.trust import settings_for_resuming
 
 _log = logging.getLogger(__name__)
@@ -102,8 +96,7 @@ class Command:
         quoted = shlex.quote(str(run))
         if self.node is None:
             return (
-                f"To continue it anyway, use zpala launch {quoted} --resume, or "
-                f"zpala.train({str(run)!r}, resume=True)"
+                f"To continue it anyway, use zpala launch {quoted} --resume, or zpala.train({str(run)!r}, resume=True)"
             )
         return f"To continue it anyway, add --run-dir {quoted} --resume auto"
 
@@ -126,21 +119,15 @@ def choose_run(command: Command, resume: Resume) -> Path:
     return _new_run(command, stem, runs)
 
 
-def resumed_launch(
-    argument: Path | None, overrides: Mapping[str, object], *, trust: bool
-) -> tuple[Config, int]:
+def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, trust: bool) -> tuple[Config, int]:
     """Returns the settings and the number of nodes of the run that ``zpala launch --resume`` names.
 
     ``argument`` is the run directory, or None if ``--run-dir`` names it.
     """
     if "run.init_from" in overrides:
-        raise ConfigError(
-            "--init-from starts a new run, and --resume continues one: leave out one of them."
-        )
+        raise ConfigError("--init-from starts a new run, and --resume continues one: leave out one of them.")
     if argument is None and "run.directory" not in overrides:
-        raise ConfigError(
-            "--resume: name the run directory, for example zpala launch runs/latest --resume."
-        )
+        raise ConfigError("--resume: name the run directory, for example zpala launch runs/latest --resume.")
     run = argument or Path(str(overrides["run.directory"]))
     if not (run / "config.toml").is_file():
         raise ConfigError(
@@ -160,8 +147,7 @@ def _launched_nodes(run: Path) -> int:
     text, hosts = read_hosts(run / "hosts.txt")
     if not text.startswith((LAUNCH_HEADER, PEERS_HEADER)):
         raise ConfigError(
-            f"{run}: zpala launch did not start this run. Repeat the command zpala node of "
-            f"{hosts[0].name}."
+            f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}."
         )
     return len(hosts)
 
@@ -177,12 +163,7 @@ def starts_anew(run: Path, node: str, resume: Resume) -> bool:
     metrics = node_path(run, node) / "metrics.jsonl"
     if metrics.exists() and metrics.stat().st_size:
         return False
-    others = [
-        other
-        for folder in (RUNS, run.parent)
-        for other in folder.glob("*")
-        if other.resolve() != run.resolve()
-    ]
+    others = [other for folder in (RUNS, run.parent) for other in folder.glob("*") if other.resolve() != run.resolve()]
     # ``Path.exists`` would raise an exception for the folders of other users.
     return any(os.path.exists(node_path(other, node)) for other in others)
 
@@ -232,8 +213,7 @@ def _check_named(command: Command, run: Path) -> None:
         obstacle = _obstacle(command, run)
     if obstacle:
         raise RunDirectoryError(
-            f"{run}: this run {obstacle}. Start a new one with another --run-dir. "
-            f"{command.advice(run)}."
+            f"{run}: this run {obstacle}. Start a new one with another --run-dir. {command.advice(run)}."
         )
 
 
@@ -253,15 +233,10 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
             if obstacle and not has_finished(run):
                 _log.info("%s %s, so this is a new run. %s", run, obstacle, command.advice(run))
             return None if obstacle else run
-        only_files_differ = differences.keys().isdisjoint(
-            command.record.settings | command.record.spaces
-        )
+        only_files_differ = differences.keys().isdisjoint(command.record.settings | command.record.spaces)
         if run == runs[0] and only_files_differ and not has_finished(run):
             _log.warning(
-                "%s is not continued, because %s has changed. %s",
-                run,
-                " and ".join(differences),
-                command.advice(run),
+                "%s is not continued, because %s has changed. %s", run, " and ".join(differences), command.advice(run)
             )
     return None
 
@@ -302,10 +277,7 @@ def _obstacle(command: Command, run: Path) -> str:
         return ""
     for directory in command.own_directories(run):
         if _may_be_running(directory):
-            return (
-                f"is still running, or was killed on another machine ({directory.name} has no exit "
-                "status)"
-            )
+            return f"is still running, or was killed on another machine ({directory.name} has no exit status)"
     return ""
 
 
@@ -320,11 +292,7 @@ def has_finished(run: Path) -> bool:
             return Meeting(run).listing().is_finished()
     states = [state for state in map(newest_state, _node_directories(run)) if state is not None]
     furthest = max((state.cluster_env_steps for state in states), default=0)
-    return any(
-        state.finish_reason in FINISH_REASONS
-        for state in states
-        if state.cluster_env_steps == furthest
-    )
+    return any(state.finish_reason in FINISH_REASONS for state in states if state.cluster_env_steps == furthest)
 
 
 def _may_be_running(node: Path) -> bool:
@@ -383,8 +351,7 @@ def _has_same_addresses(command: Command, run: Path) -> bool:
     except ConfigError:
         return False
     return all(
-        (old.name, old.host_port) == (new.name, new.host_port)
-        for old, new in zip(before, command.hosts, strict=False)
+        (old.name, old.host_port) == (new.name, new.host_port) for old, new in zip(before, command.hosts, strict=False)
     )
 
 
@@ -404,11 +371,7 @@ def _numbered_runs(stem: str) -> list[Path]:
     A directory without hosts.txt doesn't count, because another node is just creating it.
     """
     runs = [file.parent for file in RUNS.glob(f"{stem}__*/hosts.txt")]
-    return sorted(
-        (run for run in runs if run.name.removeprefix(f"{stem}__").isdecimal()),
-        key=_number,
-        reverse=True,
-    )
+    return sorted((run for run in runs if run.name.removeprefix(f"{stem}__").isdecimal()), key=_number, reverse=True)
 
 
 def _number(run: Path) -> int:

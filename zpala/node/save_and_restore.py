@@ -39,13 +39,7 @@ from zpala.runs.checkpoints import (
     load_checkpoint,
 )
 from zpala.runs.directory import Resume, node_path
-from zpala.runs.record import (
-    Differences,
-    Record,
-    check_observation_parts,
-    describe_differences,
-    warn_of_changes,
-)
+from zpala.runs.record import Differences, Record, check_observation_parts, describe_differences, warn_of_changes
 from zpala.runs.trained_models import record_of
 from zpala.system.user_code.files import file_label
 from zpala.system.waiting import waiting_for
@@ -117,9 +111,7 @@ class Saver:
         if content.replay and not self._replay.admits(size, self._tried_at, final=final):
             _log.info("this checkpoint leaves out the replay buffer of %.3g GB", size / 1e9)
             content = replace(content, replay={})
-        self._writer = threading.Thread(
-            target=self._write, args=(content, final), name="checkpoint", daemon=True
-        )
+        self._writer = threading.Thread(target=self._write, args=(content, final), name="checkpoint", daemon=True)
         self._writer.start()
         return bool(content.replay)
 
@@ -149,11 +141,7 @@ class Saver:
 
 
 def content_of(
-    learner: Learner,
-    record: Record,
-    callbacks: Mapping[str, Any],
-    reason: EndReason | None,
-    complete: bool,
+    learner: Learner, record: Record, callbacks: Mapping[str, Any], reason: EndReason | None, complete: bool
 ) -> Content:
     """Copies the state of a node, and with ``complete`` also the parts that only resuming needs.
 
@@ -178,11 +166,7 @@ def content_of(
         "optimizer_steps": connection.optimizer_steps,
         "drained": connection.drained or "",
         "report": report.state(time.monotonic()),
-        "run": {
-            "nonce": "" if run is None else run.run_id.hex(),
-            "counts": counts,
-            "decision": connection.decision,
-        },
+        "run": {"nonce": "" if run is None else run.run_id.hex(), "counts": counts, "decision": connection.decision},
         "callbacks": callbacks,
         "network": algorithm.network.describe(),
         "task": record.task,
@@ -234,15 +218,12 @@ def check_resumable(checkpoint: Checkpoint, record: Record, network: Network) ->
         now = file_label(record.settings[name])
         if before != now:
             raise ConfigError(
-                f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is "
-                f"now {now!r}."
+                f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}."
             )
     shapes = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
     if shapes != {name: array.shape for name, array in checkpoint.model.items()}:
         changes = _describe_changes(trained.differences(record))
-        raise ConfigError(
-            f"{checkpoint.path}: the checkpoint doesn't match the network's parameters. {changes}"
-        )
+        raise ConfigError(f"{checkpoint.path}: the checkpoint doesn't match the network's parameters. {changes}")
 
 
 def furthest_checkpoint(run: Path, own: Checkpoint | None) -> Checkpoint | None:
@@ -256,9 +237,7 @@ def furthest_checkpoint(run: Path, own: Checkpoint | None) -> Checkpoint | None:
     return None
 
 
-def restore(
-    checkpoint: Checkpoint, config: Config, record: Record, parts: Parts, report: Report | None
-) -> History:
+def restore(checkpoint: Checkpoint, config: Config, record: Record, parts: Parts, report: Report | None) -> History:
     """Loads ``checkpoint`` without its replay buffer, and logs the settings that have changed.
 
     Without a ``report``, the checkpoint is another node's, whose counters and random generators are
@@ -291,8 +270,7 @@ def restore(
         history = History(int(state["version"]), parts.algorithm.optimizer.steps, resumed)
     except (ValueError, KeyError, TypeError, RuntimeError) as error:
         raise ConfigError(
-            f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). "
-            f"{_describe_changes(changed)}"
+            f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). {_describe_changes(changed)}"
         ) from error
     counted = f"{state['env_steps']:,} env_steps, {state['updates']} updates"
     if report is None:

@@ -60,9 +60,7 @@ class StepScaling:
     batch is smaller than the run's, and the learning rate falls with the square root of its size.
     """
 
-    def __init__(
-        self, config: Config, algorithm: Algorithm, environment_share: float = 1.0
-    ) -> None:
+    def __init__(self, config: Config, algorithm: Algorithm, environment_share: float = 1.0) -> None:
         self._environment_share = environment_share
         momentum = algorithm.optimizer.MOMENTUM
         self._factor = StepFactor(momentum) if scales_with_nodes(config) else None

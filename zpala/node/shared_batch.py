@@ -62,9 +62,7 @@ class Sharing:
         return self.num_steps * self.columns
 
 
-def plan_sharing(
-    config: Config, spec: EnvironmentSpec, algorithm: Algorithm, rank: int, hosts: int
-) -> Sharing | None:
+def plan_sharing(config: Config, spec: EnvironmentSpec, algorithm: Algorithm, rank: int, hosts: int) -> Sharing | None:
     """Returns the batch that the nodes share, or None if each learns from its own steps.
 
     The result depends only on the settings, in which ``environment.num_envs`` must be the run's.
@@ -135,9 +133,7 @@ class SharedBatch:
         self._judged_rounds = 0
         self._learning_rounds = 0  # those of them in which learning took longer than collecting
 
-    def collect(
-        self, progress: Progress, run_progress: float, meanwhile: Callable[[int], None]
-    ) -> Rollout | None:
+    def collect(self, progress: Progress, run_progress: float, meanwhile: Callable[[int], None]) -> Rollout | None:
         """Returns the next batch, or None if a peer's model has replaced this node's meanwhile.
 
         It calls ``meanwhile`` several times a second, with the env_steps of this node's part.
@@ -165,9 +161,7 @@ class SharedBatch:
             is_closed = self._closed == rounds.number
             if may_step := self._check_allowance(finished_cells, is_closed):
                 collector.send_actions(run_progress)
-            if is_closed and (
-                connection.view.complete_round == rounds.number or time.monotonic() >= deadline
-            ):
+            if is_closed and (connection.view.complete_round == rounds.number or time.monotonic() >= deadline):
                 return self._pack()
             meanwhile(self.own_env_steps if is_closed else finished_cells)
             if not queue.is_full():
@@ -270,9 +264,7 @@ class SharedBatch:
             "batch/learned_env_steps": self._learned_steps,
             "batch/parts": len({part.rank for part, _ in batch}),
             "batch/rejected_parts": self._rejected_parts,
-            "batch/part_age_max": max(
-                (rounds.number - part.number for part, _ in batch), default=0
-            ),
+            "batch/part_age_max": max((rounds.number - part.number for part, _ in batch), default=0),
             "batch/policy_age_mean": round(float(policy_ages.sum()) / max(1, len(policy_ages)), 4),
             "batch/policy_age_max": int(policy_ages.max(initial=0)),
         }
@@ -286,7 +278,5 @@ class SharedBatch:
     def _rollout_with(self, num_steps: int) -> Rollout:
         if self._rollout is None or self._rollout.num_steps != num_steps:
             collector = self._collector
-            self._rollout = new_rollout(
-                collector.algorithm, collector.buffer.spec, num_steps, self._sharing.columns
-            )
+            self._rollout = new_rollout(collector.algorithm, collector.buffer.spec, num_steps, self._sharing.columns)
         return self._rollout

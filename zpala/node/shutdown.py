@@ -55,16 +55,11 @@ class Ending:
         self._handlers: dict[int, Any] = {}
 
     def __enter__(self) -> Ending:
-        self._handlers = {
-            number: signal.signal(number, self._handle) for number in ending_signals()
-        }
+        self._handlers = {number: signal.signal(number, self._handle) for number in ending_signals()}
         return self
 
     def __exit__(
-        self,
-        error_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         """Sets the exit status, and logs and suppresses any exception but ``RunDirectoryError``."""
         self.record_error(error_type, error, traceback)
@@ -85,10 +80,7 @@ class Ending:
         return error is not None and not isinstance(error, RunDirectoryError)
 
     def record_error(
-        self,
-        error_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Sets ``exit_code`` from ``error``. It has the signature of ``__exit__``."""
         if isinstance(error, KeyboardInterrupt | Interrupted):

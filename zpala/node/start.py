@@ -23,11 +23,7 @@ from zpala.system.user_code.files import FROZEN_VARIABLE
 
 
 def start_node(
-    config: Config,
-    *,
-    peers: Path,
-    resume: Resume = Resume.NEVER,
-    environ: Mapping[str, str] = os.environ,
+    config: Config, *, peers: Path, resume: Resume = Resume.NEVER, environ: Mapping[str, str] = os.environ
 ) -> int:
     """Runs ``zpala node``: trains as one node of a run until it ends, and returns the exit status.
 
@@ -42,8 +38,7 @@ def start_node(
             return _attend(config, run, resume, environ)
     if resume is Resume.AUTO and config.run.directory is None:
         raise ConfigError(
-            f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints "
-            "are found."
+            f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found."
         )
     _preload_workers(config)
     text, hosts = read_hosts(peers)
@@ -85,8 +80,7 @@ def _refuse_other_seed(config: Config, run: Path) -> None:
     for record in filter(None, map(newest_record, sorted(run.glob("nodes/*/"))[:1])):
         if (seed := record.settings["run.seed"]) != config.run.seed:
             raise ConfigError(
-                f"{run}: this run has the seed {seed}, not {config.run.seed}. Give each seed a "
-                "directory of its own."
+                f"{run}: this run has the seed {seed}, not {config.run.seed}. Give each seed a directory of its own."
             )
 
 

@@ -49,10 +49,7 @@ def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
 
 @contextmanager
 def playing_pool(
-    settings: EnvironmentConfig,
-    instances: Sequence[Instance],
-    seeds: Sequence[int],
-    options: Options,
+    settings: EnvironmentConfig, instances: Sequence[Instance], seeds: Sequence[int], options: Options
 ) -> Iterator[Pool]:
     """Yields a started pool for a trained agent, whose wrappers keep their statistics frozen."""
     with Pool(isolated(settings), instances, seeds, replace(options, frozen=True)) as pool:
@@ -114,25 +111,16 @@ def compare_with_training(config: Config, spec: EnvironmentSpec, record: Record)
     warn_of_changes(record, current_record, "the model")
 
 
-def load_agent(
-    config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device
-) -> Algorithm:
+def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device) -> Algorithm:
     """Builds the run's algorithm with ``parameters``, only to choose actions, not to train."""
     heads = find_algorithm(config.algorithm.name).HEADS
     try:
         with network_lock:
             network = build_network(spec, config.network, heads, seed=config.run.seed)
         flat = FlatParameters(network, device)
-        flat.load(
-            {
-                name: torch.from_numpy(np.ascontiguousarray(array))
-                for name, array in parameters.items()
-            }
-        )
+        flat.load({name: torch.from_numpy(np.ascontiguousarray(array)) for name, array in parameters.items()})
     except (RuntimeError, ValueError) as error:
-        raise RunDirectoryError(
-            f"the checkpoint does not fit the network of its record: {error}"
-        ) from None
+        raise RunDirectoryError(f"the checkpoint does not fit the network of its record: {error}") from None
     optimizer = build_optimizer(config.algorithm, flat)
     try:
         return build_algorithm(config.algorithm, network, flat, optimizer, seed=0)

@@ -151,8 +151,7 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
     curves = tuple(curve(node.name, rows) for node in nodes if (rows := _training_rows(node)))
     if not curves:
         raise RunDirectoryError(
-            f"{run}: no node of this run has logged a step yet. "
-            "Wait for the first row of metrics.jsonl."
+            f"{run}: no node of this run has logged a step yet. Wait for the first row of metrics.jsonl."
         )
     name = str(run) if whole_path else run.resolve().name
     records = [record for node in nodes for record in read_revisions(node)]
@@ -165,9 +164,7 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
     settings["nodes"] = len(host_lines) or (meeting and meeting.nodes) or len(curves)
     newest = records[-1].settings
     hosts_text = hosts if host_lines else ""
-    return RunCurves(
-        name, name, curves, _title_parts(newest), settings, hosts_text, newest.get("run.seed")
-    )
+    return RunCurves(name, name, curves, _title_parts(newest), settings, hosts_text, newest.get("run.seed"))
 
 
 def _training_rows(node: Path) -> list[Row]:
@@ -196,13 +193,8 @@ def _training_rows(node: Path) -> list[Row]:
 def _learning_settings(records: Sequence[Record]) -> dict[str, Any]:
     """Returns a run's settings as strings, with all variants of its nodes and resumes."""
     revisions = [record.learning() for record in records]
-    names = dict.fromkeys(
-        name for revision in revisions for name in revision if name not in _REPETITION_SETTINGS
-    )
-    return {
-        name: " and ".join(dict.fromkeys(str(revision.get(name)) for revision in revisions))
-        for name in names
-    }
+    names = dict.fromkeys(name for revision in revisions for name in revision if name not in _REPETITION_SETTINGS)
+    return {name: " and ".join(dict.fromkeys(str(revision.get(name)) for revision in revisions)) for name in names}
 
 
 def _title_parts(settings: Mapping[str, Any]) -> tuple[str, ...]:
@@ -247,8 +239,7 @@ def _warn_of_absent_nodes(run: RunCurves) -> None:
     listed = [directory_name(host.name) for host in hosts]
     if absent := ", ".join(name for name in listed if name not in drawn):
         _log.warning(
-            "%s has no metrics of %s. "
-            "Also name the run directories of other machines, if they have trained",
+            "%s has no metrics of %s. Also name the run directories of other machines, if they have trained",
             run.name,
             absent,
         )
@@ -303,8 +294,7 @@ def title(runs: Sequence[RunCurves]) -> str:
         return ""
     shared = [fact for fact in runs[0].facts if all(fact in run.facts for run in runs)]
     differing = dict.fromkeys(
-        ", ".join(fact for fact in run.facts if fact not in shared and not fact.startswith("seed "))
-        for run in runs
+        ", ".join(fact for fact in run.facts if fact not in shared and not fact.startswith("seed ")) for run in runs
     )
     text = ", ".join(shared)
     if any(differing):
@@ -316,9 +306,7 @@ def crash_metrics(runs: Sequence[RunCurves]) -> list[str]:
     """Returns the names of the shares of crashed episodes that are above 0 somewhere."""
     curves = [node_curve for run in runs for node_curve in run.curves]
     return [
-        name
-        for name in (CRASHED, EVAL_CRASHED)
-        if any((node_curve.metric(name) > 0).any() for node_curve in curves)
+        name for name in (CRASHED, EVAL_CRASHED) if any((node_curve.metric(name) > 0).any() for node_curve in curves)
     ]
 
 
@@ -410,15 +398,12 @@ def _read_csv(path: Path) -> list[RunCurves]:
             raise RunDirectoryError(f"{path}: it lacks one of {','.join(columns)}. {advice}")
         for line in reader:
             label, run, node = map(line.pop, NAME_COLUMNS)
-            row = {
-                NUMBER_COLUMNS.get(name, name): float(text or "nan") for name, text in line.items()
-            }
+            row = {NUMBER_COLUMNS.get(name, name): float(text or "nan") for name, text in line.items()}
             runs.setdefault((label, run), {}).setdefault(node, []).append(row)
     except (OSError, ValueError, TypeError, csv.Error) as error:
         raise RunDirectoryError(f"{path}: can't be read ({error}). {advice}") from None
     if not runs:
         raise RunDirectoryError(f"{path}: there are no points in it. {advice}")
     return [
-        RunCurves(*names, tuple(Curve(node, rows) for node, rows in nodes.items()))
-        for names, nodes in runs.items()
+        RunCurves(*names, tuple(Curve(node, rows) for node, rows in nodes.items())) for names, nodes in runs.items()
     ]

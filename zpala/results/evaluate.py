@@ -27,14 +27,7 @@ from rich.table import Table
 from zpala.config.measures import RETURN
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
-from zpala.results.agent import (
-    Turn,
-    compare_with_training,
-    constant_turns,
-    load_agent,
-    playing_pool,
-    turns,
-)
+from zpala.results.agent import Turn, compare_with_training, constant_turns, load_agent, playing_pool, turns
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.metrics_log import format_number, format_return
@@ -53,12 +46,7 @@ from zpala.runs.trust import settings_for_playing
 from zpala.simulators.create import is_vector, takes_num_envs
 from zpala.simulators.episode_metrics import MetricFilter, metric_means
 from zpala.simulators.episodes import Episode
-from zpala.simulators.instances import (
-    EVALUATION_MAX,
-    Instance,
-    numbered_instances,
-    temporary_instances,
-)
+from zpala.simulators.instances import EVALUATION_MAX, Instance, numbered_instances, temporary_instances
 from zpala.simulators.layers import layers_of
 from zpala.simulators.names import AtariGame, resolve
 from zpala.simulators.pool import Options, Pool
@@ -171,9 +159,7 @@ class Evaluation:
     def table(self) -> str:
         """Returns a text table with one row per agent, followed by any warnings."""
         title = f"{file_label(self.environment)}, {'greedy' if self.greedy else 'sampled'} actions"
-        table = Table(
-            "agent", box=box.SIMPLE_HEAD, pad_edge=False, title=title, title_justify="left"
-        )
+        table = Table("agent", box=box.SIMPLE_HEAD, pad_edge=False, title=title, title_justify="left")
         metrics = list(dict.fromkeys(name for score in self.scores for name in score.metrics))
         rows = [_cells(score, metrics[:METRICS_SHOWN]) for score in self.scores]
         columns = list(rows[0])
@@ -313,8 +299,7 @@ def _check_device(name: str) -> None:
         raise ConfigError(f"--device {name}: no such device. Use cpu, cuda or cuda:1.") from None
     if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
         raise ConfigError(
-            f"--device {name}: this machine shows {torch.cuda.device_count()} CUDA device(s). "
-            "Use --device cpu."
+            f"--device {name}: this machine shows {torch.cuda.device_count()} CUDA device(s). Use --device cpu."
         )
 
 
@@ -349,19 +334,13 @@ def _score_of_seeds(scores: Sequence[Score]) -> Score:
 def relative_distance(parameters: Parameters, mean: Parameters) -> float:
     """Returns ``||parameters - mean|| / ||mean||``, without the running statistics."""
     names = [name for name in mean if not name.startswith(STATISTICS)]
-    difference = sum(
-        float(np.sum(np.square(parameters[name].astype(np.float64) - mean[name]))) for name in names
-    )
+    difference = sum(float(np.sum(np.square(parameters[name].astype(np.float64) - mean[name]))) for name in names)
     norm = sum(float(np.sum(np.square(mean[name].astype(np.float64)))) for name in names)
     return float(np.sqrt(difference / norm)) if norm > 0 else 0.0
 
 
 def play(
-    config: Config,
-    agent: Agent,
-    options: PlayOptions,
-    limit: float = CUT_OFF_STEPS,
-    record: Record | None = None,
+    config: Config, agent: Agent, options: PlayOptions, limit: float = CUT_OFF_STEPS, record: Record | None = None
 ) -> Played:
     """Plays exactly ``options.episodes`` episodes, and warns of changes since ``record``.
 
@@ -409,9 +388,7 @@ def play(
     return played
 
 
-def _play_equal_shares(
-    steps: Iterator[Turn], pool: Pool, episodes: int, limit: float, played: Played
-) -> None:
+def _play_equal_shares(steps: Iterator[Turn], pool: Pool, episodes: int, limit: float, played: Played) -> None:
     """Iterates ``steps``, and adds up to ``episodes`` episodes to ``played``.
 
     Each environment contributes an equal share, so that short episodes don't count more often. An
@@ -461,13 +438,10 @@ def _has_time_limit(simulator: Simulator) -> bool:
     return any(isinstance(layer, TimeLimit) for layer in layers_of(simulator.env))
 
 
-def _score(
-    name: str, episodes: Sequence[Episode], distance: float, metric_filter: MetricFilter
-) -> Score:
+def _score(name: str, episodes: Sequence[Episode], distance: float, metric_filter: MetricFilter) -> Score:
     returns = np.array([episode.return_ for episode in episodes])
     outcomes = tuple(
-        {RETURN: episode.return_, "crashed": episode.crashed, **metric_filter(episode.metrics)}
-        for episode in episodes
+        {RETURN: episode.return_, "crashed": episode.crashed, **metric_filter(episode.metrics)} for episode in episodes
     )
     return Score(
         node=name,

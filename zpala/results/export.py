@@ -46,9 +46,7 @@ class Graph(nn.Module):
     It modifies the network of ``agent``, so don't use that elsewhere.
     """
 
-    def __init__(
-        self, agent: Algorithm, packing: Packing, space: spaces.Space[Any], masked: bool
-    ) -> None:
+    def __init__(self, agent: Algorithm, packing: Packing, space: spaces.Space[Any], masked: bool) -> None:
         super().__init__()
         self._network: Any = agent.network
         self._network.inputs.masked = None  # The file takes masks as a separate input.
@@ -70,10 +68,7 @@ class Graph(nn.Module):
         arrays = list(inputs)
         state = arrays.pop() if self.state_size else None
         mask = arrays.pop() if self._masked else None
-        parts = {
-            leaf.name: stored(leaf, array)
-            for leaf, array in zip(self._packing.leaves, arrays, strict=True)
-        }
+        parts = {leaf.name: stored(leaf, array) for leaf, array in zip(self._packing.leaves, arrays, strict=True)}
         observation: Any = parts if self._packing.parts else parts[""]
         state_outputs = []
         if state is not None:
@@ -102,10 +97,7 @@ class Graph(nn.Module):
         if isinstance(space, spaces.Box):
             # ``actions.for_simulator`` clips in the same dtype.
             clip_dtype = np.result_type(np.float32, dtype)
-            low, high = (
-                torch.from_numpy(bound.reshape(-1).astype(clip_dtype))
-                for bound in (space.low, space.high)
-            )
+            low, high = (torch.from_numpy(bound.reshape(-1).astype(clip_dtype)) for bound in (space.low, space.high))
             actions = actions.to(low.dtype).clamp(low, high)
             actions = actions.round() if dtype.kind in "iu" else actions
         else:
@@ -145,8 +137,7 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
         import onnxscript  # noqa: F401 - torch.onnx needs it
     except ImportError as error:
         raise ConfigError(
-            f"zpala export needs onnxruntime and onnxscript ({error}). "
-            "Install it: pip install 'zpala[onnx]'."
+            f"zpala export needs onnxruntime and onnxscript ({error}). Install it: pip install 'zpala[onnx]'."
         ) from None
     agent = load_trained(run, checkpoint=checkpoint, trust=trust)
     settings = agent.config.environment
@@ -164,14 +155,11 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
             _write(graph, example, path)
         except OnnxExporterError as error:
             reason = error.__cause__ or error
-            raise ConfigError(
-                f"{settings.label}: the network can't be exported to ONNX: {reason}"
-            ) from error
+            raise ConfigError(f"{settings.label}: the network can't be exported to ONNX: {reason}") from error
         difference, results = _compare(graph, state, steps, path)
         if not difference <= TOLERANCE:
             raise ConfigError(
-                f"{out}: not written, "
-                f"because its results differ by {difference:.1e} from those of PyTorch."
+                f"{out}: not written, because its results differ by {difference:.1e} from those of PyTorch."
             )
     missing = ""
     if policy.statistics:
@@ -272,11 +260,7 @@ def _compare(
         expected = [tensor.numpy() for tensor in graph(*map(torch.from_numpy, inputs.values()))]
         actual = session.run(graph.outputs, inputs)
         decided = graph.decide(torch.from_numpy(actual[1])).numpy()
-        pairs = [
-            (expected[0][0], step.action),
-            (actual[0], decided),
-            *zip(actual[1:], expected[1:], strict=True),
-        ]
+        pairs = [(expected[0][0], step.action), (actual[0], decided), *zip(actual[1:], expected[1:], strict=True)]
         difference = max(difference, *(_difference(*pair) for pair in pairs))
         previous_state = {"state": expected[2]} if initial_state else {}
     return difference, dict(zip(graph.outputs, actual, strict=True))
@@ -292,6 +276,5 @@ def _difference(actual: NDArray[Any], expected: Any) -> float:
 def _described(arrays: dict[str, NDArray[Any]]) -> str:
     """Returns names, dtypes and shapes, such as ``observation float32[batch, 4]``."""
     return ", ".join(
-        f"{name} {array.dtype}[{', '.join(['batch', *map(str, array.shape[1:])])}]"
-        for name, array in arrays.items()
+        f"{name} {array.dtype}[{', '.join(['batch', *map(str, array.shape[1:])])}]" for name, array in arrays.items()
     )

@@ -29,9 +29,7 @@ def writing(out: Path) -> Iterator[Path]:
         partial.replace(out)
     except OSError as error:
         reason = error.strerror or str(error).partition("\n")[0]
-        raise RunDirectoryError(
-            f"{out}: can't be written ({reason}). Choose another --out."
-        ) from None
+        raise RunDirectoryError(f"{out}: can't be written ({reason}). Choose another --out.") from None
     finally:
         with suppress(OSError):
             partial.unlink()

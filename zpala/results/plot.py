@@ -97,9 +97,7 @@ def plot_runs(
     The options are those of the command.
     """
     if out is not None and out.suffix.lower() not in FORMATS:
-        raise ConfigError(
-            f"--out {out}: plots are PNG or SVG files. Give a name that ends in .png or .svg."
-        )
+        raise ConfigError(f"--out {out}: plots are PNG or SVG files. Give a name that ends in .png or .svg.")
     if over not in AXES:
         raise ConfigError(f"over = {over!r}: the horizontal axis is one of {', '.join(AXES)}.")
     run_curves = read_runs(runs, labels)

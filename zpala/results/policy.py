@@ -69,9 +69,7 @@ class Policy:
         compare_with_training(config, spec, record)
         self._agent = load_agent(config, spec, parameters, torch.device("cpu"))
         self.module: torch.nn.Module = self._agent.network
-        self._observations = np.zeros(
-            (spec.agents, *spec.observation_shape), spec.observation_dtype
-        )
+        self._observations = np.zeros((spec.agents, *spec.observation_shape), spec.observation_dtype)
         self._sampler = torch.Generator().manual_seed(seed) if stochastic else None
         self.reset()
 
@@ -126,8 +124,7 @@ class Policy:
         for argument in (observations, masks):
             if not isinstance(argument, Mapping) or not argument.keys() <= self._columns.keys():
                 raise UnsupportedEnvironment(
-                    f"the policy takes dictionaries whose keys are among {list(self._columns)}, "
-                    f"not {argument!r}"
+                    f"the policy takes dictionaries whose keys are among {list(self._columns)}, not {argument!r}"
                 )
         for name, observation in observations.items():
             self._store(self._columns[name], observation, masks.get(name))
@@ -142,9 +139,7 @@ class Policy:
 
     def _choose(self, active_columns: list[int]) -> NDArray[Any]:
         """Returns an action for each row. Rows without a new observation lose their LSTM state."""
-        actions = self._agent.choose(
-            torch.from_numpy(self._observations), self._episode_starts, self._sampler
-        )
+        actions = self._agent.choose(torch.from_numpy(self._observations), self._episode_starts, self._sampler)
         self._episode_starts = torch.ones(len(self._observations), dtype=torch.bool)
         self._episode_starts[active_columns] = False
         return self.format.for_simulator(actions.numpy())

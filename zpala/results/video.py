@@ -64,8 +64,7 @@ def record_video(
         import PIL  # noqa: F401
     except ImportError as error:
         raise ConfigError(
-            f"zpala video needs imageio-ffmpeg and Pillow ({error}). "
-            "Install them: pip install 'zpala[video]'."
+            f"zpala video needs imageio-ffmpeg and Pillow ({error}). Install them: pip install 'zpala[video]'."
         ) from None
     config, parameters, wrapper_states, record = load_trained(
         run, checkpoint=checkpoint, overrides=overrides, trust=trust
@@ -96,9 +95,7 @@ def record_video(
         def frames() -> Iterator[Frame]:
             nonlocal score, frame_count
             for turn in turns(agent, pool, sampler):
-                returns.extend(
-                    episode.return_ for episode in turn.ended if episode.environment == 0
-                )
+                returns.extend(episode.return_ for episode in turn.ended if episode.environment == 0)
                 score = pool.running(0).return_
                 if frame_count and (len(returns) >= episodes or frame_count >= max_frames):
                     return
@@ -126,9 +123,7 @@ def _write_mp4(path: Path, frames: Iterator[Frame], fps: float) -> None:
     from imageio_ffmpeg import read_frames, write_frames
 
     first = next(frames)
-    with closing(
-        write_frames(path, first.shape[1::-1], fps=fps, codec="libx264", macro_block_size=2)
-    ) as writer:
+    with closing(write_frames(path, first.shape[1::-1], fps=fps, codec="libx264", macro_block_size=2)) as writer:
         writer.send(None)
         for frame in itertools.chain([first], frames):
             writer.send(frame)
@@ -243,9 +238,7 @@ class ScoreOverlay:
         width, height = self._size
         scale = min(width / image.width, height / image.height)
         scaled_size = max(1, round(scale * image.width)), max(1, round(scale * image.height))
-        image = image.resize(
-            scaled_size, Image.Resampling.NEAREST if scale >= 1 else Image.Resampling.BOX
-        )
+        image = image.resize(scaled_size, Image.Resampling.NEAREST if scale >= 1 else Image.Resampling.BOX)
         bar_height = max(20, height // 16)
         even_width = max(WIDTH_MIN, width + width % 2)
         even_height = (height + bar_height) + (height + bar_height) % 2

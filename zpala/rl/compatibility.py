@@ -23,8 +23,7 @@ def refuse_combinations(
     has_lstm = network.lstm_size > 0
     actions = spec.actions.describe()
     has_finite_bounds = (
-        isinstance(spec.actions, Box)
-        and max(map(abs, (*spec.actions.low, *spec.actions.high))) < NO_BOUND
+        isinstance(spec.actions, Box) and max(map(abs, (*spec.actions.low, *spec.actions.high))) < NO_BOUND
     )
     policy_algorithms = _algorithms_with("actor_critic")
     value_algorithms = _algorithms_with("action_values")
@@ -60,8 +59,7 @@ def refuse_combinations(
         ),
         (
             not learns_action_values and network.dueling,
-            f"network.dueling: {name} doesn't learn action values. "
-            f"Set it to false, or use {value_algorithms}.",
+            f"network.dueling: {name} doesn't learn action values. Set it to false, or use {value_algorithms}.",
         ),
         (
             not has_twin_critics and network.critic_layer_norm,
@@ -70,8 +68,7 @@ def refuse_combinations(
         ),
         (
             network.squash_actions and not isinstance(spec.actions, Box),
-            "network.squash_actions: it needs Box actions, "
-            f"but those of {spec.id} are {actions}. Set it to false.",
+            f"network.squash_actions: it needs Box actions, but those of {spec.id} are {actions}. Set it to false.",
         ),
         (
             network.squash_actions and not algorithm_class.SUPPORTS_SQUASHING,

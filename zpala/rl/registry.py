@@ -26,13 +26,7 @@ from zpala.rl.models.networks import Network
 from zpala.system.user_code.imports import NotDefined, load, raised_at
 from zpala.system.user_code.references import Reference
 
-ALGORITHMS: Mapping[str, type[Algorithm]] = {
-    "a2c": A2C,
-    "ppo": PPO,
-    "nstep_q": NStepQ,
-    "dqn": DQN,
-    "sac": SAC,
-}
+ALGORITHMS: Mapping[str, type[Algorithm]] = {"a2c": A2C, "ppo": PPO, "nstep_q": NStepQ, "dqn": DQN, "sac": SAC}
 
 
 def find_algorithm(name: str) -> type[Algorithm]:
@@ -79,19 +73,12 @@ def find_algorithm(name: str) -> type[Algorithm]:
         )
     settings_class: object = algorithm_class.Settings
     if not (inspect.isclass(settings_class) and issubclass(settings_class, AlgorithmSettings)):
-        raise ConfigError(
-            f"{name}: {attribute}.Settings must be a subclass of zpala.AlgorithmSettings"
-        )
+        raise ConfigError(f"{name}: {attribute}.Settings must be a subclass of zpala.AlgorithmSettings")
     return algorithm_class
 
 
 def build_algorithm(
-    settings: AlgorithmSettings,
-    network: Network,
-    flat: FlatParameters,
-    optimizer: Optimizer,
-    *,
-    seed: int,
+    settings: AlgorithmSettings, network: Network, flat: FlatParameters, optimizer: Optimizer, *, seed: int
 ) -> Algorithm:
     """Creates the algorithm ``settings.name``. Raises ConfigError if the user's class fails."""
     algorithm_class = find_algorithm(settings.name)
@@ -103,9 +90,7 @@ def build_algorithm(
     except Exception as error:
         if settings.name in ALGORITHMS:
             raise
-        raise ConfigError(
-            f"can't create {settings.name}: {type(error).__name__}: {error}{raised_at(error)}"
-        ) from error
+        raise ConfigError(f"can't create {settings.name}: {type(error).__name__}: {error}{raised_at(error)}") from error
     if settings.name not in ALGORITHMS:
         # The shipped algorithms clip their gradients themselves, inside their CUDA graphs.
         optimizer.max_grad_norm = algorithm.max_grad_norm

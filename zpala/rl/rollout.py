@@ -113,10 +113,7 @@ class Rollout:
         device: torch.device | str = "cpu",
     ) -> None:
         if num_steps < 1 or num_envs < 1:
-            raise ValueError(
-                f"a rollout needs at least one step and one environment, "
-                f"not {num_steps} x {num_envs}"
-            )
+            raise ValueError(f"a rollout needs at least one step and one environment, not {num_steps} x {num_envs}")
         zeros = partial(torch.zeros, pin_memory=pinned)
         cells = (num_steps, num_envs)
         dtype = torch.from_numpy(np.zeros(0, dtype=spec.observation_dtype)).dtype
@@ -130,17 +127,14 @@ class Rollout:
         self.truncated = zeros(cells, dtype=torch.bool)
         self.valid = zeros(cells, dtype=torch.bool)
         self.final_observations = zeros((*cells, *spec.observation_shape), dtype=dtype)
-        self._arrays: dict[str, NDArray[Any]] = {
-            name: tensor.numpy() for name, tensor in self.tensors().items()
-        }
+        self._arrays: dict[str, NDArray[Any]] = {name: tensor.numpy() for name, tensor in self.tensors().items()}
         self.extra = {
             name: torch.zeros((*cells, *per_step.shape), dtype=per_step.dtype, device=device)
             for name, per_step in (extra or {}).items()
         }
         if duplicates := self.extra.keys() & self._arrays.keys():
             raise ValueError(
-                f"the rollout has {', '.join(sorted(duplicates))} already: "
-                "the algorithm's own tensors need other names"
+                f"the rollout has {', '.join(sorted(duplicates))} already: the algorithm's own tensors need other names"
             )
         self.predecessors = np.arange(num_steps * num_envs).reshape(cells) - num_envs
         self.split = np.zeros(cells, np.bool_)
@@ -148,15 +142,7 @@ class Rollout:
 
     def tensors(self) -> dict[str, Tensor]:
         """Returns the observations, actions, rewards and flags by name, without ``extra``."""
-        names = (
-            "observations",
-            "actions",
-            "rewards",
-            "terminated",
-            "truncated",
-            "valid",
-            "final_observations",
-        )
+        names = ("observations", "actions", "rewards", "terminated", "truncated", "valid", "final_observations")
         return {name: getattr(self, name) for name in names}
 
     def arrays(self) -> dict[str, NDArray[Any]]:
@@ -165,10 +151,7 @@ class Rollout:
 
     def copies(self) -> dict[str, NDArray[Any]]:
         """Returns NumPy copies of all tensors by name, including those in ``extra``."""
-        return {
-            name: tensor.cpu().numpy().copy()
-            for name, tensor in {**self.tensors(), **self.extra}.items()
-        }
+        return {name: tensor.cpu().numpy().copy() for name, tensor in {**self.tensors(), **self.extra}.items()}
 
     def observation(self, t: int, start: int, stop: int) -> NDArray[Any]:
         """Returns a writable view of observation ``t`` of the environments [start, stop)."""

@@ -51,18 +51,11 @@ class EnvironmentSpec:
         """Returns a copy whose observations are rows of bytes that end with the action mask."""
         if isinstance(self.actions, Box):
             raise ValueError(f"{self.id}: Box actions have no masks")
-        observation = ObservationPart(
-            "observation", self.observation_shape, self.observation_dtype, 0
-        )
-        mask = ObservationPart(
-            MASK, (sum(self.actions.sizes),), np.dtype(np.uint8), aligned(observation.nbytes)
-        )
+        observation = ObservationPart("observation", self.observation_shape, self.observation_dtype, 0)
+        mask = ObservationPart(MASK, (sum(self.actions.sizes),), np.dtype(np.uint8), aligned(observation.nbytes))
         row_bytes = aligned(mask.offset + mask.nbytes)
         return replace(
-            self,
-            observation_shape=(row_bytes,),
-            observation_dtype=mask.dtype,
-            masked=MaskedRow(observation, mask),
+            self, observation_shape=(row_bytes,), observation_dtype=mask.dtype, masked=MaskedRow(observation, mask)
         )
 
     def without_masks(self) -> EnvironmentSpec:
@@ -70,12 +63,7 @@ class EnvironmentSpec:
         if self.masked is None:
             return self
         observation = self.masked.observation
-        return replace(
-            self,
-            observation_shape=observation.shape,
-            observation_dtype=observation.dtype,
-            masked=None,
-        )
+        return replace(self, observation_shape=observation.shape, observation_dtype=observation.dtype, masked=None)
 
     @property
     def images(self) -> bool:
@@ -92,8 +80,4 @@ class EnvironmentSpec:
 
     def agreement(self) -> dict[str, str]:
         """Returns the strings that nodes compare to check that they run the same environment."""
-        return {
-            "observation": self.observation(),
-            "action": self.actions.describe(),
-            "environment": self.protocol,
-        }
+        return {"observation": self.observation(), "action": self.actions.describe(), "environment": self.protocol}

@@ -48,14 +48,10 @@ class StepQueue:
     ``extra`` and ``device`` are those of ``rollout``.
     """
 
-    def __init__(
-        self, rollout: Rollout, extra: Mapping[str, PerStep], device: torch.device
-    ) -> None:
+    def __init__(self, rollout: Rollout, extra: Mapping[str, PerStep], device: torch.device) -> None:
         columns = rollout.num_envs
         # The steps in progress: the algorithm acts on this row, and the environments write into it.
-        self.current = Rollout(
-            rollout.spec, 1, columns, pinned=device.type == "cuda", extra=extra, device=device
-        )
+        self.current = Rollout(rollout.spec, 1, columns, pinned=device.type == "cuda", extra=extra, device=device)
         # The number of updates in the model that chose each of these actions.
         self.versions = np.zeros(columns, np.int64)
         self._rollout = rollout
@@ -182,9 +178,7 @@ class StepQueue:
         self._origins = np.resize(self._origins, capacity)
         self._versions = np.resize(self._versions, capacity)
 
-    def _cells_for(
-        self, origins: NDArray[np.int64], step_numbers: NDArray[np.int64]
-    ) -> NDArray[np.int64]:
+    def _cells_for(self, origins: NDArray[np.int64], step_numbers: NDArray[np.int64]) -> NDArray[np.int64]:
         """Returns the flat index t * N + n in the rollout for each result of ``_sorted_positions``.
 
         An environment's first T steps go into its own column. Its further steps fill the free ends
@@ -210,12 +204,7 @@ class StepQueue:
         for tensor, finished in zip(_tensors(rollout), _tensors(self._finished), strict=True):
             tensor.flatten(0, 1)[target] = finished[0, source]
 
-    def _link(
-        self,
-        positions: NDArray[np.int64],
-        cells: NDArray[np.int64],
-        step_numbers: NDArray[np.int64],
-    ) -> None:
+    def _link(self, positions: NDArray[np.int64], cells: NDArray[np.int64], step_numbers: NDArray[np.int64]) -> None:
         """Records in ``rollout.predecessors`` where each step's previous step is stored.
 
         If an episode doesn't continue in the next row of the same column, its step is marked as

@@ -117,9 +117,7 @@ class StepFormat:
     def _check(self, steps: Steps) -> None:
         numbers = {name: steps[name] for name in ("actions", "rewards", *self._extra)}
         for name in ("observations", NEXT):
-            numbers |= {
-                f"{name} {part}": array for part, array in self._arrays(steps[name]).items()
-            }
+            numbers |= {f"{name} {part}": array for part, array in self._arrays(steps[name]).items()}
         for name, array in numbers.items():
             if array.dtype.kind == "f" and not np.isfinite(array).all():
                 raise ValueError(f"the {name.strip()} are not finite")

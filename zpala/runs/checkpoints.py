@@ -253,12 +253,9 @@ def checkpoint_paths(folder: Path) -> list[Path]:
     Half-written checkpoints are left out. The content is not verified.
     """
     numbered = sorted(
-        (path for path in folder.glob("[0-9]*") if path.name.isdecimal()),
-        key=lambda path: int(path.name),
+        (path for path in folder.glob("[0-9]*") if path.name.isdecimal()), key=lambda path: int(path.name)
     )
-    return [
-        path for path in (*numbered, folder / FINAL) if path.is_dir() and not _is_unfinished(path)
-    ]
+    return [path for path in (*numbered, folder / FINAL) if path.is_dir() and not _is_unfinished(path)]
 
 
 def checkpoint_with_replay(folder: Path) -> Path | None:
@@ -408,9 +405,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
     try:
         manifest = _load(file)
         check_format(path, manifest["format_version"], _written_by(path))
-        digests = {
-            name: digest for name, digest in manifest["files"].items() if complete or name in needed
-        }
+        digests = {name: digest for name, digest in manifest["files"].items() if complete or name in needed}
         if not digests.keys() <= set(_VERIFIED):
             raise RunDirectoryError(f"{file}: it lists other files than a checkpoint has")
         missing = [name for name in _ESSENTIAL if name not in digests]
@@ -527,9 +522,7 @@ def _is_unfinished(path: Path) -> bool:
 def _files_in(path: Path) -> list[Path]:
     """Returns a checkpoint's files, without the hidden ones that NFS keeps for open files."""
     try:
-        return [
-            file for file in path.iterdir() if not file.name.startswith(".") and not file.is_dir()
-        ]
+        return [file for file in path.iterdir() if not file.name.startswith(".") and not file.is_dir()]
     except (FileNotFoundError, NotADirectoryError):
         return []
 
@@ -546,10 +539,7 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
         "saved_at": time.time(),  # noqa: TID251
         **content.state,
     }
-    lines = ",\n".join(
-        f"{json.dumps(name)}: {json.dumps(value, allow_nan=False)}"
-        for name, value in document.items()
-    )
+    lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(value, allow_nan=False)}" for name, value in document.items())
     files = {
         _STATE: f"{{\n{lines}\n}}\n".encode(),
         _RECORD: content.record.encode(),
@@ -557,10 +547,7 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
     }
     if content.wrapper_states:
         files[_WRAPPER_STATES] = json.dumps(content.wrapper_states).encode()
-    files |= {
-        _OPTIMIZER: save(_contiguous(content.optimizer)),
-        _LOCAL: save(_contiguous(content.local)),
-    }
+    files |= {_OPTIMIZER: save(_contiguous(content.optimizer)), _LOCAL: save(_contiguous(content.local))}
     digests = {name: xxhash.xxh3_128_hexdigest(data) for name, data in files.items()}
     manifest_text = json.dumps({"format_version": FORMAT_VERSION, "files": digests}, indent=2)
     manifest = manifest_text.encode() + b"\n"
@@ -574,8 +561,7 @@ def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bo
             if not allow_partial or name in (_UNFINISHED, *_ESSENTIAL):
                 raise
             _log.error(
-                "%s can't be written (%s): this checkpoint contains only the model: "
-                "zpala eval works, resuming doesn't",
+                "%s can't be written (%s): this checkpoint contains only the model: zpala eval works, resuming doesn't",
                 name,
                 error.strerror or error,
             )
@@ -597,9 +583,7 @@ def _add_replay(path: Path, replay: Tensors) -> None:
         flush_to_disk(path)
     except (OSError, SafetensorError) as error:
         _remove_replay(path)
-        _log.warning(
-            "the replay buffer can't be written (%s): the checkpoint doesn't contain it", error
-        )
+        _log.warning("the replay buffer can't be written (%s): the checkpoint doesn't contain it", error)
 
 
 def _remove_replay(path: Path) -> None:

@@ -199,8 +199,7 @@ def _log_checkpoints_of_other_nodes(run: Path, node: str) -> None:
     if not others:
         return
     _log.info(
-        "%s has no checkpoint of %s, only of %s: starting without one. "
-        "A node finds its own by its name in hosts.txt.",
+        "%s has no checkpoint of %s, only of %s: starting without one. A node finds its own by its name in hosts.txt.",
         run,
         node,
         list_names(others, 4),
@@ -223,8 +222,7 @@ def refuse_links(node: Path) -> None:
     for path in paths:
         if path.is_symlink():
             raise RunDirectoryError(
-                f"{path} is a link, and zpala doesn't write through links within a run. "
-                "Replace it by a copy."
+                f"{path} is a link, and zpala doesn't write through links within a run. Replace it by a copy."
             )
 
 
@@ -243,9 +241,7 @@ def lock(path: Path) -> int:
     while not _try_lock(descriptor, fcntl.LOCK_EX):
         if time.monotonic() > deadline:
             os.close(descriptor)
-            raise RunDirectoryError(
-                f"{path}: its process is still running. Stop it, or choose another --run-dir."
-            )
+            raise RunDirectoryError(f"{path}: its process is still running. Stop it, or choose another --run-dir.")
         time.sleep(0.01)
     return descriptor
 
@@ -278,9 +274,7 @@ def _earlier_processes(file: Path) -> list[dict[str, object]]:
     """Returns a summary of each process in a node's run.json, oldest first."""
     try:
         last = json.loads(file.read_text(encoding="utf-8"))
-        summary = {
-            key: last.get(key) for key in ("started", "finished", "exit_code", "host", "commit")
-        }
+        summary = {key: last.get(key) for key in ("started", "finished", "exit_code", "host", "commit")}
         return [*last.get("earlier", []), summary]
     except (OSError, ValueError, AttributeError, TypeError):
         return []

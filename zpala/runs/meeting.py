@@ -249,9 +249,7 @@ def rank_of(name: str) -> int | None:
 def hosts_of(entries: Collection[Entry], size: int) -> tuple[Host, ...]:
     """Returns a host for each rank below ``size``. One without an entry has no address or key."""
     known = {entry.rank: entry.host for entry in entries}
-    return tuple(
-        known.get(rank) or Host(rank, node_name(rank), "", 0, "", 0) for rank in range(size)
-    )
+    return tuple(known.get(rank) or Host(rank, node_name(rank), "", 0, "", 0) for rank in range(size))
 
 
 def started_runs(runs: Sequence[Path], pattern: str) -> tuple[list[Path], list[str]]:
@@ -261,11 +259,7 @@ def started_runs(runs: Sequence[Path], pattern: str) -> tuple[list[Path], list[s
     queued is left out, and only if another run remains.
     """
     runs = list({run.resolve(): run for run in runs}.values())
-    waiting = [
-        run
-        for run in runs
-        if facts_of(run) and not any(map(_has_content, run.glob(f"nodes/*/{pattern}")))
-    ]
+    waiting = [run for run in runs if facts_of(run) and not any(map(_has_content, run.glob(f"nodes/*/{pattern}")))]
     if len(waiting) == len(runs):
         return runs, []
     messages = [f"{run.resolve().name} is left out: it has no results yet." for run in waiting]

@@ -37,12 +37,7 @@ class MetricsLog:
     """
 
     def __init__(
-        self,
-        node_directory: Path,
-        *,
-        tensorboard: bool,
-        hyperparameters: str = "",
-        env_steps: int = 0,
+        self, node_directory: Path, *, tensorboard: bool, hyperparameters: str = "", env_steps: int = 0
     ) -> None:
         self._path = node_directory / "metrics.jsonl"
         self._file: int | None = None
@@ -85,8 +80,7 @@ class MetricsLog:
 
     def _append(self, row: Row) -> None:
         finite = {  # JSON has no NaN and no infinity.
-            key: None if isinstance(value, float) and not math.isfinite(value) else value
-            for key, value in row.items()
+            key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in row.items()
         }
         line = json.dumps(finite, allow_nan=False).encode() + b"\n"
         if self._file is None:
@@ -104,9 +98,7 @@ class MetricsLog:
             self._failed_outputs.add(output)
             _log.warning("can't write %s (%s); training continues without it", output, error)
 
-    def _open_tensorboard(
-        self, directory: Path, hyperparameters: str, env_steps: int
-    ) -> SummaryWriter | None:
+    def _open_tensorboard(self, directory: Path, hyperparameters: str, env_steps: int) -> SummaryWriter | None:
         """Returns a TensorBoard writer, or None if it is not installed or can't write."""
         try:
             from torch.utils.tensorboard import SummaryWriter
@@ -127,11 +119,7 @@ class MetricsLog:
 def scalars(row: Row) -> dict[str, float]:
     """Returns the metrics of ``row`` that TensorBoard and Weights & Biases plot, by name."""
     tagged = {tag: value for tag, value in row.items() if "/" in tag}
-    tagged |= {
-        f"charts/{name}": row[name]
-        for name in ("env_steps", "frames", "cluster_env_steps")
-        if name in row
-    }
+    tagged |= {f"charts/{name}": row[name] for name in ("env_steps", "frames", "cluster_env_steps") if name in row}
     return {tag: value for tag, value in tagged.items() if isinstance(value, int | float)}
 
 

@@ -29,24 +29,17 @@ def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> 
 
     The first of equally good models wins.
     """
-    measured = {
-        path: outcomes for path, outcomes in evaluations.items() if is_measured(outcomes, measure)
-    }
+    measured = {path: outcomes for path, outcomes in evaluations.items() if is_measured(outcomes, measure)}
     if not measured:
         return None
     values = [
-        outcome[measure.name]
-        for outcomes in measured.values()
-        for outcome in outcomes
-        if measure.name in outcome
+        outcome[measure.name] for outcomes in measured.values() for outcome in outcomes if measure.name in outcome
     ]
     worst = min(map(measure.merit, values))
     return max(measured, key=lambda path: _sort_key(measured[path], measure, worst))
 
 
-def _sort_key(
-    outcomes: Sequence[Outcome], measure: Measure, worst: float
-) -> tuple[float, float, float]:
+def _sort_key(outcomes: Sequence[Outcome], measure: Measure, worst: float) -> tuple[float, float, float]:
     """Ranks by few crashes above ``CRASHED_MAX``, then by the mean, then by few crashes."""
     crashes = [worst for outcome in outcomes if outcome["crashed"]]
     merits = [

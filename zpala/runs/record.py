@@ -24,13 +24,7 @@ from pydantic import BaseModel
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
-from zpala.runs.directory import (
-    FORMAT_VERSION,
-    check_format,
-    package_versions,
-    unwritable,
-    write_atomically,
-)
+from zpala.runs.directory import FORMAT_VERSION, check_format, package_versions, unwritable, write_atomically
 from zpala.system.user_code.files import original_path, shipped_path, source_bytes
 from zpala.system.user_code.objects import pickle_of
 from zpala.system.user_code.references import Reference, comparable_name
@@ -56,9 +50,7 @@ _LOCAL_SETTINGS = (
     "gossip.start_timeout_s",
 )
 # These settings of the environment don't affect the return of a policy.
-_STEPPING_SETTINGS = tuple(
-    f"environment.{name}" for name in ("num_envs", "workers", "cores", "timeout_s")
-)
+_STEPPING_SETTINGS = tuple(f"environment.{name}" for name in ("num_envs", "workers", "cores", "timeout_s"))
 
 _log = logging.getLogger(__name__)
 
@@ -106,9 +98,7 @@ class Record(BaseModel, frozen=True):
         File paths lose their folders, so that the result is equal on all machines.
         """
         settings = {
-            name: _comparable(value)
-            for name, value in self.settings.items()
-            if not name.startswith(_LOCAL_SETTINGS)
+            name: _comparable(value) for name, value in self.settings.items() if not name.startswith(_LOCAL_SETTINGS)
         }
         return {**settings, **self.spaces, **self.checksums()}
 
@@ -129,9 +119,7 @@ class Record(BaseModel, frozen=True):
     def edited_files(self) -> list[str]:
         """Returns the paths of the user's files that have changed since they were recorded."""
         paths = {shipped_path(file.path): file.checksum for file in self.sources.values()}
-        return [
-            path for path in paths if os.path.isfile(path) and checksum(Path(path)) != paths[path]
-        ]
+        return [path for path in paths if os.path.isfile(path) and checksum(Path(path)) != paths[path]]
 
     def import_roots(self) -> list[Path]:
         """Returns the folders from which the user's files are imported."""
@@ -154,17 +142,12 @@ def make_record(config: Config, spec: EnvironmentSpec) -> Record:
     return Record(
         task=task_checksum(config),
         # A launch has new keys each time, which don't make a new revision.
-        settings={name: _at_origin(value) for name, value in config.values().items()}
-        | {"node.key": None},
+        settings={name: _at_origin(value) for name, value in config.values().items()} | {"node.key": None},
         workers=config.environment.worker_count,
         spaces={name: shortened(space) for name, space in spec.spaces.items()},
         versions=package_versions(),
         sources={name: _source_file(path) for name, path in source_files(names).items()},
-        objects={
-            name: b64encode(pickle_of(name)).decode()
-            for name in names
-            if Reference.parse(name).is_stored
-        },
+        objects={name: b64encode(pickle_of(name)).decode() for name in names if Reference.parse(name).is_stored},
     )
 
 
@@ -224,15 +207,12 @@ def warn_of_changes(trained: Record, now: Record, model: str) -> None:
     """Logs warnings for spaces, source files and package versions that changed since training."""
     if changed := _differences(trained.spaces, now.spaces):
         _log.warning(
-            "%s was trained with other spaces, so it may act wrongly: %s",
-            model,
-            describe_differences(changed),
+            "%s was trained with other spaces, so it may act wrongly: %s", model, describe_differences(changed)
         )
     for name, file in now.sources.items():
         if name in trained.sources and trained.sources[name].checksum != file.checksum:
             _log.warning(
-                "%s has changed since %s was trained. The current version runs; "
-                "the record has the earlier one",
+                "%s has changed since %s was trained. The current version runs; the record has the earlier one",
                 file.path,
                 model,
             )
@@ -262,11 +242,7 @@ def task_checksum(config: Config) -> str:
 
 
 def _source_file(path: Path) -> SourceFile:
-    return SourceFile(
-        path=original_path(str(path)),
-        checksum=checksum(path),
-        text=decode_source(source_bytes(path)),
-    )
+    return SourceFile(path=original_path(str(path)), checksum=checksum(path), text=decode_source(source_bytes(path)))
 
 
 def _at_origin(value: object) -> object:
@@ -287,11 +263,7 @@ def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Dif
     """Returns (old, new) by name for the entries that differ. A missing entry is None."""
     pairs = {name: (before.get(name), now.get(name)) for name in sorted(before.keys() | now.keys())}
     # The digests are compared, too, because NaN != NaN.
-    return {
-        name: (old, new)
-        for name, (old, new) in pairs.items()
-        if old != new and digest(old) != digest(new)
-    }
+    return {name: (old, new) for name, (old, new) in pairs.items() if old != new and digest(old) != digest(new)}
 
 
 def _read(file: Path) -> Record:

@@ -61,9 +61,7 @@ def load_trained(
     return Trained(config, mean_parameters(checkpoints), wrapper_states_of(checkpoints), record)
 
 
-def load_with_warnings(
-    run: Path, node: str | None = None, checkpoint: str | None = None
-) -> list[Checkpoint]:
+def load_with_warnings(run: Path, node: str | None = None, checkpoint: str | None = None) -> list[Checkpoint]:
     checkpoints, missing = load_agents([run], node, checkpoint)
     for reason in missing:
         _log.warning("the model lacks a part of the run: %s", reason)
@@ -84,10 +82,7 @@ def load_agents(
     """
     if any(map(refers_to_best, runs)):
         if checkpoint not in (None, BEST):
-            raise ConfigError(
-                f"--checkpoint {checkpoint}: RUN/{BEST} names another checkpoint. "
-                "Give only one of them."
-            )
+            raise ConfigError(f"--checkpoint {checkpoint}: RUN/{BEST} names another checkpoint. Give only one of them.")
         checkpoint = BEST
     runs = [_named_run(run) for run in runs]
     folders = _select(runs, node, checkpoint)
@@ -157,8 +152,7 @@ def mean_parameters(checkpoints: Sequence[Checkpoint]) -> Parameters:
     for checkpoint, shape in zip(checkpoints, shapes, strict=True):
         if shape != shapes[0]:
             raise RunDirectoryError(
-                f"{checkpoint.path}: its network differs from that of {checkpoints[0].path}. "
-                "Evaluate one with --node."
+                f"{checkpoint.path}: its network differs from that of {checkpoints[0].path}. Evaluate one with --node."
             )
     means = {}
     for name in checkpoints[0].model:
@@ -186,37 +180,25 @@ def _select(runs: Sequence[Path], node: str | None, checkpoint: str | None) -> d
                     f"{' and '.join(map(str, runs))} have nodes with the same names, "
                     "so they are different runs. Name one of them."
                 )
-    chosen = {
-        name: folder
-        for name, folder in folders.items()
-        if node is None or name == directory_name(node)
-    }
+    chosen = {name: folder for name, folder in folders.items() if node is None or name == directory_name(node)}
     if not chosen:
-        raise ConfigError(
-            f"{runs[0]}: there is no node {node!r}. Its nodes are {', '.join(folders)}."
-        )
+        raise ConfigError(f"{runs[0]}: there is no node {node!r}. Its nodes are {', '.join(folders)}.")
     if checkpoint is None:
         return chosen
     if checkpoint == BEST:
         best = _best_model(runs[0], folders)
         owner = best.parents[1]
         if owner not in chosen.values():
-            raise ConfigError(
-                f"--node {node}: the best model is that of the node {owner.name}. Leave out --node."
-            )
+            raise ConfigError(f"--node {node}: the best model is that of the node {owner.name}. Leave out --node.")
         return {owner.name: best}
     candidates = {name: folder / "checkpoints" / checkpoint for name, folder in chosen.items()}
     if named := {name: path for name, path in candidates.items() if is_checkpoint(path)}:
         return named
-    paths = [
-        path for folder in chosen.values() for path in checkpoint_paths(folder / "checkpoints")
-    ]
+    paths = [path for folder in chosen.values() for path in checkpoint_paths(folder / "checkpoints")]
     names = sorted({path.name for path in paths})
     if best_checkpoint(chosen.values()) is not None:
         names.insert(0, BEST)
-    raise ConfigError(
-        f"{runs[0]}: there is no checkpoint {checkpoint!r}. It has {', '.join(names) or 'none'}."
-    )
+    raise ConfigError(f"{runs[0]}: there is no checkpoint {checkpoint!r}. It has {', '.join(names) or 'none'}.")
 
 
 def _model_folders(folder: Path) -> dict[str, Path]:
@@ -227,8 +209,7 @@ def _model_folders(folder: Path) -> dict[str, Path]:
         return {resolved.parents[1].name if is_in_node else resolved.name: folder}
     if is_in_node:
         raise RunDirectoryError(
-            f"{folder}: there is no such checkpoint. "
-            "Of old ones, only one per run.checkpoint_keep_h hours is kept."
+            f"{folder}: there is no such checkpoint. Of old ones, only one per run.checkpoint_keep_h hours is kept."
         )
     if resolved.parent.name == "nodes" and resolved.parent.is_dir():
         if not folder.is_dir():
@@ -257,8 +238,7 @@ def _best_model(run: Path, nodes: Mapping[str, Path]) -> Path:
         )
     if absent:
         _log.warning(
-            "%s lacks the files of %s. "
-            "If the first node was down for a time, another one may have a better model",
+            "%s lacks the files of %s. If the first node was down for a time, another one may have a better model",
             run,
             absent,
         )

@@ -51,11 +51,7 @@ def note_as_trusted(record: Record) -> None:
     """Remembers that this user trains with the settings and code in ``record``. Never raises."""
     if not _needing_trust(record.settings):
         return
-    checksums = {
-        _settings_checksum(record.settings),
-        *_object_checksums(record),
-        *_source_checksums(record),
-    }
+    checksums = {_settings_checksum(record.settings), *_object_checksums(record), *_source_checksums(record)}
     folders = [import_root(Path(file.path)) for file in record.sources.values()]
     checksums.update(map(_folder_checksum, [Path.cwd(), *folders]))
     _noted.update(checksums)
@@ -72,9 +68,7 @@ def note_as_trusted(record: Record) -> None:
         )
 
 
-def settings_for_playing(
-    record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool
-) -> Config:
+def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
     """Returns the settings of ``record`` that a trained model needs, with ``overrides``.
 
     ``place`` names the run in messages. If ``environment.workers`` is "auto", worker processes are
@@ -122,9 +116,7 @@ def _admitted(
     return settings
 
 
-def _without_code(
-    settings: Mapping[str, Any], given: Mapping[str, object], place: Path
-) -> dict[str, Any]:
+def _without_code(settings: Mapping[str, Any], given: Mapping[str, object], place: Path) -> dict[str, Any]:
     """Drops the settings that need trust, and raises unless the command has ``given`` its own."""
     replaced = _flattened(given)
     untrusted = _needing_trust(settings)
@@ -137,9 +129,7 @@ def _without_code(
     return {name: value for name, value in settings.items() if name not in untrusted}
 
 
-def _refuse_unknown_files(
-    settings: Mapping[str, Any], given: Mapping[str, object], place: Path
-) -> None:
+def _refuse_unknown_files(settings: Mapping[str, Any], given: Mapping[str, object], place: Path) -> None:
     """Raises RunDirectoryError if ``settings`` may import code that this user doesn't know.
 
     A setting such as ``env:make`` may equal one that the user has trained with, and still import a
@@ -174,9 +164,7 @@ def _unknown_code(root: Path) -> Path | None:
 
 
 def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
-    return {
-        name: value for name, value in _flattened(settings).items() if _needs_trust(name, value)
-    }
+    return {name: value for name, value in _flattened(settings).items() if _needs_trust(name, value)}
 
 
 def _flattened(settings: Mapping[str, object]) -> dict[str, object]:
@@ -272,9 +260,7 @@ def _folder_checksum(folder: Path) -> str:
     return digest(["folder", str(folder)])
 
 
-def _with_recorded_code(
-    settings: Mapping[str, Any], record: Record, place: Path, *, trust: bool
-) -> dict[str, Any]:
+def _with_recorded_code(settings: Mapping[str, Any], record: Record, place: Path, *, trust: bool) -> dict[str, Any]:
     """Registers a run's pickled objects, and points the settings at copies of missing files."""
     add_pickles(record.pickles())
     if all(os.path.exists(shipped_path(file.path)) for file in record.sources.values()):
@@ -298,22 +284,19 @@ def _write_copies(record: Record, place: Path) -> dict[str, Path]:
             copy = (folder / name).resolve()
             if not copy.is_relative_to(folder):
                 raise RunDirectoryError(
-                    f"{place}: the record is damaged: {name!r} is not the name of a source file. "
-                    "Copy the run again."
+                    f"{place}: the record is damaged: {name!r} is not the name of a source file. Copy the run again."
                 )
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.write_text(file.text, encoding="utf-8")
             copies[file.path] = copy
     except OSError as error:
         raise RunDirectoryError(
-            f"{place}: can't write the recorded copies of missing files ({error}). "
-            "Set TMPDIR to a folder."
+            f"{place}: can't write the recorded copies of missing files ({error}). Set TMPDIR to a folder."
         ) from None
     sys.path.append(str(folder))
     missing = ", ".join(path for path in copies if not os.path.exists(path))
     _log.warning(
-        "this machine doesn't have %s: "
-        "unless the working directory has them, the copies in the record of %s run",
+        "this machine doesn't have %s: unless the working directory has them, the copies in the record of %s run",
         missing,
         place,
     )

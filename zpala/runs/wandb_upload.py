@@ -126,9 +126,7 @@ class WandbUpload:
         if not self._warned:
             self._warned = True
             reason = " ".join(str(error).split()) or type(error).__name__
-            _log.warning(
-                "can't write to Weights & Biases (%s); training continues without it", reason
-            )
+            _log.warning("can't write to Weights & Biases (%s); training continues without it", reason)
 
 
 def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, float]]]:

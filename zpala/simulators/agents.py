@@ -62,8 +62,7 @@ class AgentsSimulator(Simulator):
         self._active = [agent for agent in self._listed_agents() if agent in observations]
         if not self._active:
             raise UnsupportedEnvironment(
-                "the reset returned no observation for any agent in env.agents. "
-                "An episode needs at least one"
+                "the reset returned no observation for any agent in env.agents. An episode needs at least one"
             )
         if self._inner_rewards is not None:
             self._inner_rewards.pop_raw_rewards({})  # A wrapper may have made steps in the reset.
@@ -82,24 +81,17 @@ class AgentsSimulator(Simulator):
     def store_first(self, first: Any, rows: NDArray[Any]) -> None:
         if len(rows) != len(self.agents):
             raise UnsupportedEnvironment(
-                f"it has {len(self.agents)} possible_agents, but another has {len(rows)}. "
-                "Use one list for all"
+                f"it has {len(self.agents)} possible_agents, but another has {len(rows)}. Use one list for all"
             )
         self._latest = np.zeros_like(rows)
         observations, infos = first
         self._store_agents(self._active, observations, infos, {}, rows)
 
     def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
-        returned = self.env.step(
-            {agent: actions[self._columns[agent]] for agent in self._listed_agents()}
-        )
-        observations, rewards, terminations, truncations, infos = _checked_dictionaries(
-            "step", returned
-        )
+        returned = self.env.step({agent: actions[self._columns[agent]] for agent in self._listed_agents()})
+        observations, rewards, terminations, truncations, infos = _checked_dictionaries("step", returned)
         self._steps += 1
-        ended = {
-            agent for agent in self.agents if terminations.get(agent) or truncations.get(agent)
-        }
+        ended = {agent for agent in self.agents if terminations.get(agent) or truncations.get(agent)}
         self._has_new_lives |= bool(self._just_ended.intersection(self.env.agents) - ended)
         dead = set() if self._has_new_lives else self._just_ended
         acted = [agent for agent in self._active if agent not in dead]
@@ -124,8 +116,7 @@ class AgentsSimulator(Simulator):
                 self._last_infos[agent] = dict(info) if isinstance(info, Mapping) else {}
             elif agent not in observations:
                 raise UnsupportedEnvironment(
-                    f"the step returned no observation for the agent {agent!r}, "
-                    "which is still in env.agents"
+                    f"the step returned no observation for the agent {agent!r}, which is still in env.agents"
                 )
         present = list(dict.fromkeys([*acted, *self._active]))
         self._store_agents(present, observations, infos, terminations, row.next_observation)
@@ -143,8 +134,7 @@ class AgentsSimulator(Simulator):
         for agent in agents:
             if agent not in self._columns:
                 raise UnsupportedEnvironment(
-                    f"the agent {agent!r} is not in possible_agents. "
-                    "List all agents that can ever appear there"
+                    f"the agent {agent!r} is not in possible_agents. List all agents that can ever appear there"
                 )
         return agents
 
@@ -181,9 +171,7 @@ class AgentsSimulator(Simulator):
                 mask = np.ones(self.format.spec.masked.mask.shape)
             is_terminal = has_left and bool(terminations.get(agent))
             try:
-                self.store(
-                    observations[agent], mask, self._latest[column : column + 1], is_terminal
-                )
+                self.store(observations[agent], mask, self._latest[column : column + 1], is_terminal)
             except (UnsupportedEnvironment, NotFinite) as error:
                 raise type(error)(f"agent {agent!r}: {error}") from None
         rows[...] = self._latest
@@ -218,8 +206,7 @@ def _checked_dictionaries(call: str, returned: Any) -> list[ByAgent]:
     for value in values:
         if not isinstance(value, Mapping):
             raise UnsupportedEnvironment(
-                f"the {call} returned {value!r}. "
-                "A ParallelEnv returns dictionaries with the agents as keys"
+                f"the {call} returned {value!r}. A ParallelEnv returns dictionaries with the agents as keys"
             )
     return values
 

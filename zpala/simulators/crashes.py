@@ -30,9 +30,7 @@ _TOLERATED_WITH_PENALTY = 200
 # These exceptions suggest a mistake in the code, which neither waiting nor another action avoids.
 _TYPO_ERRORS = (NameError, AttributeError, TypeError, ImportError)
 _ALWAYS_LOGGED = 20  # Later crashes are logged at most once in ``NOTICE_INTERVAL_S``.
-_ARGS_ADVICE = (
-    "If it needs other arguments, set them with --env-arg, or write a function that creates it"
-)
+_ARGS_ADVICE = "If it needs other arguments, set them with --env-arg, or write a function that creates it"
 
 _log = logging.getLogger(__name__)
 
@@ -85,11 +83,7 @@ class CrashMonitor:
     """
 
     def __init__(
-        self,
-        settings: EnvironmentConfig,
-        num_envs: int,
-        strict: bool,
-        has_worked: Callable[[], bool],
+        self, settings: EnvironmentConfig, num_envs: int, strict: bool, has_worked: Callable[[], bool]
     ) -> None:
         self.has_started = False  # here, or in the trial
         self.has_stepped = False
@@ -108,9 +102,7 @@ class CrashMonitor:
         self._crashed_episodes += 1
         self._shortest_crashed = min(self._shortest_crashed, length)
 
-    def judge(
-        self, crash: Crash, where: str, lives: Sequence[Life], longest: int, now: float
-    ) -> None:
+    def judge(self, crash: Crash, where: str, lives: Sequence[Life], longest: int, now: float) -> None:
         """Logs a crash, or raises the error that ends the command.
 
         ``where`` begins the message. ``longest`` is the length of the longest episode so far,
@@ -127,10 +119,7 @@ class CrashMonitor:
         if have_all_failed and not is_proven and (crash.is_typo or not self._has_worked()):
             self._fail(crash, where)
         if (failing_s := outage_s(lives, now)) > self._settings.outage_limit_s:
-            reason = (
-                f". No simulator has worked for {failing_s:,.0f} s. To wait longer, increase "
-                "environment.timeout_s"
-            )
+            reason = f". No simulator has worked for {failing_s:,.0f} s. To wait longer, increase environment.timeout_s"
             self._fail(crash, where, reason)
         if not is_start and self._is_stuck(crash, longest):
             reason = f". All {self._crashed_episodes} episodes so far have crashed in this step"

@@ -74,9 +74,7 @@ def takes_instance(env_id: str) -> bool:
     return make is not None and PARAMETER in inspect.signature(make).parameters
 
 
-def create_simulator(
-    settings: EnvironmentConfig, instance: Instance, num_envs: int = 1, threads: int = 1
-) -> Simulator:
+def create_simulator(settings: EnvironmentConfig, instance: Instance, num_envs: int = 1, threads: int = 1) -> Simulator:
     """Creates one simulator inside its wrappers. Call it in the thread that will step it.
 
     ``num_envs`` is the size of a vector environment, and ``threads`` applies only to Atari games.
@@ -85,14 +83,12 @@ def create_simulator(
     if isinstance(named, AtariGame):
         if settings.args:
             raise UnsupportedEnvironment(
-                f"Atari takes no args ({', '.join(settings.args)}); its settings are in "
-                "[environment]"
+                f"Atari takes no args ({', '.join(settings.args)}); its settings are in [environment]"
             )
         return AtariSimulator(atari_vector(named.rom, num_envs, threads, settings), settings)
     if settings.life_loss:
         raise UnsupportedEnvironment(
-            "life_loss works only for Atari games. "
-            "Your own environment can set terminated when a life is lost"
+            "life_loss works only for Atari games. Your own environment can set terminated when a life is lost"
         )
 
     args = dict(settings.args)
@@ -155,9 +151,7 @@ def _wrapped(env: Any, settings: EnvironmentConfig, step_limit: int | None) -> S
             "the factory returned a vector environment, but has no parameter num_envs. Add it, or "
             f"{NAME_ONE_ENVIRONMENT}"
         )
-    advice = (
-        f". For environments of the older package gym, {OLD_GYM}" if hasattr(env, "step") else ""
-    )
+    advice = f". For environments of the older package gym, {OLD_GYM}" if hasattr(env, "step") else ""
     raise UnsupportedEnvironment(
         "the factory must return a gymnasium.Env, a gymnasium.vector.VectorEnv or a "
         f"pettingzoo.ParallelEnv, not {env!r}{advice}"

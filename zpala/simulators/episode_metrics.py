@@ -57,8 +57,7 @@ def metrics_of(info: Any) -> dict[str, float]:
 def mean_info(infos: Iterable[Mapping[str, Any]]) -> dict[str, float]:
     """Averages the agents' ``infos``: each numeric key gets its mean over the agents with it."""
     return metric_means(
-        {name: number for name, value in info.items() if (number := _number(value)) is not None}
-        for info in infos
+        {name: number for name, value in info.items() if (number := _number(value)) is not None} for info in infos
     )
 
 
@@ -78,8 +77,7 @@ def last_info(infos: Any, environment: int, num_envs: int) -> Any:
     return {
         name: _element(values, environment, num_envs)
         for name, values in infos.items()
-        if name not in masks
-        and (f"_{name}" not in infos or _element(infos[f"_{name}"], environment, num_envs))
+        if name not in masks and (f"_{name}" not in infos or _element(infos[f"_{name}"], environment, num_envs))
     }
 
 

@@ -36,9 +36,7 @@ class Accounts:
         self._earlier_steps[environment] = 0
         self._args[environment] = args
 
-    def add(
-        self, environments: slice | int, rewards: Any, stepped: NDArray[np.bool_] | bool
-    ) -> None:
+    def add(self, environments: slice | int, rewards: Any, stepped: NDArray[np.bool_] | bool) -> None:
         self._returns[environments] += rewards
         self.lengths[environments] += stepped
 

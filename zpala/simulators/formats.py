@@ -84,8 +84,7 @@ class Format:
             array = np.asarray(mask)
         if array.shape != part.shape or array.dtype.kind not in "biuf":
             raise UnsupportedEnvironment(
-                f"the action mask is {mask!r}; "
-                f"it must have one number for each action, {part.shape[0]} in all"
+                f"the action mask is {mask!r}; it must have one number for each action, {part.shape[0]} in all"
             )
         legal = array != 0
         # A MultiDiscrete space has one block of the mask for each of its choices.
@@ -94,9 +93,7 @@ class Format:
         legal |= np.repeat(~block_has_legal_action, sizes)
         row[part.offset : part.offset + part.nbytes] = legal
 
-    def random_actions(
-        self, rows: NDArray[Any], generators: Sequence[np.random.Generator]
-    ) -> Actions:
+    def random_actions(self, rows: NDArray[Any], generators: Sequence[np.random.Generator]) -> Actions:
         """Returns a random legal action for each observation in ``rows``, from its generator."""
         space = self.spec.actions
         if self.spec.masked is None or isinstance(space, Box):
@@ -110,9 +107,7 @@ class Format:
         return np.reshape(choices, (len(rows), *space.shape))
 
 
-def spec_of(
-    env_id: str, observation: spaces.Space[Any], action: spaces.Space[Any]
-) -> EnvironmentSpec:
+def spec_of(env_id: str, observation: spaces.Space[Any], action: spaces.Space[Any]) -> EnvironmentSpec:
     """Describes Gymnasium's spaces as tensors. Raises UnsupportedEnvironment with advice."""
     try:
         packing = Packing(observation)
@@ -122,8 +117,7 @@ def spec_of(
         if options:
             advice = f"Use {options}"
         raise UnsupportedEnvironment(
-            f"{error}; zpala supports Box, Discrete, MultiDiscrete, MultiBinary, and Dict and "
-            f"Tuple of these. {advice}"
+            f"{error}; zpala supports Box, Discrete, MultiDiscrete, MultiBinary, and Dict and Tuple of these. {advice}"
         ) from None
     actions = action_space(action)
     if actions is None:

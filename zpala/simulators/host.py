@@ -30,12 +30,7 @@ from zpala.simulators.instances import Instance
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.simulator import Simulator
 from zpala.simulators.states import Call
-from zpala.simulators.wrapper_state import (
-    WrapperState,
-    is_finite,
-    load_wrapper_state,
-    read_wrapper_state,
-)
+from zpala.simulators.wrapper_state import WrapperState, is_finite, load_wrapper_state, read_wrapper_state
 from zpala.system.global_state import preserve_global_state
 from zpala.system.programs import Programs
 
@@ -239,9 +234,7 @@ class Host:
         if simulator.acting is not None:
             reply.acting[number] = simulator.acting
 
-    def _step(
-        self, number: int, actions: NDArray[Any], row: StepRow, request: Request, reply: Reply
-    ) -> None:
+    def _step(self, number: int, actions: NDArray[Any], row: StepRow, request: Request, reply: Reply) -> None:
         simulator = self._simulators[number]
         self._begin_call(number, Call.STEP)
         if request.state:

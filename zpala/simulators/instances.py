@@ -58,14 +58,9 @@ class Instance:
     evaluation: bool = False
 
 
-def numbered_instances(
-    first: int, count: int, folder: Path, *, evaluation: bool = False
-) -> list[Instance]:
+def numbered_instances(first: int, count: int, folder: Path, *, evaluation: bool = False) -> list[Instance]:
     """Returns instances with the indices from ``first`` on. It doesn't create their directories."""
-    return [
-        Instance(index, folder.absolute() / str(index), evaluation)
-        for index in range(first, first + count)
-    ]
+    return [Instance(index, folder.absolute() / str(index), evaluation) for index in range(first, first + count)]
 
 
 @contextmanager

@@ -43,12 +43,7 @@ class Agent:
         return action
 
     def end(
-        self,
-        observation: Any,
-        reward: float,
-        *,
-        terminated: bool = False,
-        info: dict[str, Any] | None = None,
+        self, observation: Any, reward: float, *, terminated: bool = False, info: dict[str, Any] | None = None
     ) -> None:
         """Reports the result of the last action."""
         if self._last is None:
@@ -125,9 +120,7 @@ class LoopEnv(gymnasium.Env[Any, Any]):
         self._is_computing = False
         self._wants_action = False
 
-    def reset(
-        self, *, seed: int | None = None, options: dict[str, Any] | None = None
-    ) -> tuple[Any, dict[str, Any]]:
+    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Any, dict[str, Any]]:
         """Stops the running episode, and runs a new one until its first call of ``act``."""
         super().reset(seed=seed)
         self.close()

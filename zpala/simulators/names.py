@@ -102,9 +102,7 @@ def _registered_by(module: ModuleType, env_id: str) -> str:
             module.register()
     if attribute in gymnasium.registry:
         return attribute
-    callables = [
-        name for name, value in vars(module).items() if callable(value) and not name.startswith("_")
-    ]
+    callables = [name for name, value in vars(module).items() if callable(value) and not name.startswith("_")]
     close = difflib.get_close_matches(attribute, [*gymnasium.registry, *callables], n=3)
     hint = f" Did you mean {', '.join(close)}?" if close else ""
     if "gym" in sys.modules:

@@ -61,9 +61,7 @@ class Packing:
         self.shape = first.shape
         self.dtype = first.dtype
         self.divisor = first.divisor
-        self._needs_no_conversion = (
-            isinstance(space, spaces.Box) and self.shape == space.shape and not self.divisor
-        )
+        self._needs_no_conversion = isinstance(space, spaces.Box) and self.shape == space.shape and not self.divisor
         if isinstance(space, spaces.Dict | spaces.Tuple):
             offset = 0
             for leaf in self.leaves:
@@ -93,9 +91,7 @@ class Packing:
 
     def not_finite(self, rows: NDArray[Any]) -> str:
         """Describes the first NaN or infinity in the stored ``rows``, or returns ""."""
-        if not self.parts and (
-            rows.itemsize == 1 or np.count_nonzero(np.isfinite(rows)) == rows.size
-        ):
+        if not self.parts and (rows.itemsize == 1 or np.count_nonzero(np.isfinite(rows)) == rows.size):
             return ""  # This shortcut serves every step of the usual environments.
         for leaf, view in zip(self.leaves, self._views(rows), strict=True):
             if view.dtype != np.uint8 and np.count_nonzero(np.isfinite(view)) < view.size:
@@ -129,9 +125,7 @@ class Leaf(ABC):
     dtype: np.dtype[Any] = np.dtype(np.float32)
     divisor = ""  # the number that the array is divided by, for messages
 
-    def __init__(
-        self, path: Keys, space_shape: tuple[int, ...], space_dtype: np.dtype[Any]
-    ) -> None:
+    def __init__(self, path: Keys, space_shape: tuple[int, ...], space_dtype: np.dtype[Any]) -> None:
         self._path = path
         self.name = ".".join(map(str, path))
         self.label = _label(path)
@@ -153,8 +147,7 @@ class Leaf(ABC):
             # The type of the key doesn't tell a Tuple from a Dict, which may have integer keys.
             if not isinstance(keys, Mapping | range) or key not in keys:
                 raise UnsupportedEnvironment(
-                    f"the observation is {observations!r}, its space says that it has "
-                    f"the part {key!r}"
+                    f"the observation is {observations!r}, its space says that it has the part {key!r}"
                 )
             observations = observations[key]
         array = np.asarray(observations)
@@ -171,17 +164,14 @@ class Leaf(ABC):
         if array.dtype == self.space_dtype:
             return array
         if array.dtype.kind not in "biuf":
-            raise UnsupportedEnvironment(
-                f"{self.label} has the type {array.dtype}, its space says {self.space_dtype}"
-            )
+            raise UnsupportedEnvironment(f"{self.label} has the type {array.dtype}, its space says {self.space_dtype}")
         # A cast to integers would silently turn fractions between 0 and 1 into 0.
         if self.space_dtype.kind != "f":
             with np.errstate(invalid="ignore"):
                 lost = array != array.astype(self.space_dtype)
             if np.any(lost):
                 raise UnsupportedEnvironment(
-                    f"{self.label} has the value {array[lost][0]} ({array.dtype}), "
-                    f"its space says {self.space_dtype}"
+                    f"{self.label} has the value {array[lost][0]} ({array.dtype}), its space says {self.space_dtype}"
                 )
         return array
 
@@ -233,18 +223,14 @@ class Choices(Leaf):
         start = starts(space)
         # An element of the result is 1 if the component ``number`` has the value ``value``.
         self.number = np.repeat(np.arange(len(count)), count)
-        self.value = np.concatenate(
-            [np.arange(first, first + n) for first, n in zip(start, count, strict=True)]
-        )
+        self.value = np.concatenate([np.arange(first, first + n) for first, n in zip(start, count, strict=True)])
         self.shape = (len(self.value),)
 
     def write(self, values: NDArray[Any], into: NDArray[Any]) -> None:
         values = values.reshape(len(into), -1)
         one_hot = values[:, self.number] == self.value
         if np.count_nonzero(one_hot) != values.size:
-            raise UnsupportedEnvironment(
-                f"{self.label} has the value {values.tolist()}, which its space does not have"
-            )
+            raise UnsupportedEnvironment(f"{self.label} has the value {values.tolist()}, which its space does not have")
         into[...] = one_hot
 
 
@@ -301,9 +287,7 @@ def _leaf_for(path: Keys, space: spaces.Space[Any]) -> Leaf:
     return Numbers(path, space)
 
 
-def _image_order(
-    shape: tuple[int, ...], low: NDArray[Any], high: NDArray[Any]
-) -> tuple[int, ...] | None:
+def _image_order(shape: tuple[int, ...], low: NDArray[Any], high: NDArray[Any]) -> tuple[int, ...] | None:
     """Returns the axes of an image with its channels first, or None if the Box is no image."""
     if len(shape) == 2:
         same_bounds = (low == low[0, 0]).all() and (high == high[0, 0]).all()

@@ -162,9 +162,7 @@ class Pool:
             actor = options.kept if first == 0 else None
             if actor is None:
                 atari_threads = max(1, options.threads // actors)
-                job = Job(
-                    settings, last - first, self._size, atari_threads, options.avoids_main_thread
-                )
+                job = Job(settings, last - first, self._size, atari_threads, options.avoids_main_thread)
                 actor = threads.actor(job, self.uses_workers, self._limits)
             self.groups.append(Group(actor, range(first, last), self._lives[first:last]))
 
@@ -191,8 +189,7 @@ class Pool:
             start_s = max(self._threads.now() - began, self._limits.longest_s)
             deadline = began + max(FIRST_NOTICE_S, PATIENCE * start_s)
         while any(
-            group.request is not None and (group.is_up or self._threads.now() < deadline)
-            for group in self.groups
+            group.request is not None and (group.is_up or self._threads.now() < deadline) for group in self.groups
         ):
             self._receive(POLL_INTERVAL_S)
         self.set_args(self._args)
@@ -329,8 +326,7 @@ class Pool:
         now = self._threads.now()
         # A step that is overdue is a slow one, and will probably last as long again.
         estimates = [
-            max(abs(group.sent_at + group.step_s - now), _TOLERATED_DELAY * group.step_s)
-            for group in stepping
+            max(abs(group.sent_at + group.step_s - now), _TOLERATED_DELAY * group.step_s) for group in stepping
         ]
         return min(estimates, default=POLL_INTERVAL_S)
 
@@ -338,9 +334,7 @@ class Pool:
 
     def _request(self, group: Group, **work: Any) -> None:
         options = self._options
-        group.request = Request(
-            self._args, copies_states=options.deterministic, is_trial=options.is_trial, **work
-        )
+        group.request = Request(self._args, copies_states=options.deterministic, is_trial=options.is_trial, **work)
         group.actor.send(group.request, group.row if "steps" in work else None)
 
     def _start_due(self, group: Group, now: float) -> None:
@@ -357,9 +351,7 @@ class Pool:
                 instance = self._instances[environments.start]
                 known_format = self._options.format if self._placeholder is None else self.format
                 state = self._states[simulator]
-                starts.append(
-                    Start(number, instance, seeds, known_format, state, self._options.frozen)
-                )
+                starts.append(Start(number, instance, seeds, known_format, state, self._options.frozen))
         if starts:
             self._request(group, starts=starts)
 
@@ -496,9 +488,7 @@ class Pool:
         agents = self.format.spec.agents
         acting = self._acting.get(simulator, True)
         for index in crash.culprits:
-            row = self._row_of(group, crash.simulator).part(
-                slice(index * agents, (index + 1) * agents)
-            )
+            row = self._row_of(group, crash.simulator).part(slice(index * agents, (index + 1) * agents))
             row.valid[...] = row.terminated[...] = acting
             row.truncated[...] = False
             row.reward[...] = np.where(acting, -penalty, 0.0)

@@ -11,10 +11,7 @@ from zpala.errors import UnsupportedEnvironment
 from zpala.simulators.names import OLD_GYM
 
 REWARD_MAX = float(np.finfo(np.float32).max)
-_VALUES = {
-    "reset": ("observation", "info"),
-    "step": ("observation", "reward", "terminated", "truncated", "info"),
-}
+_VALUES = {"reset": ("observation", "info"), "step": ("observation", "reward", "terminated", "truncated", "info")}
 
 
 class NotFinite(Exception):
@@ -50,8 +47,7 @@ def single_number(reward: Any, where: str) -> float:
         return float(reward)
     except (OverflowError, RuntimeError, TypeError, ValueError):
         raise UnsupportedEnvironment(
-            f"{where} returned the reward {reward!r}, which is not a single number. "
-            "Use a --wrapper that returns one"
+            f"{where} returned the reward {reward!r}, which is not a single number. Use a --wrapper that returns one"
         ) from None
 
 

@@ -19,12 +19,10 @@ class EnvironmentConfig(Section):
     id: str = Field(
         "CartPole-v1",
         min_length=1,
-        description="Gymnasium id, package:id, Atari id, module:factory or "
-        "path/to/file.py:factory.",
+        description="Gymnasium id, package:id, Atari id, module:factory or path/to/file.py:factory.",
     )
     args: dict[str, Any] = Field(
-        default_factory=dict,
-        description="Keyword arguments of the environment; --env-arg key=value sets one.",
+        default_factory=dict, description="Keyword arguments of the environment; --env-arg key=value sets one."
     )
     wrappers: tuple[str, ...] = Field(
         (),
@@ -60,9 +58,7 @@ class EnvironmentConfig(Section):
         "still cover whole episodes.",
     )
     max_episode_steps: int | None = Field(
-        None,
-        ge=1,
-        description="Truncate episodes after this many env_steps; replaces a registered limit.",
+        None, ge=1, description="Truncate episodes after this many env_steps; replaces a registered limit."
     )
     timeout_s: float = Field(
         300.0,

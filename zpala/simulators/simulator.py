@@ -50,9 +50,7 @@ class Simulator(ABC):
     resets_itself = False  # whether ``step`` also begins the next episodes
     claimed_ids: Collection[int] = ()  # No other simulator may use the objects with these ids.
 
-    def __init__(
-        self, env: Any, observation_space: gymnasium.Space[Any], action_space: gymnasium.Space[Any]
-    ) -> None:
+    def __init__(self, env: Any, observation_space: gymnasium.Space[Any], action_space: gymnasium.Space[Any]) -> None:
         self.env = env
         self.attributes = Attributes(env)
         self.observation_space = observation_space

@@ -25,13 +25,7 @@ from zpala.simulators.actor import Actor
 from zpala.simulators.create import is_vector, takes_instance, takes_num_envs
 from zpala.simulators.episodes import Episode
 from zpala.simulators.formats import Format
-from zpala.simulators.instances import (
-    BLOCK,
-    FIRST_OF_COMMANDS,
-    PARAMETER,
-    TRAINING_MAX,
-    temporary_instances,
-)
+from zpala.simulators.instances import BLOCK, FIRST_OF_COMMANDS, PARAMETER, TRAINING_MAX, temporary_instances
 from zpala.simulators.loop import LoopEnv
 from zpala.simulators.names import AtariGame, resolve
 from zpala.simulators.pool import Options, Pool
@@ -152,9 +146,7 @@ def try_environment(
             f"training. Use at most {TRAINING_MAX}, and more nodes."
         )
     with _smallest_pool(settings, first_index, has_worked) as pool:
-        trial = Trial(
-            pool.format, settings.worker_count, "the settings say so", start_s=pool.busy_s
-        )
+        trial = Trial(pool.format, settings.worker_count, "the settings say so", start_s=pool.busy_s)
         fitting = min(WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes() // nodes // WORKER_BYTES))
         alone: list[NDArray[np.float32]] = []
         is_decided = True
@@ -176,9 +168,7 @@ def try_environment(
             return trial
 
     # Several simulators would share a process, because they are fast or memory is short.
-    if not is_shipped(settings) and (
-        obstacle := _obstacle_to_sharing(settings, first_index, alone)
-    ):
+    if not is_shipped(settings) and (obstacle := _obstacle_to_sharing(settings, first_index, alone)):
         if settings.num_envs > WORKERS_MAX:
             raise ConfigError(
                 f"environment.num_envs: each environment needs a worker, because {obstacle}. Use "
@@ -239,9 +229,7 @@ def _has_programs(simulator: Simulator) -> bool:
     return bool(psutil.Process().children())
 
 
-def _obstacle_to_sharing(
-    settings: EnvironmentConfig, first_index: int, alone: list[NDArray[np.float32]]
-) -> str:
+def _obstacle_to_sharing(settings: EnvironmentConfig, first_index: int, alone: list[NDArray[np.float32]]) -> str:
     """Returns why two instances can't share a thread of one process, or "" if they can.
 
     The first must give the results that it gave ``alone``, which is played here if it is empty.
@@ -269,10 +257,7 @@ def _obstacle_to_sharing(
 
 
 def _smallest_pool(
-    settings: EnvironmentConfig,
-    first_index: int,
-    has_worked: Callable[[], bool],
-    evaluation: bool = False,
+    settings: EnvironmentConfig, first_index: int, has_worked: Callable[[], bool], evaluation: bool = False
 ) -> AbstractContextManager[Pool]:
     workers = min(1, settings.worker_count)
     if settings.workers == "auto" and not is_shipped(settings):

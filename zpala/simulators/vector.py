@@ -106,9 +106,7 @@ class VectorSimulator(Simulator):
             )
         return metrics_of(last_info(self._info, i, len(row.valid)))
 
-    def _drop_not_finite(
-        self, row: StepRow, rewards: NDArray[np.float64], ended: dict[int, Any]
-    ) -> NotFinite | None:
+    def _drop_not_finite(self, row: StepRow, rewards: NDArray[np.float64], ended: dict[int, Any]) -> NotFinite | None:
         """Takes back the steps that have NaN or infinity, and returns the failure, if any.
 
         Terminal observations only become 0; see ``Simulator.store``.

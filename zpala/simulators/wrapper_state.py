@@ -101,9 +101,7 @@ def is_finite(state: Any) -> bool:
 
 @cache
 def _warn_shape_changed(name: str, before: tuple[int, ...], now: tuple[int, ...]) -> None:
-    _log.warning(
-        "%s starts anew: its statistics had the shape %s, and it needs %s", name, before, now
-    )
+    _log.warning("%s starts anew: its statistics had the shape %s, and it needs %s", name, before, now)
 
 
 def _layers(env: Any, seen: set[int] | None = None) -> Iterator[Any]:
@@ -173,8 +171,7 @@ def encoded(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {"items": [[encoded(key), encoded(item)] for key, item in value.items()]}
     raise TypeError(
-        f"a checkpoint can't hold {value!r}. "
-        "Return numbers, strings, arrays, tensors, and lists and dicts of them"
+        f"a checkpoint can't hold {value!r}. Return numbers, strings, arrays, tensors, and lists and dicts of them"
     )
 
 

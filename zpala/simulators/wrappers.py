@@ -85,8 +85,7 @@ def wrap(env: gymnasium.Env[Any, Any], wrappers: Sequence[str]) -> gymnasium.Env
         space = getattr(env, name, None)
         if not isinstance(space, gymnasium.Space):
             raise UnsupportedEnvironment(
-                f"{env}.{name} is {space!r} ({type(space)}). "
-                "Set it in __init__ to a space of gymnasium.spaces"
+                f"{env}.{name} is {space!r} ({type(space)}). Set it in __init__ to a space of gymnasium.spaces"
             )
     return env
 
@@ -101,9 +100,7 @@ def wrap_agents(env: Any, wrappers: Sequence[str]) -> tuple[Any, Any]:
     for text in wrappers:
         env = _apply(text, env)
         if not is_parallel(env):
-            raise UnsupportedEnvironment(
-                f"wrapper {text} returned {env!r}, not a pettingzoo.ParallelEnv"
-            )
+            raise UnsupportedEnvironment(f"wrapper {text} returned {env!r}, not a pettingzoo.ParallelEnv")
     return env, inner
 
 

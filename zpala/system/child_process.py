@@ -90,9 +90,7 @@ class ChildProcess:
         self._process: Any = None
         self._mark = secrets.token_hex(8)
         with _lock, _main_script_hidden():
-            self._watchdog = _with_signals_blocked(
-                functools.partial(_start_watchdog, grace_s, self._mark)
-            )
+            self._watchdog = _with_signals_blocked(functools.partial(_start_watchdog, grace_s, self._mark))
         _children.add(self)
         try:
             lifeline = self._parent_ends.enter_context(self._watchdog.stdin)
@@ -166,9 +164,7 @@ class ChildProcess:
         self._parent_ends.close()
         _children.discard(self)
 
-    def _open_stream(
-        self, target: int, child_ends: ExitStack
-    ) -> tuple[BinaryIO | None, Connection]:
+    def _open_stream(self, target: int, child_ends: ExitStack) -> tuple[BinaryIO | None, Connection]:
         """Returns the reading end if ``target`` asks for a pipe, and the end for the child."""
         reader = None
         if target == subprocess.PIPE:
@@ -276,9 +272,7 @@ class _Setup(NamedTuple):
 
 def _environment(variables: Mapping[str, str]) -> dict[str, str]:
     with _lock:  # another thread may be within ``_main_script_hidden``
-        inherited = {
-            name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")
-        }
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZPALA_")}
     return {**torch_variables(), **inherited, **variables}
 
 
@@ -286,18 +280,12 @@ def _start_watchdog(grace_s: float, mark: str) -> subprocess.Popen[bytes]:
     """Starts ``watchdog.py`` as the leader of a new process group."""
     command = [sys.executable, "-I", "-S", str(_WATCHDOG), str(grace_s), mark]
     null = subprocess.DEVNULL
-    return subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=null, stderr=null, bufsize=0, process_group=0
-    )
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=null, stderr=null, bufsize=0, process_group=0)
 
 
-def _start(
-    start_method: StartMethod, setup: _Setup, connection: Connection
-) -> multiprocessing.Process:
+def _start(start_method: StartMethod, setup: _Setup, connection: Connection) -> multiprocessing.Process:
     context: Any = multiprocessing.get_context(start_method)
-    process: multiprocessing.Process = context.Process(
-        target=_run, args=(setup, connection), daemon=False
-    )
+    process: multiprocessing.Process = context.Process(target=_run, args=(setup, connection), daemon=False)
     parent = multiprocessing.current_process()
     with _lock, _main_script_hidden(), ExitStack() as stack:
         stack.callback(setattr, parent, "daemon", parent.daemon)

@@ -48,8 +48,7 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
     device = torch.get_default_device()
     grad_enabled = torch.is_grad_enabled()
     handlers = {
-        number: signal.getsignal(number)
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
+        number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
     }
     start_folder = folder
     if not importing and _directory_of_environments:
@@ -69,9 +68,7 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
                     signal.signal(number, handler)
         if np.geterr() != numpy_errors:
             np.seterr(**numpy_errors)
-        added = [
-            entry for entry in warnings.filters if entry[0] != "error" and entry not in filters
-        ]
+        added = [entry for entry in warnings.filters if entry[0] != "error" and entry not in filters]
         warnings.filters = added + filters  # also restores the order, which simplefilter changes
         locale.setlocale(locale.LC_ALL, locale_name)
         if torch.get_num_threads() != threads:

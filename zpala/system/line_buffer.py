@@ -50,10 +50,7 @@ class ProcessOutput:
                 self._hidden.clear()
                 continue
             if self._line_count == SHOWN_LINES + 1:
-                shown.append(
-                    f"(more than {SHOWN_LINES} lines of output in {INTERVAL_S:g} s: "
-                    "the others are not shown)"
-                )
+                shown.append(f"(more than {SHOWN_LINES} lines of output in {INTERVAL_S:g} s: the others are not shown)")
             self._hidden.append(line)
         return shown
 

@@ -19,10 +19,7 @@ RESERVE_MAX = 2 * 10**9
 WARN_SHARE = 0.8  # fraction of the limit above which the node warns
 # For cgroup v2 and v1: the file with the limit, the file with the usage, and the prefix of the
 # entries in memory.stat that include subgroups.
-_GROUP_FILES = (
-    ("memory.max", "memory.current", ""),
-    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
-)
+_GROUP_FILES = (("memory.max", "memory.current", ""), ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"))
 
 _log = logging.getLogger(__name__)
 
@@ -97,10 +94,7 @@ class MemoryLimit:
         else:
             free = free_bytes()
             required = min(self._reserve, used)
-            text += (
-                f"all processes leave {free / 1e6:.0f} MB free on this machine or in its control "
-                "group"
-            )
+            text += f"all processes leave {free / 1e6:.0f} MB free on this machine or in its control group"
             self._exceeded = free < required
             is_near = free < 2 * required
             stop_condition = f"below {required / 1e6:.0f} MB"

@@ -20,8 +20,7 @@ def user_path(text: str | os.PathLike[str]) -> Path:
     expanded = Path(os.path.expanduser(text))
     if expanded.parts[:1] == ("~",):
         raise ConfigError(
-            f"{os.fspath(text)}: ~ needs the variable HOME, which is not set. "
-            "Set it, or write the full path"
+            f"{os.fspath(text)}: ~ needs the variable HOME, which is not set. Set it, or write the full path"
         )
     return expanded
 

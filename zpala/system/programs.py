@@ -41,9 +41,7 @@ class Programs:
         display server. Then none is killed.
         """
         programs = self._started[simulator] & _children_of_this_thread()
-        other_counts = [
-            len(started) for number, started in enumerate(self._started) if number != simulator
-        ]
+        other_counts = [len(started) for number, started in enumerate(self._started) if number != simulator]
         if other_counts and len(programs) > max(other_counts):
             programs = set()
         # List the descendants now, because the block may end a parent and orphan its children.

@@ -140,9 +140,7 @@ def _open(descriptor: int, like: IO[str] | None) -> IO[str]:
     """Opens a line-buffered stream that escapes what the encoding of ``like`` lacks."""
     _open_if_closed(descriptor)
     encoding = getattr(like, "encoding", "utf-8")
-    return open(
-        descriptor, "w", buffering=1, encoding=encoding, errors="backslashreplace", closefd=False
-    )
+    return open(descriptor, "w", buffering=1, encoding=encoding, errors="backslashreplace", closefd=False)
 
 
 def printable(text: str) -> str:

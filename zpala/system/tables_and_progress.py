@@ -28,12 +28,7 @@ def console_for(stream: IO[str], **options: Any) -> Console:
     """Returns a Rich console for ``stream`` that interprets no markup in strings."""
     force_terminal = False if in_notebook() else None
     return Console(
-        file=stream,
-        force_jupyter=False,
-        force_terminal=force_terminal,
-        markup=False,
-        emoji=False,
-        **options,
+        file=stream, force_jupyter=False, force_terminal=force_terminal, markup=False, emoji=False, **options
     )
 
 
@@ -41,9 +36,7 @@ def render_table(table: Table) -> str:
     """Returns ``table`` as text, as wide as the terminal, or wider if a word would be cut."""
     terminal = console_for(own_stdout())
     file = StringIO()
-    console = Console(
-        file=file, width=WIDTH, force_terminal=False, force_jupyter=False, markup=False, emoji=False
-    )
+    console = Console(file=file, width=WIDTH, force_terminal=False, force_jupyter=False, markup=False, emoji=False)
     min_width = console.measure(table).minimum + len(table.columns)
     width = terminal.width if terminal.is_terminal else WIDTH
     console.print(table, width=max(min_width, width), crop=False)
@@ -60,12 +53,7 @@ def progress(text: str) -> Iterator[Callable[[float], None]]:
     # The bars of several threads would overwrite each other.
     in_main = threading.current_thread() is threading.main_thread()
     hidden = not console.is_terminal or console.is_dumb_terminal or not in_main
-    columns = (
-        TextColumn("{task.description}", markup=False),
-        BarColumn(24),
-        TaskProgressColumn(),
-        TimeElapsedColumn(),
-    )
+    columns = (TextColumn("{task.description}", markup=False), BarColumn(24), TaskProgressColumn(), TimeElapsedColumn())
     bar = Progress(*columns, console=console, transient=True, disable=hidden)
     task = bar.add_task(text, total=None)
 

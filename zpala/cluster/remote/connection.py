@@ -247,9 +247,7 @@ def with_real_address(host: Host) -> Host:
             # A loopback address is the entry of a tunnel, which only this machine can use.
             if real.address not in ("localhost", *LOOPBACK):
                 moved = replace(host, address=real.address)
-                return (
-                    replace(moved, name=moved.host_port) if host.name == host.host_port else moved
-                )
+                return replace(moved, name=moved.host_port) if host.name == host.host_port else moved
     return host
 
 

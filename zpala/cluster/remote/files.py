@@ -109,11 +109,7 @@ class Folder:
     """
 
     def __init__(
-        self,
-        root: Path,
-        *,
-        private: bool = False,
-        contents: Mapping[str, Path | bytes] | None = None,
+        self, root: Path, *, private: bool = False, contents: Mapping[str, Path | bytes] | None = None
     ) -> None:
         self._root = root
         self._private = private

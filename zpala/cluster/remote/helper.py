@@ -143,9 +143,7 @@ class Helper:
         """Connects to the nodes ``ranks``, and returns the address and reason of each failure."""
         hosts = parse_hosts(hosts_text, messages.HOSTS)
         with ThreadPoolExecutor(64) as pool:
-            reasons = pool.map(
-                lambda rank: _connection_problem(hosts[rank], self._token(rank)), ranks
-            )
+            reasons = pool.map(lambda rank: _connection_problem(hosts[rank], self._token(rank)), ranks)
         return list(filter(None, reasons))
 
     def start(self, cwd: str, variables: Mapping[str, str]) -> None:

@@ -89,9 +89,7 @@ class Mirror:
             return False
         return any(path.name not in checkpoints for path in checkpoint_paths(self._checkpoints))
 
-    def _fetch_checkpoint(
-        self, source: Callable[[str], Files], name: str, files: Listing
-    ) -> list[str]:
+    def _fetch_checkpoint(self, source: Callable[[str], Files], name: str, files: Listing) -> list[str]:
         self._folder.prepare()
         hidden = self._checkpoints / ".fetched.tmp"
         try:

@@ -29,29 +29,12 @@ from zpala.cluster.reconciler import (
 )
 from zpala.cluster.remote import messages
 from zpala.cluster.remote.connection import Connection, Unreachable
-from zpala.cluster.remote.files import (
-    FILES_PER_MESSAGE,
-    Changed,
-    Folder,
-    Listing,
-    Piece,
-    Range,
-    copy,
-    node_files,
-)
+from zpala.cluster.remote.files import FILES_PER_MESSAGE, Changed, Folder, Listing, Piece, Range, copy, node_files
 from zpala.cluster.remote.messages import NodeAnswer, NodeView, Place
 from zpala.cluster.remote.mirror import Mirror
 from zpala.cluster.remote.shipping import Shipment
 from zpala.config.toml_files import toml_tables
-from zpala.errors import (
-    FINISHED_CODES,
-    ConfigError,
-    Error,
-    ExitCode,
-    NetworkError,
-    RunDirectoryError,
-    describe_status,
-)
+from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, NetworkError, RunDirectoryError, describe_status
 from zpala.gossip import codec
 from zpala.gossip.hosts import Host
 from zpala.gossip.messages import Status
@@ -79,9 +62,7 @@ class RemoteNode:
 
     poll_s = 0.4
 
-    def __init__(
-        self, plan: Plan, host: Host, run: Path, *, fetches: bool = True, answer_s: float = 0.0
-    ) -> None:
+    def __init__(self, plan: Plan, host: Host, run: Path, *, fetches: bool = True, answer_s: float = 0.0) -> None:
         self.host = host
         self.output: deque[str] = deque(maxlen=1000)  # lines of stderr that nobody has taken yet
         self._plan = plan
@@ -220,11 +201,7 @@ class RemoteNode:
         # A node that hangs has no status, but its process can still get a signal.
         failure = NetworkError(printable(answer.problem)) if answer.problem else None
         return Sighting(
-            Stage.TRAINING,
-            failure=failure,
-            phase=answer.phase,
-            status=status,
-            round_trip_s=answer.round_trip_s,
+            Stage.TRAINING, failure=failure, phase=answer.phase, status=status, round_trip_s=answer.round_trip_s
         )
 
     def _fetch(self) -> NodeView:
@@ -288,9 +265,7 @@ class RemoteNode:
                 command = connection.install_command(printable(place.python), requirement)
                 advice = f"To install it: {command}"
         elif re.search("FileNotFoundError|No such file", text):
-            advice = (
-                "--data ships files. Open them by a path relative to this folder or to __file__."
-            )
+            advice = "--data ships files. Open them by a path relative to this folder or to __file__."
         return ConfigError(f"{text}\n  {advice}")
 
 
@@ -324,6 +299,4 @@ class _RemoteFolder:
         return self._call(str | None, "write", extra_s, pieces)  # type: ignore[arg-type]
 
     def _call(self, result: type[T], operation: str, extra_s: float, *arguments: object) -> T:
-        return self._node.call(
-            result, "files", extra_s, folder=self._path, operation=operation, arguments=arguments
-        )
+        return self._node.call(result, "files", extra_s, folder=self._path, operation=operation, arguments=arguments)

@@ -106,9 +106,7 @@ def data_files(paths: Sequence[Path]) -> tuple[dict[str, DataFile], str]:
             else:
                 files.append(path)
         data = {
-            os.path.relpath(file): DataFile(
-                path=str(file), size=file.stat().st_size, checksum=digest_of(file)
-            )
+            os.path.relpath(file): DataFile(path=str(file), size=file.stat().st_size, checksum=digest_of(file))
             for file in files
         }
     except OSError as error:
@@ -117,10 +115,7 @@ def data_files(paths: Sequence[Path]) -> tuple[dict[str, DataFile], str]:
     size = filesize.decimal(sum(file.size for file in data.values()))
     text = f"--data ships {size} in {len(data):,} file(s)"
     if names := [name for name in map(os.path.relpath, left_out) if name not in data]:
-        text += (
-            f"; secret keys and files that git ignores are left out unless you name them: "
-            f"{list_names(names, 3)}"
-        )
+        text += f"; secret keys and files that git ignores are left out unless you name them: {list_names(names, 3)}"
     return data, text
 
 

@@ -25,9 +25,7 @@ FOLDER = "slurm"
 LIMIT_S = 120.0  # longest wait for Slurm; a busy controller makes sbatch try again for this long
 # Sites ask programs to call squeue rarely, so the pause grows while nothing happens.
 PAUSES_S = (1.0, 30.0)
-_FIELDS = (
-    "JobID State Reason BatchHost Requeue exit_code PreemptTime TimeLimit TimeLeft Command StdOut"
-)
+_FIELDS = "JobID State Reason BatchHost Requeue exit_code PreemptTime TimeLimit TimeLeft Command StdOut"
 _FORMAT = ",".join(f"{field}:0\t" for field in _FIELDS.split())  # The width 0 cuts nothing off.
 _RUNNING = frozenset({"RUNNING", "CONFIGURING", "RESIZING", "SIGNALING"})
 _ENDING = frozenset({"COMPLETING", "STAGE_OUT"})

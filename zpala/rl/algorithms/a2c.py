@@ -57,13 +57,7 @@ class A2C(PolicyGradient):
     """
 
     ONE_STEP = True
-    STATISTICS: ClassVar[tuple[str, ...]] = (
-        "policy_loss",
-        "value_loss",
-        "entropy",
-        "explained_variance",
-        "grad_norm",
-    )
+    STATISTICS: ClassVar[tuple[str, ...]] = ("policy_loss", "value_loss", "entropy", "explained_variance", "grad_norm")
     Settings = A2CSettings
     settings: A2CSettings
 

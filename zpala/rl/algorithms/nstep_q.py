@@ -24,14 +24,7 @@ from zpala.rl.learning.algorithm import Fixed, Statistics
 from zpala.rl.learning.hyperparameters import OptimizerName, Schedule
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.q_learning import QLearning, QLearningSettings, q_loss
-from zpala.rl.learning.returns import (
-    Batch,
-    ValueInputs,
-    batch_of,
-    discounts,
-    mean_weights,
-    n_step_returns,
-)
+from zpala.rl.learning.returns import Batch, ValueInputs, batch_of, discounts, mean_weights, n_step_returns
 from zpala.rl.rollout import Rollout
 
 
@@ -96,10 +89,7 @@ class NStepQ(QLearning):
         if finite:
             self.target.count_step()  # copies the network every ``target_update_steps`` steps
         td_loss, grad_norm, mean_q = results
-        return Statistics(
-            finite,
-            {"td_loss": td_loss, "mean_q": mean_q, "epsilon": epsilon, "grad_norm": grad_norm},
-        )
+        return Statistics(finite, {"td_loss": td_loss, "mean_q": mean_q, "epsilon": epsilon, "grad_norm": grad_norm})
 
     def _bootstrap(self, inputs: ValueInputs, fixed: Fixed) -> Tensor:
         observations, _ = inputs
@@ -110,9 +100,7 @@ class NStepQ(QLearning):
         valid = batch.valid.flatten()
         weights = mean_weights(valid)
         discount = discounts(batch.terminated, batch.truncated, self.settings.gamma)
-        targets = n_step_returns(
-            batch.rewards, discount, batch.final_values, batch.bootstrap_values
-        ).flatten()
+        targets = n_step_returns(batch.rewards, discount, batch.final_values, batch.bootstrap_values).flatten()
 
         with self._learning():
             all_q_values = self.network(fixed["observations"].flatten(0, 1))

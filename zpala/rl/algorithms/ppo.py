@@ -81,22 +81,14 @@ class PPOSettings(PolicyGradientSettings):
     normalize_advantage: bool = True
     epochs: int = Field(10, ge=1, description="Passes over each rollout.")
     minibatch_size: int = Field(
-        64,
-        ge=1,
-        description="Approximate env_steps per optimiser step; "
-        "a rollout is split into equal parts.",
+        64, ge=1, description="Approximate env_steps per optimiser step; a rollout is split into equal parts."
     )
     clip_range: Schedule = Field(
-        0.2,
-        description="Clip the ratio of new to old probability to 1 - clip_range .. 1 + clip_range.",
+        0.2, description="Clip the ratio of new to old probability to 1 - clip_range .. 1 + clip_range."
     )
-    clip_range_values: float | None = Field(
-        None, gt=0, description="Clip the change of a value to this."
-    )
+    clip_range_values: float | None = Field(None, gt=0, description="Clip the change of a value to this.")
     target_kl: float | None = Field(
-        None,
-        gt=0,
-        description="Stop an update early when the KL divergence exceeds 1.5 times this value.",
+        None, gt=0, description="Stop an update early when the KL divergence exceeds 1.5 times this value."
     )
 
 
@@ -176,10 +168,7 @@ class PPO(PolicyGradient):
         means = {}
         if num_minibatches:
             means = {name: total / num_minibatches for name, total in sums.items()}
-        return Statistics(
-            finite,
-            {**means, "explained_variance": explained, "minibatches": float(num_minibatches)},
-        )
+        return Statistics(finite, {**means, "explained_variance": explained, "minibatches": float(num_minibatches)})
 
     def _gae_returns(self, batch: Batch, fixed: Fixed) -> tuple[Tensor, Tensor]:
         """Returns GAE's value targets f32[T, N], and the variance that the old values explain."""
@@ -211,9 +200,7 @@ class PPO(PolicyGradient):
             for indices, valid in shuffle(valid_steps, rollout):
                 yield Minibatch(indices, valid, clip_range)
 
-    def _shuffle_steps(
-        self, valid_steps: Tensor, rollout: Rollout
-    ) -> Iterator[tuple[Tensor, Tensor]]:
+    def _shuffle_steps(self, valid_steps: Tensor, rollout: Rollout) -> Iterator[tuple[Tensor, Tensor]]:
         """Yields one epoch's minibatches of the ``valid_steps`` i64[V], as (step indices, mask).
 
         Each is padded to the size that it would have if all steps were valid.
@@ -230,9 +217,7 @@ class PPO(PolicyGradient):
             else:
                 yield functional.pad(indices, (0, size - length)), positions < length
 
-    def _shuffle_environments(
-        self, valid_steps: Tensor, rollout: Rollout
-    ) -> Iterator[tuple[Tensor, Tensor]]:
+    def _shuffle_environments(self, valid_steps: Tensor, rollout: Rollout) -> Iterator[tuple[Tensor, Tensor]]:
         """Yields one epoch's minibatches for an LSTM, as (environment indices, mask).
 
         Each has all steps of some environments, so sequences stay whole. ``valid_steps`` is bool[T,
@@ -258,9 +243,7 @@ class PPO(PolicyGradient):
             output = self.network(fixed[OBSERVATIONS].flatten(0, 1).index_select(0, indices))
             steps = {name: fixed[name].flatten(0, 1)[indices] for name in LOSS_INPUTS}
         evaluated = self.policy.evaluate(output.policy, steps[ACTIONS])
-        loss = ppo_loss(
-            evaluated, output.values, steps, minibatch, self.settings, self._entropy_coefficient
-        )
+        loss = ppo_loss(evaluated, output.values, steps, minibatch, self.settings, self._entropy_coefficient)
         return backward_and_clip(self.flat, loss.total, self.settings.max_grad_norm, loss[1:])
 
     def shortest_rollout(self) -> int | None:

@@ -59,13 +59,10 @@ class SACSettings(ReplaySettings):
         0.005,
         gt=0,
         le=1,
-        description="Soft-update factor of the target critics (tau), "
-        "applied at every optimiser step.",
+        description="Soft-update factor of the target critics (tau), applied at every optimiser step.",
     )
     policy_delay: int = Field(
-        1,
-        ge=1,
-        description="Policy and temperature learn in every Nth optimiser step, the critics in all.",
+        1, ge=1, description="Policy and temperature learn in every Nth optimiser step, the critics in all."
     )
     policy_value: Literal["min", "mean"] = Field(
         "min",
@@ -73,17 +70,13 @@ class SACSettings(ReplaySettings):
         "or their mean. Targets always use the smaller.",
     )
     critic_dropout: float = Field(
-        0.0,
-        ge=0,
-        lt=1,
-        description="Dropout rate in the hidden layers of the critics while they learn.",
+        0.0, ge=0, lt=1, description="Dropout rate in the hidden layers of the critics while they learn."
     )
     initial_temperature: float = Field(
         1.0,
         gt=0,
         allow_inf_nan=False,
-        description="Weight of the entropy at the start of a run; "
-        "the temperature is learned from then on.",
+        description="Weight of the entropy at the start of a run; the temperature is learned from then on.",
     )
 
 
@@ -162,13 +155,7 @@ class SAC(OffPolicy):
     network: TwinCritics
 
     def __init__(
-        self,
-        network: Network,
-        flat: FlatParameters,
-        optimizer: Optimizer,
-        settings: SACSettings,
-        *,
-        seed: int,
+        self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: SACSettings, *, seed: int
     ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
         critics = self.network.critics
@@ -185,9 +172,7 @@ class SAC(OffPolicy):
         self._dropout_masks: DropoutMasks | None = None
         if settings.critic_dropout:
             units = sum(critics.mlp.hidden_sizes)
-            self._dropout_masks = DropoutMasks(
-                settings.critic_dropout, settings.batch_size, units, self.device
-            )
+            self._dropout_masks = DropoutMasks(settings.critic_dropout, settings.batch_size, units, self.device)
 
     def begin(self, rollout: Rollout, progress: float) -> None:
         """Draws a rollout's noise at once, so that actions don't depend on how they are batched."""
@@ -203,9 +188,7 @@ class SAC(OffPolicy):
         return self.policy.actions(self.policy.draw(self.network.policies(observations), noise))
 
     @torch.inference_mode()
-    def choose(
-        self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
-    ) -> Tensor:
+    def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
         outputs = self.network.policies(self._to_device(observations))
         return self.policy.choose(outputs.cpu(), sampler)
 
@@ -260,9 +243,7 @@ class SAC(OffPolicy):
     def _critic_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
         """Returns both critics' summed soft Bellman losses, and the batch's mean Q-value."""
         with torch.no_grad():
-            next_actions, log_probabilities = self._sample_actions(
-                inputs.next_observations, inputs.noise[1]
-            )
+            next_actions, log_probabilities = self._sample_actions(inputs.next_observations, inputs.noise[1])
             next_inputs = self.network.critic_inputs(inputs.next_observations)
             next_q_values = self.target(next_inputs, next_actions, inputs.target_dropout)
             soft_values = next_q_values.amin(0) - self._temperature() * log_probabilities

@@ -108,10 +108,7 @@ class Executor:
         ``inputs`` may be on any device, or None. The ``fixed`` tensors are on the device already,
         and are not copied. If one changes its address, a CUDA graph is recorded again.
         """
-        moved = [
-            None if tensor is None else tensor.to(self._device, non_blocking=True)
-            for tensor in inputs
-        ]
+        moved = [None if tensor is None else tensor.to(self._device, non_blocking=True) for tensor in inputs]
         return function(same_tuple_type(inputs, moved), fixed)
 
     def act(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
@@ -201,23 +198,12 @@ class Algorithm(ABC):
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
         # An inherited ``SUPPORTS_UNEVEN_STEPS`` says nothing about a new ``begin`` or ``act``.
-        declaring_class = next(
-            base for base in cls.__mro__ if "SUPPORTS_UNEVEN_STEPS" in vars(base)
-        )
-        if any(
-            getattr(cls, method) is not getattr(declaring_class, method, None)
-            for method in ("begin", "act")
-        ):
+        declaring_class = next(base for base in cls.__mro__ if "SUPPORTS_UNEVEN_STEPS" in vars(base))
+        if any(getattr(cls, method) is not getattr(declaring_class, method, None) for method in ("begin", "act")):
             cls.SUPPORTS_UNEVEN_STEPS = False
 
     def __init__(
-        self,
-        network: Network,
-        flat: FlatParameters,
-        optimizer: Optimizer,
-        settings: Any,
-        *,
-        seed: int,
+        self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int
     ) -> None:
         self.network = network
         self.flat = flat
@@ -225,9 +211,7 @@ class Algorithm(ABC):
         self.settings = settings
         self.device = flat.parameters.device
         self.executor = Executor(self.device)  # The node may replace it before the first rollout.
-        self.max_grad_norm = torch.full(
-            (), settings.max_grad_norm, dtype=torch.float32, device=self.device
-        )
+        self.max_grad_norm = torch.full((), settings.max_grad_norm, dtype=torch.float32, device=self.device)
         self.average: Callable[[], None] = lambda: None
         self.nodes = 1
         # The node may let learning reuse the activations from acting. The gradients are the same.
@@ -274,9 +258,7 @@ class Algorithm(ABC):
         return Statistics(finite, {**named, "grad_norm": grad_norm})
 
     @classmethod  # noqa: B027 - optional
-    def check_memory(
-        cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int
-    ) -> None:
+    def check_memory(cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int) -> None:
         """Checks before a run that the algorithm fits into this node's ``available_bytes``.
 
         In ``num_envs``, every agent of an environment counts as one environment.
@@ -368,9 +350,7 @@ class Algorithm(ABC):
         return rollout.copies()
 
     @abstractmethod
-    def choose(
-        self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
-    ) -> Tensor:
+    def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
         """Returns the actions [B, ...] for an evaluation. All tensors are on the CPU.
 
         Args:
@@ -434,15 +414,11 @@ class Algorithm(ABC):
 
     # Helpers for the shipped algorithms
 
-    def _acting(
-        self, rollout: Rollout, t: int, start: int, stop: int
-    ) -> AbstractContextManager[Any]:
+    def _acting(self, rollout: Rollout, t: int, start: int, stop: int) -> AbstractContextManager[Any]:
         """Returns a context without autograd, which caches layer outputs for ``_learning``."""
         if not (self.reuse_activations and self.network.activations.possible):
             return torch.inference_mode()
-        return self.network.activations.keeping(
-            t * rollout.num_envs + start, rollout.num_steps * rollout.num_envs
-        )
+        return self.network.activations.keeping(t * rollout.num_envs + start, rollout.num_steps * rollout.num_envs)
 
     def _learning(self) -> AbstractContextManager[None]:
         """Returns a context in which a forward pass over the rollout reuses cached outputs."""
@@ -483,9 +459,7 @@ def start_run(algorithm: Algorithm, rollout: Rollout) -> None:
     algorithm.start(rollout)
 
 
-def learn_from(
-    algorithm: Algorithm, rollout: Rollout, learning_rate: float, progress: float
-) -> Statistics:
+def learn_from(algorithm: Algorithm, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
     """Calls ``algorithm.update``; clips the rewards before, and updates the normaliser after it."""
     if algorithm.settings.clip_rewards:
         rollout.rewards.clamp_(-1.0, 1.0)

@@ -25,15 +25,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import (
-    Arguments,
-    Executor,
-    Fixed,
-    Inputs,
-    Outputs,
-    Recordable,
-    same_tuple_type,
-)
+from zpala.rl.learning.algorithm import Arguments, Executor, Fixed, Inputs, Outputs, Recordable, same_tuple_type
 
 # A function runs this often before it is recorded. In these runs, CUDA's libraries choose
 # algorithms and allocate workspaces, which isn't possible while recording.
@@ -75,9 +67,7 @@ class CudaRecorder:
             # The mode "thread_local" means that other threads may use the device meanwhile.
             with (
                 _without_garbage_collection(),
-                torch.cuda.graph(
-                    graph, pool=self._pool, stream=self._stream, capture_error_mode="thread_local"
-                ),
+                torch.cuda.graph(graph, pool=self._pool, stream=self._stream, capture_error_mode="thread_local"),
             ):
                 outputs = work()
         finally:
@@ -111,9 +101,7 @@ class Graphs(Executor):
     changes.
     """
 
-    def __init__(
-        self, recorder: CudaRecorder, learning: Callable[[], Sequence[slice]] = lambda: ()
-    ) -> None:
+    def __init__(self, recorder: CudaRecorder, learning: Callable[[], Sequence[slice]] = lambda: ()) -> None:
         super().__init__(recorder.device)
         self._learning = learning
         self._recorder = recorder
@@ -167,9 +155,7 @@ class Graphs(Executor):
         elif key not in shapes and name not in self._at_shape_limit:
             self._at_shape_limit.add(name)
             _log.warning(
-                "%s has inputs of more than %d shapes: further ones run without a CUDA graph",
-                name,
-                SHAPES_MAX,
+                "%s has inputs of more than %d shapes: further ones run without a CUDA graph", name, SHAPES_MAX
             )
         return shapes.get(key)
 
@@ -177,14 +163,10 @@ class Graphs(Executor):
 class _Recording:
     """Holds the input buffers and the CUDA graph of one function, for one shape of inputs."""
 
-    def __init__(
-        self, function: Recordable[Any, Any], inputs: Arguments, fixed: Fixed, device: torch.device
-    ) -> None:
+    def __init__(self, function: Recordable[Any, Any], inputs: Arguments, fixed: Fixed, device: torch.device) -> None:
         self._function = function
         self._fixed = dict(fixed)
-        self._buffers = [
-            None if tensor is None else _empty_like(tensor, device) for tensor in inputs
-        ]
+        self._buffers = [None if tensor is None else _empty_like(tensor, device) for tensor in inputs]
         self._inputs = same_tuple_type(inputs, self._buffers)
         self.runs = 0
         self.replay: Callable[[], Any] | None = None
@@ -202,10 +184,7 @@ def _key(inputs: Arguments, fixed: Fixed) -> _Key:
     """Returns a graph's key, which has the addresses of the tensors that it reads in place."""
     return (
         *(None if tensor is None else (tensor.shape, tensor.dtype) for tensor in inputs),
-        *(
-            (name, tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype)
-            for name, tensor in fixed.items()
-        ),
+        *((name, tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype) for name, tensor in fixed.items()),
     )
 
 

@@ -31,9 +31,7 @@ class EpsilonGreedy:
     environments.
     """
 
-    def __init__(
-        self, epsilon: Schedule, final_epsilons: Sequence[float], seed: int, device: torch.device
-    ) -> None:
+    def __init__(self, epsilon: Schedule, final_epsilons: Sequence[float], seed: int, device: torch.device) -> None:
         self._epsilon = epsilon
         self._final_epsilons = tuple(final_epsilons)
         self._seed = seed
@@ -51,9 +49,7 @@ class EpsilonGreedy:
             self._uniform = torch.empty(shape, dtype=torch.float32, device=self._device)
         if self._final_epsilons and isinstance(self._epsilon, tuple):
             if len(self._final_by_env) != num_envs:
-                self._final_by_env = assign_final_epsilons(
-                    self._final_epsilons, num_envs, self._seed
-                )
+                self._final_by_env = assign_final_epsilons(self._final_epsilons, num_envs, self._seed)
             start, _, fraction = schedule_points(self._epsilon)
             epsilons = [value_at((start, end, fraction), progress) for end in self._final_by_env]
         else:
@@ -78,9 +74,7 @@ def assign_final_epsilons(choices: Sequence[float], num_envs: int, seed: int) ->
     return [choices[int(quantile * len(choices))] for quantile in quantiles]
 
 
-def epsilon_greedy_actions(
-    q_values: Tensor, randomness: Randomness, masked: bool = False
-) -> Tensor:
+def epsilon_greedy_actions(q_values: Tensor, randomness: Randomness, masked: bool = False) -> Tensor:
     """Returns actions i64[B]: random ones where ``randomness`` says so, elsewhere the best ones.
 
     With ``masked``, actions whose ``q_values`` f32[B, A] are ``ILLEGAL`` are never chosen.

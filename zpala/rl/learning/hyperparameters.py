@@ -38,8 +38,7 @@ def _check_schedule(
     if start_too_small or end < 0 or not 0 < fraction <= 1:
         start_rule = "be 0 or more" if may_start_at_zero else "exceed 0"
         raise ValueError(
-            f"the start must {start_rule}, the end be 0 or more, "
-            "and the fraction of the run be between 0 and 1"
+            f"the start must {start_rule}, the end be 0 or more, and the fraction of the run be between 0 and 1"
         )
     return schedule
 
@@ -73,8 +72,7 @@ def value_at(schedule: Schedule, progress: float) -> float:
             value = float(result)
         except (Exception, SystemExit) as error:  # the user's code may raise anything
             raise ValueError(
-                f"{file_label(schedule)} raised {type(error).__name__} "
-                f"for the progress {progress:g}: {error}"
+                f"{file_label(schedule)} raised {type(error).__name__} for the progress {progress:g}: {error}"
             ) from error
         if not 0 <= value < math.inf:
             raise ValueError(
@@ -98,9 +96,7 @@ def schedules(settings: AlgorithmSettings) -> dict[str, Schedule]:
     """Returns the settings that may change during a run, such as ``lr``, by name."""
     fields = type(settings).model_fields
     return {
-        name: getattr(settings, name)
-        for name, field in fields.items()
-        if field.annotation == get_args(Schedule)[0]
+        name: getattr(settings, name) for name, field in fields.items() if field.annotation == get_args(Schedule)[0]
     }
 
 
@@ -165,16 +161,11 @@ class AlgorithmSettings(Section):
 
     name: str = Field(
         "",
-        description="a2c, ppo, nstep_q, dqn, sac, or your own: "
-        "path/to/mine.py:Class or module:Class. By default a2c.",
+        description="a2c, ppo, nstep_q, dqn, sac, or your own: path/to/mine.py:Class or module:Class. By default a2c.",
     )
-    num_steps: int = Field(
-        ge=1, le=65_536, description="Rollout length: env_steps per environment and update."
-    )
+    num_steps: int = Field(ge=1, le=65_536, description="Rollout length: env_steps per environment and update.")
     gamma: float = Field(0.99, gt=0, le=1, description="Discount per env_step.")
-    clip_rewards: bool = Field(
-        False, description="Clip rewards to [-1, 1] for learning. Reported returns stay raw."
-    )
+    clip_rewards: bool = Field(False, description="Clip rewards to [-1, 1] for learning. Reported returns stay raw.")
     optimizer: OptimizerName = Field(
         "adam",
         description="Optimiser; each node has its own state. "
@@ -185,12 +176,8 @@ class AlgorithmSettings(Section):
         "or [start, end] to change it linearly over the run, or path/to/mine.py:function, "
         "which gets the progress of the run, 0 to 1."
     )
-    optimizer_epsilon: float = Field(
-        1e-5, gt=0, description="Term that the optimiser adds to the denominator."
-    )
-    initial_square_average: float = Field(
-        1.0, ge=0, description="rmsprop_tf: initial mean square of the gradients."
-    )
+    optimizer_epsilon: float = Field(1e-5, gt=0, description="Term that the optimiser adds to the denominator.")
+    initial_square_average: float = Field(1.0, ge=0, description="rmsprop_tf: initial mean square of the gradients.")
     max_grad_norm: float = Field(0.5, gt=0, description="Clip gradients to this global L2 norm.")
 
     @property

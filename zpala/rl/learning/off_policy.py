@@ -41,14 +41,9 @@ class ReplaySettings(AlgorithmSettings):
     """The settings of an ``OffPolicy`` algorithm, which DQN and SAC share."""
 
     capacity: int = Field(
-        100_000,
-        ge=1,
-        description="Size of each node's replay buffer in env_steps, "
-        "steps that only reset included.",
+        100_000, ge=1, description="Size of each node's replay buffer in env_steps, steps that only reset included."
     )
-    batch_size: int = Field(
-        32, ge=1, description="Transitions per optimiser step, of all nodes together."
-    )
+    batch_size: int = Field(32, ge=1, description="Transitions per optimiser step, of all nodes together.")
     train_frequency: float = Field(4.0, gt=0, description="env_steps of a node per optimiser step.")
     min_train_frequency: float = Field(
         1.0,
@@ -56,9 +51,7 @@ class ReplaySettings(AlgorithmSettings):
         description="While slow environments step, a node makes more optimiser steps, "
         "down to this many env_steps of all nodes per step. With run.deterministic it makes none.",
     )
-    learning_starts: int = Field(
-        1_000, ge=0, description="env_steps of all nodes before the first optimiser step."
-    )
+    learning_starts: int = Field(1_000, ge=0, description="env_steps of all nodes before the first optimiser step.")
     keep_replay: bool | Literal["auto"] = Field(
         "auto",
         description="Save the replay buffer in checkpoints. "
@@ -164,13 +157,7 @@ class OffPolicy(Algorithm):
     Settings = ReplaySettings
 
     def __init__(
-        self,
-        network: Network,
-        flat: FlatParameters,
-        optimizer: Optimizer,
-        settings: Any,
-        *,
-        seed: int,
+        self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int
     ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.replay: Replay | None = None
@@ -204,9 +191,7 @@ class OffPolicy(Algorithm):
         """
 
     @classmethod
-    def check_memory(
-        cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int
-    ) -> None:
+    def check_memory(cls, settings: Any, spec: EnvironmentSpec, num_envs: int, available_bytes: int) -> None:
         """Raises ConfigError if the replay buffer exceeds the memory, or is less than a rollout."""
         # The settings can't check this themselves, because ``num_envs`` depends on the agents.
         rollout_size = settings.num_steps * num_envs
@@ -293,9 +278,7 @@ class OffPolicy(Algorithm):
         """Returns the replay buffer with step counters and mean losses, if checkpoints keep it."""
         if self.replay is None or not self.settings.keep_replay:
             return {}
-        progress = torch.tensor(
-            [self._env_steps, self._steps_due, *self._means.values()], dtype=torch.float64
-        )
+        progress = torch.tensor([self._env_steps, self._steps_due, *self._means.values()], dtype=torch.float64)
         return {**self.replay.state(), "progress": progress}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:

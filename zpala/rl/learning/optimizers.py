@@ -79,9 +79,7 @@ class Optimizer(ABC):
         self.after_step()
 
     @abstractmethod
-    def _update(
-        self, parameters: Tensor, gradients: Tensor, state: list[Tensor], number: int, lr: float
-    ) -> None:
+    def _update(self, parameters: Tensor, gradients: Tensor, state: list[Tensor], number: int, lr: float) -> None:
         """Updates one slice of the vectors in place. ``number`` counts its updates from 1."""
 
     def _parts_to_update(self) -> Iterator[tuple[slice, int, float]]:
@@ -119,9 +117,7 @@ class RMSprop(Optimizer):
         initial = settings.initial_square_average if self._like_tensorflow else 0.0
         self.state["square_average"] = torch.full_like(flat.parameters, initial)
 
-    def _update(
-        self, parameters: Tensor, gradients: Tensor, state: list[Tensor], number: int, lr: float
-    ) -> None:
+    def _update(self, parameters: Tensor, gradients: Tensor, state: list[Tensor], number: int, lr: float) -> None:
         (square_average,) = state
         square_average.mul_(self.ALPHA).addcmul_(gradients, gradients, value=1.0 - self.ALPHA)
         if self._like_tensorflow:
@@ -148,9 +144,7 @@ class Adam(Optimizer):
         self.state["second_moment"] = torch.zeros_like(flat.parameters)
         self._number = flat.parameters.new_zeros(())  # The kernel reads it from a tensor.
 
-    def _update(
-        self, parameters: Tensor, gradients: Tensor, state: list[Tensor], number: int, lr: float
-    ) -> None:
+    def _update(self, parameters: Tensor, gradients: Tensor, state: list[Tensor], number: int, lr: float) -> None:
         first, second = state
         try:
             torch._fused_adam_(
@@ -216,9 +210,7 @@ def backward_and_clip(
     return torch.stack([total.detach(), norm, *(number.detach() for number in statistics)])
 
 
-def apply_step(
-    results: Sequence[float], flat: FlatParameters, optimizer: Optimizer, learning_rate: float
-) -> bool:
+def apply_step(results: Sequence[float], flat: FlatParameters, optimizer: Optimizer, learning_rate: float) -> bool:
     """Makes one optimiser step if loss and gradient are finite, and returns whether it did.
 
     ``results`` are the numbers of ``backward_and_clip``.

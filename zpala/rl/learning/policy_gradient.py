@@ -42,12 +42,9 @@ class PolicyGradientSettings(AlgorithmSettings):
         1.0,
         ge=0,
         le=1,
-        description="Lambda of generalised advantage estimation; 1: n-step returns, "
-        "0: one-step targets.",
+        description="Lambda of generalised advantage estimation; 1: n-step returns, 0: one-step targets.",
     )
-    entropy_coefficient: Weight = Field(
-        0.01, description="Weight of the mean entropy in the loss; can change as lr."
-    )
+    entropy_coefficient: Weight = Field(0.01, description="Weight of the mean entropy in the loss; can change as lr.")
     value_coefficient: float = Field(
         0.5, ge=0, description="Weight of the mean squared error of the values in the loss."
     )
@@ -55,12 +52,9 @@ class PolicyGradientSettings(AlgorithmSettings):
         1.0,
         gt=0,
         allow_inf_nan=False,
-        description="The critic's learning rate is lr times this. Layers that it shares with the "
-        "policy keep lr.",
+        description="The critic's learning rate is lr times this. Layers that it shares with the policy keep lr.",
     )
-    normalize_advantage: bool = Field(
-        False, description="Normalise advantages: a2c per rollout, ppo per minibatch."
-    )
+    normalize_advantage: bool = Field(False, description="Normalise advantages: a2c per rollout, ppo per minibatch.")
     scale_with_nodes: bool = Field(
         True, description="Divide the run among the live nodes, and increase lr with their number."
     )
@@ -88,13 +82,7 @@ class PolicyGradient(Algorithm):
     network: ActorCritic
 
     def __init__(
-        self,
-        network: Network,
-        flat: FlatParameters,
-        optimizer: Optimizer,
-        settings: Any,
-        *,
-        seed: int,
+        self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int
     ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.policy = self.network.distribution
@@ -143,9 +131,7 @@ class PolicyGradient(Algorithm):
         return actions
 
     @torch.inference_mode()
-    def choose(
-        self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
-    ) -> Tensor:
+    def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
         """Returns the most probable actions or samples. An LSTM's state lasts between calls."""
         observations = self._to_device(observations)
         if not self.network.state_size:

@@ -29,18 +29,13 @@ class QLearningSettings(AlgorithmSettings):
     )
     double: bool = Field(
         True,
-        description="Double Q-learning: the online network selects the next action, "
-        "the target network evaluates it.",
+        description="Double Q-learning: the online network selects the next action, the target network evaluates it.",
     )
     loss: LossName = Field(
-        "huber",
-        description="Loss of an error d: squared: d^2 / 2; "
-        "huber: the same up to 1, then |d| - 1/2.",
+        "huber", description="Loss of an error d: squared: d^2 / 2; huber: the same up to 1, then |d| - 1/2."
     )
     target_update_steps: int = Field(
-        100,
-        ge=1,
-        description="Optimiser steps between copies of the network to the target network.",
+        100, ge=1, description="Optimiser steps between copies of the network to the target network."
     )
 
     @field_validator("epsilon")
@@ -59,13 +54,7 @@ class QLearning(Algorithm):
     network: ActionValues
 
     def __init__(
-        self,
-        network: Network,
-        flat: FlatParameters,
-        optimizer: Optimizer,
-        settings: Any,
-        *,
-        seed: int,
+        self, network: Network, flat: FlatParameters, optimizer: Optimizer, settings: Any, *, seed: int
     ) -> None:
         super().__init__(network, flat, optimizer, settings, seed=seed)
         self.target = self.add_target(network, settings.target_update_steps)
@@ -84,9 +73,7 @@ class QLearning(Algorithm):
             return self.executor.act(self._act, (observations, explores, uniform), {})
 
     @torch.inference_mode()
-    def choose(
-        self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None
-    ) -> Tensor:
+    def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
         """Returns the greedy actions for evaluation. With ``sampler``, 5 % of them are random."""
         q_values = self.network(observations.to(self.device)).cpu()
         return evaluation_actions(q_values, sampler, self._has_action_masks)

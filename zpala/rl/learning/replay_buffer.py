@@ -36,16 +36,7 @@ from zpala.rl.spec import EnvironmentSpec
 
 _UNWRITTEN_BYTE = 173  # fills new frames, so that reading an unwritten frame shows
 # Names of the arrays [rows, N, ...] that have an entry for every step.
-_PER_STEP = (
-    "stacks",
-    "next_stacks",
-    "actions",
-    "rewards",
-    "terminated",
-    "ended",
-    "valid",
-    "following",
-)
+_PER_STEP = ("stacks", "next_stacks", "actions", "rewards", "terminated", "ended", "valid", "following")
 _COPIED_BYTES = 64 * 2**20  # saved frames are loaded in pieces of this size
 # The ring has room for one frame per step, plus this many bytes or 1/32 of the capacity, whichever
 # is more.
@@ -97,13 +88,7 @@ class Replay:
     """
 
     def __init__(
-        self,
-        spec: EnvironmentSpec,
-        capacity: int,
-        num_envs: int,
-        *,
-        priority_alpha: float = 0.0,
-        pinned: bool = False,
+        self, spec: EnvironmentSpec, capacity: int, num_envs: int, *, priority_alpha: float = 0.0, pinned: bool = False
     ) -> None:
         layout = _layout(spec, capacity, num_envs)
         self.num_envs = num_envs
@@ -182,18 +167,10 @@ class Replay:
         if self._priorities is not None:
             self._priorities.set(self._cells(previous_oldest, self._oldest), 0.0)
             added = self._cells(max(previous_newest, self._oldest), self._newest)
-            self._priorities.set(
-                added, np.where(self._valid.reshape(-1)[added], self._largest_priority, 0.0)
-            )
+            self._priorities.set(added, np.where(self._valid.reshape(-1)[added], self._largest_priority, 0.0))
 
     def sample(
-        self,
-        batch_size: int,
-        generator: torch.Generator,
-        *,
-        beta: float = 1.0,
-        n_steps: int = 1,
-        gamma: float = 1.0,
+        self, batch_size: int, generator: torch.Generator, *, beta: float = 1.0, n_steps: int = 1, gamma: float = 1.0
     ) -> Transitions:
         """Samples transitions of up to ``n_steps`` steps with replacement, from at least one.
 
@@ -268,9 +245,7 @@ class Replay:
             getattr(self, f"_{name}")[: len(saved[name])] = saved[name]
         if self._priorities is not None:
             cells = self._cells(self._oldest, self._newest)
-            priorities = (
-                saved["priorities"][cells] if "priorities" in saved else self._largest_priority
-            )
+            priorities = saved["priorities"][cells] if "priorities" in saved else self._largest_priority
             self._priorities.set(cells, np.where(self._valid.reshape(-1)[cells], priorities, 0.0))
         self.interrupt()
 
@@ -300,13 +275,8 @@ class Replay:
         new_numbers = np.full(rows * num_envs, -1)
         new_numbers[cells] = np.arange(len(cells))
         is_stored = kept["following"] >= oldest * num_envs
-        kept["following"] = np.where(
-            is_stored, new_numbers[kept["following"] % len(new_numbers)], -1
-        )
-        rearranged = {
-            name: array.reshape(new_rows, self.num_envs, *array.shape[1:])
-            for name, array in kept.items()
-        }
+        kept["following"] = np.where(is_stored, new_numbers[kept["following"] % len(new_numbers)], -1)
+        rearranged = {name: array.reshape(new_rows, self.num_envs, *array.shape[1:]) for name, array in kept.items()}
         if "priorities" in saved:
             rearranged["priorities"] = saved["priorities"][cells]
         return rearranged
@@ -343,9 +313,7 @@ class Replay:
         linked = (earlier >= self._oldest * self.num_envs) & (following[positions] < 0)
         following[positions[linked]] = numbers[linked]
 
-    def _store_next(
-        self, stacks: NDArray[np.int64], before: NDArray[Any], after: NDArray[Any]
-    ) -> NDArray[np.int64]:
+    def _store_next(self, stacks: NDArray[np.int64], before: NDArray[Any], after: NDArray[Any]) -> NDArray[np.int64]:
         """Stores the observations [n, C, W] ``after`` a step, and returns their stacks i64[n, C].
 
         ``stacks`` belong to the observations ``before`` the step. Where an observation is only
@@ -375,10 +343,7 @@ class Replay:
         self._frames[numbers % self._layout.frames] = frames
         self._frame_count += len(frames)
         first_kept_frame = self._frame_count - self._layout.frames
-        while (
-            self._oldest < self._newest
-            and self._stacks[self._oldest % self._layout.rows].min() < first_kept_frame
-        ):
+        while self._oldest < self._newest and self._stacks[self._oldest % self._layout.rows].min() < first_kept_frame:
             self._drop_oldest()
         return numbers
 
@@ -449,9 +414,7 @@ class Replay:
         return tensor.pin_memory() if self._pinned else tensor
 
 
-def bytes_needed(
-    spec: EnvironmentSpec, capacity: int, num_envs: int, *, priority_alpha: float = 0.0
-) -> int:
+def bytes_needed(spec: EnvironmentSpec, capacity: int, num_envs: int, *, priority_alpha: float = 0.0) -> int:
     """Returns the bytes of memory that a ``Replay`` with these arguments allocates."""
     layout = _layout(spec, capacity, num_envs)
     cells = layout.rows * num_envs

@@ -50,9 +50,7 @@ def mean_weights(valid: Tensor) -> Tensor:
 
 def discounts(terminated: Tensor, truncated: Tensor, gamma: float) -> Discounts:
     ended = terminated | truncated
-    return Discounts(
-        through=gamma * (~ended).float(), final=gamma * (truncated & ~terminated).float()
-    )
+    return Discounts(through=gamma * (~ended).float(), final=gamma * (truncated & ~terminated).float())
 
 
 def n_step_returns(
@@ -73,9 +71,7 @@ def n_step_returns(
         else:
             returns = torch.addcmul(rewards, discount.final, final_values)
         next_return = bootstrap_values
-        for return_t, through_t in zip(
-            reversed(returns.unbind(0)), reversed(discount.through.unbind(0)), strict=True
-        ):
+        for return_t, through_t in zip(reversed(returns.unbind(0)), reversed(discount.through.unbind(0)), strict=True):
             next_return = return_t.addcmul_(through_t, next_return)
         return returns
 
@@ -108,10 +104,7 @@ def lambda_returns(
         next_values = torch.cat([values[1:], bootstrap_values.unsqueeze(0)])
         one_step = torch.addcmul(rewards, discount.through, next_values, value=1.0 - gae_lambda)
         return n_step_returns(
-            one_step,
-            Discounts(gae_lambda * discount.through, discount.final),
-            final_values,
-            bootstrap_values,
+            one_step, Discounts(gae_lambda * discount.through, discount.final), final_values, bootstrap_values
         )
 
 

@@ -32,9 +32,7 @@ class TargetNetwork:
         vector: The target network's parameters, in one flat vector.
     """
 
-    def __init__(
-        self, network: nn.Module, flat: FlatParameters, update_steps: int, update_weight: float
-    ) -> None:
+    def __init__(self, network: nn.Module, flat: FlatParameters, update_steps: int, update_weight: float) -> None:
         self._caller = _Caller(network)
         self._online_vector = flat.parameters[flat.span(network)]
         self._online_parameters = dict(self._caller.named_parameters())

@@ -69,9 +69,7 @@ class Trace:
             ``OPERATIONS_MAX`` operations.
     """
 
-    def __init__(
-        self, function: Function, inputs: Arguments, fixed: Fixed, flat: FlatParameters
-    ) -> None:
+    def __init__(self, function: Function, inputs: Arguments, fixed: Fixed, flat: FlatParameters) -> None:
         # Without copies, a tensor that is passed twice would be taken for one argument.
         copies = [None if tensor is None else _copy(tensor) for tensor in inputs]
         inputs = same_tuple_type(inputs, copies)
@@ -82,22 +80,13 @@ class Trace:
             outputs = function(inputs, fixed)
         self._returns_tuple = isinstance(outputs, tuple)
         self.program = recorder.program(outputs if self._returns_tuple else [outputs])
-        self._captured = [
-            tensor.detach() for tensor in recorder.arguments[len(explicit_arguments) :]
-        ]
+        self._captured = [tensor.detach() for tensor in recorder.arguments[len(explicit_arguments) :]]
 
     def digest(self, processor: str) -> str:
         """Returns the hash that names the library for the CPU model ``processor`` in the cache."""
         instructions = torch.backends.cpu.get_cpu_capability()
         description = repr(
-            (
-                self.program.graph.code,
-                self.program.layouts,
-                _OPTIONS,
-                torch.__version__,
-                processor,
-                instructions,
-            )
+            (self.program.graph.code, self.program.layouts, _OPTIONS, torch.__version__, processor, instructions)
         )
         return hashlib.sha256(description.encode()).hexdigest()[:32]
 
@@ -122,8 +111,7 @@ def build_library(program: Program, path: Path) -> None:
     from torch._inductor import aot_compile
 
     examples = tuple(
-        torch.empty_strided(shape, strides, dtype=dtype).zero_()
-        for shape, strides, dtype in program.layouts
+        torch.empty_strided(shape, strides, dtype=dtype).zero_() for shape, strides, dtype in program.layouts
     )
     built_path = aot_compile(program.graph, examples, options=dict(_OPTIONS))
     Path(shutil.move(built_path, path.with_suffix(".part"))).replace(path)
@@ -161,9 +149,7 @@ class _Recorder(TorchDispatchMode):
         """Returns False, so that PyTorch doesn't import its slow-loading compiler for this mode."""
         return False
 
-    def __torch_dispatch__(
-        self, operation: Any, types: Any, args: Any = (), kwargs: Any = None
-    ) -> Any:
+    def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if not _UNTRACEABLE.isdisjoint(operation.tags):
             raise ValueError(f"{operation} reads the value of a tensor or draws random numbers")
         if len(self._graph.nodes) > OPERATIONS_MAX:
@@ -184,9 +170,7 @@ class _Recorder(TorchDispatchMode):
     def program(self, outputs: Sequence[Tensor]) -> Program:
         """Ends the recording, and returns a graph that returns ``outputs``."""
         self._graph.output([self._node_of(tensor) for tensor in outputs])
-        layouts = tuple(
-            Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for tensor in self.arguments
-        )
+        layouts = tuple(Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for tensor in self.arguments)
         return Program(torch.fx.GraphModule({}, self._graph), layouts)
 
     def _node_of(self, tensor: Tensor) -> torch.fx.Node:

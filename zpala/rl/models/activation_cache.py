@@ -57,18 +57,14 @@ class _Layer(nn.Module):
         return y
 
     @abstractmethod
-    def gradients(
-        self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
-    ) -> tuple[Tensor | None, Tensor, Tensor]:
+    def gradients(self, gradient: Tensor, x: Tensor, x_needs_gradient: bool) -> tuple[Tensor | None, Tensor, Tensor]:
         """Returns the gradients of input ``x``, weight and bias from the outputs' ``gradient``."""
 
 
 class Convolution(_Layer, nn.Conv2d):
     """An ``nn.Conv2d`` that can cache its outputs during acting, and reuse them in learning."""
 
-    def gradients(
-        self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
-    ) -> tuple[Tensor | None, Tensor, Tensor]:
+    def gradients(self, gradient: Tensor, x: Tensor, x_needs_gradient: bool) -> tuple[Tensor | None, Tensor, Tensor]:
         geometry = (self.stride, self.padding, self.dilation, False, (0, 0), self.groups)
         gradients: tuple[Tensor | None, Tensor, Tensor] = torch.ops.aten.convolution_backward(
             gradient, x, self.weight, [len(self.weight)], *geometry, (x_needs_gradient, True, True)
@@ -79,9 +75,7 @@ class Convolution(_Layer, nn.Conv2d):
 class Linear(_Layer, nn.Linear):
     """An ``nn.Linear`` that can cache its outputs during acting, and reuse them in learning."""
 
-    def gradients(
-        self, gradient: Tensor, x: Tensor, x_needs_gradient: bool
-    ) -> tuple[Tensor | None, Tensor, Tensor]:
+    def gradients(self, gradient: Tensor, x: Tensor, x_needs_gradient: bool) -> tuple[Tensor | None, Tensor, Tensor]:
         x_gradient = gradient @ self.weight if x_needs_gradient else None
         weight_gradient = gradient.t() @ x
         bias_gradient = gradient.sum(0)
@@ -132,12 +126,7 @@ class Activations:
         if kept is None or len(kept) != self._samples:
             is_channels_last = like.is_contiguous(memory_format=torch.channels_last)
             layout = torch.channels_last if is_channels_last else torch.contiguous_format
-            kept = torch.empty(
-                (self._samples, *like.shape[1:]),
-                dtype=dtype,
-                device=like.device,
-                memory_format=layout,
-            )
+            kept = torch.empty((self._samples, *like.shape[1:]), dtype=dtype, device=like.device, memory_format=layout)
             self._kept[id(layer)] = kept
         return kept[self._first : self._first + len(like)]
 
@@ -149,9 +138,7 @@ class _Recalled(torch.autograd.Function):
     """Replaces a layer's forward pass by its cached outputs, but keeps its real backward pass."""
 
     @staticmethod
-    def forward(
-        ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, layer: _Layer, cache: Activations
-    ) -> Tensor:
+    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, layer: _Layer, cache: Activations) -> Tensor:
         ctx.save_for_backward(x)
         ctx.layer = layer
         return cache.recall(layer)

@@ -101,9 +101,7 @@ class Critics(nn.Module):
         self.trunks = nn.ModuleList(nn.ModuleList(critic_trunks) for critic_trunks in trunks)
         self.mlp = mlp
 
-    def forward(
-        self, parts: Sequence[Tensor], actions: Tensor, dropout: Tensor | None = None
-    ) -> Tensor:
+    def forward(self, parts: Sequence[Tensor], actions: Tensor, dropout: Tensor | None = None) -> Tensor:
         values: Tensor = self.mlp(self.features(parts), actions, dropout)
         return values
 
@@ -116,6 +114,4 @@ class Critics(nn.Module):
         return torch.cat(features, dim=-1)
 
     def describe_layers(self) -> str:
-        return ", ".join(
-            [*(trunk.describe_layers() for trunk in self._trunks[0]), self.mlp.describe_layers()]
-        )
+        return ", ".join([*(trunk.describe_layers() for trunk in self._trunks[0]), self.mlp.describe_layers()])

@@ -47,9 +47,7 @@ class Distribution(ABC):
     def fill(self, noise: Tensor, generator: torch.Generator) -> None:
         """Fills ``noise`` f32[..., *noise_shape] with the random numbers for sampling actions."""
 
-    def noise(
-        self, size: Sequence[int], generator: torch.Generator, device: torch.device | str
-    ) -> Tensor:
+    def noise(self, size: Sequence[int], generator: torch.Generator, device: torch.device | str) -> Tensor:
         """Returns the random numbers f32[*size, *noise_shape] for ``draw``."""
         noise = torch.empty((*size, *self.noise_shape), dtype=torch.float32, device=device)
         self.fill(noise, generator)
@@ -253,9 +251,7 @@ class SquashedGaussian(Gaussian):
         super().__init__(len(low))
         ends = torch.tensor([low, high], dtype=torch.float32)
         if bool((ends.abs() >= NO_BOUND).any()):
-            raise ValueError(
-                "network.squash_actions needs an action space with finite bounds. Set it to false"
-            )
+            raise ValueError("network.squash_actions needs an action space with finite bounds. Set it to false")
         # The clamp makes ``in_units`` return 0, not NaN, where low equals high.
         self.bounds = Interval(ends.mean(0), ((ends[1] - ends[0]) / 2.0).clamp(min=1e-30))
 

@@ -28,15 +28,9 @@ def matching(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
     """
     selected: set[str] = set()
     for pattern in patterns:
-        matched = [
-            name
-            for name in names
-            if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")
-        ]
+        matched = [name for name in names if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")]
         if not matched:
-            raise ValueError(
-                f"{pattern!r} matches no parameter. The network has {', '.join(names)}."
-            )
+            raise ValueError(f"{pattern!r} matches no parameter. The network has {', '.join(names)}.")
         selected.update(matched)
     statistics = {name for name in names if name.startswith(STATISTICS)}
     if not statistics <= selected:
@@ -78,9 +72,7 @@ class FlatParameters(FlatVector):
             raise ValueError("a flat vector needs at least one parameter, and every name its own")
         for name, parameter in named:
             if parameter.dtype is not torch.float32:
-                raise TypeError(
-                    f"parameter {name} is {parameter.dtype}, only float32 can be flattened"
-                )
+                raise TypeError(f"parameter {name} is {parameter.dtype}, only float32 can be flattened")
         statistics = {name for name, _ in named if name.startswith(STATISTICS)}
         named.sort(key=lambda item: item[0] not in statistics)
         super().__init__(dict(named), statistics, device)
@@ -106,9 +98,7 @@ class FlatParameters(FlatVector):
             if isinstance(layer, nn.RNNBase):
                 layer.flatten_parameters = lambda: None  # type: ignore[method-assign]
                 # cuDNN then copies the weights for each call, and would warn about that.
-                warnings.filterwarnings(
-                    "ignore", "RNN module weights are not part of single contiguous chunk"
-                )
+                warnings.filterwarnings("ignore", "RNN module weights are not part of single contiguous chunk")
 
     def named_parameters(self) -> dict[str, Tensor]:
         """Returns the network's parameters by name, as views of the flat vector."""
@@ -118,9 +108,7 @@ class FlatParameters(FlatVector):
         """Returns the slice of the flat vectors that holds a submodule, or the whole network."""
         wanted = set(module.parameters())
         entries = [
-            entry
-            for entry, parameter in zip(self.entries, self._module_parameters, strict=True)
-            if parameter in wanted
+            entry for entry, parameter in zip(self.entries, self._module_parameters, strict=True) if parameter in wanted
         ]
         return slice(entries[0].offset, entries[-1].stop)
 
@@ -168,9 +156,7 @@ class FlatParameters(FlatVector):
         for entry in self.entries:
             shape = tuple(tensors[entry.name].shape) if entry.name in tensors else "nothing"
             if shape != entry.shape:
-                raise ValueError(
-                    f"parameter {entry.name}: expected shape {entry.shape}, found {shape}"
-                )
+                raise ValueError(f"parameter {entry.name}: expected shape {entry.shape}, found {shape}")
         if unknown := sorted(tensors.keys() - self._parameter_views.keys()):
             raise ValueError(f"unknown parameters: {', '.join(unknown)}")
         for name, view in self._parameter_views.items():

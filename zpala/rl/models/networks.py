@@ -163,9 +163,7 @@ class Network(nn.Module, ABC):
             if name.startswith(STATISTICS) and self.inputs.normalizer is not None:
                 self.inputs.normalizer.fixed = True
         if patterns and not any(parameter.requires_grad for parameter in parameters.values()):
-            raise ValueError(
-                f"{', '.join(patterns)} freezes the whole network. Leave out a part that learns"
-            )
+            raise ValueError(f"{', '.join(patterns)} freezes the whole network. Leave out a part that learns")
 
     @torch.no_grad()
     def initialise(self, seed: int) -> None:
@@ -174,12 +172,7 @@ class Network(nn.Module, ABC):
         A user's network keeps the weights that its constructor has set.
         """
         generator = torch.Generator().manual_seed(seed)
-        user_layers = {
-            layer
-            for trunk in self.modules()
-            if isinstance(trunk, UserTrunk)
-            for layer in trunk.modules()
-        }
+        user_layers = {layer for trunk in self.modules() if isinstance(trunk, UserTrunk) for layer in trunk.modules()}
         for name, layer in self.named_modules():
             if isinstance(layer, nn.Linear | nn.Conv2d) and layer not in user_layers:
                 gain = _HEAD_GAINS.get(name.partition(".")[0], math.sqrt(2.0))
@@ -229,12 +222,7 @@ class ActorCritic(Network):
     """
 
     def __init__(
-        self,
-        inputs: Inputs,
-        trunk: Trunk,
-        critic: Trunk | None,
-        distribution: Distribution,
-        config: NetworkConfig,
+        self, inputs: Inputs, trunk: Trunk, critic: Trunk | None, distribution: Distribution, config: NetworkConfig
     ) -> None:
         super().__init__(inputs, trunk)
         core_size = config.lstm_size
@@ -290,14 +278,10 @@ class ActorCritic(Network):
             The policy outputs f32[N, P], the values f32[N] and the new state f32[N, S].
         """
         x = self.inputs(observation)
-        states = [
-            core.step(trunk(x), fresh, part) for core, trunk, part in self._cores_with_inputs(state)
-        ]
+        states = [core.step(trunk(x), fresh, part) for core, trunk, part in self._cores_with_inputs(state)]
         features = [after.chunk(2, dim=-1)[0] for after in states]
         return Step(
-            self._policy(features[0], observation),
-            self.value(features[-1]).squeeze(-1),
-            torch.cat(states, dim=-1),
+            self._policy(features[0], observation), self.value(features[-1]).squeeze(-1), torch.cat(states, dim=-1)
         )
 
     def unroll(self, observations: Tensor, begins: Tensor, states: Tensor) -> Output:
@@ -400,9 +384,7 @@ class TwinCritics(Network):
         ```
     """
 
-    def __init__(
-        self, inputs: Inputs, trunk: Trunk, critics: Critics, distribution: SquashedGaussian
-    ) -> None:
+    def __init__(self, inputs: Inputs, trunk: Trunk, critics: Critics, distribution: SquashedGaussian) -> None:
         super().__init__(inputs, trunk)
         self.distribution = distribution
         self.policy = linear(trunk.size, distribution.outputs)
@@ -511,8 +493,7 @@ class _Builder:
 
         if config.args and not self._is_user_network:
             raise ValueError(
-                f"{config.name} has no arguments; network.args are for a network of your own, "
-                "path/to/mine.py:Class"
+                f"{config.name} has no arguments; network.args are for a network of your own, path/to/mine.py:Class"
             )
         if config.name != "auto" and config.name in IMAGE_TRUNKS and not self._images:
             smallest = IMAGE_TRUNKS[config.name].SIZE_MIN

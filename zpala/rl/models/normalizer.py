@@ -55,9 +55,7 @@ class Normalizer(nn.Module):
         self.total = nn.Parameter(torch.zeros(size, dtype=torch.float32), requires_grad=False)
         self.squares = nn.Parameter(torch.zeros(size, dtype=torch.float32), requires_grad=False)
         self._collected: Tensor  # f64[1 + 2 D], the sums of 1, x - origin and (x - origin)^2.
-        self.register_buffer(
-            "_collected", torch.zeros(1 + 2 * size, dtype=torch.float64), persistent=False
-        )
+        self.register_buffer("_collected", torch.zeros(1 + 2 * size, dtype=torch.float64), persistent=False)
         self._collected_count = 0  # The number of observations in ``_collected``.
         self._added_count = 0  # The number of observations that are already in the parameters.
 

@@ -36,13 +36,10 @@ class NetworkConfig(Section):
         "impala_resnet, or your own: path/to/mine.py:Class or module:Class.",
     )
     args: dict[str, Any] = Field(
-        default_factory=dict,
-        description="Arguments of your own network; --network-arg key=value sets one.",
+        default_factory=dict, description="Arguments of your own network; --network-arg key=value sets one."
     )
     separate_critic: bool | Literal["auto"] = Field(
-        "auto",
-        description="Use separate network trunks for policy and value. auto: only for the mlp "
-        "without an LSTM.",
+        "auto", description="Use separate network trunks for policy and value. auto: only for the mlp without an LSTM."
     )
     lstm_size: int = Field(
         0,
@@ -51,38 +48,25 @@ class NetworkConfig(Section):
         "each episode. 0: no LSTM.",
     )
     normalize_observations: bool = Field(
-        False,
-        description="Normalise vector observations with running statistics, which the nodes share.",
+        False, description="Normalise vector observations with running statistics, which the nodes share."
     )
     squash_actions: bool = Field(
-        False,
-        description="Box actions: use a tanh-squashed Gaussian instead of clipping a Gaussian; "
-        "sac always does.",
+        False, description="Box actions: use a tanh-squashed Gaussian instead of clipping a Gaussian; sac always does."
     )
     log_std_init: float = Field(
-        0.0,
-        ge=-20,
-        le=2,
-        description="Box actions with a2c and ppo: initial logarithm of the standard deviation.",
+        0.0, ge=-20, le=2, description="Box actions with a2c and ppo: initial logarithm of the standard deviation."
     )
     state_dependent_std: bool = Field(
-        False,
-        description="Box actions: the standard deviation depends on the observation; in sac, it "
-        "always does.",
+        False, description="Box actions: the standard deviation depends on the observation; in sac, it always does."
     )
-    dueling: bool = Field(
-        False, description="Q-learning: dueling network (state value plus advantages)."
-    )
+    dueling: bool = Field(False, description="Q-learning: dueling network (state value plus advantages).")
     critic_layer_norm: bool = Field(
-        False,
-        description="sac: layer normalisation in the hidden layers of the critics, as in DroQ.",
+        False, description="sac: layer normalisation in the hidden layers of the critics, as in DroQ."
     )
     hidden_sizes: tuple[Annotated[int, Field(ge=1)], ...] = Field(
         (64, 64), min_length=1, description="Widths of the hidden layers of the mlp."
     )
-    activation: Literal["tanh", "relu"] = Field(
-        "tanh", description="Activation function of the mlp."
-    )
+    activation: Literal["tanh", "relu"] = Field("tanh", description="Activation function of the mlp.")
     freeze: Patterns = Field(
         (),
         description="Parts of the network that training doesn't change, such as trunk or *.bias. "
@@ -108,6 +92,4 @@ class NetworkConfig(Section):
         else:
             similar = difflib.get_close_matches(name.lower(), NETWORK_NAMES, n=1, cutoff=0.5)
         hint = f' (did you mean "{similar[0]}"?)' if similar else ""
-        raise ValueError(
-            f"expected {', '.join(NETWORK_NAMES)}, path/to/mine.py:Class or module:Class{hint}"
-        )
+        raise ValueError(f"expected {', '.join(NETWORK_NAMES)}, path/to/mine.py:Class or module:Class{hint}")

@@ -52,8 +52,7 @@ class UserTrunk(Trunk):
             raise ConfigError(f"{name}: {error}") from error
         if not isinstance(make, type) or not issubclass(make, nn.Module):
             raise ConfigError(
-                f"{name}: {reference.place} has no subclass of torch.nn.Module called "
-                f"{reference.attribute!r}"
+                f"{name}: {reference.place} has no subclass of torch.nn.Module called {reference.attribute!r}"
             )
         try:
             self.module = _unshared(lambda: make(shape, **args))
@@ -68,10 +67,7 @@ class UserTrunk(Trunk):
     def forward(self, observation: Tensor) -> Tensor:
         if not self._parts:
             return self._features({"": as_numbers(observation)})
-        parts = {
-            part.name: as_numbers(part_of(observation, part)).reshape(-1, *part.shape)
-            for part in self._parts
-        }
+        parts = {part.name: as_numbers(part_of(observation, part)).reshape(-1, *part.shape) for part in self._parts}
         return self._features(parts)
 
     def describe_layers(self) -> str:
@@ -85,10 +81,7 @@ class UserTrunk(Trunk):
     @torch.enable_grad()
     def _check(self, shapes: Mapping[str, tuple[int, ...]]) -> int:
         """Tests the user's module on random observations, and returns its number of features."""
-        batch = {
-            name: torch.rand((_BATCH, *shape), dtype=torch.float32)
-            for name, shape in shapes.items()
-        }
+        batch = {name: torch.rand((_BATCH, *shape), dtype=torch.float32) for name, shape in shapes.items()}
 
         def refuse(text: str, cause: Exception | None = None) -> NoReturn:
             raise ConfigError(f"{self.name}: {text}") from cause
@@ -105,10 +98,7 @@ class UserTrunk(Trunk):
         original = {name: tensor.clone() for name, tensor in batch.items()}
         features: Any = forward_rows(0, _BATCH)
         if not all(torch.equal(original[name], tensor) for name, tensor in batch.items()):
-            refuse(
-                "forward changes the observations in place, and they are needed again. "
-                "Write x = x / 2 for x /= 2"
-            )
+            refuse("forward changes the observations in place, and they are needed again. Write x = x / 2 for x /= 2")
         if (
             not isinstance(features, Tensor)
             or features.dim() != 2
@@ -153,9 +143,7 @@ class UserTrunk(Trunk):
         # Check that gradients reach the registered parameters, and no other tensors.
         is_trainable = any(parameter.requires_grad for parameter in parameters.values())
         if is_trainable and not features.requires_grad:
-            refuse(
-                "its features have no gradient, so it can't learn. Remove torch.no_grad and detach"
-            )
+            refuse("its features have no gradient, so it can't learn. Remove torch.no_grad and detach")
         detached = {name: parameter.detach() for name, parameter in parameters.items()}
         module_input = batch if self._parts else batch[""]
         if functional_call(self.module, detached, (module_input,)).requires_grad:

@@ -104,9 +104,7 @@ def absolute_file(text: str) -> str:
         parts = Path(file).parts
         suffixes = (os.path.join(*parts[start:]) for start in range(1, len(parts)))
         if local_file := next(filter(os.path.isfile, suffixes), None):
-            _log.warning(
-                "%s doesn't exist on this machine: using %s", file, os.path.abspath(local_file)
-            )
+            _log.warning("%s doesn't exist on this machine: using %s", file, os.path.abspath(local_file))
             file = local_file
     return f"{os.path.realpath(file)}:{reference.attribute}{reference.arguments}"
 
@@ -149,9 +147,7 @@ def import_file(path: Path) -> ModuleType:
     if _is_script(path):
         return SCRIPT
     if "." in path.stem:
-        raise ConfigError(
-            f"can't import {path.name}: a module name can't contain dots. Rename the file"
-        )
+        raise ConfigError(f"can't import {path.name}: a module name can't contain dots. Rename the file")
     root = import_root(path)
     if str(root) not in sys.path:
         sys.path.append(str(root))

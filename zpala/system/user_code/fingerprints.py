@@ -31,13 +31,7 @@ def fingerprint_value(value: Any) -> Any:
     if isinstance(value, str):  # a pickle shows whether two equal strings are one object
         return value.encode(errors="surrogatepass")
     if isinstance(value, CodeType):
-        return [
-            value.co_code,
-            value.co_consts,
-            value.co_names,
-            value.co_varnames,
-            value.co_freevars,
-        ]
+        return [value.co_code, value.co_consts, value.co_names, value.co_varnames, value.co_freevars]
     if isinstance(value, set | frozenset):
         return sorted(value, key=repr)
     if isinstance(value, dict) and not _INCIDENTAL.isdisjoint(value):

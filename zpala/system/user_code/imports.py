@@ -42,9 +42,7 @@ def load(name: str) -> Any:
             raise
         action = f"load {reference.label}" if reference.is_stored else f"import {reference.place}"
         advice = f". {install_advice(error)}" if install_advice(error) else ""
-        raise ConfigError(
-            f"can't {action}: {type(error).__name__}: {error}{raised_at(error)}{advice}"
-        ) from error
+        raise ConfigError(f"can't {action}: {type(error).__name__}: {error}{raised_at(error)}{advice}") from error
     if not hasattr(module, attribute):
         missing = NotDefined(f"{reference.place} has no {attribute!r}")
         missing.module = module
@@ -72,11 +70,7 @@ def raised_at(error: BaseException) -> str:
     """
     if isinstance(error, SyntaxError) and error.filename:
         return f" ({error.filename}:{error.lineno})"
-    frames = [
-        frame
-        for frame in traceback.extract_tb(error.__traceback__)
-        if not frame.filename.startswith("<")
-    ]
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith("<")]
     user_frames = [frame for frame in frames if belongs_to_user(Path(frame.filename))]
     if not user_frames and (not frames or PACKAGE in Path(frames[-1].filename).parents):
         return ""

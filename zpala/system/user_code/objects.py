@@ -37,12 +37,7 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 from zpala.errors import ConfigError
-from zpala.system.user_code.files import (
-    SHIPPED_VARIABLE,
-    belongs_to_user,
-    script_attribute,
-    searched_first,
-)
+from zpala.system.user_code.files import SHIPPED_VARIABLE, belongs_to_user, script_attribute, searched_first
 from zpala.system.user_code.fingerprints import fingerprint_value
 from zpala.system.user_code.references import Reference
 
@@ -73,9 +68,7 @@ def names_of(values: Mapping[str, Any]) -> dict[str, str]:
     Values that can't be imported go into one pickle, which this process keeps. If that fails, a
     ConfigError names the setting.
     """
-    names = {
-        setting: name for setting, value in values.items() if (name := _importable_name(value))
-    }
+    names = {setting: name for setting, value in values.items() if (name := _importable_name(value))}
     stored = {setting: value for setting, value in values.items() if setting not in names}
     if stored:
         pickled = _pickle(stored)
@@ -114,10 +107,7 @@ def header_of(name: str) -> Header:
     except (ValueError, TypeError):
         intact = False
     if not intact:
-        raise ConfigError(
-            f"the pickle of {name} is damaged. "
-            "Copy the run directory again, or pass the object itself"
-        )
+        raise ConfigError(f"the pickle of {name} is damaged. Copy the run directory again, or pass the object itself")
     return _header(pickled)
 
 
@@ -162,11 +152,7 @@ def _importable_name(value: Any) -> str | None:
     """Returns the name by which other processes can import ``value``, or None."""
     module = sys.modules.get(getattr(value, "__module__", None) or "")
     attribute = getattr(value, "__qualname__", "")
-    if (
-        module is None
-        or module.__name__ in _scripts()
-        or getattr(module, attribute, None) is not value
-    ):
+    if module is None or module.__name__ in _scripts() or getattr(module, attribute, None) is not value:
         return None
     file = Path(getattr(module, "__file__", None) or "")
     if not file.is_file():
@@ -241,9 +227,7 @@ def _pickle(values: Mapping[str, Any]) -> bytes:
         if isinstance(registration.entry_point, str):
             pickler.modules.add(Reference.parse(registration.entry_point).place)
     searched = dict.fromkeys(os.path.abspath(folder) for folder in [*sys.path, os.curdir])
-    folders = [
-        folder for folder in searched if belongs_to_user(Path(folder)) and os.path.isdir(folder)
-    ]
+    folders = [folder for folder in searched if belongs_to_user(Path(folder)) and os.path.isdir(folder)]
     header = Header(_PYTHON, stems, sorted(pickler.modules), folders)
     return json.dumps(dataclasses.asdict(header)).encode() + b"\n" + body
 

@@ -47,12 +47,7 @@ def source_files(names: Iterable[str]) -> dict[str, Path]:
     while waiting:
         source = waiting.popleft()
         path = source.path.resolve()
-        if (
-            path in files.values()
-            or path.suffix != ".py"
-            or not path.is_file()
-            or not belongs_to_user(source.path)
-        ):
+        if path in files.values() or path.suffix != ".py" or not path.is_file() or not belongs_to_user(source.path):
             continue
         name = str(source.name)
         number = 1
