@@ -43,11 +43,12 @@ class Heavier(zpala.Callback):
 DQN = ("--algorithm", "dqn", "--total-env-steps", "2400", "--set", "algorithm.capacity=1000")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
         ("--total-env-steps", "3200"),  # At its first checkpoint, some episodes wait for an earlier one.
-        pytest.param((*DQN, "--set", "algorithm.learning_starts=200"), marks=pytest.mark.slow),
+        (*DQN, "--set", "algorithm.learning_starts=200"),
     ],
     ids=["a2c", "dqn"],
 )

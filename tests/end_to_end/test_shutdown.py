@@ -152,9 +152,9 @@ def launch(processes: Processes) -> tuple[Process, list[int]]:
     return process, pids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("number", "status"),
-    [pytest.param(signal.SIGINT, ExitCode.INTERRUPTED, marks=pytest.mark.slow), (signal.SIGTERM, ExitCode.STOPPED)],
+    ("number", "status"), [(signal.SIGINT, ExitCode.INTERRUPTED), (signal.SIGTERM, ExitCode.STOPPED)]
 )
 def test_a_signal_to_launch_ends_all_in_order(processes: Processes, number: signal.Signals, status: ExitCode) -> None:
     process, pids = launch(processes)

@@ -186,7 +186,7 @@ def test_ray_starts_a_node_elsewhere_when_its_machine_fails(
 ) -> None:
     for name, value in {"USAGE_STATS_ENABLED": "0", "DEDUP_LOGS": "0", "worker_niceness": "0"}.items():
         monkeypatch.setenv(f"RAY_{name}", value)
-    cluster_utils = pytest.importorskip("ray.cluster_utils", reason="install the extra ray")
+    cluster_utils = pytest.importorskip("ray.cluster_utils", reason="needs the dependency group dev")
     memory = {"object_store_memory": 80 * 2**20}
     # The default address would be that of the machine.
     head = {

@@ -43,6 +43,8 @@ def test_a_slow_write_is_repeated_only_much_later_or_at_the_end(tmp_path: Path) 
     assert auto.admits(GB, now=11.0, final=True)
     assert always.admits(GB, now=11.0, final=False)
     assert deterministic.admits(GB, now=11.0, final=False)
+    auto.written(began=600.0, now=600.5)
+    assert auto.admits(GB, now=601.0, final=False)
 
 
 def test_a_buffer_that_would_fill_the_disk_is_written_only_on_request(

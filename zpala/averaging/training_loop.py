@@ -183,11 +183,11 @@ class Gossip:
             self._connection.__enter__()
             self._connection.join(gossip_settings.start_timeout_s + JOIN_MARGIN_S)
             _listeners.add(listener)
+            trainable = self._model.parameters[self._model.trainable_from :]
+            self._seed_check: SeedCheck | None = SeedCheck(trainable, hosts)
         except BaseException:
             self.close()
             raise
-        trainable = self._model.parameters[self._model.trainable_from :]
-        self._seed_check: SeedCheck | None = SeedCheck(trainable, hosts)
         self.steps = self._connection.version
         self.peers = self._connection.view.live
         self.distance = 0.0

@@ -12,6 +12,7 @@ manual's reference of settings is generated from these classes.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -190,12 +191,17 @@ class RunConfig(Section):
         return targets
 
 
+def _checked_device(name: str) -> str:
+    if not re.fullmatch(r"auto|cpu|cuda(:\d+)?", name):
+        raise ValueError('expected "auto", "cpu", "cuda" or "cuda:<number>"')
+    return name
+
+
 class NodeConfig(Section):
     """The section ``[node]``: a node's device, limits, address and key."""
 
-    device: str = Field(
+    device: Annotated[str, AfterValidator(_checked_device)] = Field(
         "auto",
-        pattern=r"^(auto|cpu|cuda(:\d+)?)$",
         description="cpu, cuda or cuda:1; auto: CUDA if available. The nodes of a machine take its GPUs in turn.",
     )
     compile: bool | Literal["auto"] = Field(

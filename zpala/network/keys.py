@@ -95,7 +95,8 @@ def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
 def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
     """Returns the secret key in the file ``place``, or all keys in the folder ``place``.
 
-    None stands for ``default_folder()``, which may be missing or empty.
+    None stands for ``default_folder()``, which may be missing or empty. A key file that is invalid, or that
+    others can read, raises SecurityError.
     """
     path = default_folder() if place is None else place
     try:

@@ -88,7 +88,7 @@ class Proxy:
         self._worker.start()
 
     def stop(self, limit_s: float = 10.0) -> None:
-        """Ends the proxy thread, which first tells the peers that this node leaves."""
+        """Ends the proxy thread, which first tells the peers that this node leaves. Raises Error after ``limit_s``."""
         self._worker.stopping.set()
         self._wake()
         self._worker.join(limit_s)

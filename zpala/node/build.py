@@ -100,6 +100,8 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
     is_built_in = config.algorithm.name in ALGORITHMS and config.network.name in NETWORK_NAMES
     if device.type == "cuda" and config.node.compile is not False and is_built_in:
         algorithm.executor = Graphs(CudaRecorder(device), flat.learning)
+    elif device.type == "cuda" and config.node.compile is True:
+        _log.info("training continues without compiling its steps: CUDA graphs need a built-in algorithm and network")
     vectors = {"parameters": flat.parameters, **optimizer.state}
     return Parts(algorithm, flat, vectors, Schema(flat.entries, flat.numel, flat.trainable_from))
 

@@ -19,7 +19,7 @@ inherited_trials: list[Trial] = []
 
 
 def given_environments(config: Config, in_hosts: int | None, nodes_here: int) -> int | None:
-    """Returns the node's own number of environments, if a setting, hosts.txt or its cores say."""
+    """Returns the node's own number of environments, if a setting, hosts.txt or its cores determine one."""
     settings = config.environment
     given = config.node.num_envs or in_hosts
     # The result of a deterministic run must not depend on the machine.

@@ -33,7 +33,7 @@ class Weights:
     record: Record
 
     def compare(self, now: Record, parts: Sequence[str]) -> None:
-        """Warns of other settings, and refuses other observations for the whole network."""
+        """Warns of changed spaces, sources and versions. Without ``parts``, it refuses other keys of observations."""
         if not parts:
             check_observation_parts(self.record, now, f"run.init_from: {self.source}")
         warn_of_changes(self.record, now, str(self.source))

@@ -270,7 +270,7 @@ class Node:
             raise Interrupted
 
     def _obey_stop_file(self) -> None:
-        """Lets ``zpala stop`` reach the node while its port is silent. A meeting does that, too."""
+        """Lets ``zpala stop`` reach the node while its port is silent. In a meeting, ``Attendance`` does so."""
         if self._attendance is None:
             self._ending.stop_file = self._directory.path / STOP_REQUEST
 
@@ -377,8 +377,9 @@ class Node:
                 pool = self._collector.pool
                 pool.load_state(self._reward_scale.wrapper_state(pool.states()))
             if setup.weights is not None and connection.version > 1:
-                text = "the run has begun earlier, so its parameters replace those of %s"
-                _log.info(text, setup.weights.source)
+                text = "the run has begun earlier, so its parameters replace those of %s, which only its start can use"
+                # In a meeting, most nodes join late.
+                _log.log(logging.WARNING if self._attendance is None else logging.INFO, text, setup.weights.source)
         self.report.start(time.monotonic())
         self._callbacks.start(self._learner.used_budget)
 

@@ -22,6 +22,7 @@ from zpala.rl.learning.off_policy import ReplaySettings
 from zpala.runs.checkpoints import checkpoint_with_replay, task_of, verified_replay
 
 TIME_SHARE = 0.02  # largest share of the time that writing the buffer may take
+QUICK_S = 1.0  # A checkpoint that takes less always contains the buffer.
 DISK_SHARE = 0.5  # largest share of the free disk space that a buffer may take
 
 _ALWAYS = "--set algorithm.keep_replay=true"
@@ -48,7 +49,8 @@ class ReplayKeeping:
 
     def written(self, began: float, now: float) -> None:
         """Records how long a checkpoint with the buffer has taken."""
-        self._due_at = now + (now - began) / TIME_SHARE
+        duration = now - began
+        self._due_at = now if duration < QUICK_S else now + duration / TIME_SHARE
 
     def load(self, checkpoint: Path, task: str) -> Mapping[str, Tensor]:
         """Returns the node's newest saved buffer, mapped into memory, or warns that there is none.

@@ -34,8 +34,9 @@ def scales_with_nodes(config: Config) -> bool:
 def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
     """Returns the number of environments that this node steps in a run of ``nodes`` nodes.
 
-    The nodes divide ``num_envs`` among them if the algorithm makes one optimiser step per rollout.
-    A node keeps as many as it can step in parallel. The number of workers must be decided.
+    The nodes divide ``num_envs`` among them if the algorithm makes one optimiser step per rollout,
+    and if there are workers or images. A node keeps as many as it can step in parallel.
+    The number of workers must be decided.
     """
     num_envs = config.environment.num_envs
     workers = config.environment.worker_count

@@ -356,8 +356,8 @@ def named_folder(path: Path) -> Path:
 def result_path(run: Path, name: str) -> Path:
     """Returns the default path for the output file ``name`` of the model at ``run``.
 
-    The file goes beside a checkpoint, which may be removed later, and not into RUN/best, because
-    such a folder would hide the best model.
+    The file of a checkpoint goes into its node's directory, because the checkpoint may be removed later.
+    No file goes into RUN/best, because such a folder would hide the best model.
     """
     if refers_to_best(run):
         return named_folder(run.parent) / f"{BEST}-{name}"

@@ -40,7 +40,7 @@ def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> 
 
 
 def _sort_key(outcomes: Sequence[Outcome], measure: Measure, worst: float) -> tuple[float, float, float]:
-    """Ranks by few crashes above ``CRASHED_MAX``, then by the mean, then by few crashes."""
+    """Returns a key that prefers fewer crashes beyond ``CRASHED_MAX``, then a better mean, then fewer crashes."""
     crashes = [worst for outcome in outcomes if outcome["crashed"]]
     merits = [
         measure.merit(outcome[measure.name])

@@ -202,7 +202,7 @@ def _select(runs: Sequence[Path], node: str | None, checkpoint: str | None) -> d
 
 
 def _model_folders(folder: Path) -> dict[str, Path]:
-    """Returns the nodes of a run's ``folder`` by name, or that of a node or checkpoint itself."""
+    """Maps the names of nodes to the folders of their models. ``folder`` is a run, a node or a checkpoint."""
     resolved = folder.resolve()
     is_in_node = resolved.parent.name == "checkpoints"
     if is_checkpoint(folder):

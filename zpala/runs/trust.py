@@ -117,7 +117,7 @@ def _admitted(
 
 
 def _without_code(settings: Mapping[str, Any], given: Mapping[str, object], place: Path) -> dict[str, Any]:
-    """Drops the settings that need trust, and raises unless the command has ``given`` its own."""
+    """Drops the settings that need trust. Raises RunDirectoryError unless ``given`` replaces each of them."""
     replaced = _flattened(given)
     untrusted = _needing_trust(settings)
     listed = [f"{name} = {value!r}" for name, value in untrusted.items() if name not in replaced]

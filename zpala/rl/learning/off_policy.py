@@ -146,7 +146,7 @@ class OffPolicy(Algorithm):
     first collects 1,000 env_steps, or ``learning_starts`` if that is more.
 
     Attributes:
-        STATISTICS: The names of the numbers that ``learn`` returns, in their order. It is optional,
+        STATISTICS: The names of the numbers that ``learn`` returns. It is optional,
             and lets a resumed run log their last means before its first optimiser step.
         batch_generator: The CPU generator that samples the batches. ``learn`` may use it, too.
         replay: The replay buffer. It is None until the first update, because evaluation needs none.
@@ -278,7 +278,9 @@ class OffPolicy(Algorithm):
         """Returns the replay buffer with step counters and mean losses, if checkpoints keep it."""
         if self.replay is None or not self.settings.keep_replay:
             return {}
-        progress = torch.tensor([self._env_steps, self._steps_due, *self._means.values()], dtype=torch.float64)
+        has_all_means = self._means.keys() >= set(self.STATISTICS)
+        means = [self._means[name] for name in self.STATISTICS] if has_all_means else []
+        progress = torch.tensor([self._env_steps, self._steps_due, *means], dtype=torch.float64)
         return {**self.replay.state(), "progress": progress}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:

@@ -102,6 +102,7 @@ class Critics(nn.Module):
         self.mlp = mlp
 
     def forward(self, parts: Sequence[Tensor], actions: Tensor, dropout: Tensor | None = None) -> Tensor:
+        """Returns the Q-values f32[2, B] of actions f32[B, D] between -1 and 1."""
         values: Tensor = self.mlp(self.features(parts), actions, dropout)
         return values
 
