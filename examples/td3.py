@@ -1,10 +1,14 @@
-"""TD3 (Fujimoto et al. 2018, arXiv 1802.09477) as a user would write it, with the public names only."""
+"""TD3 (Fujimoto et al. 2018, arXiv 1802.09477) as an algorithm of your own with a replay buffer.
+
+zpala launch --algorithm examples/td3.py:TD3 --env Pendulum-v1 --total-env-steps 10000 -n 1
+"""
 
 from __future__ import annotations
 
 from typing import Any
 
 import torch
+from pydantic import Field
 from torch import Tensor
 
 from zpala import OffPolicy, ReplaySettings, Rollout, Schedule, Statistics, Transitions, TwinCritics
@@ -13,25 +17,29 @@ POLICY_DELAY = 2
 
 
 class TD3(OffPolicy):
+    """Policy and critics have actions between -1 and 1, and the environment and the buffer have those of the space."""
+
     class Settings(ReplaySettings):
         num_steps: int = 8
         lr: Schedule = 1e-3
-        capacity: int = 10_000
         learning_starts: int = 100
+        tau: float = Field(0.005, gt=0, le=1, description="Weight of the network in each update of its target.")
+        noise: float = Field(0.1, ge=0, description="Standard deviation of the noise for exploration.")
 
     HEADS = "twin_critics"
     network: TwinCritics
+    settings: Settings
 
     def __init__(self, *arguments: Any, seed: int) -> None:
         super().__init__(*arguments, seed=seed)
         self.bounds = self.network.distribution.bounds
         self.generator = self.add_generator("noise", torch.Generator().manual_seed(seed))
-        self.target = self.add_target(self.network, update_steps=POLICY_DELAY, tau=0.05)
+        self.target = self.add_target(self.network, update_steps=POLICY_DELAY, tau=self.settings.tau)
         for module in (self.network.trunk, self.network.policy):
             self.optimizer.add_group(self.flat.span(module), period=POLICY_DELAY)
 
     def actor(self, observations: Tensor) -> Tensor:
-        """Returns actions in -1 .. 1."""
+        """Returns the policy's actions without noise."""
         return self.network.distribution.mode(self.network.policies(observations)).tanh()
 
     def with_noise(self, actions: Tensor, deviation: float) -> Tensor:
@@ -41,7 +49,7 @@ class TD3(OffPolicy):
     @torch.no_grad()
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
         actions = self.actor(rollout.observations[t, start:stop].to(self.device))
-        return self.bounds.stretched(self.with_noise(actions, 0.3))
+        return self.bounds.stretched(self.with_noise(actions, self.settings.noise))
 
     @torch.no_grad()
     def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
