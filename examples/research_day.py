@@ -110,12 +110,13 @@ if __name__ == "__main__":
     options = parser.parse_args()
 
     task: dict[str, Any] = {"env": Reach, "algorithm": "ppo", "network": TwoEncoders, "nodes": options.nodes}
-    task |= {"total_env_steps": options.env_steps, "eval_every": options.env_steps // 10, "eval_patience": 4}
-    hardest = {"run.eval_args": {"distance": SIZE - 1}, "run.eval_episodes": 50}
+    task |= {"total_env_steps": options.env_steps, "eval_every": options.env_steps // 10}
+    evaluation = {"run.eval_episodes": 50, "run.eval_patience": 4}
+    hardest = {"run.eval_args": {"distance": SIZE - 1}, **evaluation}
     first = zpala.train(**task, callbacks=[Farther()], settings=hardest)
     print(first.evaluate(checkpoint="best", env=lambda: Reach(SIZE - 1)).table())
 
-    costs = {"environment.args": {"distance": SIZE - 1, "cost": 0.02}, "run.eval_episodes": 50}
+    costs = {"environment.args": {"distance": SIZE - 1, "cost": 0.02}, **evaluation}
     second = zpala.train(**task, init_from=first / "best", freeze="*camera*", settings=costs)
     print(second.evaluate(checkpoint="best").table())
     zpala.plot([first, second], second / "success.png", metric="env/is_success")

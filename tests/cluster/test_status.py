@@ -110,6 +110,16 @@ def test_nodes_that_differ_from_most_others() -> None:
         "it belongs to run 0202020202020202, most nodes to 0101010101010101",
         "it does not average",
     ]
+    starting = Status(
+        node="",
+        rank=0,
+        run_id=bytes([1] * 8),
+        agreement={"network": "mlp"},
+        condition=Condition(phase="joining"),
+        peers=(),
+    )
+    late_peer = compared(hosts.hosts[:2], [Sighting(Stage.TRAINING, status=starting), status(4)])
+    assert [report.advice for report in late_peer] == ["", ""]
     header, row = (" ".join(line.split()) for line in as_text(reports).splitlines()[:2])
     assert header == "node state env_steps since start averaged with round trip", "empty columns are left out"
     assert row == "n0 running 0 1/1 peers 0.0 ms"

@@ -212,5 +212,6 @@ def test_only_the_first_node_evaluates_one_at_a_time_and_none_is_left(make: Make
     assert evaluations._thread is running
     evaluations.stop()
     assert running is not None
+    running.join(30.0)  # The child may have to start before it can be ended.
     assert not running.is_alive()
     assert not list((node / "checkpoints").iterdir())

@@ -166,24 +166,31 @@ def compared(hosts: Sequence[Host], sightings: Sequence[Sighting]) -> list[NodeR
     run_id = mode([status.run_id for status in statuses if status.run_id] or [b""])
     names = statuses[0].agreement if statuses else {}
     usual = {name: mode(status.agreement.get(name, "") for status in statuses) for name in names}
+    starting = {status.rank for status in statuses if not _is_warm(status)}
     reports = []
     for host, sighting in zip(hosts, sightings, strict=True):
-        advice = _misfit(sighting.status, run_id, usual) if sighting.status else advice_of(sighting)
+        advice = _misfit(sighting.status, run_id, usual, starting) if sighting.status else advice_of(sighting)
         reports.append(NodeReport(host, sighting, printable(advice)))
     return reports
 
 
-def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str]) -> str:
-    """Returns advice if a node differs from most nodes' run or settings, or averages with none."""
+def _is_warm(status: Status) -> bool:
+    """Returns whether a node has learned for long enough to have averaged."""
+    return status.condition.phase == Phase.RUNNING and status.condition.progress.updates >= WARM_UPDATES
+
+
+def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str], starting: set[int]) -> str:
+    """Returns advice if a node differs from most nodes' run or settings, or averages with none.
+
+    The nodes with the ranks ``starting`` can't be expected to average yet.
+    """
     for name, usual in settings.items():
         if (value := status.agreement.get(name, "")) != usual:
             return f"its {name} is {value}, that of most nodes {usual}; start it with the same"
     if status.run_id and status.run_id != run_id:
         return f"it belongs to run {status.run_id.hex()}, most nodes to {run_id.hex()}; stop it and repeat its command"
     peers = remaining_peers(status)
-    condition = status.condition
-    is_warm = condition.phase == Phase.RUNNING and condition.progress.updates >= WARM_UPDATES
-    if not is_warm or not peers or any(peer.averaged for peer in peers):
+    if status.rank in starting or all(peer.rank in starting for peer in peers) or any(peer.averaged for peer in peers):
         return ""
     if any(peer.liveness == Liveness.ALIVE for peer in peers):
         return "it does not average; its log.txt has the reason"
