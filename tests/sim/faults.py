@@ -163,8 +163,8 @@ def damage(cluster: VirtualCluster, rng: random.Random) -> str | None:
     bit = rng.randrange(32 * cluster.numel)
 
     def corrupt(source: int, target: int, message: Any, content: Vector) -> Vector:
-        if source == rank:
-            content.view("u1")[bit // 8] ^= 1 << bit % 8
+        if source == rank and content.nbytes:  # A part of a batch may be shorter than a model.
+            content.view("u1")[bit // 8 % content.nbytes] ^= 1 << bit % 8
         return content
 
     cluster.network.corrupt = corrupt

@@ -5,7 +5,7 @@ its update periods) without progress, plus the time until the next ``View``. Oth
 ``max_wait_s``.
 
 The time counts from the arrival of the last progress, which a partition can delay. After a pause, a node restarts all
-its timers.
+its timers. For a peer that has copied a state, the time counts from the end of that.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from tests.sim.ledger import Process
-from zpala.gossip.membership import Member
+from zpala.gossip.membership import Member, Phase
 from zpala.gossip.settings import GossipSettings
 
 STALL_PERIODS = 20
@@ -26,9 +26,9 @@ class Patience:
     def __init__(self, settings: GossipSettings, violations: list[str]) -> None:
         self._settings = settings
         self._violations = violations
-        self._heard: dict[
-            tuple[Process, int], tuple[tuple[int, int], float]
-        ] = {}  # (node, peer) -> (peer's incarnation, updates), when
+        # (node, peer) -> (the peer's incarnation and updates), and when the node has heard them
+        self._heard: dict[tuple[Process, int], tuple[tuple[int, int], float]] = {}
+        self._joining: set[tuple[Process, int]] = set()
         self._woke: dict[Process, float] = {}
         self._reported: set[tuple[Process, int, tuple[int, int], bool]] = set()
 
@@ -36,8 +36,12 @@ class Patience:
         """``me`` has received the progress of ``member``; older reports don't count."""
         key, news = (me, member.rank), (member.incarnation, member.updates)
         before = self._heard.get(key)
-        if before is None or news > before[0]:
+        if before is None or news > before[0] or key in self._joining:
             self._heard[key] = news, now
+        if member.condition.phase == Phase.JOINING:
+            self._joining.add(key)
+        else:
+            self._joining.discard(key)
 
     def woke(self, me: Process, now: float) -> None:
         """A pause of ``me`` has ended."""
