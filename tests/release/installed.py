@@ -40,6 +40,7 @@ def check_package() -> None:
     assert importlib.metadata.version("zpala") in command("--version")
     assert "--peers" in command("launch", "--help")
     assert "--num-envs" in command("launch", "--num-env", "4", status=2)
+    assert "--peers" in command("node", status=2)
     readme = importlib.metadata.metadata("zpala").json["description"]
     assert not re.findall(r"\]\((?!https://)[^)]*\)|<img", str(readme)), "a package index can't follow these links"
 
