@@ -1,6 +1,7 @@
 """TD3 (Fujimoto et al. 2018, arXiv 1802.09477) as an algorithm of your own with a replay buffer.
 
-zpala launch --algorithm examples/td3.py:TD3 --env Pendulum-v1 --total-env-steps 10000 -n 1
+zpala launch --algorithm examples/td3.py:TD3 --env Pendulum-v1 --total-env-steps 15000 -n 1 \\
+    --set network.activation=relu
 """
 
 from __future__ import annotations
@@ -22,6 +23,9 @@ class TD3(OffPolicy):
     class Settings(ReplaySettings):
         num_steps: int = 8
         lr: Schedule = 1e-3
+        max_grad_norm: float = 1e6  # The paper doesn't clip gradients.
+        batch_size: int = 256
+        train_frequency: float = 1.0  # env_steps per optimiser step
         learning_starts: int = 100
         tau: float = Field(0.005, gt=0, le=1, description="Weight of the network in each update of its target.")
         noise: float = Field(0.1, ge=0, description="Standard deviation of the noise for exploration.")

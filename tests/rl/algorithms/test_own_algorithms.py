@@ -294,10 +294,15 @@ def test_a_network_that_needs_code_in_the_algorithm_is_refused(name: str, value:
 @pytest.mark.slow
 def test_td3_needs_only_public_names_and_learns() -> None:
     environments = started("tests.rl.marks:Aim", 4, seeds=[0, 1, 2, 3])
-    settings = {
-        "algorithm": {"name": "examples.td3:TD3", "gamma": 0.5, "tau": 0.05, "noise": 0.3, "capacity": 10_000},
-        "network.activation": "relu",
+    td3 = {
+        "name": "examples.td3:TD3",
+        "gamma": 0.5,
+        "tau": 0.05,
+        "noise": 0.3,
+        "batch_size": 32,
+        "train_frequency": 4.0,
     }
+    settings = {f"algorithm.{name}": value for name, value in td3.items()} | {"network.activation": "relu"}
     agent = build_parts(load_config(None, settings), environments.format.spec, 0, torch.device("cpu")).algorithm
     train(agent, environments, 100, lr=3e-3)
     chosen = agent.choose(torch.eye(3), torch.ones(3, dtype=torch.bool), None)
