@@ -37,6 +37,9 @@ from zpala.system.threads import POLL_INTERVAL_S
 
 # No node learns from a step whose action was chosen more than this many updates ago.
 POLICY_AGE_MAX = 4
+# The assumed duration of an exchange before one is measured. It must not be too short: fast simulators would then
+# outrun the peers, and nodes in different rounds make no exchange that could correct it.
+FIRST_EXCHANGE_S = 0.25
 SETTLE_S = 1.0  # The neighbours' numbers of simulators are known this long after a round has begun.
 JUDGED_ROUNDS = 5  # The log compares the times of learning and simulating after this many rounds.
 
@@ -188,10 +191,13 @@ class SharedBatch:
         view = self._connection.view
         now = time.monotonic()
         if now >= self._window_ends_at:
-            self._window_ends_at = now + view.exchange_p50_s + NEWS_INTERVAL_S
+            exchange_s = view.exchange_p50_s if self._connection.deltas_applied else FIRST_EXCHANGE_S
+            self._window_ends_at = now + exchange_s + NEWS_INTERVAL_S
             self._cells_before_window = finished_cells
         unheard = len(queue) if is_closed else finished_cells - self._cells_before_window
-        return not queue.is_full() and (not view.live or unheard < self._rounds.allowance)
+        # A joining peer counts: it could never catch up with a node that runs at full speed.
+        is_alone = not view.live and not view.joining
+        return not queue.is_full() and (is_alone or unheard < self._rounds.allowance)
 
     def _take_news(self) -> None:
         """Gives ``Rounds`` the peers' progress and parts, and adapts to the size of the batch."""
