@@ -158,3 +158,8 @@ def test_args_reach_the_factory_and_the_agreement() -> None:
     assert spec.agreement()["environment"] == "tests.rl.scripted:make number=4"
     pool = started("tests.rl.scripted:make", 2, seeds=[0, 0], args={"number": 4})
     assert pool.row.next_observation.tolist() == [[4, 0, 0], [4, 0, 0]]
+
+
+def test_arguments_in_the_name_are_refused_instead_of_ignored() -> None:
+    with pytest.raises(ConfigError, match="--env-arg"):
+        started("gymnasium:CartPole(sutton_barto_reward=True)", 1)

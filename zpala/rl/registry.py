@@ -42,6 +42,8 @@ def find_algorithm(name: str) -> type[Algorithm]:
             f"unknown algorithm {name!r}.{hint} Known: {', '.join(ALGORITHMS)}; "
             "your own: path/to/mine.py:Class or module:Class"
         )
+    if reference.arguments:
+        raise ConfigError(f"{name}: its name takes no arguments. Give each with --set algorithm.KEY=VALUE.")
     try:
         loaded = load(name)
     except NotDefined as error:

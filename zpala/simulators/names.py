@@ -70,6 +70,8 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
 
 def _resolve_in_module(env_id: str) -> Factory | str:
     reference = Reference.parse(env_id)
+    if reference.arguments:
+        raise ConfigError(f"environment {env_id!r}: its name takes no arguments. Give each with --env-arg KEY=VALUE.")
     try:
         loaded = load(env_id)
     except NotDefined as error:

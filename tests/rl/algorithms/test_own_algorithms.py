@@ -122,6 +122,7 @@ def test_an_unknown_name_is_answered_with_the_list_and_the_closest() -> None:
             ("module 'absent_module' not found", "PYTHONPATH", "path/to/absent_module.py:Mine"),
         ),
         (GOOD, "mine.py:Mien", ("has no class 'Mien'", "its algorithms are Mine, Other")),
+        (GOOD, "mine.py:Mine(3)", ("takes no arguments", "--set algorithm.")),
         ("x = 1\n", "mine.py:Mine", ("has no class 'Mine'", "it has no subclass")),
         (GOOD, "mine.py:NoAlgorithm", ("not a subclass of Algorithm", "class NoAlgorithm(Algorithm)")),
         (GOOD, "mine.py:number", ("a int, not a class",)),

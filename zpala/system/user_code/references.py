@@ -20,7 +20,7 @@ from typing import Any
 
 _STORED_NAME = re.compile(r"object:(\w+)_[0-9a-f]{16}")
 # The first bracket doesn't always begin the arguments: a folder may be called "project (copy)".
-_CALL = re.compile(r"((?:.*?:)??\s*\w+)\s*(\(.*\))", re.DOTALL)
+_CALL = re.compile(r"((?:[^'\"]*?\.py:|(?:.*?:)??)\s*\w+)\s*(\(.*\))", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
