@@ -29,6 +29,7 @@ pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[2] / "examples"
 TASK = Path(__file__).with_name("cue_task.py")
 BUDGET = 3_072  # env_steps: several times as many as learning takes
+BUDGET_OF_A2C = 4 * BUDGET  # It makes one optimiser step per rollout, and two nodes make half as many each.
 SHORT_BUDGET = 128  # env_steps after resuming or init_from
 LEARNED = 0.75 * BEST_RETURN  # halfway from a policy that ignores the cues
 CUES = [0, 1]  # of the episodes in which actions are compared
@@ -288,8 +289,9 @@ def test_a_run_has_its_settings_learns_and_acts_alike_everywhere(combination: Co
             init_from=init_from,
         )
 
-    run = train("first", BUDGET, LR)
-    check_settings(run, combination, BUDGET, LR)
+    budget = BUDGET_OF_A2C if combination.algorithm == "a2c" else BUDGET
+    run = train("first", budget, LR)
+    check_settings(run, combination, budget, LR)
     actions = check_policy(run, combination)
 
     if combination.init_from:

@@ -348,7 +348,8 @@ def _point_latest(run: Path) -> None:
 
 
 def _now() -> str:
-    return datetime.now(UTC).isoformat(timespec="seconds")  # noqa: TID251
+    # The launcher tells two processes of a node apart by their starts, which may be in the same second.
+    return datetime.now(UTC).isoformat(timespec="milliseconds")  # noqa: TID251
 
 
 def process_facts() -> dict[str, object]:
