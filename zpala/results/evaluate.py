@@ -199,7 +199,7 @@ class Played:
 
     episodes: list[Episode] = field(default_factory=list)  # including those that were cut off
     cut_off: int = 0
-    env_steps: int = 0  # of these episodes, and of the running ones that will count
+    env_steps: int = 0  # the env_steps of these episodes, and of the running ones that will count
 
 
 @dataclass(frozen=True, slots=True)
