@@ -36,7 +36,12 @@ def stop(peers: Path, key: Path | None) -> list[Result]:
     with ExitStack() as stack:
         is_watched = peers.is_dir() and not _take_over(peers, stack)
         nodes = stack.enter_context(closing(Nodes(peers, key, START_S, fetches=not is_watched)))
-        before = nodes.sightings()
+        try:
+            before = nodes.sightings()  # A launcher that got the request first could end the nodes unseen.
+        finally:
+            if is_watched:
+                with suppress(OSError):  # The nodes still get the request themselves.
+                    write_atomically(peers / STOP_REQUEST, "")
         loop = stack.enter_context(closing(Loop(nodes.backends, before)))
         wanted = Wanted(Goal.STOP, time.monotonic(), END_S, kills=False)
         while (actions := reconcile(wanted, loop.observed)) != [Step.FINISH]:
@@ -55,12 +60,10 @@ def stop(peers: Path, key: Path | None) -> list[Result]:
 
 
 def _take_over(run: Path, stack: ExitStack) -> bool:
-    """Locks ``run`` and returns True, or else tells the launcher that has the lock to stop."""
+    """Locks ``run`` and returns True, unless a launcher has the lock."""
     try:
         stack.callback(os.close, lock(run))
     except RunDirectoryError:
-        with suppress(OSError):  # The nodes still get the request themselves.
-            write_atomically(run / STOP_REQUEST, "")
         return False
     return True
 
