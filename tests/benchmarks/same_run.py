@@ -66,7 +66,8 @@ FEW_STEPS = (*PPO, "--set", "algorithm.minibatch_size=256", "--set", "algorithm.
 A2C = (str(HERE / "minatar.toml"), "--total-env-steps", "1000000")
 DQN = (str(HERE / "minatar-dqn.toml"), "--total-env-steps", "100000")
 SUMO = (str(ROOT / "examples/traffic_lights.toml"), "--total-env-steps", "1000000", "--eval-every", "1000000")
-FILM = (str(ROOT / "examples/falling_film.toml"), "--total-env-steps", "1000000")
+BEACON = Path("beacon").resolve()  # examples/falling_film.py says how to clone it.
+FILM = (str(ROOT / "examples/falling_film.toml"), "--total-env-steps", "1000000", "--env-arg", f"beacon={BEACON}")
 TASKS = {
     "film": Task(f"{ROOT}/examples/falling_film.py:FallingFilm", FILM, 200_000, 0.0),
     "hopper": Task("Hopper-v4", PPO, 250_000, 0.0),

@@ -1,6 +1,7 @@
 """One run of eight nodes on a real Slurm with room for four, which nobody watches while everything goes wrong.
 
     python -m tests.soak.slurm --picture examples/docs/results/slurm.png
+    python -m tests.soak.slurm --film beacon     # the falling film instead, from this clone, without the comparison
 
 It needs root and MuJoCo, and takes 40 minutes.
 
@@ -33,6 +34,7 @@ from zpala.runs.meeting import Meeting
 from zpala.runs.metrics_log import read_rows
 
 BUDGET = 120_000
+FILM_BUDGET = 200_000
 STEP_S = 0.05
 TASK = (
     f"--preset ppo-mujoco --env {ROOT}/tests/benchmarks/slow_simulator.py:Sleeping --env-arg id=Reacher-v5 --workers 4 "
@@ -55,7 +57,9 @@ def newest_row(run: Path) -> dict[str, Any]:
     )
 
 
-def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, int, float]], dict[str, float]]:
+def disturbed_run(
+    cluster: SlurmCluster, task: str, budget: int, seed: int
+) -> tuple[list[tuple[float, int, float]], dict[str, float]]:
     """Returns samples of (minutes, running jobs, return), and the minute of each fault."""
     began = time.monotonic()
     samples: list[tuple[float, int, float]] = []
@@ -73,7 +77,7 @@ def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, i
 
         ``cause`` gets a node's name and its machine.
         """
-        wait_until(lambda: len(sample()) > 1 and newest_row(run)["cluster_env_steps"] > share * BUDGET, 1800.0)
+        wait_until(lambda: len(sample()) > 1 and newest_row(run)["cluster_env_steps"] > share * budget, 1800.0)
         running = sample()
         faults[fault] = samples[-1][0]
         name, machine = next(iter(running.items()))
@@ -85,12 +89,7 @@ def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, i
 
     rival = "sbatch -c 4 -o /dev/null --wrap 'sleep 60'"
     cluster.run(f"for _ in 1 2 3; do {rival}; done", user="eve")
-    print(
-        cluster.run(
-            f"zpala launch {TASK} --env-arg step_s={STEP_S} --seed {seed} --run-dir run -n 8 "
-            "--slurm '-c 4 -t 3' --detach"
-        )
-    )
+    print(cluster.run(f"zpala launch {task} --seed {seed} --run-dir run -n 8 --slurm '-c 4 -t 3' --detach"))
     cluster.run(f"for _ in 1 2; do {rival}; done", user="eve")
     at(0.15, "node killed", lambda name, machine: cluster.send(f"zpala node .* --name {name}$", signal.SIGKILL))
     at(0.35, "machine down", lose_machine)
@@ -113,11 +112,11 @@ def disturbed_run(cluster: SlurmCluster, seed: int) -> tuple[list[tuple[float, i
     return samples, faults
 
 
-def result(run: Path) -> dict[str, float]:
+def result(run: Path, env_arg: str = "step_s=0") -> dict[str, float]:
     """Returns the env_steps in a run's final model, its last return in training, and that of an evaluation."""
     states = [state for state in map(newest_state, run.glob("nodes/*")) if state]
     evaluation = subprocess.check_output(
-        [sys.executable, "-m", "zpala", "eval", run, "--trust", "--json", "--env-arg", "step_s=0"]
+        [sys.executable, "-m", "zpala", "eval", run, "--trust", "--json", "--env-arg", env_arg]
     )
     return {
         "env_steps": max(state.cluster_env_steps for state in states),
@@ -153,6 +152,17 @@ def draw(
     figure.savefig(file, dpi=110)
 
 
+def train_film(beacon: Path, seed: int) -> None:
+    with closing(SlurmCluster(requeue_s=120)) as cluster:
+        shutil.copytree(beacon / "beacon/shkadov", cluster.home / "beacon/beacon/shkadov")
+        shutil.copytree(ROOT / "examples", cluster.home / "examples")
+        cluster.run("chown -R kim beacon examples", user="root")  # beacon writes into its own folder.
+        samples, faults = disturbed_run(cluster, "examples/falling_film.toml", FILM_BUDGET, seed)
+        shutil.copytree(cluster.home / "run", f"film-on-slurm-{seed}")
+        figures = result(cluster.home / "run", f"beacon={beacon.resolve()}")
+    print("on Slurm:", figures, faults, f"{samples[-1][0]:.1f} minutes")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seed", type=int, default=301)
@@ -160,10 +170,14 @@ def main() -> None:
     parser.add_argument(
         "--undisturbed", type=float, nargs="+", default=[], help="final returns of an earlier comparison"
     )
+    parser.add_argument("--film", type=Path, metavar="BEACON")
     options = parser.parse_args()
+    if options.film:
+        train_film(options.film, options.seed)
+        return
     with tempfile.TemporaryDirectory() as folder:
         with closing(SlurmCluster(requeue_s=120)) as cluster:
-            samples, faults = disturbed_run(cluster, options.seed)
+            samples, faults = disturbed_run(cluster, f"{TASK} --env-arg step_s={STEP_S}", BUDGET, options.seed)
             shutil.copytree(cluster.home / "run", Path(folder, "slurm"))
         print("on Slurm:", result(Path(folder, "slurm")), faults, f"{samples[-1][0]:.1f} minutes", flush=True)
         undisturbed = options.undisturbed
