@@ -405,6 +405,10 @@ def for_older_numpy() -> Walk:
     return bool8  # type: ignore[no-any-return]
 
 
+def for_newer_cpp_library() -> Walk:
+    raise ImportError("/lib/libstdc++.so.6: version `CXXABI_1.3.15' not found (required by dolfin/cpp.so)", name="cpp")
+
+
 def for_older_setuptools() -> Walk:
     raise ModuleNotFoundError("No module named 'pkg_resources'", name="pkg_resources")
 

@@ -122,6 +122,7 @@ def test_what_is_counted_is_what_was_played() -> None:
         ("NoConstruction", "FileNotFoundError: track.png"),
         ("for_older_gymnasium", "Install another version of gymnasium."),
         ("for_older_numpy", "Install another version of numpy."),
+        ("for_newer_cpp_library", "export LD_PRELOAD=$CONDA_PREFIX/lib/libstdc++.so.6."),
         ("for_older_setuptools", 'Install "setuptools<81".'),
         ("NoSpace", "action_space is slice(None, 2, None) (<class 'slice'>). Set it in __init__"),
         ("SharesItsPlace", "environments influence each other"),

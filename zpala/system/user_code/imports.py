@@ -54,6 +54,11 @@ def install_advice(error: BaseException) -> str:
     """Returns advice for an ImportError, such as "Install another version of numpy", else ""."""
     if not isinstance(error, ImportError) or not error.name:
         return ""
+    if "libstdc++.so.6: version" in str(error):  # conda's packages need a newer one than the system may have
+        return (
+            "Another package has loaded an older C++ library first. With conda, "
+            "export LD_PRELOAD=$CONDA_PREFIX/lib/libstdc++.so.6"
+        )
     package, dot, _ = error.name.partition(".")
     if package in ("pkg_resources", "distutils"):
         return 'Install "setuptools<81"'
