@@ -10,8 +10,10 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+import psutil
 import pytest
 
+from tests.cluster.slurm import mpi_solver
 from tests.cluster.slurm.cluster import LIMIT_S, ROOT, SlurmCluster, obstacle, wait_until
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import newest_state
@@ -200,3 +202,20 @@ def test_the_tasks_of_a_batch_script_meet_without_host_names_and_start_their_own
         wait_for_line(cluster.home / "runs/a/nodes" / name / "log.txt", r"\(10\.89\.0\.\d\)[^$]*allocated 2 core")
     assert cluster.run("zpala stop runs/a").endswith("n0: stopped\nn1: stopped\n")
     wait_until(lambda: not cluster.jobs())
+
+
+@pytest.mark.skipif(shutil.which("mpicc") is None, reason="needs the package libopenmpi-dev")
+def test_a_solver_with_two_mpi_ranks_trains_in_jobs_and_resumes(cluster: SlurmCluster) -> None:
+    shutil.copy(mpi_solver.__file__, cluster.home)
+    (cluster.home / "rod.c").write_text(mpi_solver.SOURCE)
+    cluster.run("mpicc rod.c -o rod")
+    launch = (
+        f"zpala launch --env mpi_solver.py:make --env-arg solver={cluster.home}/rod --set environment.cores=2 "
+        "--algorithm ppo --num-envs 2 --set algorithm.num_steps=40 --run-dir runs/a -n 2 --slurm '-c 2 -t 20'"
+    )
+    for line in (f"{launch} --total-env-steps 400", "zpala launch runs/a --resume --total-env-steps 800"):
+        assert f"return {2 * mpi_solver.STEPS}.0 " in cluster.run(line)
+    assert "resuming from" in (cluster.home / "runs/a/nodes/n0/log.txt").read_text()
+    assert len(wait_for_line(cluster.home / "runs/a/slurm/n0.out", "starts the node", 2)) == 2
+    wait_until(lambda: not cluster.jobs())
+    assert "rod" not in {process.info["name"] for process in psutil.process_iter(["name"])}
