@@ -1,4 +1,4 @@
-"""Measures whether SAC needs fewer env_steps with more machines.
+"""Measures whether SAC and DQN need fewer env_steps with more machines.
 
 The nodes run in lock step in one process, without a network.
 
@@ -6,6 +6,7 @@ The nodes run in lock step in one process, without a network.
     python -m tests.benchmarks.lockstep 4 --shared            # each node learns from the transitions of all
     python -m tests.benchmarks.lockstep 1                     # one machine
 
+Discrete actions are learned with DQN, and continuous ones with SAC.
 Every node has one environment. The nodes divide the run as in ``zpala node``: each of N makes ``--ratio`` optimiser
 steps per env_step of all nodes, with 1/N of the batch. They average in random pairs, and the learning rate grows with
 N; ``--factor 2`` fixes that growth. All nodes compute in one batch of matrices, so that eight of them cost less than
@@ -20,6 +21,7 @@ import itertools
 import json
 import math
 import time
+from abc import ABC, abstractmethod
 from typing import Any
 
 import gymnasium
@@ -34,6 +36,7 @@ from zpala.system.tuning import prepare_process
 
 EPISODES = 5
 GAMMA = 0.99
+EPSILON = 0.1
 FIRST_RANDOM = 1_000  # env_steps of all nodes with random actions
 
 Layers = list[tuple[Tensor, Tensor]]
@@ -74,8 +77,70 @@ def draw(outputs: Tensor) -> tuple[Tensor, Tensor]:
     return latent.tanh(), (-0.5 * noise.square() - log_deviation - 0.9189385 - log_slope).sum(-1)
 
 
-class Nodes:
-    """SAC on ``count`` nodes; every tensor has the nodes in its first dimension."""
+class Nodes(ABC):
+    """An algorithm on ``count`` nodes; every tensor has the nodes in its first dimension."""
+
+    count: int
+    action: int  # the numbers in an action
+    policy: Layers
+    parameters: list[Tensor]
+    optimizer: torch.optim.Optimizer
+
+    @abstractmethod
+    def learn(self, batch: Tensor, observation: int, tau: float) -> None:
+        """One optimiser step on every node, each from its own ``batch`` [nodes, B, row]."""
+
+    @abstractmethod
+    def choose(self, outputs: Tensor, *, explores: bool) -> Tensor:
+        """Returns the actions for the outputs of ``policy``."""
+
+    @abstractmethod
+    def random_actions(self, rng: np.random.Generator) -> NDArray[Any]:
+        """Returns one action for each node."""
+
+    @torch.no_grad()
+    def vector(self) -> Tensor:
+        """A copy of the parameters [nodes, numel]."""
+        return torch.cat([tensor.reshape(self.count, -1) for tensor in self.parameters], 1)
+
+    @torch.no_grad()
+    def average(self, rng: np.random.Generator) -> Tensor:
+        """Random pairs of nodes average; with an odd number, one node doesn't.
+
+        Returns each node's partner, itself if it has none.
+        """
+        order = rng.permutation(self.count)
+        partner = np.arange(self.count)
+        for one, other in zip(order[::2], order[1::2], strict=False):
+            partner[one], partner[other] = other, one
+        for tensor in self.parameters:
+            tensor.copy_((tensor + tensor[partner]) / 2)
+        return torch.from_numpy(partner)
+
+    @torch.no_grad()
+    def act(self, observations: NDArray[Any]) -> NDArray[Any]:
+        outputs = run(self.policy, torch.as_tensor(observations, dtype=torch.float32).unsqueeze(1))
+        return self.choose(outputs, explores=True).squeeze(1).numpy()
+
+    @torch.no_grad()
+    def evaluate(self, environment: gymnasium.Env[Any, Any]) -> float:
+        """Returns the mean return of the nodes' mean policy, with deterministic actions."""
+        policy = [(weight.mean(0, keepdim=True), bias.mean(0, keepdim=True)) for weight, bias in self.policy]
+        returns = []
+        for episode in range(EPISODES):
+            observation, _ = environment.reset(seed=10_000 + episode)
+            total, ended = 0.0, False
+            while not ended:
+                outputs = run(policy, torch.as_tensor(observation, dtype=torch.float32).reshape(1, 1, -1))
+                action = self.choose(outputs, explores=False)[0, 0].numpy()
+                observation, reward, terminated, truncated, _ = environment.step(action)
+                total, ended = total + float(reward), terminated or truncated
+            returns.append(total)
+        return float(np.mean(returns))
+
+
+class SAC(Nodes):
+    """SAC with twin critics and a learned temperature."""
 
     def __init__(self, count: int, observation: int, action: int, hidden: int, learning_rate: float, seed: int) -> None:
         generator = torch.Generator().manual_seed(seed)
@@ -93,7 +158,6 @@ class Nodes:
         self.optimizer = torch.optim.Adam(self.parameters, lr=learning_rate, fused=True)
 
     def learn(self, batch: Tensor, observation: int, tau: float) -> None:
-        """One optimiser step on every node, each from its own ``batch`` [nodes, B, row]."""
         now, action, reward, ended, following = torch.split(batch, [observation, self.action, 1, 1, observation], -1)
         temperature = self.log_temperature.detach().exp()
         with torch.no_grad():
@@ -120,60 +184,59 @@ class Nodes:
                 for pair, target_pair in zip(critic, target, strict=True):
                     torch._foreach_lerp_(list(target_pair), list(pair), tau)
 
-    @torch.no_grad()
-    def vector(self) -> Tensor:
-        """A copy of the parameters [nodes, numel]."""
-        return torch.cat([tensor.reshape(self.count, -1) for tensor in self.parameters], 1)
+    def choose(self, outputs: Tensor, *, explores: bool) -> Tensor:
+        return draw(outputs)[0] if explores else outputs[..., : self.action].tanh()
 
-    @torch.no_grad()
-    def average(self, rng: np.random.Generator) -> Tensor:
-        """Random pairs of nodes average; with an odd number, one node doesn't.
+    def random_actions(self, rng: np.random.Generator) -> NDArray[Any]:
+        return rng.uniform(-1, 1, (self.count, self.action)).astype(np.float32)
 
-        Returns each node's partner, itself if it has none.
-        """
-        order = rng.permutation(self.count)
-        partner = np.arange(self.count)
-        for one, other in zip(order[::2], order[1::2], strict=False):
-            partner[one], partner[other] = other, one
-        for tensor in self.parameters:
-            tensor.copy_((tensor + tensor[partner]) / 2)
-        return torch.from_numpy(partner)
 
-    @torch.no_grad()
-    def act(self, observations: NDArray[Any]) -> NDArray[np.float32]:
-        return (
-            draw(run(self.policy, torch.as_tensor(observations, dtype=torch.float32).unsqueeze(1)))[0]
-            .squeeze(1)
-            .numpy()
-        )
+class DQN(Nodes):
+    """Double DQN with soft updates of the target network. ``policy`` computes the action values."""
 
-    @torch.no_grad()
-    def evaluate(self, environment: gymnasium.Env[Any, Any], scale: float) -> float:
-        """Returns the mean return of the nodes' mean policy, with deterministic actions."""
-        policy = [(weight.mean(0, keepdim=True), bias.mean(0, keepdim=True)) for weight, bias in self.policy]
-        returns = []
-        for episode in range(EPISODES):
-            observation, _ = environment.reset(seed=10_000 + episode)
-            total, ended = 0.0, False
-            while not ended:
-                outputs = run(policy, torch.as_tensor(observation, dtype=torch.float32).reshape(1, 1, -1))
-                action = outputs[0, 0, : self.action].tanh().numpy() * scale
-                observation, reward, terminated, truncated, _ = environment.step(action)
-                total, ended = total + float(reward), terminated or truncated
-            returns.append(total)
-        return float(np.mean(returns))
+    def __init__(
+        self, count: int, observation: int, choices: int, hidden: int, learning_rate: float, seed: int
+    ) -> None:
+        self.count, self.action, self.choices = count, 1, choices
+        self.policy = layers(torch.Generator().manual_seed(seed), count, (observation, hidden, hidden, choices))
+        self.parameters = [tensor for pair in self.policy for tensor in pair]
+        self.target = [(weight.detach().clone(), bias.detach().clone()) for weight, bias in self.policy]
+        self.optimizer = torch.optim.Adam(self.parameters, lr=learning_rate, fused=True)
+
+    def learn(self, batch: Tensor, observation: int, tau: float) -> None:
+        now, action, reward, ended, following = torch.split(batch, [observation, 1, 1, 1, observation], -1)
+        with torch.no_grad():
+            best = self.choose(run(self.policy, following), explores=False)
+            wanted = reward + GAMMA * (1 - ended) * run(self.target, following).gather(-1, best)
+        values = run(self.policy, now).gather(-1, action.long())
+        self.optimizer.zero_grad()
+        torch.autograd.backward(functional.huber_loss(values, wanted, reduction="none").mean(1).sum())
+        self.optimizer.step()
+        with torch.no_grad():
+            torch._foreach_lerp_([tensor for pair in self.target for tensor in pair], self.parameters, tau)
+
+    def choose(self, outputs: Tensor, *, explores: bool) -> Tensor:
+        best = outputs.argmax(-1, keepdim=True)
+        return torch.where(torch.rand(best.shape) < EPSILON * explores, torch.randint_like(best, self.choices), best)
+
+    def random_actions(self, rng: np.random.Generator) -> NDArray[Any]:
+        return rng.integers(self.choices, size=(self.count, 1))
 
 
 def make(env: str) -> gymnasium.Env[Any, Any]:
-    """An environment with vectors as observations."""
-    return gymnasium.wrappers.FlattenObservation(gymnasium.make(env))
+    """An environment with vectors as observations, and as actions either numbers in [-1, 1] or one index."""
+    environment: gymnasium.Env[Any, Any] = gymnasium.wrappers.FlattenObservation(gymnasium.make(env))
+    space: Any = environment.action_space
+    if isinstance(space, gymnasium.spaces.Discrete):
+        return gymnasium.wrappers.TransformAction(environment, lambda action: int(action[0]), None)
+    return gymnasium.wrappers.TransformAction(environment, lambda action: action * float(space.high[0]), None)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("nodes", type=int, help="number of nodes")
     parser.add_argument(
-        "--shared", action="store_true", help="learn from the transitions of all nodes, which zpala doesn't do"
+        "--shared", action="store_true", help="draw whole batches from all nodes' transitions, which zpala doesn't do"
     )
     parser.add_argument("--ratio", type=int, default=1, help="optimiser steps per env_step of all nodes")
     parser.add_argument("--average-every", type=int, default=16, help="optimiser steps between two averagings")
@@ -194,13 +257,15 @@ def main() -> None:
     count = options.nodes
     environments = [make(options.env) for _ in range(count)]
     space: Any = environments[0].action_space
-    width, action, scale = environments[0].observation_space.shape[0], space.shape[0], float(space.high[0])  # type: ignore[index]
-    nodes = Nodes(count, width, action, options.hidden, options.lr, options.seed)
+    width = gymnasium.spaces.flatdim(environments[0].observation_space)
+    algorithm = DQN if isinstance(space, gymnasium.spaces.Discrete) else SAC
+    nodes = algorithm(count, width, gymnasium.spaces.flatdim(space), options.hidden, options.lr, options.seed)
     factor, square_moved = StepFactor(momentum=0.9), 0.0
-    batch = math.ceil(options.batch / count)
+    batch = options.batch if options.shared else math.ceil(options.batch / count)
+    fixed_factor = options.factor or (1.0 if options.shared else None)
     optimiser_steps = 0
     # observation, action, reward, terminated, next observation
-    memory = np.zeros((count, options.steps, 2 * width + action + 2), np.float32)
+    memory = np.zeros((count, options.steps, 2 * width + nodes.action + 2), np.float32)
     stored = torch.from_numpy(memory)
     observations = np.stack(
         [each.reset(seed=1_000 * options.seed + number)[0] for number, each in enumerate(environments)]
@@ -208,9 +273,9 @@ def main() -> None:
     began, test = time.monotonic(), make(options.env)
     for step in range(options.steps):
         learns = step * count >= FIRST_RANDOM
-        actions = nodes.act(observations) if learns else rng.uniform(-1, 1, (count, action)).astype(np.float32)
+        actions = nodes.act(observations) if learns else nodes.random_actions(rng)
         for number, each in enumerate(environments):
-            following, reward, terminated, truncated, _ = each.step(actions[number] * scale)
+            following, reward, terminated, truncated, _ = each.step(actions[number])
             memory[number, step] = np.concatenate(
                 [observations[number], actions[number], [reward, terminated], following]
             )
@@ -220,7 +285,7 @@ def main() -> None:
             every = rng.integers(0, count, (count, batch))
             source = torch.from_numpy(every) if options.shared else torch.arange(count).unsqueeze(1)
             before = nodes.vector()
-            nodes.optimizer.param_groups[0]["lr"] = options.lr * (options.factor or factor.value)
+            nodes.optimizer.param_groups[0]["lr"] = options.lr * (fixed_factor or factor.value)
             nodes.learn(stored[source, drawn], width, options.tau)
             optimiser_steps += 1
             if count == 1:
@@ -234,13 +299,13 @@ def main() -> None:
                 factor.exchanged(count, mean_square((now - now[partner])[paired]) / length, square_moved / length)
                 square_moved = 0.0
         if (step + 1) % options.every == 0:
-            found = nodes.evaluate(test, scale)
+            found = nodes.evaluate(test)
             row = {
                 "env": options.env,
                 "nodes": count,
                 "shared": options.shared,
                 "lr": options.lr,
-                "factor": round(options.factor or factor.value, 2),
+                "factor": round(fixed_factor or factor.value, 2),
                 "tau": options.tau,
                 "ratio": options.ratio,
                 "seed": options.seed,
