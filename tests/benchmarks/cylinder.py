@@ -2,6 +2,7 @@
 
     git clone https://github.com/jerabaul29/Cylinder2DFlowControlDRL && git -C Cylinder2DFlowControlDRL checkout c961aad
     micromamba create -n cylinder -c conda-forge python=3.11 fenics=2019.1.0 pip   # then install zpala there
+    export LD_PRELOAD=$CONDA_PREFIX/lib/libstdc++.so.6
     zpala launch --env tests/benchmarks/cylinder.py:Cylinder --algorithm ppo --num-envs 1 -n 2 \
         --set algorithm.num_steps=16 --env-arg calls=calls.txt
 

@@ -68,8 +68,9 @@ DQN = (str(HERE / "minatar-dqn.toml"), "--total-env-steps", "100000")
 SUMO = (str(ROOT / "examples/traffic_lights.toml"), "--total-env-steps", "1000000", "--eval-every", "1000000")
 BEACON = Path("beacon").resolve()  # examples/falling_film.py says how to clone it.
 FILM = (str(ROOT / "examples/falling_film.toml"), "--total-env-steps", "1000000", "--env-arg", f"beacon={BEACON}")
+NO_COMPILER = ("--set", "node.compile=false")  # Eight compilers on two cores take longer than the run.
 TASKS = {
-    "film": Task(f"{ROOT}/examples/falling_film.py:FallingFilm", FILM, 200_000, 0.0),
+    "film": Task(f"{ROOT}/examples/falling_film.py:FallingFilm", (*FILM, *NO_COMPILER), 200_000, 0.0),
     "hopper": Task("Hopper-v4", PPO, 250_000, 0.0),
     "walker2d": Task("Walker2d-v4", PPO, 250_000, 0.0),
     "halfcheetah": Task("HalfCheetah-v4", PPO, 250_000, 0.0),

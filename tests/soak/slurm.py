@@ -34,6 +34,7 @@ from zpala.runs.meeting import Meeting
 from zpala.runs.metrics_log import read_rows
 
 BUDGET = 120_000
+FILM = "examples/falling_film.toml --set node.compile=false"  # All machines share the cores of this one.
 FILM_BUDGET = 200_000
 STEP_S = 0.05
 TASK = (
@@ -157,7 +158,7 @@ def train_film(beacon: Path, seed: int) -> None:
         shutil.copytree(beacon / "beacon/shkadov", cluster.home / "beacon/beacon/shkadov")
         shutil.copytree(ROOT / "examples", cluster.home / "examples")
         cluster.run("chown -R kim beacon examples", user="root")  # beacon writes into its own folder.
-        samples, faults = disturbed_run(cluster, "examples/falling_film.toml", FILM_BUDGET, seed)
+        samples, faults = disturbed_run(cluster, FILM, FILM_BUDGET, seed)
         shutil.copytree(cluster.home / "run", f"film-on-slurm-{seed}")
         figures = result(cluster.home / "run", f"beacon={beacon.resolve()}")
     print("on Slurm:", figures, faults, f"{samples[-1][0]:.1f} minutes")

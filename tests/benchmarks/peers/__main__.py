@@ -1,0 +1,186 @@
+"""Times zpala, RLlib and stable-baselines3 with the PPO settings of examples/falling_film.toml.
+
+    pip install "ray[rllib]" stable-baselines3     # and what examples/falling_film.py names
+    python -m tests.benchmarks.peers film          # the real film on this machine, with a clone of beacon in ./beacon
+    python -m tests.benchmarks.peers uneven        # sixteen simulators that sleep unevenly, on eight machines
+
+A machine is a tree of processes here. With eight machines, the last one is killed after the timing, and then the first.
+stable-baselines3 can't use several machines, so it has all simulators on one. Each trainer's result is one JSON line.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+import numpy as np
+import psutil
+from numpy.typing import NDArray
+
+from tests.benchmarks.peers.tasks import BEACON_VARIABLE, STEPS_VARIABLE
+from tests.benchmarks.results import ROOT, Result, append_result, source_commit
+from tests.cluster.slurm.cluster import wait_until
+from zpala.network.binding import free_ports
+
+BATCH = 3200
+TIMED_BATCHES = 2
+TIMING_LIMIT_S = 75.0
+START_LIMIT_S = 300.0
+AFTER_KILL_S = 70.0  # This is longer than the 60 s for which RLlib waits for samples.
+PYTHON = (sys.executable, "-m")
+RAY_HOST = "127.0.0.2"  # Ray would replace 127.0.0.1 with the public address.
+RAY_START = (*PYTHON, "ray.scripts.scripts", "start", "--block", "--disable-usage-stats")
+
+
+class Machines:
+    """Starts the commands of each machine in ``folder``, and kills them with all their descendants."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._commands: dict[int, list[psutil.Popen]] = {}
+        self._steps = folder / "steps.txt"
+        self._steps.touch()
+        self._variables = {
+            STEPS_VARIABLE: str(self._steps),
+            BEACON_VARIABLE: str(Path("beacon").resolve()),
+            "PYTHONUNBUFFERED": "1",
+            "PYTHONPATH": os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))),
+        }
+
+    def start(self, machine: int, *command: object, **variables: str) -> None:
+        with (self.folder / f"machine-{machine}.txt").open("a") as output:
+            environment = os.environ | self._variables | variables
+            process = psutil.Popen(
+                list(map(str, command)), cwd=self.folder, env=environment, stdout=output, stderr=subprocess.STDOUT
+            )
+        self._commands.setdefault(machine, []).append(process)
+
+    def processes(self, machine: int) -> list[psutil.Process]:
+        running = [command for command in self._commands[machine] if command.poll() is None]
+        return [process for command in running for process in (command, *command.children(recursive=True))]
+
+    def kill(self, machine: int) -> None:
+        for process in self.processes(machine):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+
+    def memory_mb(self) -> int:
+        """Returns the memory of all machines, in which shared pages count once."""
+        processes = [process for machine in self._commands for process in self.processes(machine)]
+        return round(sum(process.memory_full_info().pss for process in processes) / 1e6)
+
+    def step_times(self) -> NDArray[np.float64]:
+        return np.sort(np.array(self._steps.read_text().split("\n")[:-1], np.float64))
+
+    def wait_for_steps(self, count: int, limit_s: float) -> NDArray[np.float64]:
+        """Returns the times of all steps, once there are ``count`` or ``limit_s`` has passed."""
+        deadline = time.monotonic() + limit_s
+        while len(times := self.step_times()) < count and time.monotonic() < deadline:
+            time.sleep(1.0)
+        return times
+
+    def close(self) -> None:
+        for machine in self._commands:
+            self.kill(machine)
+
+
+def start_zpala(machines: Machines, task: str, count: int, simulators: int) -> None:
+    run = [
+        ROOT / "examples/falling_film.toml",
+        "--env",
+        "tests.benchmarks.peers.tasks:make",
+        "--env-arg",
+        f"task={task}",
+    ]
+    run += ["--num-envs", simulators, "--set", f"algorithm.num_steps={BATCH // simulators}", "--run-dir", "run"]
+    lines = [f"n{rank} 127.0.0.1:{port} envs={simulators // count}\n" for rank, port in enumerate(free_ports(count))]
+    (machines.folder / "hosts.txt").write_text("".join(lines))
+    for rank in range(count):
+        machines.start(rank, *PYTHON, "zpala", "node", *run, "--peers", "hosts.txt", "--name", f"n{rank}")
+
+
+def start_rllib(machines: Machines, task: str, count: int, simulators: int) -> None:
+    (port,) = free_ports(1)
+    address = f"{RAY_HOST}:{port}"
+    options = ("--num-cpus", simulators // count, "--object-store-memory", 100_000_000, "--node-ip-address", RAY_HOST)
+    machines.start(0, *RAY_START, *options, "--head", "--port", port, "--include-dashboard", "false")
+    wait_until(lambda: "Ray runtime started" in (machines.folder / "machine-0.txt").read_text(), START_LIMIT_S)
+    for machine in range(1, count):
+        ports = ("--min-worker-port", 20_000 + 100 * machine, "--max-worker-port", 20_099 + 100 * machine)
+        machines.start(machine, *RAY_START, *options, *ports, "--address", address)
+    machines.start(0, *PYTHON, "tests.benchmarks.peers.with_rllib", task, simulators, RAY_ADDRESS=address)
+
+
+def start_sb3(machines: Machines, task: str, count: int, simulators: int) -> None:
+    machines.start(0, *PYTHON, "tests.benchmarks.peers.with_sb3", task, simulators)
+
+
+TRAINERS: dict[str, Callable[[Machines, str, int, int], None]] = {
+    "zpala": start_zpala,
+    "rllib": start_rllib,
+    "sb3": start_sb3,
+}
+
+
+def after_kill(machines: Machines, machine: int) -> dict[str, float]:
+    """Kills a machine, and returns the env_steps per second afterwards, and the longest time without a step."""
+    machines.kill(machine)
+    killed_at = time.monotonic()
+    time.sleep(AFTER_KILL_S)
+    times = machines.step_times()
+    times = times[times > killed_at]
+    pause_s = np.diff([killed_at, *times, time.monotonic()]).max()
+    return {"env_steps_per_s": round(len(times) / AFTER_KILL_S, 1), "pause_s": round(pause_s, 1)}
+
+
+def measure(trainer: str, task: str, simulators: int, folder: Path) -> Result:
+    """Times whole batches with their updates, from the middle of the first batch on, if they fit into the limit."""
+    count = 8 if task == "uneven" and trainer != "sb3" else 1
+    with closing(Machines(folder)) as machines:
+        began = time.monotonic()
+        TRAINERS[trainer](machines, task, count, simulators)
+        if not len(machines.wait_for_steps(1, START_LIMIT_S)):
+            raise RuntimeError(f"{trainer} has made no step:\n{(folder / 'machine-0.txt').read_text()}")
+        first, last = BATCH // 2, BATCH // 2 + TIMED_BATCHES * BATCH
+        times = machines.wait_for_steps(last + 1, TIMING_LIMIT_S if trainer == "sb3" and task == "uneven" else 600.0)
+        timed = times[first : last + 1] if len(times) > last else times
+        result = {
+            "trainer": trainer,
+            "task": task,
+            "machines": count,
+            "simulators": simulators,
+            "commit": source_commit(),
+            "first_step_s": round(times[0] - began, 1),
+            "env_steps_per_s": round((len(timed) - 1) / (timed[-1] - timed[0]), 1),
+            "memory_mb": machines.memory_mb(),
+        }
+        if count > 1:
+            result |= {"last_killed": after_kill(machines, count - 1), "first_killed": after_kill(machines, 0)}
+    return result
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("task", choices=["film", "uneven"])
+    parser.add_argument("--trainers", nargs="+", choices=TRAINERS, default=list(TRAINERS))
+    parser.add_argument("--simulators", type=int, help="by default 4 films, or 16 that sleep")
+    parser.add_argument("--data", type=Path, default=Path("peers.jsonl"))
+    options = parser.parse_args()
+    simulators = options.simulators or (4 if options.task == "film" else 16)
+    for trainer in options.trainers:
+        with tempfile.TemporaryDirectory(prefix="zpala-peers-") as folder:
+            result = measure(trainer, options.task, simulators, Path(folder))
+        print(json.dumps(result), flush=True)
+        append_result(options.data, result)
+
+
+if __name__ == "__main__":
+    main()
