@@ -1,6 +1,6 @@
 """Draws the README's picture: the falling film without and with control, and the returns of one and eight machines.
 
-    python -m tests.benchmarks.same_run film --nodes 8 --seeds 21 22 23
+    python -m tests.benchmarks.same_run film --nodes 8 --seeds 31 32 33
     zpala launch examples/falling_film.toml -n 1
     python -m tests.benchmarks.film_picture runs/latest
 

@@ -171,10 +171,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("task", choices=["film", "uneven"])
     parser.add_argument("--trainers", nargs="+", choices=TRAINERS, default=list(TRAINERS))
-    parser.add_argument("--simulators", type=int, help="by default 4 films, or 16 that sleep")
+    parser.add_argument("--simulators", type=int, help="by default 2 films, or 16 that sleep")
     parser.add_argument("--data", type=Path, default=Path("peers.jsonl"))
     options = parser.parse_args()
-    simulators = options.simulators or (4 if options.task == "film" else 16)
+    simulators = options.simulators or (2 if options.task == "film" else 16)
     for trainer in options.trainers:
         with tempfile.TemporaryDirectory(prefix="zpala-peers-") as folder:
             result = measure(trainer, options.task, simulators, Path(folder))
