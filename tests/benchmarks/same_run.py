@@ -70,7 +70,7 @@ BEACON = Path("beacon").resolve()  # examples/falling_film.py says how to clone 
 FILM = (str(ROOT / "examples/falling_film.toml"), "--total-env-steps", "1000000", "--env-arg", f"beacon={BEACON}")
 NO_COMPILER = ("--set", "node.compile=false")  # Eight compilers on two cores take longer than the run.
 TASKS = {
-    "film": Task(f"{ROOT}/examples/falling_film.py:FallingFilm", (*FILM, *NO_COMPILER), 200_000, 0.0),
+    "film": Task(f"{ROOT}/examples/falling_film.py:FallingFilm", (*FILM, *NO_COMPILER, "--workers", "2"), 200_000, 0.0),
     "hopper": Task("Hopper-v4", PPO, 250_000, 0.0),
     "walker2d": Task("Walker2d-v4", PPO, 250_000, 0.0),
     "halfcheetah": Task("HalfCheetah-v4", PPO, 250_000, 0.0),

@@ -10,6 +10,9 @@ import gymnasium
 import pytest
 
 from tests.system.stored_names import name_of
+from zpala.simulators.settings import EnvironmentConfig
+from zpala.simulators.trial import try_environment
+from zpala.system.user_code.imports import load
 from zpala.system.user_code.sources import checksum, source_files
 
 ENTRY = """
@@ -64,6 +67,24 @@ def test_a_package_on_the_path_is_the_users_unless_it_is_installed(
     sys.path += [str(project), str(installed)]
     monkeypatch.setitem(gymnasium.registry, "Maze-v0", gymnasium.envs.registration.EnvSpec("Maze-v0", "maze:Maze"))
     assert source_files(["library:Maze-v0"]) == {"maze.py": project / "maze.py"}
+
+
+def test_the_files_are_the_same_whether_or_not_the_environment_is_created_here(project: Path) -> None:
+    """A node with workers doesn't create it, and was refused by a node without workers."""
+    for module in ("imported_early", "imported_late"):
+        (project / module).mkdir()
+        (project / module / f"{module}_solver.py").touch()
+    (project / "adapter.py").write_text(
+        f"import sys, gymnasium\nsys.path.append('{project}/imported_early')\nimport imported_early_solver\n"
+        f"def make():\n    sys.path.append('{project}/imported_late')\n    import imported_late_solver\n"
+        "    return gymnasium.make('CartPole-v1')"
+    )
+    name = f"{project}/adapter.py:make"
+    load(name)
+    before = source_files([name])
+    try_environment(EnvironmentConfig(id=name, num_envs=1, workers=0), deterministic=True)
+    assert "imported_late_solver" in sys.modules
+    assert list(source_files([name])) == list(before) == ["adapter.py", "imported_early_solver.py"]
 
 
 def test_a_stored_object_leads_to_the_files_that_it_imports(project: Path) -> None:

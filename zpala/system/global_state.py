@@ -11,6 +11,7 @@ from __future__ import annotations
 import locale
 import os
 import signal
+import sys
 import threading
 import warnings
 from collections.abc import Iterator
@@ -27,6 +28,8 @@ network_lock = ForkSafeLock()
 _lock = threading.Lock()
 # The working directory that the user's code has changed to, if any.
 _directory_of_environments: str | None = None
+# For each folder that the user's code has added to ``sys.path``: whether it did so while it was imported.
+_added_by_import: dict[str, bool] = {}
 
 
 @contextmanager
@@ -40,6 +43,7 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
     numpy_errors = np.geterr()
     filters = list(warnings.filters)
     folder = os.getcwd()
+    search_path = list(sys.path)
     locale_name = locale.setlocale(locale.LC_ALL)
     # The first call in a thread fixes how many threads PyTorch uses there. So it must not see the
     # number that ``torch_threads`` sets for a moment.
@@ -59,6 +63,8 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
     finally:
         if os.getcwd() != start_folder:
             _directory_of_environments = os.getcwd()
+        for entry in set(sys.path).difference(search_path):
+            _added_by_import.setdefault(os.path.realpath(entry), importing)
         os.chdir(folder)
         for number, handler in handlers.items():
             if signal.getsignal(number) != handler:
@@ -77,6 +83,11 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
             torch.set_default_device(None if device.type == "cpu" else device)
         torch.set_grad_enabled(grad_enabled)
         restore_loggers()
+
+
+def added_after_import(folder: str | os.PathLike[str]) -> bool:
+    """Returns whether code that runs after its import, such as a constructor, has put ``folder`` on ``sys.path``."""
+    return not _added_by_import.get(os.path.realpath(folder), True)
 
 
 @contextmanager

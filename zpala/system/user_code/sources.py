@@ -2,7 +2,8 @@
 
 The files are found by reading import statements, not by watching imports. So the result includes
 imports within functions that haven't run yet, and doesn't depend on what else the process has
-imported. Modules whose names are computed at run time are not found.
+imported. Modules whose names are computed at run time are not found, and neither are those in a folder
+that a constructor adds to ``sys.path``.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from zpala.system.global_state import added_after_import
 from zpala.system.paths import user_path
 from zpala.system.user_code.files import belongs_to_user, import_root, source_bytes
 from zpala.system.user_code.objects import header_of
@@ -151,9 +153,14 @@ def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
     if local is not None and local.has_location:
         return local
     try:
-        return importlib.util.find_spec(name) or local
+        spec = importlib.util.find_spec(name)
     except ValueError:  # a module that code has created has no spec
         return None
+    if spec is None:
+        return local
+    # A node with workers runs no constructor itself, and must find the same files as a node without them.
+    places = spec.submodule_search_locations or [spec.origin or ""]
+    return local if any(added_after_import(os.path.dirname(place)) for place in places) else spec
 
 
 def _files_along(
