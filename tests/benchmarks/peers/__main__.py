@@ -75,7 +75,7 @@ class Machines:
     def memory_mb(self) -> int:
         """Returns the memory of all machines, in which shared pages count once."""
         processes = [process for machine in self._commands for process in self.processes(machine)]
-        return round(sum(process.memory_full_info().pss for process in processes) / 1e6)
+        return sum(int(process.memory_full_info().pss) for process in processes) // 10**6
 
     def step_times(self) -> NDArray[np.float64]:
         return np.sort(np.array(self._steps.read_text().split("\n")[:-1], np.float64))

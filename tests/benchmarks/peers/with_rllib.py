@@ -4,7 +4,6 @@ import sys
 
 from ray import tune
 from ray.rllib.algorithms.ppo import PPOConfig
-from ray.rllib.connectors.env_to_module import MeanStdFilter
 
 from tests.benchmarks.peers.tasks import make
 
@@ -13,7 +12,7 @@ tune.register_env("task", lambda _: make(task))
 config = (
     PPOConfig()
     .environment("task", clip_actions=True, disable_env_checking=True)
-    .env_runners(num_env_runners=simulators, env_to_module_connector=lambda *_: MeanStdFilter())
+    .env_runners(num_env_runners=simulators)
     .rl_module(model_config={"fcnet_hiddens": [64, 64], "vf_share_layers": False})
     .training(train_batch_size_per_learner=3200, minibatch_size=1600, num_epochs=32, lr=5e-4, grad_clip=0.1)
     .training(gamma=0.99, lambda_=0.99, clip_param=0.2, entropy_coeff=0.01, use_kl_loss=False)
