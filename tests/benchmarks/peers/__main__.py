@@ -107,15 +107,21 @@ def start_zpala(machines: Machines, task: str, count: int, simulators: int) -> N
         machines.start(rank, *PYTHON, "zpala", "node", *run, "--peers", "hosts.txt", "--name", f"n{rank}")
 
 
+def start_ray(machines: Machines, machine: int, *options: object) -> None:
+    """Waits for the start, because nodes of Ray that start at once on one computer choose the same sockets."""
+    machines.start(machine, *RAY_START, *options)
+    output = machines.folder / f"machine-{machine}.txt"
+    wait_until(lambda: "Ray runtime started" in output.read_text(), START_LIMIT_S)
+
+
 def start_rllib(machines: Machines, task: str, count: int, simulators: int) -> None:
     (port,) = free_ports(1)
     address = f"{RAY_HOST}:{port}"
     options = ("--num-cpus", simulators // count, "--object-store-memory", 100_000_000, "--node-ip-address", RAY_HOST)
-    machines.start(0, *RAY_START, *options, "--head", "--port", port, "--include-dashboard", "false")
-    wait_until(lambda: "Ray runtime started" in (machines.folder / "machine-0.txt").read_text(), START_LIMIT_S)
+    start_ray(machines, 0, *options, "--head", "--port", port, "--include-dashboard", "false")
     for machine in range(1, count):
         ports = ("--min-worker-port", 20_000 + 100 * machine, "--max-worker-port", 20_099 + 100 * machine)
-        machines.start(machine, *RAY_START, *options, *ports, "--address", address)
+        start_ray(machines, machine, *options, *ports, "--address", address)
     machines.start(0, *PYTHON, "tests.benchmarks.peers.with_rllib", task, simulators, RAY_ADDRESS=address)
 
 
