@@ -22,8 +22,8 @@ from examples.falling_film import FallingFilm
 from tests.benchmarks.results import RESULTS, read_results
 from tests.benchmarks.same_run import BEACON, COLOURS, mean_curve
 
-SIMULATION_S = 0.006  # per env_step of a machine with two cores, with the resets; timed by ``tests.benchmarks.peers``
-UPDATE_S = 0.3 / 3200  # per env_step of all machines
+SIMULATION_S = 0.0048  # per env_step of a machine with two cores, with the resets; timed by ``tests.benchmarks.peers``
+UPDATE_S = 0.55 / 3200  # per env_step of all machines
 RETURN_WITHOUT_CONTROL = -2.29
 SHOWN_STEP = 300
 
@@ -67,13 +67,14 @@ def draw_returns(axes: Any, data: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("run", type=Path, help="the run whose policy is shown")
+    parser.add_argument("--trust", action="store_true", help="run the code of a run from another machine")
     parser.add_argument("--data", type=Path, default=RESULTS / "same-run.jsonl")
     parser.add_argument("--picture", type=Path, default=RESULTS / "falling-film.png")
     options = parser.parse_args()
     figure = Figure(figsize=(10, 3.6), dpi=110, layout="constrained")
     axes = figure.subplot_mosaic([["before", "returns"], ["after", "returns"]])
     draw_film(axes["before"], "without control", lambda observation: np.zeros(5, np.float32))
-    draw_film(axes["after"], "five jets with the learned policy", zpala.Run(options.run).policy())
+    draw_film(axes["after"], "five jets with the learned policy", zpala.Run(options.run).policy(trust=options.trust))
     draw_returns(axes["returns"], options.data)
     figure.savefig(options.picture, metadata={"Software": None})
 
