@@ -22,14 +22,13 @@ import torch
 
 from zpala.system.locks import ForkSafeLock
 from zpala.system.logging_guard import restore_loggers
+from zpala.system.search_path import note_added_folders
 
 # Hold this lock while building a network: PyTorch draws weights from the process's one generator.
 network_lock = ForkSafeLock()
 _lock = threading.Lock()
 # The working directory that the user's code has changed to, if any.
 _directory_of_environments: str | None = None
-# For each folder that the user's code has added to ``sys.path``: whether it did so while it was imported.
-_added_by_import: dict[str, bool] = {}
 
 
 @contextmanager
@@ -63,8 +62,7 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
     finally:
         if os.getcwd() != start_folder:
             _directory_of_environments = os.getcwd()
-        for entry in set(sys.path).difference(search_path):
-            _added_by_import.setdefault(os.path.realpath(entry), importing)
+        note_added_folders(search_path, importing=importing)
         os.chdir(folder)
         for number, handler in handlers.items():
             if signal.getsignal(number) != handler:
@@ -83,11 +81,6 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
             torch.set_default_device(None if device.type == "cpu" else device)
         torch.set_grad_enabled(grad_enabled)
         restore_loggers()
-
-
-def added_after_import(folder: str | os.PathLike[str]) -> bool:
-    """Returns whether code that runs after its import, such as a constructor, has put ``folder`` on ``sys.path``."""
-    return not _added_by_import.get(os.path.realpath(folder), True)
 
 
 @contextmanager

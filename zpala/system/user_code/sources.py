@@ -20,8 +20,8 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from zpala.system.global_state import added_after_import
 from zpala.system.paths import user_path
+from zpala.system.search_path import added_after_import
 from zpala.system.user_code.files import belongs_to_user, import_root, source_bytes
 from zpala.system.user_code.objects import header_of
 from zpala.system.user_code.references import Reference
