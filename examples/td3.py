@@ -31,6 +31,7 @@ class TD3(OffPolicy):
         noise: float = Field(0.1, ge=0, description="Standard deviation of the noise for exploration.")
 
     HEADS = "twin_critics"
+    SUPPORTS_UNEVEN_STEPS = True  # ``act`` keeps nothing for ``learn``, so nodes can exchange their transitions.
     network: TwinCritics
     settings: Settings
 

@@ -65,6 +65,9 @@ PPO = ("--preset", "ppo-mujoco")
 FEW_STEPS = (*PPO, "--set", "algorithm.minibatch_size=256", "--set", "algorithm.lr=1e-3")
 A2C = (str(HERE / "minatar.toml"), "--total-env-steps", "1000000")
 DQN = (str(HERE / "minatar-dqn.toml"), "--total-env-steps", "100000")
+SAC = ("--preset", "sac-halfcheetah", "--set", "network.hidden_sizes=[128, 128]", "--set", "algorithm.batch_size=128")
+# Without optimiser steps in spare time, the returns don't depend on the machine's load.
+SAC += ("--set", "algorithm.min_train_frequency=1")
 SUMO = (str(ROOT / "examples/traffic_lights.toml"), "--total-env-steps", "1000000", "--eval-every", "1000000")
 BEACON = Path("beacon").resolve()  # examples/falling_film.py says how to clone it.
 FILM = (str(ROOT / "examples/falling_film.toml"), "--total-env-steps", "1000000", "--env-arg", f"beacon={BEACON}")
@@ -75,6 +78,7 @@ TASKS = {
     "walker2d": Task("Walker2d-v4", PPO, 250_000, 0.0),
     "halfcheetah": Task("HalfCheetah-v4", PPO, 250_000, 0.0),
     "reacher": Task("Reacher-v5", FEW_STEPS, 50_000, 150.0),
+    "reacher-sac": Task("Reacher-v5", (*SAC, *NO_COMPILER), 12_000, 80.0),
     "traffic-lights": Task(f"{ROOT}/examples/traffic_lights.py:TrafficLights", SUMO, 50_000, 0.0),
     "breakout-a2c": Task("MinAtar/Breakout-v1", A2C, 100_000, 4.0),
     "invaders-a2c": Task("MinAtar/SpaceInvaders-v1", A2C, 100_000, 4.0),

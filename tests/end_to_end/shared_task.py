@@ -1,4 +1,4 @@
-"""Simulators whose observations identify each step, and a PPO that saves its first update. Nodes import them."""
+"""Simulators whose observations identify each step, and algorithms that save what they learn from. Nodes import them."""
 
 from __future__ import annotations
 
@@ -36,6 +36,14 @@ class Signed(gymnasium.Env[Any, Any]):
         time.sleep(STEP_S)
         self._steps += 1
         return self.reset()[0], float(action), False, self._steps % EPISODE_STEPS == 0, {}
+
+
+class OneIsSlow(Signed):
+    """A ``Signed`` whose steps take three times as long, and those of the first instance 21 times."""
+
+    def step(self, action: Any) -> Any:
+        time.sleep((20 if self._index == 0 else 2) * STEP_S)
+        return super().step(action)
 
 
 class SignedPair(ParallelEnv):  # type: ignore[misc]
@@ -79,4 +87,19 @@ class Saving(zpala.PPO):
         statistics = super().update(rollout, learning_rate, progress)
         after = torch.clone(self.flat.parameters).numpy()
         np.savez(f"{self.settings.folder}/{os.getpid()}.npz", **saved, after=after)  # type: ignore[attr-defined]
+        return statistics
+
+
+class Sampling(zpala.DQN):
+    """Saves a sample that has every transition of its replay buffer, after each update."""
+
+    class Settings(zpala.DQNSettings):
+        folder: str = ""
+
+    def update(self, rollout: zpala.Rollout, learning_rate: float, progress: float) -> zpala.Statistics:
+        statistics = super().update(rollout, learning_rate, progress)
+        assert self.replay is not None
+        sample = self.replay.sample(30 * len(self.replay), torch.Generator().manual_seed(0))
+        saved: dict[str, Any] = {**sample._asdict(), "stored": len(self.replay), "steps": self.optimizer.steps}
+        np.savez(f"{self.settings.folder}/{os.getpid()}.npz", **saved)  # type: ignore[attr-defined]
         return statistics

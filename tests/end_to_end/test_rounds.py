@@ -18,6 +18,7 @@ from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.network.binding import free_ports
 from zpala.node.build import build_parts
+from zpala.node.shared_batch import POLICY_AGE_MAX
 from zpala.rl.rollout import Rollout
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
@@ -178,21 +179,24 @@ def test_a_node_that_joins_starts_with_the_reward_scale_of_the_run(processes: Pr
     assert state["NormalizeReward.return_rms"][0]["count"] > last["env_steps"] + 150
 
 
-def test_two_nodes_of_dqn_make_the_optimiser_steps_of_both_with_half_the_batch(tmp_path: Path) -> None:
+def test_every_node_of_dqn_stores_all_transitions_and_makes_the_optimiser_steps_of_one_machine(tmp_path: Path) -> None:
     run_file = tmp_path / "run.toml"
     run_file.write_text(
-        "[algorithm]\nname = 'dqn'\nlearning_starts = 200\ntrain_frequency = 16\nmin_train_frequency = 8\n"
+        f"[environment]\nid = '{TASK}:OneIsSlow'\nnum_envs = {NUM_ENVS}\nworkers = {NUM_ENVS}\n"
+        f"[algorithm]\nname = '{TASK}:Sampling'\nfolder = '{tmp_path}'\n"
+        "learning_starts = 0\ntrain_frequency = 4\nmin_train_frequency = 4\n"
     )
-    run = zpala.train(
-        run_file,
-        env="tests.benchmarks.slow_simulator:slow",
-        env_args={"id": "CartPole-v1", "step_s": 0.05},
-        nodes=2,
-        num_envs=8,
-        workers=0,
-        total_env_steps=2_000,
-        run_dir=tmp_path / "run",
-    )
-    for name in ("n0", "n1"):
-        assert "with 16 of the 32 transitions of a batch" in (run.path / "nodes" / name / "log.txt").read_text()
-        assert run.metrics(name)["losses/replay_ratio"][-1] > 1 / 8, "more than one node alone makes"
+    run = zpala.train(run_file, nodes=3, total_env_steps=500, run_dir=tmp_path / "run")
+    samples = [np.load(path) for path in tmp_path.glob("*.npz")]
+    assert len(samples) == 3
+    for sample in samples:
+        assert (sample["next_observations"] - sample["observations"] == [0, 1, 0]).all()
+        assert (sample["rewards"] == sample["actions"]).all()
+        signatures = np.unique(sample["observations"], axis=0)
+        assert len(signatures) == sample["stored"], "a step is stored twice"
+        simulators, counts = np.unique(signatures[:, 0], return_counts=True)
+        assert set(simulators) == {BLOCK * rank + index for rank in range(3) for index in range(NUM_ENVS)}
+        assert signatures[:, 1].tolist() == [step for count in counts for step in range(count)], "a step is missing"
+        # A node that expects a larger batch than it gets makes a few steps too many.
+        assert sample["stored"] // 4 <= sample["steps"] <= 1.1 * sample["stored"] / 4
+    assert max(run.metrics("n1")["batch/policy_age_max"]) > POLICY_AGE_MAX, "PPO would have kept all these steps, too"

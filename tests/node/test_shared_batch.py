@@ -23,9 +23,10 @@ def sharing_for(settings: dict[str, object], env: str = "CartPole-v1") -> Sharin
         ({"algorithm.gamma": 0.9, "algorithm.gae_lambda": 0.8}, 7),
         ({"algorithm.gamma": 0.9, "algorithm.gae_lambda": 0.8, "network.lstm_size": 8}, 32),
         ({"algorithm.gamma": 1.0, "algorithm.gae_lambda": 1.0}, 256),
+        ({"algorithm.name": "dqn", "algorithm.n_steps": 5}, 16),  # (12 x 5 + 4 + 3 + 2 + 1) / 16 = 7/8 x 5
     ],
 )
-def test_a_piece_is_longer_than_its_advantages_and_its_memory_reach(settings: dict[str, object], shortest: int) -> None:
+def test_a_piece_is_longer_than_its_returns_and_its_memory_reach(settings: dict[str, object], shortest: int) -> None:
     sharing = sharing_for(settings)
     assert sharing is not None
     assert sharing.shortest == shortest

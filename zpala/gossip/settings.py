@@ -31,7 +31,7 @@ class GossipSettings(BaseModel):
     max_batch_mb: float = Field(
         16.0,
         ge=0,
-        description="Largest batch in MB that PPO's nodes collect together and exchange. With a "
+        description="Largest batch in MB that the nodes of PPO, SAC and DQN collect together and exchange. With a "
         "larger one, each node learns from its own steps.",
     )
     wait_for: Annotated[int, Field(ge=1)] | Literal["all"] = Field(

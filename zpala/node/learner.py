@@ -17,7 +17,7 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.messages import EndReason, Progress
 from zpala.node.collectors import Collector
-from zpala.node.scaling import StepScaling, scales_with_nodes
+from zpala.node.scaling import StepScaling
 from zpala.node.shared_batch import SharedBatch, Sharing
 from zpala.rl.learning.algorithm import Statistics, learn_from
 from zpala.rl.learning.hyperparameters import value_at
@@ -159,13 +159,11 @@ class Learner:
             has_whole_batch = self.collector.rollout.num_envs == sharing.columns
             if max(nodes, sharing.hosts) > 1 or not has_whole_batch:
                 self.collector = collector = self.collector.without_lock_step()
-                self._shared = SharedBatch(sharing, collector, connection)
+                self._shared = SharedBatch(sharing, collector, connection, self._learn_meanwhile)
         if self._shared is not None:
             return self._collect_shared(self._shared)
-        if scales_with_nodes(self._config):
-            self._algorithm.nodes = nodes
         self._step_factor = self._scaling.begin(connection)
-        self.collector.collect(self._run_progress, self._learn_meanwhile)
+        self.collector.collect(self._run_progress, self._work_meanwhile)
         self.rollout_env_steps = self.collector.rollout.valid_steps()
         return self.collector.rollout
 
@@ -214,7 +212,7 @@ class Learner:
         self._follow_schedules()  # The peers' steps of the last round were not known before.
         return rollout
 
-    def _learn_meanwhile(self, rollout_env_steps: int, time_left: Callable[[], float]) -> None:
+    def _work_meanwhile(self, rollout_env_steps: int, time_left: Callable[[], float]) -> None:
         """Attends to peers and the user while the environments step, and learns if it can."""
         if time.monotonic() >= self._attend_at:
             self.rollout_env_steps = rollout_env_steps
@@ -223,11 +221,14 @@ class Learner:
                 raise _RunIsOverError
         rollout = self.collector.rollout
         self.report.collecting(self.updates, self.env_steps, rollout, rollout_env_steps)
+        self._learn_meanwhile(rollout_env_steps, time_left)
+
+    def _learn_meanwhile(self, env_steps: int, time_left: Callable[[], float]) -> None:
         if not self._learns_meanwhile:
             return
         with self.report.timed("learn"):
-            finite = self._algorithm.learn_meanwhile(rollout_env_steps, self._lr, self._run_progress, time_left)
-        self._check_finite(finite, rollout)
+            finite = self._algorithm.learn_meanwhile(env_steps, self._lr, self._run_progress, time_left)
+        self._check_finite(finite, self.collector.rollout)
 
     def _average_within_update(self) -> None:
         """Averages the parameters with peers, between two optimiser steps of one update."""

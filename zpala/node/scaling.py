@@ -3,11 +3,10 @@
 With 1/N of every batch and sqrt(N) times the learning rate, the average of N nodes makes the same
 steps as one node with the whole batch.
 
-* A2C and n-step Q-learning step fewer environments (``own_environments``).
-* DQN and SAC make more optimiser steps with smaller batches (``rl/learning/off_policy.py``).
-* ``StepScaling`` raises the learning rate of all of them.
+So A2C and n-step Q-learning step fewer environments (``own_environments``), and ``StepScaling``
+raises the learning rate.
 
-PPO needs none of this, because each of its nodes learns from the whole batch (``shared_batch.py``).
+PPO, DQN and SAC need none of this where each node learns from the steps of all (``shared_batch.py``).
 """
 
 from __future__ import annotations

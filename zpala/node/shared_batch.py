@@ -1,4 +1,4 @@
-"""Lets PPO's nodes collect each batch together, so that each makes the update of one machine.
+"""Lets the nodes of PPO, SAC and DQN collect each batch together, and make the update of one machine.
 
 One round of a node:
 
@@ -9,6 +9,8 @@ One round of a node:
 
 Each node shuffles the batch in its own way, and some may lack a part. So the models differ after an
 update, and averaging keeps them close.
+
+SAC and DQN add the batch to their replay buffer, and make most optimiser steps during step 1.
 """
 
 from __future__ import annotations
@@ -27,15 +29,16 @@ from zpala.gossip.hosts import NODE_ENVS_MAX
 from zpala.gossip.messages import PartId, Progress
 from zpala.gossip.parts import NEWS_INTERVAL_S
 from zpala.gossip.rounds import Rounds
-from zpala.node.collectors import FirstReady, new_rollout
+from zpala.node.collectors import FirstReady, Meanwhile, new_rollout
 from zpala.node.scaling import scales_with_nodes
 from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 from zpala.rl.steps import VERSION, StepFormat
 from zpala.system.threads import POLL_INTERVAL_S
 
-# No node learns from a step whose action was chosen more than this many updates ago.
+# No on-policy algorithm learns from a step whose action was chosen more than this many updates ago.
 POLICY_AGE_MAX = 4
 # The assumed duration of an exchange before one is measured. It must not be too short: fast simulators would then
 # outrun the peers, and nodes in different rounds make no exchange that could correct it.
@@ -55,14 +58,24 @@ class Sharing:
     num_steps: int  # rows of one machine's rollout
     columns: int  # one for every environment of the run's settings, or for every agent
     shortest: int  # the fewest steps that a column shall bring to a batch
+    # With a replay buffer, neither the age of a step nor the size of a batch changes the learning.
+    is_off_policy: bool
     format: StepFormat
-    part_bytes_max: int
+    part_steps_max: int
     wait_s: float  # the longest wait for the parts of a round
 
     @property
     def batch(self) -> int:
         """The number of steps in a batch, unless there are too many simulators for that."""
         return self.num_steps * self.columns
+
+    @property
+    def part_bytes_max(self) -> int:
+        return self.format.bytes_max(self.part_steps_max)
+
+    def oldest_version(self, number: int) -> int:
+        """Returns the oldest policy version whose steps may enter the batch of round ``number``."""
+        return -1 if self.is_off_policy else number - POLICY_AGE_MAX
 
 
 def plan_sharing(config: Config, spec: EnvironmentSpec, algorithm: Algorithm, rank: int, hosts: int) -> Sharing | None:
@@ -91,7 +104,7 @@ def plan_sharing(config: Config, spec: EnvironmentSpec, algorithm: Algorithm, ra
             text = "each node learns only from its own steps, so the run needs more env_steps: %s"
             _log.warning(text, obstacle)
         return None
-    # A node's part is at most a batch, or one rollout of its own environments; see ``SharedBatch``.
+    # A part can always hold a batch of the settings, and the shortest pieces of a node's environments.
     own_columns_max = max(columns, spec.columns(NODE_ENVS_MAX))
     sharing = Sharing(
         rank=rank,
@@ -99,14 +112,17 @@ def plan_sharing(config: Config, spec: EnvironmentSpec, algorithm: Algorithm, ra
         num_steps=num_steps,
         columns=columns,
         shortest=shortest,
+        is_off_policy=isinstance(algorithm, OffPolicy),
         format=step_format,
-        part_bytes_max=step_format.bytes_max(max(num_steps * columns, shortest * own_columns_max)),
+        part_steps_max=max(num_steps * columns, shortest * own_columns_max),
         wait_s=config.gossip.exchange_timeout_s,
     )
-    if hosts > 1:
+    if hosts > 1 and sharing.is_off_policy:
+        _log.info("the nodes exchange their transitions, and each makes the optimiser steps of one machine")
+    elif hosts > 1:
         _log.info(
-            "the nodes collect each batch of %s env_steps together, and all learn from it. That is "
-            "enough for %d simulators; with more, the batch grows",
+            "the nodes collect each batch of %s env_steps together, and all learn from it. It grows "
+            "if the number of simulators exceeds %d",
             f"{sharing.batch:,}",
             sharing.batch // spec.columns(shortest),
         )
@@ -114,13 +130,17 @@ def plan_sharing(config: Config, spec: EnvironmentSpec, algorithm: Algorithm, ra
 
 
 class SharedBatch:
-    """Collects this node's part of every batch, and packs the parts of all nodes into a rollout."""
+    """Collects this node's part of every batch, and packs the parts of all nodes into a rollout.
 
-    def __init__(self, sharing: Sharing, collector: FirstReady, connection: Connection) -> None:
+    It calls ``learn`` before every wait for the simulators, with an estimate of the steps of all nodes.
+    """
+
+    def __init__(self, sharing: Sharing, collector: FirstReady, connection: Connection, learn: Meanwhile) -> None:
         self.own_env_steps = 0  # the env_steps in this node's part of the last ``collect``
         self._sharing = sharing
         self._collector = collector
         self._connection = connection
+        self._learn = learn
         self._report = collector.report
         self._columns = collector.buffer.num_envs
         self._rounds = Rounds(sharing.rank, self._columns, sharing.batch, sharing.shortest)
@@ -130,6 +150,7 @@ class SharedBatch:
         self._rejected_parts = 0
         self._told_size = sharing.batch
         self._began = 0.0
+        self._held_up_s = 0.0  # the time in this round for which simulators have waited for ``learn``
         self._window_ends_at = 0.0  # A window lasts as long as news needs to reach the peers.
         self._cells_before_window = 0
         self._has_told_of_age = False
@@ -148,6 +169,7 @@ class SharedBatch:
         adoptions = connection.adoptions
         self.own_env_steps = 0
         self._began = time.monotonic()
+        self._held_up_s = 0.0
         collector.version = connection.version
         rounds.begin(connection.version)
         deadline = self._began + self._sharing.wait_s  # It counts if the part is closed already.
@@ -167,20 +189,39 @@ class SharedBatch:
             if is_closed and (connection.view.complete_round == rounds.number or time.monotonic() >= deadline):
                 return self._pack()
             meanwhile(self.own_env_steps if is_closed else finished_cells)
+            wait_s = self._learn_meanwhile(finished_cells, POLL_INTERVAL_S if may_step else 0.0)
             if not queue.is_full():
-                finished_cells += collector.receive_steps(POLL_INTERVAL_S if may_step else 0.0)
+                finished_cells += collector.receive_steps(wait_s)
             with self._report.timed("gossip"):
                 connection.attend(progress, 0.0 if may_step else NEWS_INTERVAL_S)
         return None
 
-    def learned(self, learning_s: float) -> None:
-        """Records the duration of an update, and tells the user once if it limits the speed."""
+    def learned(self, update_s: float) -> None:
+        """Records the duration of an update, and tells the user once if learning limits the speed."""
+        learning_s = update_s + self._held_up_s
         collecting_s = time.monotonic() - self._began - learning_s
         self._judged_rounds += 1
         if learning_s > collecting_s:
             self._learning_rounds += 1
         if self._judged_rounds == JUDGED_ROUNDS and 2 * self._learning_rounds > JUDGED_ROUNDS:
             _log.warning("learning takes longer than simulating, so more nodes gain little speed")
+
+    def _learn_meanwhile(self, finished_cells: int, spare_s: float) -> float:
+        """Lets the algorithm use up to ``spare_s`` seconds, and returns the rest of them.
+
+        Optimiser steps that are due may take longer. The other nodes are assumed to be as fast as
+        this one, which has made ``finished_cells`` steps in this round.
+        """
+        if not self._sharing.is_off_policy:
+            return spare_s
+        rounds = self._rounds
+        pool = self._collector.pool
+        ends_at = time.monotonic() + spare_s
+        stepped_at = time.monotonic() + pool.time_left()
+        env_steps = min(finished_cells * rounds.columns // self._columns, rounds.size)
+        self._learn(env_steps, lambda: pool.time_left() if time.monotonic() < ends_at else 0.0)
+        self._held_up_s += max(0.0, time.monotonic() - stepped_at)
+        return max(0.0, ends_at - time.monotonic())
 
     def _check_allowance(self, finished_cells: int, is_closed: bool) -> bool:
         """Begins a new window if it is time, and returns whether the simulators may make a step.
@@ -213,19 +254,19 @@ class SharedBatch:
                 self._rejected_parts += 1
                 if self._rejected_parts == 1:
                     _log.warning("rejected the steps of rank %d: %s", arrived.part.rank, error)
-        own_cells = max(sharing.batch, sharing.shortest * self._columns)
+        own_cells = min(rounds.size, sharing.part_steps_max)
         self._collector.queue.share(own_cells, sharing.shortest, rounds.size // rounds.columns)
         if time.monotonic() >= self._began + SETTLE_S:
             self._tell_of_growth()
 
     def _tell_of_growth(self) -> None:
-        if self._rounds.size > self._told_size:
+        if self._rounds.size > self._told_size and not self._sharing.is_off_policy:
             self._told_size = self._rounds.size
             sharing = self._sharing
             agents = self._collector.buffer.spec.agents
             _log.warning(
                 "the batch has grown from %s to %s env_steps, because each of %d simulators brings "
-                "at least %d steps. More than %d simulators gain less",
+                "at least %d steps. Simulators beyond the first %d gain less",
                 f"{sharing.batch:,}",
                 f"{self._told_size:,}",
                 self._rounds.columns // agents,
@@ -239,11 +280,11 @@ class SharedBatch:
         step_format = self._sharing.format
         with self._report.timed("gossip"):
             # These steps would be too old if they waited for another round, and then came late.
-            steps = self._collector.queue.take_steps(step_format, number + 1 - POLICY_AGE_MAX)
+            steps = self._collector.queue.take_steps(step_format, self._sharing.oldest_version(number + 1))
             self._connection.send_part(number, step_format.encode(steps))
         self._rounds.add(PartId(number, self._sharing.rank), self._columns, steps)
         self.own_env_steps = int(np.count_nonzero(steps["valid"]))
-        is_too_old = steps[VERSION].astype(np.int64) < number - POLICY_AGE_MAX
+        is_too_old = steps[VERSION].astype(np.int64) < self._sharing.oldest_version(number)
         if is_too_old.any() and not self._has_told_of_age:
             self._has_told_of_age = True
             _log.warning(
@@ -260,9 +301,9 @@ class SharedBatch:
         batch = [(part, steps) for part, steps in rounds.take_batch() if len(steps)]
         ages = [np.zeros(0, np.int64)]
         for _, steps in batch:
-            age = rounds.number - steps[VERSION].astype(np.int64)
-            steps["valid"][age > POLICY_AGE_MAX] = False
-            ages.append(age[steps["valid"] != 0])
+            versions = steps[VERSION].astype(np.int64)
+            steps["valid"][versions < sharing.oldest_version(rounds.number)] = False
+            ages.append(rounds.number - versions[steps["valid"] != 0])
         policy_ages = np.concatenate(ages)
         self._learned_steps += len(policy_ages)
         self._report.shared_batch = {

@@ -16,7 +16,7 @@ from zpala.errors import ConfigError
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.algorithms.dqn import DQN, DQNSettings
 from zpala.rl.learning.algorithm import learn_from
-from zpala.rl.learning.off_policy import JOINING_STEPS, SpareTime
+from zpala.rl.learning.off_policy import JOINING_STEPS
 from zpala.rl.learning.replay_buffer import bytes_needed
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
@@ -223,41 +223,6 @@ def test_too_little_spare_time_is_logged_once(
     assert all("only 0.0417 of the 0.125 optimiser steps per env_step" in message for message in caplog.messages)
 
 
-@pytest.mark.parametrize(("affordable", "steps", "batch_size"), [(99, 12, 16), (7, 7, 32), (3, 3, 64)])
-def test_one_of_four_nodes_divides_the_batch_as_far_as_it_has_time_for_more_steps(
-    affordable: int, steps: int, batch_size: int
-) -> None:
-    """One node alone would make 3 optimiser steps per rollout of 24 env_steps.
-
-    The environments leave time for ``affordable``.
-    """
-    settings = DQNSettings(
-        learning_starts=4 * 48, train_frequency=24.0, min_train_frequency=8.0, batch_size=64, capacity=1000
-    )
-    agent = q_agent(DQN, settings)
-    agent.nodes = 4
-    rollout = None
-    made = [0]
-    for seed in range(14):
-        rollout = going_on(agent, rollout, seed)
-        rollout.valid.fill_(True)
-        assert agent.learn_meanwhile(
-            24, 1e-3, 0.0, lambda: 1e9 if agent.optimizer.steps < made[-1] + affordable else 0.0
-        )
-        assert agent.update(rollout, 1e-3, 0.0).finite
-        made.append(agent.optimizer.steps)
-    assert made[:3] == [0, 0, 1], "learning starts after a quarter of learning_starts"
-    assert made[-1] - made[-2] == steps
-    assert rollout is not None
-    assert len(agent.last_batch(rollout)["rewards"]) == batch_size
-
-
-def test_steps_that_one_node_would_make_too_do_not_divide_the_batch() -> None:
-    spare_time = SpareTime(DQNSettings(train_frequency=0.25, batch_size=32))
-    spare_time.count(env_steps=200, steps=800, nodes=4)
-    assert spare_time.batch_size(4) == 32
-
-
 def test_epsilon_is_one_number_that_falls() -> None:
     agent = q_agent(DQN, DQNSettings(epsilon=(1.0, 0.2, 0.5), capacity=1000))
     rollout, epsilons = None, []
@@ -290,7 +255,6 @@ def test_a_bad_batch_ends_the_update() -> None:
 
 def test_a_node_that_joins_fills_its_replay_buffer_before_it_changes_the_trained_model() -> None:
     agent = q_agent(DQN, DQNSettings(learning_starts=24, train_frequency=24.0, capacity=2000))
-    agent.nodes = 4
     agent.optimizer.steps = 500  # as copied from a peer
     rollout = None
     stored = 0

@@ -27,7 +27,7 @@ from torch import Tensor
 
 from zpala.rl.learning.algorithm import Fixed, Statistics
 from zpala.rl.learning.hyperparameters import Schedule
-from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
+from zpala.rl.learning.off_policy import ROUND_STEPS, OffPolicy, ReplaySettings
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.q_learning import QLearning, QLearningSettings, q_loss
 from zpala.rl.learning.replay_buffer import Transitions
@@ -46,7 +46,7 @@ class DQNSettings(QLearningSettings, ReplaySettings):
     lr: Schedule = 1e-4
     max_grad_norm: float = 10.0
     n_steps: int = Field(
-        1, ge=1, description="Steps of the n-step target; fewer at the end of an episode and at the newest step."
+        1, ge=1, description="Steps of the n-step target; fewer at the end of an episode or a round, and at the newest step."
     )
     prioritized: bool = Field(
         False, description="Prioritised replay: sample transitions by their error, with importance weights."
@@ -73,6 +73,10 @@ class DQN(QLearning, OffPolicy):
     STATISTICS = ("td_loss", "grad_norm", "mean_q")
     Settings = DQNSettings
     settings: DQNSettings
+
+    def shortest_rollout(self) -> int | None:
+        """Returns a number of steps in which the average target spans at least 7/8 of ``n_steps``."""
+        return max(ROUND_STEPS, 4 * (self.settings.n_steps - 1))
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         statistics = super().update(rollout, learning_rate, progress)  # calls ``learn``

@@ -168,8 +168,6 @@ class Algorithm(ABC):
         max_grad_norm: The L2 norm to which gradients are clipped, a f32 scalar on the device.
         average: A function that averages the parameters with peers, without waiting. ``update``
             may call it after each of its optimiser steps. It does nothing with a shared batch.
-        nodes: With ``scale_with_nodes``, the number of live nodes that divide the run, including
-            this one.
 
     Example:
         ``examples/custom_algorithm.py`` has a complete algorithm. This is its outline:
@@ -213,7 +211,6 @@ class Algorithm(ABC):
         self.executor = Executor(self.device)  # The node may replace it before the first rollout.
         self.max_grad_norm = torch.full((), settings.max_grad_norm, dtype=torch.float32, device=self.device)
         self.average: Callable[[], None] = lambda: None
-        self.nodes = 1
         # The node may let learning reuse the activations from acting. The gradients are the same.
         self.reuse_activations = False
         # On a GPU, ``_observation`` collects its copies here, so that learning needn't copy again.
@@ -325,8 +322,9 @@ class Algorithm(ABC):
         """A hook for making optimiser steps while the node waits for its environments.
 
         It is called only if the class sets ``LEARNS_MEANWHILE``, and never with the setting
-        ``run.deterministic``. ``env_steps`` counts the current rollout so far. ``time_left()``
-        estimates the seconds until the environments have stepped, and is at most 0 once they have.
+        ``run.deterministic``. ``env_steps`` estimates the steps that the next rollout has so far.
+        ``time_left()`` estimates the seconds until the node has other work, and is at most 0 once
+        it has.
 
         Returns:
             False if a loss or gradient was not finite.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import time
 from abc import abstractmethod
 from collections import Counter
@@ -28,9 +27,9 @@ from zpala.rl.spec import EnvironmentSpec
 SPARE_TIME_WINDOW = 200  # number of env_steps over which optimiser steps are counted
 # A node has enough time for a number of optimiser steps if it makes at least this share of them.
 ENOUGH_STEPS_SHARE = 0.75
-# Nodes that divide a batch keep at least this many transitions each, because prioritised replay
-# normalises its weights within a batch.
-BATCH_MIN = 8
+# Each environment brings this many steps to a round. With fewer, simulators would wait for the
+# network. With more, the nodes would make many optimiser steps between two averagings.
+ROUND_STEPS = 8
 # Many optimiser steps on fewer transitions would overfit the trained model that a node has copied.
 JOINING_STEPS = 1_000
 
@@ -43,8 +42,8 @@ class ReplaySettings(AlgorithmSettings):
     capacity: int = Field(
         100_000, ge=1, description="Size of each node's replay buffer in env_steps, steps that only reset included."
     )
-    batch_size: int = Field(32, ge=1, description="Transitions per optimiser step, of all nodes together.")
-    train_frequency: float = Field(4.0, gt=0, description="env_steps of a node per optimiser step.")
+    batch_size: int = Field(32, ge=1, description="Transitions per optimiser step.")
+    train_frequency: float = Field(4.0, gt=0, description="env_steps of all nodes per optimiser step.")
     min_train_frequency: float = Field(
         1.0,
         gt=0,
@@ -58,74 +57,13 @@ class ReplaySettings(AlgorithmSettings):
         "auto: as often as that costs little time, if the disk has room.",
     )
     scale_with_nodes: bool = Field(
-        True, description="Divide the run among the live nodes, and increase lr with their number."
+        True, description="Exchange transitions, so that every node learns from the env_steps of all."
     )
 
     @property
     def densest_frequency(self) -> float:
         """The fewest env_steps of all nodes per optimiser step, for a node with spare time."""
         return min(self.train_frequency, self.min_train_frequency)
-
-
-class SpareTime:
-    """Chooses a node's batch size from how often it learns while it waits for its environments.
-
-    A node that has time for k times the optimiser steps of a single-node run uses 1/k of the batch
-    size. k is at most the number of live nodes, and is measured every ``SPARE_TIME_WINDOW``
-    env_steps.
-    """
-
-    def __init__(self, settings: ReplaySettings) -> None:
-        self._settings = settings
-        self._env_steps = 0
-        self._steps = 0
-        # The node's optimiser steps per env_step, as a multiple of the most that it makes alone.
-        self._speed_up = 1
-        self._logged: set[tuple[int, bool]] = set()
-
-    def batch_size(self, nodes: int) -> int:
-        full_size = self._settings.batch_size
-        divided_size = math.ceil(full_size / min(self._speed_up, nodes))
-        return max(divided_size, min(BATCH_MIN, full_size))
-
-    def count(self, env_steps: int, steps: int, nodes: int) -> None:
-        """Counts one rollout's ``env_steps`` and optimiser ``steps``."""
-        self._env_steps += env_steps
-        self._steps += steps
-        if self._env_steps < SPARE_TIME_WINDOW:
-            return
-        ratio = self._steps / self._env_steps
-        self._env_steps = 0
-        self._steps = 0
-        speed_up = ratio * self._settings.densest_frequency / ENOUGH_STEPS_SHARE
-        has_time = speed_up >= nodes
-        # Powers of two keep the number of batch sizes small, because each size is compiled anew.
-        self._speed_up = nodes if has_time else 2 ** math.floor(math.log2(max(speed_up, 1.0)))
-        if (nodes, has_time) not in self._logged:
-            self._logged.add((nodes, has_time))
-            self._report(ratio, nodes, has_time)
-
-    def _report(self, ratio: float, nodes: int, has_time: bool) -> None:
-        """Logs that ``ratio`` optimiser steps per env_step are few, or how batches are split."""
-        allowed = nodes / self._settings.densest_frequency
-        if not has_time:
-            _log.info(
-                "the environments leave spare time for only %.3g of the %.3g optimiser steps per "
-                "env_step that algorithm.min_train_frequency allows%s. If env_steps are expensive, "
-                "lower algorithm.train_frequency: the environments then wait for more steps.",
-                ratio,
-                allowed,
-                f" with {nodes} nodes, so further nodes gain less" if nodes > 1 else "",
-            )
-        elif nodes > 1:
-            _log.info(
-                "with %d nodes, each makes up to %.3g optimiser steps per env_step, "
-                "with %d of the %d transitions of a batch",
-                nodes,
-                allowed,
-                self.batch_size(nodes),
-                self._settings.batch_size,
-            )
 
 
 class OffPolicy(Algorithm):
@@ -137,13 +75,11 @@ class OffPolicy(Algorithm):
     more steps follow, up to one per ``min_train_frequency`` env_steps. With slow environments, SAC
     then needs fewer env_steps (Chen et al. 2021, arXiv 2101.05982).
 
-    With N nodes, each has 1/N of the run's env_steps. As far as there is time, a node makes N times
-    as many optimiser steps per env_step, each with 1/N of the batch. So the average of the nodes
-    makes the same steps as a single node, N times sooner. A node averages after every optimiser
-    step, and waits for a lagging peer only between two rollouts.
+    Nodes exchange their transitions. So each fills its replay buffer with the steps of all, and makes
+    the optimiser steps of one machine. That needs ``SUPPORTS_UNEVEN_STEPS``.
 
-    A node that resumes without a saved replay buffer fills a new one first. A node that joins a run
-    first collects 1,000 env_steps, or ``learning_starts`` if that is more.
+    A node that has a trained model but no replay buffer, because it joins a run or resumes without
+    a saved one, first collects 1,000 env_steps, or ``learning_starts`` if that is more.
 
     Attributes:
         STATISTICS: The names of the numbers that ``learn`` returns. It is optional,
@@ -169,12 +105,14 @@ class OffPolicy(Algorithm):
         self._saved_replay: Mapping[str, Tensor] = {}
 
         self._env_steps = 0  # env_steps stored since the start of the run
-        self._has_started = False  # ``learning_starts`` was reached; it stays true when nodes die
-        self._joining_steps = 0  # env_steps that this node needs because it has joined late
+        self._learning_starts: int = settings.learning_starts
         self._steps_due = 0.0  # optimiser steps that ``train_frequency`` asks for
         self._steps_made = 0  # optimiser steps since the last ``update``
         self._step_s = 0.0  # moving average of the duration of an optimiser step
-        self._spare_time = SpareTime(settings)
+        # The env_steps and optimiser steps from which the log judges the spare time.
+        self._window_env_steps = 0
+        self._window_steps = 0
+        self._has_told_of_spare_time = False
         # Whether ``learn_meanwhile`` was allowed to make steps since the last ``update``.
         self._offered_spare_time = False
 
@@ -212,6 +150,9 @@ class OffPolicy(Algorithm):
                 f"{available_bytes / 1e9:.1f} GB. Use at most about {fitting_capacity:,}."
             )
 
+    def shortest_rollout(self) -> int | None:
+        return ROUND_STEPS
+
     def learn_meanwhile(
         self, env_steps: int, learning_rate: float, progress: float, time_left: Callable[[], float]
     ) -> bool:
@@ -224,7 +165,7 @@ class OffPolicy(Algorithm):
         while True:
             next_step = self._steps_made + 1
             if next_step > steps_required:
-                steps_allowed = self.nodes * env_steps / settings.densest_frequency
+                steps_allowed = env_steps / settings.densest_frequency
                 if next_step > steps_allowed or time_left() < self._step_s:
                     return True
             if not self._step_once(self.replay, learning_rate, progress):
@@ -243,8 +184,6 @@ class OffPolicy(Algorithm):
         replay.add(rollout)
         env_steps = rollout.valid_steps()
         self._env_steps += env_steps
-        if self._env_steps >= max(self._joining_steps, self.settings.learning_starts / self.nodes):
-            self._has_started = True
         finite = True
         if self._can_learn(replay):
             self._steps_due += env_steps / self.settings.train_frequency
@@ -252,8 +191,8 @@ class OffPolicy(Algorithm):
                 finite = self._step_once(replay, learning_rate, progress)
             # Extra steps in spare time don't count towards the steps that are due later.
             self._steps_due = max(0.0, self._steps_due - self._steps_made)
-        if self._offered_spare_time:
-            self._spare_time.count(env_steps, self._steps_made, self.nodes)
+        if self._offered_spare_time and not self._has_told_of_spare_time:
+            self._judge_spare_time(env_steps)
         self._offered_spare_time = False
         self._counts.clear()
         replay_statistics = {
@@ -288,9 +227,8 @@ class OffPolicy(Algorithm):
         self._saved_replay = state
 
     def _sample(self, replay: Replay, progress: float) -> Transitions:
-        size = self._spare_time.batch_size(self.nodes)
         options = self._sampling_options(progress)
-        return replay.sample(size, self.batch_generator, gamma=self.settings.gamma, **options)
+        return replay.sample(self.settings.batch_size, self.batch_generator, gamma=self.settings.gamma, **options)
 
     def _sampling_options(self, progress: float) -> dict[str, Any]:
         """Returns further arguments for ``Replay.sample``."""
@@ -302,7 +240,27 @@ class OffPolicy(Algorithm):
         return 0.0
 
     def _can_learn(self, replay: Replay) -> bool:
-        return self._has_started and len(replay) > 0
+        return self._env_steps >= self._learning_starts and len(replay) > 0
+
+    def _judge_spare_time(self, env_steps: int) -> None:
+        """Counts a rollout's ``env_steps``, and logs if there was time for few optimiser steps."""
+        self._window_env_steps += env_steps
+        self._window_steps += self._steps_made
+        if self._window_env_steps < SPARE_TIME_WINDOW:
+            return
+        ratio = self._window_steps / self._window_env_steps
+        allowed = 1 / self.settings.densest_frequency
+        self._window_env_steps = 0
+        self._window_steps = 0
+        if ratio < ENOUGH_STEPS_SHARE * allowed:
+            self._has_told_of_spare_time = True
+            _log.info(
+                "the environments leave spare time for only %.3g of the %.3g optimiser steps per "
+                "env_step that algorithm.min_train_frequency allows. If env_steps are expensive, "
+                "lower algorithm.train_frequency: the environments then wait for more steps.",
+                ratio,
+                allowed,
+            )
 
     def _step_once(self, replay: Replay, learning_rate: float, progress: float) -> bool:
         """Makes one optimiser step and averages with peers. Returns whether it was finite."""
@@ -338,6 +296,6 @@ class OffPolicy(Algorithm):
                 env_steps, self._steps_due, *means = saved["progress"].tolist()
                 self._means = dict(zip(self.STATISTICS, means, strict=False))
                 self._env_steps = int(env_steps)
-            elif self.nodes > 1 and self.optimizer.steps:
-                self._joining_steps = max(JOINING_STEPS, self.settings.learning_starts)
+            elif self.optimizer.steps:
+                self._learning_starts = max(JOINING_STEPS, self._learning_starts)
         return self.replay

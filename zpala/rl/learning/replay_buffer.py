@@ -1,4 +1,4 @@
-"""The replay buffer, which holds a node's last env_steps. Nodes don't share it.
+"""The replay buffer, which holds the last env_steps that a node has made or received.
 
 A transition is one valid step of a rollout: the observation, the action, the reward, the next
 observation, and whether the episode terminated. Where the episode was truncated, the next
