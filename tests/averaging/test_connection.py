@@ -18,7 +18,7 @@ from zpala.averaging.threads import ProcessControl
 from zpala.errors import Interrupted
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.gossip.messages import Progress
+from zpala.gossip.messages import Progress, Round
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 from zpala.network.binding import claim_rank, free_ports
@@ -40,6 +40,7 @@ class Node:
     budget: int = 600
     agreement: dict[str, str] = field(default_factory=dict)
     start: float = 0.0
+    part_bytes_max: int = 0
     interrupt: threading.Event = field(default_factory=threading.Event)
     vector: torch.Tensor = field(init=False)
     drift: np.ndarray = field(init=False)
@@ -52,9 +53,11 @@ class Node:
     def run(self) -> Connection:
         torch.set_flush_denormal(True)
         claim = claim_rank(self.hosts, name=self.hosts.hosts[self.rank].name)
+        topology = load_topology("full", len(self.hosts))
+        agreement = {"seed": "1", **self.agreement}
         made = Connection(
             claim,
-            Cluster(self.hosts, load_topology("full", len(self.hosts)), self.settings, {"seed": "1", **self.agreement}),
+            Cluster(self.hosts, topology, self.settings, agreement, part_bytes_max=self.part_bytes_max),
             Goal(self.budget),
             History(),
             LiveModel(SCHEMA, {"parameters": self.vector}),
@@ -144,6 +147,22 @@ def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
     expected = 1.0 + sum(node.drift for node in nodes) / 2
     mean = sum(node.vector.double().numpy() for node in nodes) / 2
     assert np.abs(mean - expected).max() < 1e-5
+
+
+def test_the_final_average_includes_what_was_learned_in_an_unfinished_round(pool: ThreadPoolExecutor) -> None:
+    def learn(node: Node, port: Connection) -> None:
+        port.report_round(Round())
+        for _ in range(40):  # The exchange at the start of the round ends meanwhile.
+            port.attend(Progress())
+            time.sleep(0.02)
+        node.vector.add_(node.rank)
+        port.drain("target", Progress(), 15.0)
+
+    hosts = host_list(2)
+    nodes = [Node(i, hosts, GossipSettings(), learn, start=1.0, part_bytes_max=100) for i in range(2)]
+    list(pool.map(Node.run, nodes))
+    for node in nodes:
+        np.testing.assert_allclose(node.vector, 1.5)
 
 
 def test_no_learner_runs_further_than_its_staleness_bound(pool: ThreadPoolExecutor) -> None:

@@ -3,14 +3,16 @@
 The nodes run in lock step in one process, without a network.
 
     python -m tests.benchmarks.lockstep 4 --env HalfCheetah-v5 --seed 1 --steps 20000
-    python -m tests.benchmarks.lockstep 4 --shared            # each node learns from the transitions of all
+    python -m tests.benchmarks.lockstep 4 --shared            # as in zpala, each node has the transitions of all
     python -m tests.benchmarks.lockstep 1                     # one machine
 
 Discrete actions are learned with DQN, and continuous ones with SAC.
-Every node has one environment. The nodes divide the run as in ``zpala node``: each of N makes ``--ratio`` optimiser
-steps per env_step of all nodes, with 1/N of the batch. They average in random pairs, and the learning rate grows with
-N; ``--factor 2`` fixes that growth. All nodes compute in one batch of matrices, so that eight of them cost less than
-eight processes. The benchmark ignores wall time: with a slow simulator, the env_steps of one machine determine it.
+Every node has one environment, makes ``--ratio`` optimiser steps per env_step of all nodes, and averages with a random
+partner. Without ``--shared``, each of N nodes draws 1/N of the batch from its own steps, and the learning rate grows
+with N; ``--factor 2`` fixes that growth.
+
+All nodes compute in one batch of matrices, so that eight of them cost less than eight processes. The benchmark ignores
+wall time: with a slow simulator, the env_steps of one machine determine it.
 Every evaluation prints one JSON row with the env_steps per node and the mean return of the nodes' mean policy.
 """
 
@@ -236,7 +238,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("nodes", type=int, help="number of nodes")
     parser.add_argument(
-        "--shared", action="store_true", help="draw whole batches from all nodes' transitions, which zpala doesn't do"
+        "--shared", action="store_true", help="draw whole batches from all nodes' transitions"
     )
     parser.add_argument("--ratio", type=int, default=1, help="optimiser steps per env_step of all nodes")
     parser.add_argument("--average-every", type=int, default=16, help="optimiser steps between two averagings")
@@ -249,7 +251,7 @@ def main() -> None:
     parser.add_argument("--lr", type=float, default=3e-4, help="learning rate of a single node")
     parser.add_argument("--tau", type=float, default=0.005, help="soft-update factor of the target critics")
     parser.add_argument("--batch", type=int, default=128, help="total batch size of all nodes")
-    parser.add_argument("--factor", type=float, help="learning rate factor; default: the one that zpala chooses")
+    parser.add_argument("--factor", type=float, help="learning rate factor; default: that of zpala's A2C")
     options = parser.parse_args()
     prepare_process(threads=1)
     torch.manual_seed(options.seed)

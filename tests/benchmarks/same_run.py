@@ -79,6 +79,7 @@ TASKS = {
     "halfcheetah": Task("HalfCheetah-v4", PPO, 250_000, 0.0),
     "reacher": Task("Reacher-v5", FEW_STEPS, 50_000, 150.0),
     "reacher-sac": Task("Reacher-v5", (*SAC, *NO_COMPILER), 12_000, 80.0),
+    "reacher-sac-high-lr": Task("Reacher-v5", (*SAC, *NO_COMPILER, "--lr", "1e-3"), 12_000, 80.0),
     "traffic-lights": Task(f"{ROOT}/examples/traffic_lights.py:TrafficLights", SUMO, 50_000, 0.0),
     "breakout-a2c": Task("MinAtar/Breakout-v1", A2C, 100_000, 4.0),
     "invaders-a2c": Task("MinAtar/SpaceInvaders-v1", A2C, 100_000, 4.0),

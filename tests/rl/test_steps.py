@@ -11,12 +11,14 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
 from gymnasium import spaces
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from zpala.rl.learning.replay_buffer import Replay
 from zpala.rl.observations import unpack
-from zpala.rl.rollout import PerStep
+from zpala.rl.rollout import PerStep, Rollout
 from zpala.rl.steps import NEXT, StepFormat, Steps
 from zpala.simulators.formats import spec_of
 
@@ -87,3 +89,23 @@ def test_any_bytes_raise_only_a_value_error(position: int, inserted: bytes, remo
     data = FORMAT.encode(piece())
     with suppress(ValueError):
         FORMAT.decode(data[:position] + inserted + data[position + removed :])
+
+
+@pytest.mark.parametrize("rows", [2, 3])
+def test_n_step_targets_follow_a_piece_through_the_columns_of_a_rollout(rows: int) -> None:
+    """Two pieces of five steps fill two rows of five columns. A step's observation and reward are its number."""
+    spec = spec_of("Test", spaces.Box(0.0, 100.0, (1,)), spaces.Discrete(2))
+    step_format = StepFormat(spec, {})
+    steps = np.zeros(10, step_format.dtype)
+    steps["valid"] = True
+    steps["rewards"] = steps["observations"][:, 0] = [0, 1, 2, 3, 4, 10, 11, 12, 13, 14]
+    steps[NEXT] = steps["observations"] + 1
+    rollout = Rollout(spec, rows, 5)
+    step_format.pack([steps[:5], steps[5:]], rollout)
+    replay = Replay(spec, 100, 5)
+    replay.add(rollout)
+    batch = replay.sample(200, torch.Generator().manual_seed(0), n_steps=3)
+    assert len(batch.observations.unique()) == 10
+    for first, reward, following in zip(batch.observations, batch.rewards, batch.next_observations, strict=True):
+        stop = min(int(first) + 3, 5 if first < 10 else 15)
+        assert (reward, following) == (sum(range(int(first), stop)), stop)

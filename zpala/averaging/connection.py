@@ -157,6 +157,8 @@ class Connection:
     def drain(self, reason: str, progress: Progress, limit_s: float) -> None:
         """Ends the run for ``reason``, and averages until the neighbours' parameters are close."""
         deadline = time.monotonic() + limit_s
+        if self._shares_batch:
+            self._handover.changed = True  # SAC and DQN also learn in a round that is never completed.
         while self.drained is None and time.monotonic() < deadline:
             self._apply()
             self._publish(progress, urgent=True)

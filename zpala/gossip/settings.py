@@ -25,14 +25,14 @@ class GossipSettings(BaseModel):
     )
     max_staleness: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",
-        description="Updates (dqn, sac: optimiser steps) that a node may make without new "
-        "parameters from a peer; then it waits. auto: 16 updates.",
+        description="Updates (dqn and sac without a shared batch: optimiser steps) that a node may make "
+        "without new parameters from a peer; then it waits. auto: 16 updates.",
     )
     max_batch_mb: float = Field(
         16.0,
         ge=0,
-        description="Largest batch in MB that the nodes of PPO, SAC and DQN collect together and exchange. With a "
-        "larger one, each node learns from its own steps.",
+        description="Largest batch in MB that the nodes of PPO, SAC and DQN collect together and exchange. "
+        "With a larger one, each node learns from its own steps.",
     )
     wait_for: Annotated[int, Field(ge=1)] | Literal["all"] = Field(
         "all", description="Number of nodes to wait for before training starts."

@@ -202,6 +202,7 @@ class Learner:
             if self.connection.view.finish_reason:
                 raise _RunIsOverError
             self._attend_if_due()
+            self.report.collecting(self.updates, self.env_steps, self.collector.rollout, own_env_steps)
 
         self._step_factor = 1.0
         rollout = shared.collect(self.progress, self._run_progress, meanwhile)

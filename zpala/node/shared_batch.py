@@ -147,6 +147,7 @@ class SharedBatch:
         self._rollout: Rollout | None = None
         self._closed = -1  # the last round whose part this node has closed
         self._learned_steps = 0
+        self._valid_share = 1.0  # the share of the last batch's steps that were env_steps
         self._rejected_parts = 0
         self._told_size = sharing.batch
         self._began = 0.0
@@ -218,7 +219,8 @@ class SharedBatch:
         pool = self._collector.pool
         ends_at = time.monotonic() + spare_s
         stepped_at = time.monotonic() + pool.time_left()
-        env_steps = min(finished_cells * rounds.columns // self._columns, rounds.size)
+        cells = min(finished_cells * rounds.columns // self._columns, rounds.size)
+        env_steps = math.floor(cells * self._valid_share)
         self._learn(env_steps, lambda: pool.time_left() if time.monotonic() < ends_at else 0.0)
         self._held_up_s += max(0.0, time.monotonic() - stepped_at)
         return max(0.0, ends_at - time.monotonic())
@@ -306,6 +308,8 @@ class SharedBatch:
             ages.append(rounds.number - versions[steps["valid"] != 0])
         policy_ages = np.concatenate(ages)
         self._learned_steps += len(policy_ages)
+        cells = sum(len(steps) for _, steps in batch)
+        self._valid_share = len(policy_ages) / max(1, cells)
         self._report.shared_batch = {
             "batch/env_steps": len(policy_ages),
             "batch/learned_env_steps": self._learned_steps,
@@ -316,7 +320,7 @@ class SharedBatch:
             "batch/policy_age_max": int(policy_ages.max(initial=0)),
         }
         # A peer's word about its simulators must not decide alone how much memory is taken.
-        steps_max = max(sharing.batch, sum(len(steps) for _, steps in batch))
+        steps_max = max(sharing.batch, cells)
         rollout = self._rollout_with(math.ceil(steps_max / sharing.columns))
         with self._report.timed("gossip"):
             sharing.format.pack([steps for _, steps in batch], rollout)

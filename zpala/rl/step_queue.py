@@ -97,8 +97,6 @@ class StepQueue:
         self._segment_steps = min(math.ceil(expected / SHARED_SEGMENTS), SEGMENT_STEPS)
         # Equally fast environments end a segment exactly when the batch is complete.
         self._first_steps = shortest + (expected - shortest) % self._segment_steps
-        waiting_max = max(self._first_steps, self._segment_steps)
-        self._reserve(self._cells + waiting_max * len(self._waiting))
         self._admit()
 
     def take_steps(self, step_format: StepFormat, oldest_version: int) -> Steps:
@@ -122,6 +120,9 @@ class StepQueue:
         The step is copied from ``current``. The queue must not be full. With ``pauses``, their
         simulator is down, so their steps don't wait for the rest of a segment.
         """
+        # A shared batch may need more room. A peer's word about its size must not take memory.
+        if self._size + len(columns) > len(self._origins):
+            self._grow(2 * len(self._origins))
         source = slice(columns.start, columns.stop)
         target = slice(self._size, self._size + len(columns))
         finished = self._finished.arrays()  # NumPy copies a few numbers faster than PyTorch.
@@ -168,9 +169,7 @@ class StepQueue:
             self._waiting[column] -= count
             self._admitted[column] += count
 
-    def _reserve(self, capacity: int) -> None:
-        if capacity <= len(self._origins):
-            return
+    def _grow(self, capacity: int) -> None:
         smaller = self._finished
         self._finished = Rollout(smaller.spec, 1, capacity, extra=self._extra, device=self._device)
         for tensor, values in zip(_tensors(self._finished), _tensors(smaller), strict=True):

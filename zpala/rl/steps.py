@@ -95,6 +95,11 @@ class StepFormat:
         end_pieces(steps, np.cumsum([len(part) for part in parts], dtype=np.int64) - 1)
         length = max(1, math.ceil(len(steps) / rollout.num_envs))
         columns, rows = np.divmod(np.arange(len(steps)), length)
+        # A piece stays linked where it continues in the next column.
+        cell_numbers = rows * rollout.num_envs + columns
+        follows = np.flatnonzero((steps["valid"][1:] != 0) & (steps["split"][:-1] == 0)) + 1
+        rollout.predecessors[...] = NO_STEP
+        rollout.predecessors[rows[follows], columns[follows]] = cell_numbers[follows - 1]
         if length < rollout.num_steps:
             end_pieces(steps, np.flatnonzero(rows == length - 1))
 
@@ -109,10 +114,6 @@ class StepFormat:
         for name, tensor in rollout.extra.items():
             tensor[cells] = torch.from_numpy(np.array(steps[name])).to(tensor.device)
         rollout.truncate_before_gaps()
-
-        rollout.predecessors[...] = NO_STEP
-        follows = rollout.arrays()["valid"][1:] & ~rollout.split[:-1]
-        rollout.predecessors[1:][follows] = np.flatnonzero(follows)
 
     def _check(self, steps: Steps) -> None:
         numbers = {name: steps[name] for name in ("actions", "rewards", *self._extra)}

@@ -87,7 +87,7 @@ class Record(BaseModel, frozen=True):
     settings: dict[str, Any]  # by dotted name, including those that are None
     workers: int = 0  # the number of worker processes, also if the setting is "auto"
     spaces: dict[str, str]  # see ``EnvironmentSpec.spaces``
-    versions: dict[str, str]  # of Python and packages; that of zpala has a digest of its code
+    versions: dict[str, str]  # the versions of Python and packages; zpala's includes a digest of its code
     sources: dict[str, SourceFile]  # the user's files, by a name that is equal on all machines
     objects: dict[str, str]  # Base64 pickles, such as of lambdas, by their names in the settings
     data: dict[str, DataFile] = {}  # by their paths relative to the working directory

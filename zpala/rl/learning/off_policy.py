@@ -50,7 +50,7 @@ class ReplaySettings(AlgorithmSettings):
         description="While slow environments step, a node makes more optimiser steps, "
         "down to this many env_steps of all nodes per step. With run.deterministic it makes none.",
     )
-    learning_starts: int = Field(1_000, ge=0, description="env_steps of all nodes before the first optimiser step.")
+    learning_starts: int = Field(1_000, ge=0, description="env_steps that a node stores before it begins to learn.")
     keep_replay: bool | Literal["auto"] = Field(
         "auto",
         description="Save the replay buffer in checkpoints. "
@@ -207,6 +207,11 @@ class OffPolicy(Algorithm):
         if self._last_batch is None:
             return {}
         return {name: tensor.numpy() for name, tensor in self._last_batch._asdict().items()}
+
+    def adopted(self) -> None:
+        """Resets the target network, and forgets the optimiser steps of the replaced parameters."""
+        super().adopted()
+        self._steps_made = 0
 
     def restarted(self) -> None:
         """Ends the episodes of the newest transitions, because the environments were reset."""
