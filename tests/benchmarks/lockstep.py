@@ -237,9 +237,7 @@ def make(env: str) -> gymnasium.Env[Any, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("nodes", type=int, help="number of nodes")
-    parser.add_argument(
-        "--shared", action="store_true", help="draw whole batches from all nodes' transitions"
-    )
+    parser.add_argument("--shared", action="store_true", help="draw whole batches from all nodes' transitions")
     parser.add_argument("--ratio", type=int, default=1, help="optimiser steps per env_step of all nodes")
     parser.add_argument("--average-every", type=int, default=16, help="optimiser steps between two averagings")
     parser.add_argument("--env", default="HalfCheetah-v5")

@@ -1,4 +1,4 @@
-"""Simulators whose observations identify each step, and algorithms that save what they learn from. Nodes import them."""
+"""Simulators whose observations identify each step, and algorithms that save their batches. Nodes import them."""
 
 from __future__ import annotations
 

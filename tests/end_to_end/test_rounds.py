@@ -200,3 +200,13 @@ def test_every_node_of_dqn_stores_all_transitions_and_makes_the_optimiser_steps_
         # A node that expects a larger batch than it gets makes a few steps too many.
         assert sample["stored"] // 4 <= sample["steps"] <= 1.1 * sample["stored"] / 4
     assert max(run.metrics("n1")["batch/policy_age_max"]) > POLICY_AGE_MAX, "PPO would have kept all these steps, too"
+
+
+def test_the_log_says_if_simulators_wait_for_the_optimiser_steps_of_dqn(tmp_path: Path) -> None:
+    """Learning begins after ten rounds. A node with its own number of simulators makes rounds even alone."""
+    run_file = tmp_path / "run.toml"
+    run_file.write_text(
+        "[node]\nnum_envs = 2\n[algorithm]\nname = 'dqn'\nlearning_starts = 160\ntrain_frequency = 0.125\n"
+    )
+    run = zpala.train(run_file, env="CartPole-v1", nodes=1, num_envs=1, total_env_steps=300, run_dir=tmp_path / "run")
+    assert (run.path / "nodes/n0/log.txt").read_text().count("learning takes longer than simulating") == 1

@@ -199,6 +199,8 @@ class SharedBatch:
 
     def learned(self, update_s: float) -> None:
         """Records the duration of an update, and tells the user once if learning limits the speed."""
+        if not self._collector.algorithm.optimizer.steps:
+            return  # The replay buffer is still being filled.
         learning_s = update_s + self._held_up_s
         collecting_s = time.monotonic() - self._began - learning_s
         self._judged_rounds += 1

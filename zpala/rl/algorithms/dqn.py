@@ -46,7 +46,9 @@ class DQNSettings(QLearningSettings, ReplaySettings):
     lr: Schedule = 1e-4
     max_grad_norm: float = 10.0
     n_steps: int = Field(
-        1, ge=1, description="Steps of the n-step target; fewer at the end of an episode or a round, and at the newest step."
+        1,
+        ge=1,
+        description="Steps of the n-step target; fewer at the end of an episode or a round, and at the newest step.",
     )
     prioritized: bool = Field(
         False, description="Prioritised replay: sample transitions by their error, with importance weights."
