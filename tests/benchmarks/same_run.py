@@ -65,9 +65,9 @@ PPO = ("--preset", "ppo-mujoco")
 FEW_STEPS = (*PPO, "--set", "algorithm.minibatch_size=256", "--set", "algorithm.lr=1e-3")
 A2C = (str(HERE / "minatar.toml"), "--total-env-steps", "1000000")
 DQN = (str(HERE / "minatar-dqn.toml"), "--total-env-steps", "100000")
-SAC = ("--preset", "sac-halfcheetah", "--set", "network.hidden_sizes=[128, 128]", "--set", "algorithm.batch_size=128")
+SMALL = ("--set", "network.hidden_sizes=[128, 128]", "--set", "algorithm.batch_size=128")
 # Without optimiser steps in spare time, the returns don't depend on the machine's load.
-SAC += ("--set", "algorithm.min_train_frequency=1")
+SAC = ("--preset", "sac-halfcheetah", *SMALL, "--set", "algorithm.min_train_frequency=1")
 SUMO = (str(ROOT / "examples/traffic_lights.toml"), "--total-env-steps", "1000000", "--eval-every", "1000000")
 BEACON = Path("beacon").resolve()  # examples/falling_film.py says how to clone it.
 FILM = (str(ROOT / "examples/falling_film.toml"), "--total-env-steps", "1000000", "--env-arg", f"beacon={BEACON}")

@@ -105,7 +105,7 @@ def test_n_step_targets_follow_a_piece_through_the_columns_of_a_rollout(rows: in
     replay = Replay(spec, 100, 5)
     replay.add(rollout)
     batch = replay.sample(200, torch.Generator().manual_seed(0), n_steps=3)
-    assert len(batch.observations.unique()) == 10
+    assert len(np.unique(batch.observations)) == 10
     for first, reward, following in zip(batch.observations, batch.rewards, batch.next_observations, strict=True):
         stop = min(int(first) + 3, 5 if first < 10 else 15)
         assert (reward, following) == (sum(range(int(first), stop)), stop)
