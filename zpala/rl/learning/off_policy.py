@@ -105,7 +105,7 @@ class OffPolicy(Algorithm):
         self._saved_replay: Mapping[str, Tensor] = {}
 
         self._env_steps = 0  # env_steps stored since the start of the run
-        self._learning_starts: int = settings.learning_starts
+        self._joining_steps = 0  # env_steps that this node needs because its model is trained already
         self._steps_due = 0.0  # optimiser steps that ``train_frequency`` asks for
         self._steps_made = 0  # optimiser steps since the last ``update``
         self._step_s = 0.0  # moving average of the duration of an optimiser step
@@ -245,7 +245,7 @@ class OffPolicy(Algorithm):
         return 0.0
 
     def _can_learn(self, replay: Replay) -> bool:
-        return self._env_steps >= self._learning_starts and len(replay) > 0
+        return len(replay) > 0 and self._env_steps >= max(self.settings.learning_starts, self._joining_steps)
 
     def _judge_spare_time(self, env_steps: int) -> None:
         """Counts a rollout's ``env_steps``, and logs if there was time for few optimiser steps."""
@@ -302,5 +302,5 @@ class OffPolicy(Algorithm):
                 self._means = dict(zip(self.STATISTICS, means, strict=False))
                 self._env_steps = int(env_steps)
             elif self.optimizer.steps:
-                self._learning_starts = max(JOINING_STEPS, self._learning_starts)
+                self._joining_steps = JOINING_STEPS
         return self.replay
