@@ -22,6 +22,7 @@ import zpala
 from examples.custom_algorithm import Reinforce
 from tests.end_to_end.cue_task import BEST_RETURN, Cues, Mirrored, Trunk
 from zpala.cli.commands import main
+from zpala.rl.learning.off_policy import ROUND_STEPS
 
 onnxruntime = pytest.importorskip("onnxruntime")
 pytestmark = pytest.mark.slow
@@ -224,7 +225,10 @@ def check_settings(run: zpala.Run, combination: Combination, budget: int, lr: fl
     assert np.nanmin(rates) == pytest.approx(lr, rel=1e-3)
     assert np.nanmax(rates) < 1.001 * LR
     assert np.nanmax(metrics["env/offset"]) == shown["environment.args.offset"]
-    assert np.nanmax(metrics["env_steps"]) <= np.nanmax(metrics["updates"]) * NUM_ENVS * NUM_STEPS
+    shortest = {"ppo": NUM_STEPS, "dqn": ROUND_STEPS, "sac": ROUND_STEPS}.get(combination.algorithm)
+    # One node may bring all steps of a shared batch, which has grown with the second node.
+    batch = NUM_ENVS * (2 * shortest if shortest and combination.nodes == 2 else NUM_STEPS)
+    assert np.nanmax(metrics["env_steps"]) <= np.nanmax(metrics["updates"]) * batch
     assert env_steps_of(run) >= budget
 
 
