@@ -16,7 +16,7 @@ import typing
 from zpala.version import __version__
 
 if typing.TYPE_CHECKING:
-    from zpala.api import Run, TrainingFailed, TrainOptions, evaluate, load_policy, plot, train, video
+    from zpala.api import Run, TrainingFailed, TrainOptions, evaluate, load_policy, plot, plot_episode, train, video
     from zpala.averaging.training_loop import Gossip, rank
     from zpala.callback import Callback
     from zpala.errors import (
@@ -28,6 +28,7 @@ if typing.TYPE_CHECKING:
         SecurityError,
         UnsupportedEnvironment,
     )
+    from zpala.results.comparison import Comparison
     from zpala.results.evaluate import Evaluation, Score
     from zpala.results.policy import Policy
     from zpala.rl.algorithms.a2c import A2C, A2CSettings
@@ -59,6 +60,7 @@ __all__ = [
     "Algorithm",
     "AlgorithmSettings",
     "Callback",
+    "Comparison",
     "ConfigError",
     "DQNSettings",
     "EnvironmentFailed",
@@ -97,13 +99,24 @@ __all__ = [
     "evaluate",
     "load_policy",
     "plot",
+    "plot_episode",
     "rank",
     "train",
     "video",
 ]
 
 _NAMES_BY_MODULE = {
-    "zpala.api": ["Run", "TrainOptions", "TrainingFailed", "evaluate", "load_policy", "plot", "train", "video"],
+    "zpala.api": [
+        "Run",
+        "TrainOptions",
+        "TrainingFailed",
+        "evaluate",
+        "load_policy",
+        "plot",
+        "plot_episode",
+        "train",
+        "video",
+    ],
     "zpala.averaging.training_loop": ["Gossip", "rank"],
     "zpala.callback": ["Callback"],
     "zpala.errors": [
@@ -115,6 +128,7 @@ _NAMES_BY_MODULE = {
         "SecurityError",
         "UnsupportedEnvironment",
     ],
+    "zpala.results.comparison": ["Comparison"],
     "zpala.results.evaluate": ["Evaluation", "Score"],
     "zpala.results.policy": ["Policy"],
     "zpala.rl.algorithms.a2c": ["A2C", "A2CSettings"],

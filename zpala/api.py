@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from operator import index
 from pathlib import Path
@@ -20,6 +21,7 @@ from zpala.config.python_values import as_settings, to_builtin_types
 from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError, Error, ExitCode, describe_status
 from zpala.node.resume import resumed_launch
+from zpala.results.episode import draw_episode
 from zpala.results.evaluate import Evaluation, PlayOptions, evaluate_runs
 from zpala.results.plot import plot_runs
 from zpala.results.policy import Policy
@@ -58,6 +60,8 @@ class TrainOptions(TypedDict, total=False):
     env: Code
     env_args: Mapping[str, object]
     wrappers: Sequence[Code]
+    controller: Code | ArrayLike | None
+    compare_only: bool
     action_memory: bool
     num_envs: int
     workers: int | Literal["auto"]
@@ -78,6 +82,7 @@ class TrainOptions(TypedDict, total=False):
     deterministic: bool
     run_dir: AnyPath | None
     init_from: AnyPath | None
+    steps_from: AnyPath | Sequence[AnyPath]
     device: str
     topology: AnyPath
     wait_for: int | Literal["all"]
@@ -93,6 +98,7 @@ def evaluate(
     *,
     episodes: int = 30,
     checkpoint: str | None = None,
+    controller: Code | ArrayLike | None = None,
     constant_action: ArrayLike | None = None,
     stochastic: bool = False,
     seed: int = 0,
@@ -111,8 +117,9 @@ def evaluate(
         episodes: Number of episodes per agent.
         checkpoint: "best" for the model with the best evaluation during training, or the name of a
             checkpoint's folder. By default, the newest checkpoint.
-        constant_action: An action of the environment, or one number for all its components. It
-            plays the same episodes, and its score "baseline" comes first.
+        controller: A controller that replaces the run's: a function from observation to action, a
+            class, or a constant action. It plays the same episodes, and its score comes first.
+        constant_action: The former name of ``controller``. It will be removed.
         stochastic: Whether to sample actions instead of taking the best one.
         seed: Seed of the environments. Their seeds always differ from those of training.
         env: An environment that replaces the run's.
@@ -123,10 +130,12 @@ def evaluate(
             on this machine.
 
     Returns:
-        The scores of all agents. The score of the average, if there is one, comes last.
+        The scores of all agents. The score of the average, if there is one, comes last. With a
+        controller, ``comparison`` says whether the agent is better.
 
     Raises:
-        ConfigError: The run has no such checkpoint, or this machine can't create its environment.
+        ConfigError: The run has no such checkpoint, this machine can't create its environment, or
+            the controller fails.
         RunDirectoryError: The run has no checkpoint, or needs ``trust``.
         EnvironmentFailed: The environment crashed or hung, and replacing it did not help.
 
@@ -136,12 +145,14 @@ def evaluate(
         print(evaluation.scores[-1].mean)
         ```
     """
-    overrides = _overrides(env, algorithm, network, env_args)
+    if constant_action is not None:
+        warnings.warn("constant_action will be removed. Use controller", DeprecationWarning, stacklevel=2)
+        controller = constant_action
+    overrides = _overrides(env, algorithm, network, env_args, controller)
     return evaluate_runs(
         [Path(run)],
         PlayOptions(index(episodes), stochastic=stochastic, seed=index(seed)),
         checkpoint=checkpoint,
-        constant_action=constant_action,
         overrides=overrides,
         trust=trust,
     )
@@ -230,6 +241,50 @@ def plot(
     return file
 
 
+def plot_episode(
+    run: AnyPath,
+    out: AnyPath | None = None,
+    *,
+    show: str | Sequence[str] = (),
+    seed: int = 0,
+    controller: Code | ArrayLike | None = None,
+    env_args: Mapping[str, object] | None = None,
+    trust: bool = False,
+) -> Path:
+    """Draws one new episode of the agent and of the controller over time, as ``zpala plot --episode`` does.
+
+    It also writes all quantities of all steps to a .csv file with the same name as ``out``.
+
+    Args:
+        run: A run directory, the folder of one node, one checkpoint, or ``run / "best"``.
+        out: The .png or .svg file to write. By default, episode.png in the run directory.
+        show: The quantities to draw, such as "action" or "observation.tank*". By default, the first
+            few observations, actions and numbers in ``info``, and the reward.
+        seed: Seed of the scenario.
+        controller: A controller that replaces the run's.
+        env_args: Arguments of the environment that differ from the run's.
+        trust: Whether to execute the code that the run names, even if you have not trained the run
+            on this machine.
+
+    Returns:
+        The path of the image.
+
+    Raises:
+        ConfigError: ``show`` matches nothing, the controller fails, or ``out`` is neither .png nor .svg.
+        RunDirectoryError: The run has no checkpoint or needs ``trust``, or ``out`` can't be written.
+
+    Example:
+        ```python
+        zpala.plot_episode("runs/latest", "episode.png", show=["action", "reward"])
+        ```
+    """
+    file = result_path(Path(run), "episode.png") if out is None else Path(out)
+    patterns = [show] if isinstance(show, str) else show
+    overrides = _overrides(None, None, None, env_args, controller)
+    draw_episode(Path(run), file, show=patterns, seed=index(seed), overrides=overrides, trust=trust)
+    return file
+
+
 def video(
     run: AnyPath,
     out: AnyPath | None = None,
@@ -292,9 +347,9 @@ class Run(os.PathLike[str]):
     """The directory of a run, which may still be training.
 
     ``zpala.train`` returns a ``Run``. Every function that takes a path also takes a ``Run``, and
-    ``run / "best"`` is a path inside it. The methods ``evaluate``, ``policy``, ``plot`` and
-    ``video`` are the functions ``zpala.evaluate``, ``load_policy``, ``plot`` and ``video`` for this
-    run.
+    ``run / "best"`` is a path inside it. The methods ``evaluate``, ``policy``, ``plot``,
+    ``plot_episode`` and ``video`` are the functions of ``zpala`` for this run; ``policy`` is
+    ``load_policy``.
 
     Args:
         path: The run directory, such as ``"runs/latest"``. It becomes the attribute ``path``.
@@ -309,6 +364,7 @@ class Run(os.PathLike[str]):
     evaluate = evaluate
     policy = load_policy
     plot = plot
+    plot_episode = plot_episode
     video = video
 
     def __init__(self, path: AnyPath) -> None:
@@ -434,7 +490,7 @@ def train(
     also have a keyword, such as ``env`` or ``lr``; ``TrainOptions`` lists them. A keyword overrides
     ``settings``, which overrides the run file, which overrides the preset.
 
-    The environment, algorithm, network, wrappers and callbacks can be your own functions and
+    The environment, controller, algorithm, network, wrappers and callbacks can be your own functions and
     classes. If the nodes can't import one from a file, such as a lambda or a class in a notebook,
     zpala stores it in the run, with the current values of the variables that it uses.
 
@@ -532,10 +588,19 @@ def _paths(one_or_several: AnyPath | Sequence[AnyPath]) -> list[Path]:
 
 
 def _overrides(
-    env: Code | None, algorithm: Code | None, network: Code | None, env_args: Mapping[str, object] | None = None
+    env: Code | None,
+    algorithm: Code | None,
+    network: Code | None,
+    env_args: Mapping[str, object] | None = None,
+    controller: object = None,
 ) -> dict[str, object]:
     """Returns the arguments that are not None as settings, to replace those of a trained run."""
-    given = {"environment.id": env, "algorithm.name": algorithm, "network.name": network}
+    given = {
+        "environment.id": env,
+        "algorithm.name": algorithm,
+        "network.name": network,
+        "environment.controller": controller,
+    }
     replaced = {field: value for field, value in given.items() if value is not None}
     arguments = {f"environment.args.{name}": value for name, value in (env_args or {}).items()}
     forget_edited_files()

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from zpala.cli.parameters import Json, Trust, path_argument, path_option
 from zpala.config.options import parse_argument, parse_value
+from zpala.errors import ConfigError
 from zpala.system.stdio import print_result
 from zpala.system.tables_and_progress import progress
 
@@ -28,7 +30,18 @@ Checkpoint = Annotated[
         "RUN/nodes/*/checkpoints (default the newest).",
     ),
 ]
+Controller = Annotated[
+    str | None,
+    typer.Option(
+        "--controller",
+        metavar="NAME",
+        help="Compare with this controller instead of the run's: path/to/file.py:function, a class, "
+        "a constant action such as 0 or [0,0.5], or none.",
+    ),
+]
 Axis = StrEnum("Axis", ["env_steps", "env_steps_per_node", "minutes"])
+
+_log = logging.getLogger(__name__)
 
 
 def evaluate(
@@ -40,10 +53,8 @@ def evaluate(
     node: Annotated[str | None, typer.Option(metavar="NAME", help="Evaluate only this node.")] = None,
     checkpoint: Checkpoint = None,
     env_arg: ChangedEnvArgs = None,
-    constant_action: Annotated[
-        str | None,
-        typer.Option(metavar="ACTION", help="Also play with this action in every step, as a baseline: 0, or [0,0.5]."),
-    ] = None,
+    controller: Controller = None,
+    constant_action: Annotated[str | None, typer.Option(hidden=True)] = None,
     stochastic: Annotated[
         bool,
         typer.Option(
@@ -70,16 +81,17 @@ def evaluate(
     """Evaluate the trained agents of a run.
 
     The agent of every node plays, and so does the average of their parameters. Runs that differ
-    only in their seeds get one row each, and one for all of them.
+    only in their seeds get one row each, and one for all of them. A controller plays the same episodes,
+    and the last line says whether the agent is better.
     """
-    overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
+    if constant_action is not None:
+        _log.warning("--constant-action will be removed. Use --controller %s", constant_action)
+    overrides = _overrides(env_arg, controller or constant_action)
     with progress("loading PyTorch"):
         from zpala.results.evaluate import PlayOptions, evaluate_runs
-    action: Any = None if constant_action is None else parse_value(constant_action)
     evaluation = evaluate_runs(
         runs,
         PlayOptions(episodes, stochastic=stochastic, seed=seed, device=device, num_envs=num_envs),
-        constant_action=action,
         node=node,
         checkpoint=checkpoint,
         overrides=overrides,
@@ -109,16 +121,44 @@ def plot(
         float | None,
         typer.Option(
             metavar="VALUE",
-            help="Draw a horizontal line at this value, such as the return that zpala eval --constant-action reports.",
+            help="Draw a horizontal line at this value, such as a published return. A run's controller has its own line.",
         ),
     ] = None,
     sps: Annotated[bool, typer.Option("--sps", help="Also draw env_steps per second.")] = False,
+    episode: Annotated[
+        bool, typer.Option("--episode", help="Draw one new episode of the agent and of the controller over time.")
+    ] = False,
+    show: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --episode: a quantity to draw, such as 'info.*'. Repeatable.",
+        ),
+    ] = None,
+    seed: Annotated[int, typer.Option(metavar="N", min=0, help="With --episode: the seed of the scenario.")] = 0,
+    controller: Controller = None,
+    env_arg: ChangedEnvArgs = None,
+    trust: Trust = False,
 ) -> None:
-    """Plot learning curves, and print the speed of every node.
+    """Plot learning curves and print the speed of every node, or plot one episode.
 
     Runs that differ only in their seeds become one curve: their interquartile mean with its 95 %
     bootstrap interval.
     """
+    if episode:
+        if len(runs) > 1 or labels or metric or baseline is not None or sps:
+            raise ConfigError("--episode draws one run, without --label, --metric, --baseline and --sps. Use --show.")
+        with progress("loading PyTorch"):
+            from zpala.results.episode import draw_episode
+            from zpala.runs.checkpoints import result_path
+        out = out or result_path(runs[0], "episode.png")
+        overrides = _overrides(env_arg, controller)
+        print_result(draw_episode(runs[0], out, show=show or (), seed=seed, overrides=overrides, trust=trust))
+        return
+    if show or seed or controller or env_arg:
+        raise ConfigError(
+            "--show, --seed, --controller and --env-arg are for the picture of an episode. Add --episode."
+        )
     from zpala.results.plot import plot_runs
 
     print_result(
@@ -145,7 +185,7 @@ def video(
     trust: Trust = False,
 ) -> None:
     """Record a video of the trained agent, with its score."""
-    overrides = dict(parse_argument("environment.args", text) for text in env_arg or [])
+    overrides = _overrides(env_arg)
     with progress("loading PyTorch"):
         from zpala.results.video import record_video
         from zpala.runs.checkpoints import result_path
@@ -179,3 +219,11 @@ def export(
 
         summary = export_policy(run, out or result_path(run, "policy.onnx"), checkpoint, trust=trust)
     print_result(summary)
+
+
+def _overrides(env_args: list[str] | None, controller: str | None = None) -> dict[str, object]:
+    """Returns the settings that replace those of the run."""
+    overrides = dict(parse_argument("environment.args", text) for text in env_args or [])
+    if controller is not None:
+        overrides["environment.controller"] = parse_value(controller)
+    return overrides

@@ -33,6 +33,7 @@ from zpala.results.curves import (
     Curve,
     RunCurves,
     Vector,
+    controller_value,
     crash_metrics,
     curve,
     mean_curve,
@@ -258,7 +259,7 @@ def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | Non
     """Returns the data of the charts: all curves on one common x axis, of minutes or env_steps.
 
     "metrics" has the names that ``metric`` can have. "lines" has a dict for each node, with its
-    values in each chart. After the nodes of each run comes their mean, whose "node" is "".
+    values in each chart. After the nodes of each run comes any controller, and then their mean, whose "node" is "".
     """
 
     def points(node_curve: Curve, name: str) -> tuple[Vector, Vector]:
@@ -287,6 +288,9 @@ def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | Non
             lines.append({"run": index, "node": node_curve.node})
             for chart, name in charts.items():
                 lines[-1][chart] = _interpolate(grid, *points(node_curve, name))
+        if controller_value(run, None) is not None:
+            levels = {chart: [controller_value(run, name)] * len(grid) for chart, name in charts.items()}
+            lines.append({"run": index, "node": "controller", **levels})
         lines.append({"run": index, "node": ""})
         for chart, name in (charts | {"return": CLUSTER_RETURN}).items():
             mean = mean_curve([points(node_curve, name) for node_curve in run.curves])

@@ -413,10 +413,10 @@ class Display:
                     f"this return is old: each episode has lasted for {100 * span:.0f} % of the run, so earlier "
                     "models have played most of it. An evaluation gives the return of the final agent"
                 )
-        best = ""
+        best: list[str] = []
         with suppress(LookupError, TypeError, ValueError, ArithmeticError, AttributeError):
             best = describe_best(self._run, self._config.run.measure)  # A machine may have lied.
-        self.tell(best, f"run directory {self._run}", *self._next_steps(status, best), last_line)
+        self.tell(*best, f"run directory {self._run}", *self._next_steps(status, bool(best)), last_line)
 
     def leave(self, last_line: str = "") -> None:
         """Tells the user that remote nodes keep training, and how to watch or stop them later."""
@@ -427,7 +427,7 @@ class Display:
         self.tell(f"{purpose}: {self._command('launch')} --resume")
         self.tell(f"state: {self._command('status')}", f"stop: {self._command('stop')}", last_line)
 
-    def _next_steps(self, status: int, best: str) -> list[str]:
+    def _next_steps(self, status: int, has_best: bool) -> list[str]:
         nodes = self.nodes.values()
         resume = f"{self._command('launch')} --resume"
         if absent := _names(node for node in nodes if not node.is_fetched):
@@ -435,7 +435,7 @@ class Display:
             return [problem, f"stop: {self._command('stop')}", f"watch and fetch: {resume}"]
         # The run is over if any node has finished, even if another one was killed before.
         if status in FINISHED_CODES or any(node.state is State.FINISHED for node in nodes):
-            lines = [f"next: {self._command('eval', 'best' if best else '')}"]
+            lines = [f"next: {self._command('eval', 'best' if has_best else '')}"]
             if status == ExitCode.TARGET_MISSED:
                 budget = 2 * self._config.run.total_env_steps
                 lines.append(f"continue: {resume} --total-env-steps {budget}")

@@ -34,6 +34,7 @@ from zpala.cluster.reconciler import (
 from zpala.cluster.remote.node import RemoteNode
 from zpala.cluster.watch import Watch
 from zpala.errors import ConfigError, Error, ExitCode, NetworkError, RunDirectoryError, list_names
+from zpala.experience.earlier_runs import step_files
 from zpala.gossip.hosts import Host
 from zpala.node.resume import Command
 from zpala.runs.checkpoints import portable_files
@@ -137,6 +138,8 @@ class RemoteRun:
         if self._is_new and config.run.init_from is not None:
             checkpoints, _ = load_agents([config.run.init_from])
             plan.init_files = [file for old in checkpoints for file in portable_files(old.path)]
+        if self._is_new:
+            plan.step_files = [file for run in config.run.steps_from for file in step_files(run)]
         plan.cwd = Path.cwd()
         plan.config = config.to_toml()
         plan.record = self._command.record.to_toml()

@@ -59,6 +59,7 @@ class Plan(BaseModel):
     record: str = ""  # the ``Record`` in TOML; the run directory's copy might have been changed
     cwd: Path = Path()
     init_files: list[Path] = []  # the checkpoint files of ``run.init_from``
+    step_files: list[Path] = []  # the logs of ``run.steps_from``
     python: str | None = None
     setup: str | None = None
     variables: dict[str, str] = {}

@@ -55,13 +55,14 @@ class Findings(BaseModel):
 
 
 def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Trial, Findings]:
-    """Raises early if the environment, neural network, callbacks or checkpoint would fail a node.
+    """Raises early if the environment, controller, neural network, callbacks or earlier run would fail a node.
 
     It also checks that ``local_nodes`` fit into this machine's memory.
     """
     from zpala.node.build import check_memory, check_parts
     from zpala.node.callbacks import find_callback
     from zpala.node.environments import check_environment
+    from zpala.node.experience import describe_earlier_runs, read_earlier_runs
     from zpala.node.ignored_settings import better_option
     from zpala.node.init_from import weights
     from zpala.node.save_and_restore import check_resumable
@@ -83,6 +84,7 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
     for callback in config.run.callbacks:
         find_callback(callback)
     record = make_record(config, spec)
+    imported = {} if resume is Resume.AUTO else read_earlier_runs(config, trial.format, record.task)
     # Check this now, before config.toml gets settings that the nodes would refuse.
     if resume is Resume.AUTO and config.run.directory is not None:
         folders = sorted(config.run.directory.glob("nodes/*/checkpoints"))
@@ -92,7 +94,9 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
         check_memory(config, spec, local_nodes, free_bytes())
     images = "images " if spec.images else ""
     spaces = f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"
-    return trial, Findings(record=record, facts=[spaces], option=better_option(config, spec))
+    return trial, Findings(
+        record=record, facts=[spaces, *describe_earlier_runs(imported)], option=better_option(config, spec)
+    )
 
 
 def try_as_in_a_job(config: Config, resume: Resume, plan: Plan) -> Findings:

@@ -85,10 +85,18 @@ class RunConfig(Section):
         description="Take only these parts of the network from init_from, such as trunk or "
         "*.bias. The other parts get new initial weights.",
     )
+    steps_from: tuple[Path, ...] = Field(
+        (),
+        description="Let sac or dqn also learn from the logged steps of this earlier run. "
+        "They don't count for the budget.",
+    )
+    compare_only: bool = Field(
+        False, description="Only compare the agent with environment.controller; don't start training from it."
+    )
     eval_every: int | None = Field(
         None, ge=1, description="Evaluate the model every N env_steps of all nodes together, and keep the best model."
     )
-    eval_episodes: int = Field(10, ge=1, description="Number of episodes in each evaluation.")
+    eval_episodes: int = Field(10, ge=1, description="Number of episodes in each evaluation, also of the controller.")
     eval_envs: int | None = Field(
         None,
         ge=1,
@@ -175,6 +183,16 @@ class RunConfig(Section):
     def _resolve_links(cls, path: Path | None) -> Path | None:
         """Resolves symbolic links in ``init_from`` now, because a new run moves runs/latest."""
         return None if path is None else user_path(path).resolve()
+
+    @field_validator("steps_from", mode="before")
+    @classmethod
+    def _accept_one_run(cls, runs: object) -> object:
+        return [runs] if isinstance(runs, str | Path) else runs
+
+    @field_validator("steps_from")
+    @classmethod
+    def _resolve_runs(cls, runs: tuple[Path, ...]) -> tuple[Path, ...]:
+        return tuple(user_path(run).resolve() for run in runs)
 
     @field_validator("target")
     @classmethod
@@ -307,6 +325,21 @@ class Config(Section):
             )
         return self
 
+    @model_validator(mode="after")
+    def _check_start(self) -> Config:
+        run = self.run
+        if run.init_from is not None and self.environment.controller is not None and not run.compare_only:
+            raise ValueError(
+                "training can start from run.init_from or from environment.controller, not from both. "
+                "Add --compare-only"
+            )
+        if run.steps_from and not (getattr(self.algorithm, "keep_replay", False) and run.experience_mb):
+            raise ValueError(
+                "run.steps_from needs a replay buffer that is kept: use sac or dqn, "
+                "without algorithm.keep_replay = false and run.experience_mb = 0"
+            )
+        return self
+
     def with_workers(self, workers: int) -> Config:
         return self.model_copy(update={"environment": self.environment.model_copy(update={"workers": workers})})
 
@@ -320,14 +353,15 @@ class Config(Section):
     def user_code_names(self) -> list[str]:
         """Returns the settings' strings that may refer to the user's code, like "mine.py:Class".
 
-        They name the environment, network, wrappers and callbacks, and any code in ``[algorithm]``.
-        Built-in names such as "CartPole-v1" are not filtered out.
+        They name the environment, controller, network, wrappers and callbacks, and any code in
+        ``[algorithm]``. Built-in names such as "CartPole-v1" are not filtered out.
         """
         wrappers_and_callbacks = [
             Reference.parse(text).name for text in (*self.environment.wrappers, *self.run.callbacks)
         ]
         algorithm_names = [value for value in dict(self.algorithm).values() if isinstance(value, str) and ":" in value]
-        return [self.environment.id, self.network.name, *algorithm_names, *wrappers_and_callbacks]
+        environment_names = [self.environment.id, *self.environment.controller_names]
+        return [*environment_names, self.network.name, *algorithm_names, *wrappers_and_callbacks]
 
     def values(self) -> dict[str, object]:
         """Returns all settings by dotted name, as a run file holds them, or as None."""

@@ -119,14 +119,15 @@ def read_files(nodes: Iterable[Path]) -> Iterator[File]:
             _log.warning("%s They are left out.", error)
 
 
-def read_file(path: Path) -> File | None:
+def read_file(path: Path, *, is_strict: bool = False) -> File | None:
     """Reads a file, which may still grow. It returns None if that has no header yet, or is gone.
 
     Raises:
-        RunDirectoryError: The file can't be read, or is no log of this version.
+        RunDirectoryError: The file can't be read, or is no log of this version. If it ``is_strict``,
+            a damaged frame is an error, too.
     """
     try:
-        contents = _contents(path)
+        contents = _contents(path, is_strict)
         if (first := next(contents, None)) is None:
             return None
         header = Header.model_validate_json(first)
@@ -143,7 +144,7 @@ def read_file(path: Path) -> File | None:
     return File(path, header, Piece(header.log, header.first, data))
 
 
-def _contents(path: Path) -> Iterator[bytes]:
+def _contents(path: Path, is_strict: bool) -> Iterator[bytes]:
     # In a run that somebody has sent, a link could name any file, and a FIFO or a device might never end.
     if not stat.S_ISREG((status := path.lstat()).st_mode):
         raise ValueError("it is not a regular file")
@@ -154,6 +155,8 @@ def _contents(path: Path) -> Iterator[bytes]:
             if size == same_size and _FRAME.size + size > left:  # Its writer is at work, or was killed.
                 return
             if size != same_size or size > _CONTENT_MAX or checksum(content := file.read(size)) != digest:
+                if is_strict:
+                    raise ValueError(f"its last {left:,} bytes are damaged")
                 _log.warning("%s is damaged: its last %s bytes are ignored", path, f"{left:,}")
                 return
             left -= _FRAME.size + size

@@ -70,6 +70,23 @@ class StepFormat:
             steps[NEXT][ended] = arrays["final_observations"][rows[ended], columns[ended]]
         return steps
 
+    def can_convert(self, dtype: np.dtype[Any]) -> bool:
+        """Returns whether records of ``dtype`` differ from this format's only in the further tensors of algorithms."""
+        names = [name for name in self.dtype.names or () if name not in self.extra]
+        return all(name in (dtype.names or ()) and dtype[name] == self.dtype[name] for name in names)
+
+    def converted(self, steps: Steps) -> Steps:
+        """Returns a copy of ``steps`` in this format, with zeros for its further tensors.
+
+        Continuous actions are clipped, because PPO stores them as it has drawn them.
+        """
+        copy = np.zeros(len(steps), self.dtype)
+        for name in set(self.dtype.names or ()) - self.extra.keys():
+            copy[name] = steps[name]
+        if isinstance(space := self.spec.actions, Box):
+            copy["actions"] = copy["actions"].clip(space.low, space.high)
+        return copy
+
     def problems(self, steps: Steps) -> dict[str, NDArray[np.bool_]]:
         """Returns what is impossible about any of the ``steps``, with a mask of those that it concerns."""
         numbers = {name: steps[name] for name in ("actions", "rewards", *self.extra)}

@@ -26,6 +26,7 @@ from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, check_functions
+from zpala.rl.learning.imitation import Imitation
 from zpala.rl.learning.optimizers import build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network, build_network
@@ -94,6 +95,8 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
         algorithm = build_algorithm(config.algorithm, network, flat, optimizer, seed=torch_seed(config.run.seed, rank))
     except ConfigError as error:
         raise ConfigError(f"algorithm: {error}.") from error
+    if config.environment.controller is not None and not why_no_imitation(config):
+        algorithm.imitation = Imitation(spec, config.algorithm.num_steps * spec.columns(config.environment.num_envs))
     # A GPU recomputes activations faster than it stores them. A subclass may learn differently.
     algorithm.reuse_activations = device.type == "cpu" and algorithm.ONE_STEP and config.algorithm.name in ALGORITHMS
     # Only built-in code is known to support CUDA graphs.
@@ -104,6 +107,15 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
         _log.info("training continues without compiling its steps: CUDA graphs need a built-in algorithm and network")
     vectors = {"parameters": flat.parameters, **optimizer.state}
     return Parts(algorithm, flat, vectors, Schema(flat.entries, flat.numel, flat.trainable_from))
+
+
+def why_no_imitation(config: Config) -> str:
+    """Returns why training doesn't start from the controller, or "" if it does."""
+    if config.run.compare_only:
+        return "run.compare_only is set"
+    if not find_algorithm(config.algorithm.name).IMITATES:
+        return f"{config.algorithm.label} can't imitate it"
+    return ""
 
 
 def check_parts(config: Config, spec: EnvironmentSpec) -> Network:
@@ -190,11 +202,12 @@ def _algorithm_field(algorithm: AlgorithmSettings) -> str:
 def _source_fields(config: Config) -> dict[str, str]:
     """Returns checksums of the user's source files by file name, for comparison between nodes.
 
-    They cover environment, wrappers, network and algorithm. Callbacks and schedules may differ
+    They cover environment, controller, wrappers, network and algorithm. Callbacks and schedules may differ
     between nodes, so their files are left out.
     """
     environment = config.environment
-    names = [environment.id, *environment.wrappers, config.network.name, config.algorithm.name]
+    names = [environment.id, *environment.controller_names, *environment.wrappers]
+    names += [config.network.name, config.algorithm.name]
     fields: dict[str, str] = {}
     others = []
     for name, path in source_files(names).items():
@@ -245,6 +258,7 @@ def agreement(
         "algorithm": _algorithm_field(algorithm),
         **_source_fields(config),
         "callbacks": ", ".join(callbacks) or "none",
+        "imitated controller": config.environment.controller_label if parts.algorithm.imitation else "none",
         "gamma": repr(algorithm.gamma),
         "clip_rewards": repr(algorithm.clip_rewards),
         "crash_penalty": repr(config.environment.crash_penalty),

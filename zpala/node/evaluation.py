@@ -3,6 +3,9 @@
 ``evaluate_runs`` plays whole episodes with a copy of the model, in a process with low priority. The
 learner copies its model and continues. A thread writes the copy, waits for the process and keeps
 the best model. A failed evaluation logs a warning, and never ends the run.
+
+A controller plays the same episodes once, before the first evaluation. At the end, it and the best
+model play new episodes, for the verdict.
 """
 
 from __future__ import annotations
@@ -15,16 +18,21 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import asdict, replace
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from pydantic import BaseModel
+
 from zpala.config.measures import Measure
 from zpala.config.sections import Config
 from zpala.node.metrics import Row
-from zpala.results.evaluate import Evaluation, Played, PlayOptions, evaluate_runs
+from zpala.results.comparison import Comparison
+from zpala.results.evaluate import Evaluation, Played, Players, PlayOptions, evaluate_runs
 from zpala.runs.checkpoints import (
     EVALUATION,
     CheckpointFolder,
@@ -34,10 +42,18 @@ from zpala.runs.checkpoints import (
     evaluated_score,
     task_of,
 )
-from zpala.runs.directory import NodeDirectory
-from zpala.runs.metrics_log import EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, format_evaluation
+from zpala.runs.directory import NodeDirectory, write_atomically
+from zpala.runs.metrics_log import (
+    CONTROLLER_METRICS,
+    EVAL,
+    EVAL_CRASHED,
+    EVAL_ENV_STEPS,
+    EVAL_RETURN,
+    format_evaluation,
+)
 from zpala.runs.ranking import best_of, is_measured
-from zpala.simulators.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, Instance, numbered_instances
+from zpala.runs.record import Record, digest
+from zpala.simulators.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, numbered_instances
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod, start_fork_server
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.waiting import Notices
@@ -50,11 +66,28 @@ STOP_S = 2.0
 # No user gives this seed to ``zpala eval``. That matters, because the best model scores too high on
 # the episodes by which it was chosen.
 SEED = 2**32 - 1
+VERDICT_SEED = SEED - 1
+BASELINE_FILE = "controller.json"  # These files are in a node's directory.
+VERDICT_FILE = "verdict.json"
 
 # The child sends its episodes and env_steps so far, and at the end its result or an error's text.
 Message = tuple[int, int] | Evaluation | str
 
 _log = logging.getLogger(__name__)
+
+
+class Baseline(BaseModel):
+    """The controller's metrics, which hold as long as the checksum of its code and task is ``key``."""
+
+    key: str
+    row: dict[str, float]
+
+
+class Verdict(BaseModel):
+    """The comparison of the best model, which has learned from ``env_steps``, with the controller."""
+
+    env_steps: int
+    comparison: Comparison
 
 
 class Evaluations:
@@ -67,6 +100,7 @@ class Evaluations:
     def __init__(
         self,
         config: Config,
+        record: Record,
         directory: NodeDirectory,
         rank: int,
         folder: CheckpointFolder,
@@ -98,6 +132,19 @@ class Evaluations:
         self._stopped = False
         self._results: deque[Row] = deque()
         self._without_improvement = 0
+        self._path = directory.path
+        # The best model's record may have an earlier controller.
+        self._overrides: dict[str, object] = {"environment.controller": settings.controller}
+        self._overrides |= {f"environment.args.{name}": value for name, value in run.eval_args.items()}
+        self._has_controller = settings.controller is not None
+        self._controller = settings.controller_label
+        self._baseline_key = digest(
+            [record.task, record.learning()["environment.controller"], record.checksums(), run.eval_episodes]
+        )
+        self.baseline: Row = {}  # the controller's metrics, when they are known
+        self._lacks_baseline = self._has_controller
+        with suppress(OSError):  # The run goes on, so the verdict will be another.
+            (self._path / VERDICT_FILE).unlink()
 
     def updated(self, env_steps: int, first: bool) -> None:
         """Starts an evaluation if one is due, the last has ended, and this node is ``first``."""
@@ -112,18 +159,19 @@ class Evaluations:
                 _log.warning(text, f"{self._run.eval_every:,}")
             self._intervals_passed = env_steps // self._run.eval_every
             self._due = first
-        if self._due and not self._running() and not self.out_of_patience:
-            self._due = False
-            try:
-                content = self._capture()
-            except Exception as error:
-                # An environment doesn't answer, or the GPU is lost. The learner will notice, too.
-                _log.warning("can't copy the model for an evaluation (%r)", error)
+        if self._running():
+            return
+        if self._lacks_baseline and first:
+            self._lacks_baseline = False
+            self.baseline = self._stored_baseline()
+            if not self.baseline:
+                self._start_with_copy(self._play_baseline, "the controller's evaluation")
                 return
-            self._thread = threading.Thread(
-                target=self._evaluate, args=(content, env_steps), name="evaluation", daemon=True
+        if self._due and not self.out_of_patience:
+            self._due = False
+            self._start_with_copy(
+                partial(self._evaluate, env_steps=env_steps), f"the evaluation at {env_steps:,} env_steps"
             )
-            self._thread.start()
 
     def take_result(self) -> Row:
         """Removes and returns the metrics of the oldest finished evaluation, or an empty row."""
@@ -140,20 +188,17 @@ class Evaluations:
         return patience is not None and self._without_improvement >= patience
 
     def finish(self, env_steps: int, interrupted: Callable[[], bool]) -> None:
-        """Waits for the running evaluation, then runs a last one if it is due at ``env_steps``."""
-        notices = Notices()
-        began = time.monotonic()
+        """Waits for the running evaluation, runs a last one if it is due at ``env_steps``, and then the verdict."""
         while not interrupted():
+            self.updated(env_steps, self._is_lowest_rank)
             if not self._running():
-                self.updated(env_steps, self._is_lowest_rank)
-            if self._thread is None or not self._thread.is_alive():
-                return
-            now = time.monotonic()
-            if notices.is_due(now - began, now):
-                episodes, steps = self._progress
-                played = f"{episodes} of {self._run.eval_episodes} episodes, {steps:,} env_steps"
-                notices.tell(f"the last evaluation ({played}; its log is {self._output})", now)
-            self._thread.join(POLL_INTERVAL_S)
+                break
+            self._wait(interrupted, "the last evaluation")
+        best = best_checkpoint(self._nodes.iterdir(), self._run.measure)
+        if best and self._has_controller and self._run.eval_every and self._is_lowest_rank and not interrupted():
+            name = "the comparison with the controller"
+            self._start(partial(self._compare, best), name)
+            self._wait(interrupted, name)
 
     def stop(self) -> None:
         """Ends a running evaluation without a result."""
@@ -166,40 +211,94 @@ class Evaluations:
     def _running(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
-    def _evaluate(self, content: Content, env_steps: int) -> None:
-        """Writes the model, evaluates it, and keeps it if it is the best. It has its own thread."""
-        path: Path | None = None
+    def _wait(self, interrupted: Callable[[], bool], name: str) -> None:
+        notices = Notices()
         began = time.monotonic()
+        while self._thread is not None and self._running() and not interrupted():
+            now = time.monotonic()
+            if notices.is_due(now - began, now):
+                episodes, steps = self._progress
+                played = f"{episodes} of {self._run.eval_episodes} episodes, {steps:,} env_steps"
+                notices.tell(f"{name} ({played}; its log is {self._output})", now)
+            self._thread.join(POLL_INTERVAL_S)
+
+    def _start(self, work: Callable[[], None], name: str) -> None:
+        """Calls ``work`` in a thread. ``name`` begins the warning of its failure."""
+
+        def guarded() -> None:
+            try:
+                work()
+            except Exception as error:  # An evaluation never ends a run.
+                if not self._stopped:
+                    _log.warning("%s failed: %s. Training continues", name, error)
+
+        self._thread = threading.Thread(target=guarded, name="evaluation", daemon=True)
+        self._thread.start()
+
+    def _start_with_copy(self, work: Callable[[Path], None], name: str) -> None:
+        """Copies the model. A thread writes the copy, and calls ``work`` with its folder."""
         try:
+            content = self._capture()
+        except Exception as error:
+            # An environment doesn't answer, or the GPU is lost. The learner will notice, too.
+            _log.warning("can't copy the model for an evaluation (%r)", error)
+            return
+
+        def write_and_work() -> None:
             path = self._folder.write_model(content)
-            evaluation = self._run_process(path)
-            if evaluation.warning:
-                _log.warning("evaluation: %s", evaluation.warning)
-            (path / EVALUATION).write_text(evaluation.json(), encoding="utf-8")
-            score = evaluated_score(path)
-            if score is None:
-                raise RuntimeError(f"no result in {path / EVALUATION}")
-            verdict = self._judge(path, score, content.state.get("task"))
-            row = _row(score)
-            _log.info(
-                "evaluation at %s env_steps: mean %s of %d episodes, %s; it took %.1f s",
-                f"{env_steps:,}",
-                format_evaluation(row, self._run.measure.name),
-                self._run.eval_episodes,
-                verdict,
-                time.monotonic() - began,
-            )
-            self._results.append({**row, EVAL_ENV_STEPS: env_steps})
-        except Exception as error:  # An evaluation never ends a run.
-            if not self._stopped:
-                text = "the evaluation at %s env_steps failed: %s. Training continues"
-                _log.warning(text, f"{env_steps:,}", error)
-        finally:
-            if path is not None:
+            try:
+                work(path)
+            finally:
                 shutil.rmtree(path, ignore_errors=True)
 
+        self._start(write_and_work, name)
+
+    def _stored_baseline(self) -> Row:
+        """Returns the controller's metrics if any node has them from an earlier process, or an empty row."""
+        for file in self._nodes.glob(f"*/{BASELINE_FILE}"):
+            with suppress(OSError, ValueError):
+                if (baseline := Baseline.model_validate_json(file.read_bytes())).key == self._baseline_key:
+                    return baseline.row
+        return {}
+
+    def _play_baseline(self, path: Path) -> None:
+        row = _row(asdict(self._run_process(path, "controller").scores[0]))
+        text = "the controller %s has a mean %s in %d episodes"
+        _log.info(text, self._controller, format_evaluation(row, self._run.measure.name), self._run.eval_episodes)
+        self.baseline = {CONTROLLER_METRICS + name.removeprefix(EVAL): value for name, value in row.items()}
+        self._results.append(self.baseline)
+        write_atomically(
+            self._path / BASELINE_FILE, Baseline(key=self._baseline_key, row=self.baseline).model_dump_json()
+        )
+
+    def _compare(self, best: Path) -> None:
+        if comparison := self._run_process(best, "all", VERDICT_SEED).comparison:
+            _log.info("%s", comparison.describe("on new episodes, the best agent"))
+            verdict = Verdict(env_steps=cluster_env_steps_of(best), comparison=comparison)
+            write_atomically(self._path / VERDICT_FILE, verdict.model_dump_json())
+
+    def _evaluate(self, path: Path, env_steps: int) -> None:
+        """Evaluates the model in ``path``, and keeps it if it is the best."""
+        began = time.monotonic()
+        evaluation = self._run_process(path, "agents")
+        (path / EVALUATION).write_text(evaluation.json(), encoding="utf-8")
+        score = evaluated_score(path)
+        if score is None:
+            raise RuntimeError(f"no result in {path / EVALUATION}")
+        rank = self._judge(path, score, task_of(path))
+        row = _row(score)
+        _log.info(
+            "evaluation at %s env_steps: mean %s of %d episodes, %s; it took %.1f s",
+            f"{env_steps:,}",
+            format_evaluation(row, self._run.measure.name),
+            self._run.eval_episodes,
+            rank,
+            time.monotonic() - began,
+        )
+        self._results.append({**row, EVAL_ENV_STEPS: env_steps})
+
     def _judge(self, path: Path, score: Mapping[str, Any], task: str | None) -> str:
-        """Keeps the model in ``path`` if it is the best one, and returns the verdict for the log.
+        """Keeps the model in ``path`` if it is the best one, and returns its rank in words, for the log.
 
         An earlier best model of another ``task`` is replaced without a comparison.
         """
@@ -225,16 +324,16 @@ class Evaluations:
         self._without_improvement = 0
         return "the best so far"
 
-    def _run_process(self, path: Path) -> Evaluation:
+    def _run_process(self, path: Path, players: Players, seed: int = SEED) -> Evaluation:
         """Evaluates the checkpoint ``path`` in a child process, or raises RuntimeError."""
         self._progress = (0, 0)
         with self._output.open("wb") as output:
             process = self._process = ChildProcess(
                 _play,
                 path,
-                self._run.eval_episodes,
-                self._run.eval_args,
-                self._instances,
+                players,
+                PlayOptions(self._run.eval_episodes, seed=seed, instances=self._instances, has_worked=True),
+                self._overrides,
                 start_method=self._start_method,
                 stdout=output.fileno(),
                 stderr=output.fileno(),
@@ -250,6 +349,8 @@ class Evaluations:
                 limit_s = self._limit_s
         if isinstance(message, str):
             raise RuntimeError(f"{message} (see {self._output})")
+        if message.warning:
+            _log.warning("evaluation: %s", message.warning)
         return message
 
     def _receive(self, process: ChildProcess, limit_s: float) -> Message:
@@ -269,7 +370,9 @@ class Evaluations:
         return f"its process gave no sign of life for {limit_s:g} s"
 
 
-def _play(node: Connection, path: Path, episodes: int, args: Mapping[str, Any], instances: Sequence[Instance]) -> None:
+def _play(
+    node: Connection, path: Path, players: Players, options: PlayOptions, overrides: Mapping[str, object]
+) -> None:
     """Evaluates the checkpoint ``path`` in the child process, and sends each ``Message``."""
     sent_at = -math.inf
 
@@ -280,12 +383,8 @@ def _play(node: Connection, path: Path, episodes: int, args: Mapping[str, Any], 
             node.send((len(played.episodes), played.env_steps))
 
     try:
-        evaluation = evaluate_runs(
-            [path],
-            PlayOptions(episodes, seed=SEED, instances=instances, has_worked=True, watch=send_progress),
-            overrides={f"environment.args.{name}": value for name, value in args.items()},
-            trust=True,
-        )
+        watched = replace(options, watch=send_progress)
+        evaluation = evaluate_runs([path], watched, players=players, overrides=overrides, trust=True)
     except Exception as error:
         traceback.print_exc()
         node.send(f"{type(error).__name__}: {error}")
@@ -293,17 +392,22 @@ def _play(node: Connection, path: Path, episodes: int, args: Mapping[str, Any], 
         node.send(evaluation)
 
 
-def describe_best(run: Path, measure: Measure) -> str:
-    """Returns the env_steps and the result of a run's best evaluation, or "" if it has none."""
+def describe_best(run: Path, measure: Measure) -> list[str]:
+    """Returns a line with the env_steps and the result of a run's best evaluation, if any, and one with its verdict."""
     best = best_checkpoint(run.glob("nodes/*"), measure)
     score = evaluated_score(best) if best else None
     if best is None or score is None:
-        return ""
-    result = format_evaluation(_row(score), measure.name)
-    return f"best evaluation at {cluster_env_steps_of(best):,} env_steps: {result}"
+        return []
+    env_steps = cluster_env_steps_of(best)
+    line = f"best evaluation at {env_steps:,} env_steps: {format_evaluation(_row(score), measure.name)}"
+    for file in run.glob(f"nodes/*/{VERDICT_FILE}"):
+        with suppress(OSError, ValueError):
+            if (verdict := Verdict.model_validate_json(file.read_bytes())).env_steps == env_steps:
+                return [line, verdict.comparison.describe("on new episodes, the best agent")]
+    return [line]
 
 
 def _row(score: Mapping[str, Any]) -> Row:
     """Converts the result of ``zpala eval --json`` to a row of metrics."""
     metrics = {EVAL + name: float(f"{mean:.6g}") for name, mean in score["metrics"].items()}
-    return {EVAL_RETURN: round(score["mean"], 3), EVAL_CRASHED: round(score["crashed_share"], 4), **metrics}
+    return {EVAL_RETURN: float(f"{score['mean']:.7g}"), EVAL_CRASHED: round(score["crashed_share"], 4), **metrics}

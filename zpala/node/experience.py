@@ -6,24 +6,31 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from zpala.config.sections import Config
+from zpala.errors import ConfigError
+from zpala.experience.earlier_runs import read_runs
 from zpala.experience.files import Header, Units, Writer, fields_of, read_files
 from zpala.experience.log import Log
 from zpala.experience.replay import LogReplay, steps_of_saved_buffer
 from zpala.experience.rounds import IMPORTED, Rounds, Rules
-from zpala.experience.steps import VERSION, StepFormat
+from zpala.experience.steps import VERSION, StepFormat, Steps
 from zpala.gossip.events import Piece
 from zpala.gossip.messages import LogId
 from zpala.node.scaling import scales_with_nodes
-from zpala.rl.learning.algorithm import Algorithm
+from zpala.results.steps import units_of
+from zpala.rl.learning.algorithm import Algorithm, stored_per_step
 from zpala.rl.learning.off_policy import OffPolicy
+from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
+from zpala.simulators.formats import Format
+from zpala.system.user_code.files import original_path
 
 AUTO_BYTES = 250_000_000  # the limit of a log, unless a replay buffer needs more
 REPLAY_MARGIN = 1.35  # The disk may keep as little as three quarters of its limit.
@@ -42,7 +49,7 @@ def shares_steps(config: Config, spec: EnvironmentSpec, algorithm: Algorithm, ho
     if shortest is None or not scales_with_nodes(config) or config.run.deterministic:
         return False
     batch = config.algorithm.num_steps * spec.columns(config.environment.num_envs)
-    batch_mb = batch * StepFormat(spec, algorithm.per_step()).dtype.itemsize / 1e6
+    batch_mb = batch * StepFormat(spec, stored_per_step(algorithm)).dtype.itemsize / 1e6
     obstacle = ""
     if batch_mb > config.gossip.max_batch_mb:
         obstacle = f"a batch has {batch_mb:.3g} MB. To exchange it, increase gossip.max_batch_mb"
@@ -96,7 +103,7 @@ def open_log(
     the run keeps its steps. Its ``writer`` must then be closed.
     """
     is_shared = shares_steps(config, spec, algorithm, hosts)
-    step_format = StepFormat(spec, algorithm.per_step())
+    step_format = StepFormat(spec, stored_per_step(algorithm))
     step_bytes = step_format.dtype.itemsize
     replay = None
     if isinstance(algorithm, OffPolicy) and algorithm.REPLAYS_LOG and not spec.images:
@@ -139,12 +146,65 @@ def open_log(
 
 def import_saved_buffer(log: Log, state: Mapping[str, Tensor]) -> None:
     """Writes the replay buffer of a checkpoint of zpala 0.2.0 as a log, from which the model has learned."""
-    if state and log.writer is not None:
-        # Nodes that have shared their steps have nearly the same buffers, which must count once.
-        log_id = LogId(0 if log.is_shared else log.rounds.log.rank, IMPORTED)
-        steps = steps_of_saved_buffer(state, log.format)
-        log.writer.append(Piece(log_id, 0, steps.tobytes()))
+    if state:
+        _import(log, steps_of_saved_buffer(state, log.format))
+
+
+def read_earlier_runs(config: Config, environment: Format, task: str) -> dict[Path, Steps]:
+    """Returns the steps of each run of ``run.steps_from``, or raises the errors of ``read_runs``."""
+    if not config.run.steps_from:
+        return {}
+    if environment.spec.images or not getattr(find_algorithm(config.algorithm.name), "REPLAYS_LOG", False):
+        raise ConfigError(
+            "run.steps_from: this run's replay buffer doesn't take its steps from a log, because of images "
+            "or of REPLAYS_LOG. Leave out --steps-from."
+        )
+    header = Header(log=LogId(0, IMPORTED), task=task, fields=[], units=units_of(environment))
+    return dict(
+        read_runs(
+            config.run.steps_from,
+            header,
+            StepFormat(environment.spec, {}),
+            has_wrappers=bool(config.environment.wrappers),
+            insists=getattr(config.algorithm, "keep_replay", None) is True,
+        )
+    )
+
+
+def describe_earlier_runs(runs: Mapping[Path, Steps]) -> list[str]:
+    return [f"learning also from {len(steps):,} env_steps of {original_path(str(run))}" for run, steps in runs.items()]
+
+
+def import_earlier_runs(log: Log, runs: dict[Path, Steps]) -> None:
+    """Moves the steps of ``runs`` into the node's directory, so that the run no longer needs those."""
+    if runs:
+        for line in describe_earlier_runs(runs):
+            _log.info("%s", line)
+        _import(log, log.format.converted(np.concatenate(list(runs.values()))))
+        runs.clear()
+
+
+def count_imported_steps(log: Log, pieces: Sequence[Piece], algorithm: Algorithm) -> None:
+    """Tells the algorithm of the steps of earlier runs. A new model's statistics get their observations."""
+    if not isinstance(algorithm, OffPolicy):
+        return
+    algorithm.earlier_steps = log.rounds.lengths[_imported_log(log)]
+    for piece in pieces if not log.rounds.learned else ():
+        if piece.log.number == IMPORTED:
+            steps = np.frombuffer(piece.data, log.format.dtype)
+            observations = torch.from_numpy(steps["observations"].copy()).to(algorithm.device)
+            algorithm.network.inputs.observe(observations, observations.new_ones(len(steps), dtype=torch.bool))
+
+
+def _import(log: Log, steps: Steps) -> None:
+    if log.writer is not None:
+        log.writer.append(Piece(_imported_log(log), 0, steps.tobytes()))
         log.writer.flush()
+
+
+def _imported_log(log: Log) -> LogId:
+    """Returns the name of imported steps. Nodes that share their steps import the same ones, which must count once."""
+    return LogId(0 if log.is_shared else log.rounds.log.rank, IMPORTED)
 
 
 def read_earlier_steps(log: Log, config: Config, node: Path, task: str) -> list[Piece]:
@@ -160,10 +220,16 @@ def read_earlier_steps(log: Log, config: Config, node: Path, task: str) -> list[
     for file in read_files(folders):
         piece = file.piece
         step_bytes = file.header.dtype.itemsize
+        # A replay buffer can do without a controller's proposals, if the run has gained or lost one.
+        is_foreign = file.header.dtype != log.format.dtype
+        if is_foreign and log.replay is not None and log.format.can_convert(file.header.dtype):
+            piece = piece._replace(data=log.format.converted(np.frombuffer(piece.data, file.header.dtype)).tobytes())
+            step_bytes = log.format.dtype.itemsize
+            is_foreign = False
         reason = ""
         if keep_replay is False:
             reason = "algorithm.keep_replay is false"
-        elif file.header.dtype != log.format.dtype:
+        elif is_foreign:
             reason = "they have other observations, actions or fields"
         elif file.header.task != task and keep_replay == "auto":
             reason = "the environment has changed, so their rewards may be wrong"

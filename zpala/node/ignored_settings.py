@@ -65,8 +65,10 @@ def _without_effect(
     run = config.run
     environment = config.environment
     algorithm = config.algorithm
-    if run.eval_every is None:
-        yield "run.eval_episodes", "without run.eval_every"
+    if environment.controller is None:
+        yield "run.compare_only", "without environment.controller"
+        if run.eval_every is None:
+            yield "run.eval_episodes", "without run.eval_every"
     if run.init_from is None:
         yield "run.init_parts", "without run.init_from"
     if run.deterministic:

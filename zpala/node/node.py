@@ -35,6 +35,8 @@ from zpala.node.console import Console
 from zpala.node.episode_budget import EpisodeBudget
 from zpala.node.evaluation import Evaluations
 from zpala.node.experience import (
+    count_imported_steps,
+    import_earlier_runs,
     import_saved_buffer,
     new_log_id,
     open_log,
@@ -184,6 +186,7 @@ class Node:
         self._has_started_before = earlier is not None or newest_record(directory.path) is not None
         replay = ReplayKeeping(config, directory.path)
         history = History() if earlier is None else self._restore(earlier, replay)
+        import_earlier_runs(log, setup.imported)
         note_as_trusted(setup.record)
         self._record = add_revision(directory.path, setup.record)
         self._compiler = build_compiler(config, setup.spec, algorithm.flat, self._interrupted)
@@ -230,6 +233,7 @@ class Node:
         self._saver = Saver(config.run, folder, self._capture, replay, self._announced)
         self._evaluations = Evaluations(
             setup.run_config,
+            self._record,
             directory,
             setup.claim.rank,
             folder,
@@ -338,6 +342,7 @@ class Node:
             setup.parts.algorithm.reseed(start)
         seeds = environment_seeds(self._config.run.seed, rank, settings.num_envs, start)
         seed_process(seeds[0])
+        imitation = setup.parts.algorithm.imitation
         has_trained = updates > 0 or setup.earlier is not None
         options = Options(
             # A GPU chooses actions for one half of the environments while the other half steps.
@@ -346,11 +351,14 @@ class Node:
             format=setup.trial.format,
             kept=setup.trial.take_kept(),
             states=states,
+            proposes=imitation is not None and not imitation.is_over,
             deterministic=self._config.run.deterministic,
             has_worked=lambda: has_trained or setup.peers_have_stepped(),
             check=self._check,
         )
         instances = numbered_instances(BLOCK * rank, len(seeds), self._directory.instances_path)
+        if imitation is not None:
+            imitation.restarted()
         self._pool = Pool(settings, instances, seeds, options)
         self._pool.start(self._callbacks.arguments)
         self._collector.attach(self._pool)
@@ -440,6 +448,7 @@ class Node:
             pieces = [*pieces, *connection.take_steps()]
         priorities = None if setup.earlier is None else setup.earlier.local.get(PRIORITIES)
         restore_steps(self._log, pieces, None if priorities is None else torch.from_numpy(priorities))
+        count_imported_steps(self._log, pieces, setup.parts.algorithm)
         setup.monitor.working()
         if connection.adoptions:
             self.report.forget_episodes()
@@ -538,7 +547,8 @@ class Node:
             # The connection's copy of this node's return is one update old.
             gossip["charts/cluster_return"] = own["charts/episodic_return"]
             gossip["charts/cluster_crashed_share"] = own["charts/crashed_share"]
-        row = dict(self._callbacks.row({"node": self._name, **own, **gossip, **self._evaluations.take_result()}))
+        evaluated = {**self._evaluations.baseline, **self._evaluations.take_result()}
+        row = dict(self._callbacks.row({"node": self._name, **own, **gossip, **evaluated}))
         # The monitor keeps older values, because evaluations are less frequent than rows.
         self._setup.monitor.row = {**self._setup.monitor.row, **row}
         self._metrics.log(row)
@@ -591,7 +601,7 @@ class Node:
             self._evaluations.finish(learner.cluster_env_steps, self._interrupted)
             row = {name: value for name, value in monitor.row.items() if not name.startswith(EVAL)}
             while result := self._evaluations.take_result():
-                monitor.row = {**row, **result}
+                monitor.row = {**row, **self._evaluations.baseline, **result}
                 self._metrics.log(monitor.row)
         if saver.failed and ending.exit_code in FINISHED_CODES:
             # Without the checkpoint, a script must not take the run for complete.

@@ -20,9 +20,10 @@ from zpala.network.keys import secret_keys
 from zpala.network.status_client import ask
 from zpala.network.topology_files import load_topology
 from zpala.node.attendance import Attendance
-from zpala.node.build import NODE_BYTES, build_parts, check_memory, choose_device
+from zpala.node.build import NODE_BYTES, build_parts, check_memory, choose_device, why_no_imitation
 from zpala.node.callbacks import Callbacks
 from zpala.node.environments import check_environment, given_environments, inherited_trials
+from zpala.node.experience import read_earlier_runs
 from zpala.node.ignored_settings import advice_on_algorithm, better_option, warn_of_ignored_settings
 from zpala.node.init_from import Weights, weights
 from zpala.node.prometheus import Monitor
@@ -114,6 +115,7 @@ class Setup:
             self.weights = weights(config.run.init_from)
             self.initial = self.weights.chosen(self.parts.algorithm.network, config.run.init_parts)
             self.weights.compare(record, config.run.init_parts)
+        self.imported = read_earlier_runs(config, self.trial.format, record.task) if is_new else {}
         self.earlier = find_checkpoint(self.run, self.host.name, self.resume)
         if not self.trial.workers:
             stop_fork_server()  # Only the trial has needed it.
@@ -153,6 +155,11 @@ class Setup:
         _log.info(text, name, observation_type, spec.observation(), network.describe())
         if requested.environment.workers == "auto":
             _log.info("%s: workers = %d, because %s", name, self.trial.workers, self.trial.reason)
+        if requested.environment.controller is not None:
+            role = "training starts from it, and it is the baseline"
+            if reason := why_no_imitation(requested):
+                role = f"it is only the baseline, because {reason}"
+            _log.info("%s: controller %s: %s", name, requested.environment.controller_label, role)
         if self.claim.key is not None:
             text = "connections are encrypted and authenticated with the secret key %s"
             _log.info(text, self.claim.key.path)

@@ -128,8 +128,9 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
 
     ``argument`` is the run directory, or None if ``--run-dir`` names it.
     """
-    if "run.init_from" in overrides:
-        raise ConfigError("--init-from starts a new run, and --resume continues one: leave out one of them.")
+    for setting, option in (("run.init_from", "--init-from"), ("run.steps_from", "--steps-from")):
+        if setting in overrides:
+            raise ConfigError(f"{option} starts a new run, and --resume continues one: leave out one of them.")
     if argument is None and "run.directory" not in overrides:
         raise ConfigError("--resume: name the run directory, for example zpala launch runs/latest --resume.")
     run = argument or Path(str(overrides["run.directory"]))

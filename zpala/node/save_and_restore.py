@@ -262,6 +262,8 @@ def restore(checkpoint: Checkpoint, config: Config, record: Record, parts: Parts
         parts.algorithm.optimizer.steps = int(state["optimizer_steps"])
         if report is None:
             parts.algorithm.adopted()
+            if parts.algorithm.imitation is not None:
+                parts.algorithm.imitation.load_state(_as_tensors(checkpoint.local))
         else:
             parts.algorithm.load_local_state(_as_tensors(checkpoint.local))
             report.load_state(state["report"], int(state["env_steps"]), int(state["updates"]))

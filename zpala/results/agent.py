@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import NDArray
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.rl.action_spaces import Box
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.optimizers import build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -22,14 +21,13 @@ from zpala.rl.registry import build_algorithm, find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.record import Record, check_observation_parts, make_record, warn_of_changes
 from zpala.runs.trained_models import Parameters
-from zpala.simulators.actions import starts
 from zpala.simulators.create import is_vector
 from zpala.simulators.episodes import Episode
 from zpala.simulators.instances import EVALUATION_MAX, Instance
 from zpala.simulators.pool import Options, Pool
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.trial import is_shipped
-from zpala.system.global_state import network_lock
+from zpala.system.global_state import network_lock, preserved_random_states
 
 
 class Turn(NamedTuple):
@@ -52,7 +50,10 @@ def playing_pool(
     settings: EnvironmentConfig, instances: Sequence[Instance], seeds: Sequence[int], options: Options
 ) -> Iterator[Pool]:
     """Yields a started pool for a trained agent, whose wrappers keep their statistics frozen."""
-    with Pool(isolated(settings), instances, seeds, replace(options, frozen=True)) as pool:
+    with (
+        preserved_random_states if options.reseeds else nullcontext(),
+        Pool(isolated(settings), instances, seeds, replace(options, frozen=True)) as pool,
+    ):
         pool.start()
         # A simulator that joined late would make the results depend on timing.
         lives = [life for group in pool.groups for life in group.lives]
@@ -78,28 +79,11 @@ def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iter
         episode_starts = row.terminated | row.truncated | ~row.valid
 
 
-def constant_turns(action: ArrayLike, pool: Pool) -> Iterator[Turn]:
-    """Takes the environment's ``action`` without end, and yields before every step."""
-    if pool.format.spec.masked is not None:
-        raise ConfigError("--constant-action: the environment's action masks may forbid it.")
-    space = pool.format.action_space
-    is_box = isinstance(pool.format.spec.actions, Box)
-    refusal = ConfigError(
-        f"--constant-action {action!s}: it isn't in the action space {space}. Give one number for "
-        "all components, or a list such as [0,0.5]."
-    )
-    try:
-        given = np.broadcast_to(np.asarray(action, np.float64), space.shape or ())
-    except (TypeError, ValueError):
-        raise refusal from None
-    converted = given.astype(space.dtype)
-    if not (np.allclose(converted, given) and space.contains(converted)):
-        raise refusal
-    generators = [np.random.default_rng(0)] * len(pool.row.valid)
-    actions = pool.format.random_actions(pool.row.next_observation, generators)
-    actions[:] = given.ravel() if is_box else given.ravel() - starts(space)
+def controller_turns(pool: Pool) -> Iterator[Turn]:
+    """Lets the controller of a pool that ``proposes`` play without end, and yields before every step."""
     ended: list[Episode] = []
     while True:
+        actions = pool.proposals.copy()
         yield Turn(ended, actions)
         ended = pool.step(actions)
 

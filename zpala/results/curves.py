@@ -17,7 +17,7 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.meeting import facts_of, started_runs
-from zpala.runs.metrics_log import EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
+from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.runs.record import Record, read_revisions
 from zpala.system.paths import decode_text
 from zpala.system.user_code.files import file_label
@@ -322,6 +322,13 @@ def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
     return sorted(names, key=lambda name: not name.startswith("env/"))
 
 
+def controller_value(run: RunCurves, metric: str | None) -> float | None:
+    """Returns the controller's value of a ``metric`` of training or evaluation, if it has one. None is the return."""
+    name = "return" if metric in (None, NODE_RETURN, CLUSTER_RETURN) else str(metric).removeprefix(EVAL)
+    values = (node_curve.newest(CONTROLLER_METRICS + name) for node_curve in run.curves)
+    return next((value for value in values if value is not None), None)
+
+
 def mean_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector]:
     """Averages curves (x, y) with ascending x. At every x, only those with a value there count."""
     known = [(x[~np.isnan(y)], y[~np.isnan(y)]) for x, y in points]
@@ -369,6 +376,7 @@ def _thinned(count: int) -> list[int]:
 def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
     """Returns a line for each point of each node. A missing value is an empty field."""
     further = [*metric_names(runs, "env/"), *metric_names(runs, EVAL), *crash_metrics(runs)]
+    further += metric_names(runs, CONTROLLER_METRICS)
     if metric is not None:
         further.append(metric)
     columns = NUMBER_COLUMNS | {name: name for name in further}

@@ -14,19 +14,19 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import gymnasium
 import numpy as np
 import torch
-from numpy.typing import ArrayLike
 from rich import box
 from rich.table import Table
 
 from zpala.config.measures import RETURN
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
-from zpala.results.agent import Turn, compare_with_training, constant_turns, load_agent, playing_pool, turns
+from zpala.results.agent import Turn, compare_with_training, controller_turns, load_agent, playing_pool, turns
+from zpala.results.comparison import Comparison, compare
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.metrics_log import format_number, format_return
@@ -57,11 +57,12 @@ from zpala.system.tables_and_progress import METRICS_SHOWN, progress, render_tab
 from zpala.system.user_code.files import file_label
 
 MEAN = "average"
-BASELINE = "baseline"
+CONTROLLER = "controller"
 # Without a time limit, an episode is cut off after CUT_OFF_STEPS env_steps, or after
 # CUT_OFF_FACTOR times the length of the longest recent training episode, whichever is more.
 CUT_OFF_STEPS = 10_000
 CUT_OFF_FACTOR = 10
+Players = Literal["all", "agents", "controller"]
 _SEED_SALT = 0x6576616C  # makes the seeds of evaluation differ from those of training
 
 
@@ -71,7 +72,7 @@ class Score:
 
     Attributes:
         node: Name of the agent's node, or "average" for the mean parameters of all nodes, or
-            "baseline" for a constant action.
+            "controller".
         episodes: Number of episodes.
         mean: Mean return.
         median: Median return.
@@ -85,6 +86,7 @@ class Score:
         crashed_share: Share of the episodes that ended with a crash of the simulator. They count
             with their return up to the crash.
         outcomes: One dictionary per episode, with "return", "crashed" and the episode's metrics.
+            The episodes of each environment follow each other, so that those of two scores are pairs.
 
     Example:
         ```python
@@ -115,9 +117,10 @@ class Evaluation:
         environment: The environment's id.
         greedy: Whether the agents took their best actions instead of sampling them.
         scores: One score per node. With several nodes, the score of their average follows as the
-            last one. The baseline's score comes first.
+            last one. The controller's score comes first.
         missing: Messages that explain why some nodes could not be evaluated.
         warning: A message that tells how many episodes were cut off, or "" if none was.
+        comparison: The verdict on the last score against the controller's, or None without a controller.
 
     Example:
         ```python
@@ -132,6 +135,7 @@ class Evaluation:
     scores: tuple[Score, ...]
     missing: tuple[str, ...] = ()
     warning: str = ""
+    comparison: Comparison | None = None
 
     @property
     def max_distance(self) -> float:
@@ -147,6 +151,7 @@ class Evaluation:
             "scores": [asdict(score) for score in self.scores],
             "missing": self.missing,
             "warning": self.warning,
+            "comparison": self.comparison and asdict(self.comparison),
         }
         return json.dumps(document, indent=2)
 
@@ -170,6 +175,8 @@ class Evaluation:
         lines = [render_table(table)]
         if hidden_metrics := metrics[METRICS_SHOWN:]:
             lines.append(f"--json also shows {', '.join(hidden_metrics)}")
+        if self.comparison is not None:
+            lines.append(self.comparison.describe("the average" if self.scores[-1].node == MEAN else "the agent"))
         if self.warning:
             lines.append(f"warning: {self.warning}")
         lines.extend(f"missing: {reason}" for reason in self.missing)
@@ -187,7 +194,7 @@ def _cells(score: Score, metrics: Sequence[str]) -> dict[str, str]:
         "max": format_return(score.maximum),
         "length": format_return(score.length),
         **{name: format_number(score.metrics, name, ".4g") for name in metrics},
-        "distance from average": "-" if score.node == BASELINE else f"{score.distance:.2e}",
+        "distance from average": "-" if score.node == CONTROLLER else f"{score.distance:.2e}",
     }
 
 
@@ -198,6 +205,10 @@ class Played:
     episodes: list[Episode] = field(default_factory=list)  # including those that were cut off
     cut_off: int = 0
     env_steps: int = 0  # the env_steps of these episodes, and of the running ones that will count
+
+
+def _ignore(played: Played) -> None:
+    """Stands for no ``watch``. A lambda couldn't be sent to a child process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,14 +222,14 @@ class PlayOptions:
     num_envs: int | None = None  # The default is that of training, as far as the cores allow.
     instances: Sequence[Instance] = ()  # The default is temporary ones.
     has_worked: bool = False  # If the simulator is known to work, an outage is waited out.
-    watch: Callable[[Played], None] = lambda played: None  # called in every step and every wait
+    watch: Callable[[Played], None] = _ignore  # called in every step and every wait
 
 
 class Agent(NamedTuple):
     name: str
     parameters: Parameters
     wrapper_states: Sequence[WrapperState] = ()
-    action: ArrayLike | None = None  # It replaces the policy.
+    is_controller: bool = False  # The controller then plays instead of the policy.
 
 
 def evaluate_runs(
@@ -227,14 +238,14 @@ def evaluate_runs(
     *,
     node: str | None = None,
     checkpoint: str | None = None,
-    constant_action: ArrayLike | None = None,
+    players: Players = "all",
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> Evaluation:
     """Plays with each agent that ``load_agents`` selects, and with their average.
 
     With the runs of several seeds, only the average of each run plays, and the last score has the
-    statistics over the seeds. ``constant_action`` plays the same episodes as a baseline.
+    statistics over the seeds. Any controller plays the same episodes, unless ``players`` leaves it out.
     """
     _check_device(options.device)
     are_seeds = are_separate_runs(runs)
@@ -247,10 +258,11 @@ def evaluate_runs(
         agents = [Agent(saved.node, saved.model, saved.wrapper_states) for saved in checkpoints]
         if len(agents) > 1:
             agents.append(_average(MEAN, checkpoints))
-    if constant_action is not None:
-        agents.insert(0, agents[-1]._replace(name=BASELINE, action=constant_action))
     record = record_of(*checkpoints)
     config = settings_for_playing(record, runs[0], overrides, trust=trust)
+    has_controller = config.environment.controller is not None and players != "agents"
+    if has_controller:
+        agents = [agents[-1]._replace(name=CONTROLLER, is_controller=True), *(agents if players == "all" else ())]
     scores: list[Score] = []
     metric_filter = MetricFilter()
     episodes = options.episodes
@@ -276,7 +288,10 @@ def evaluate_runs(
                 distance = relative_distance(agent.parameters, agents[-1].parameters)
             scores.append(_score(agent.name, played.episodes, distance, metric_filter))
             cut_off += played.cut_off
-    trained = scores if constant_action is None else scores[1:]
+    trained = scores[1:] if has_controller else scores
+    comparison = None
+    if has_controller and trained:
+        comparison = compare([score.outcomes for score in (trained if are_seeds else trained[-1:])], scores[0].outcomes)
     if are_seeds and len(trained) > 1:
         scores.append(_score_of_seeds(trained))
     warning = ""
@@ -287,7 +302,7 @@ def evaluate_runs(
             "Give the environment a time limit, for example with environment.max_episode_steps."
         )
     greedy = not options.stochastic
-    return Evaluation(config.environment.id, greedy, tuple(scores), tuple(missing), warning)
+    return Evaluation(config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison)
 
 
 def _check_device(name: str) -> None:
@@ -351,6 +366,8 @@ def play(
     pool_options = Options(
         threads=threads,
         states=agent.wrapper_states,
+        proposes=agent.is_controller,
+        reseeds=settings.controller is not None,
         has_worked=lambda: options.has_worked or bool(played.episodes),
         check=lambda: options.watch(played),
     )
@@ -364,26 +381,29 @@ def play(
                 count = min(count, missing, len(instances))
             first = instances[0]
             used = numbered_instances(first.index, count, first.directory.parent, evaluation=True)
-            sequence = np.random.SeedSequence([_SEED_SALT, options.seed, len(played.episodes)])
-            *words, sampler_seed = sequence.generate_state(count + 1).tolist()
+            *seeds, sampler_seed = environment_seeds(options.seed, len(played.episodes), count)
             sampler = torch.Generator().manual_seed(sampler_seed) if options.stochastic else None
-            seeds = [word & 0x7FFFFFFF for word in words]
             with playing_pool(settings, used, seeds, pool_options) as pool:
                 spec = pool.format.spec
                 if record is not None and not played.episodes:
                     compare_with_training(config, spec, record)
-                if _has_declared_end(settings, pool):
+                if has_declared_end(settings, pool):
                     limit = math.inf
                 # Small networks gain nothing from a second thread, and would wait for it.
                 with torch_threads(threads if len(spec.observation_shape) > 1 else 1):
-                    if agent.action is None:
-                        device = torch.device(options.device)
-                        algorithm = load_agent(config, spec, agent.parameters, device)
-                        steps = turns(algorithm, pool, sampler)
+                    if agent.is_controller:
+                        steps = controller_turns(pool)
                     else:
-                        steps = constant_turns(agent.action, pool)
+                        algorithm = load_agent(config, spec, agent.parameters, torch.device(options.device))
+                        steps = turns(algorithm, pool, sampler)
                     _play_equal_shares(steps, pool, missing, limit, played)
     return played
+
+
+def environment_seeds(seed: int, episodes: int, count: int) -> list[int]:
+    """Returns the seeds of ``count`` environments that start after ``episodes``, and then one for sampling actions."""
+    *words, sampler_seed = np.random.SeedSequence([_SEED_SALT, seed, episodes]).generate_state(count + 1).tolist()
+    return [*(word & 0x7FFFFFFF for word in words), sampler_seed]
 
 
 def _play_equal_shares(steps: Iterator[Turn], pool: Pool, episodes: int, limit: float, played: Played) -> None:
@@ -422,7 +442,7 @@ def _play_equal_shares(steps: Iterator[Turn], pool: Pool, episodes: int, limit: 
             return
 
 
-def _has_declared_end(settings: EnvironmentConfig, pool: Pool) -> bool:
+def has_declared_end(settings: EnvironmentConfig, pool: Pool) -> bool:
     """Returns whether the settings, the registry or a wrapper limit the length of an episode."""
     named = resolve(settings.id)
     if settings.max_episode_steps or isinstance(named, AtariGame):
@@ -433,6 +453,7 @@ def _has_declared_end(settings: EnvironmentConfig, pool: Pool) -> bool:
 
 
 def _score(name: str, episodes: Sequence[Episode], distance: float, metric_filter: MetricFilter) -> Score:
+    episodes = sorted(episodes, key=lambda episode: episode.environment)
     returns = np.array([episode.return_ for episode in episodes])
     outcomes = tuple(
         {RETURN: episode.return_, "crashed": episode.crashed, **metric_filter(episode.metrics)} for episode in episodes

@@ -10,8 +10,10 @@ mean return of the cluster's last 100 episodes, or for other metrics the mean ov
 
 from __future__ import annotations
 
+import importlib.util
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import cycle
 from pathlib import Path
@@ -30,6 +32,7 @@ from zpala.results.curves import (
     Curve,
     RunCurves,
     Vector,
+    controller_value,
     csv_text,
     iqm_curve,
     mean_curve,
@@ -43,6 +46,7 @@ from zpala.system.tables_and_progress import METRICS_SHOWN, render_table
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 # Okabe and Ito's colours, which colour-blind people can distinguish.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
@@ -96,8 +100,8 @@ def plot_runs(
 
     The options are those of the command.
     """
-    if out is not None and out.suffix.lower() not in FORMATS:
-        raise ConfigError(f"--out {out}: plots are PNG or SVG files. Give a name that ends in .png or .svg.")
+    if out is not None:
+        check_picture(out)
     if over not in AXES:
         raise ConfigError(f"over = {over!r}: the horizontal axis is one of {', '.join(AXES)}.")
     run_curves = read_runs(runs, labels)
@@ -111,12 +115,10 @@ def plot_runs(
     for run in run_curves:
         experiments.setdefault(run.label, []).append(run)
     panel = _Panel(experiments, over, metric)
-    text = "\n".join([_table(run_curves, panel), *_summary(panel)])
+    text = "\n".join([_table(run_curves, panel), *_summary(panel), *_controllers(panel)])
     if out is None:
         return text
-    with writing(out) as path:
-        panels = [panel, replace(panel, metric=SPS)] if sps else [panel]
-        _draw(path, title(run_curves), panels, baseline)
+    _draw(out, title(run_curves), [panel, replace(panel, metric=SPS)] if sps else [panel], baseline)
     points = out.with_suffix(".csv")
     with writing(points) as path:
         path.write_text(csv_text(run_curves, metric), encoding="utf-8")
@@ -178,32 +180,59 @@ def _summary(panel: _Panel) -> list[str]:
     return lines
 
 
-def _draw(path: Path, heading: str, panels: Sequence[_Panel], baseline: float | None) -> None:
-    """Draws ``panels`` side by side. The first one gets the legend and the ``baseline``."""
-    try:
-        from matplotlib import rc_context, rcParamsDefault
+def _controllers(panel: _Panel) -> dict[str, float]:
+    """Returns the controllers' values of the panel's metric by their labels. Seeds share their mean."""
+    values = {}
+    for label, seeds in panel.experiments.items():
+        if known := [value for run in seeds if (value := controller_value(run, panel.metric)) is not None]:
+            values[label] = float(np.mean(known))
+    if len({f"{value:.4g}" for value in values.values()}) == 1:
+        return {f"controller ({value:.4g})": value for value in values.values()}
+    return {f"controller of {label} ({value:.4g})": value for label, value in values.items()}
+
+
+def check_picture(out: Path) -> None:
+    if out.suffix.lower() not in FORMATS:
+        raise ConfigError(f"--out {out}: plots are PNG or SVG files. Give a name that ends in .png or .svg.")
+    if importlib.util.find_spec("matplotlib") is None:
+        raise ConfigError("zpala plot --out needs matplotlib. Install it: pip install 'zpala[plot]'.")
+
+
+@contextmanager
+def drawing(out: Path, width: float, height: float) -> Iterator[Figure]:
+    """Yields an empty figure of this size in inches, and then saves it as ``out``."""
+    with writing(out) as path, _style():
         from matplotlib.figure import Figure
-    except ImportError as error:
-        raise ConfigError(
-            f"zpala plot --out needs matplotlib ({error}). Install it: pip install 'zpala[plot]'."
-        ) from None
+
+        figure = Figure(figsize=(width, height), dpi=DOTS_PER_INCH, layout="constrained")
+        yield figure
+        figure.savefig(path, metadata=dict(FORMATS[path.suffix.lower()]))
+
+
+@contextmanager
+def _style() -> Iterator[None]:
+    from matplotlib import rc_context, rcParamsDefault
+
     # The user's choice of fonts stays, because the default font has no Chinese characters.
     kept = ("backend", "toolbar", "font.family", "font.sans-serif")
     style = {key: value for key, value in rcParamsDefault.items() if not key.startswith(kept)}
     with _drawing, rc_context({**style, "svg.hashsalt": "zpala", "text.parse_math": False}):
-        size = (INCHES[0] * len(panels), INCHES[1])
-        figure = Figure(figsize=size, dpi=DOTS_PER_INCH, layout="constrained")
+        yield
+
+
+def _draw(out: Path, heading: str, panels: Sequence[_Panel], baseline: float | None) -> None:
+    """Draws ``panels`` side by side. The first one gets the legend, the controllers and the ``baseline``."""
+    with drawing(out, INCHES[0] * len(panels), INCHES[1]) as figure:
         figure.suptitle(heading)
         for axes, panel in zip(np.ravel(figure.subplots(1, len(panels))), panels, strict=True):
             _draw_lines(axes, panel)
             _label_axes(axes, panel)
         first = figure.axes[0]
-        if baseline is not None:
-            label = f"baseline ({baseline:g})"
-            first.axhline(baseline, color=GREY, linestyle="--", linewidth=1.2, label=label)
+        levels = _controllers(panels[0]) | ({} if baseline is None else {f"baseline ({baseline:g})": baseline})
+        for style, (label, level) in zip(cycle(("--", ":", "-.")), levels.items(), strict=False):
+            first.axhline(level, color=GREY, linestyle=style, linewidth=1.2, label=label)
         for entry in first.legend(loc="best", fontsize="small").get_texts():
             entry.set_text(entry.get_text().removeprefix(LABEL_PREFIX))
-        figure.savefig(path, metadata=dict(FORMATS[path.suffix.lower()]))
 
 
 def _draw_lines(axes: Axes, panel: _Panel) -> None:

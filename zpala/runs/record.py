@@ -52,11 +52,13 @@ _LOCAL_SETTINGS = (
 )
 # These settings of the environment don't affect the return of a policy.
 _STEPPING_SETTINGS = tuple(
-    f"environment.{name}" for name in ("num_envs", "workers", "cores", "timeout_s", "action_memory")
+    f"environment.{name}" for name in ("num_envs", "workers", "cores", "timeout_s", "action_memory", "controller")
 )
 # Runs of zpala 0.2.0 lack these settings, and have trained as with these values.
 _ADDED_SETTINGS = {
     "environment.action_memory": False,
+    "environment.controller": None,
+    "run.steps_from": [],
     "algorithm.scale_rewards": False,
     "algorithm.entropy_per_action": -1.0,
 }

@@ -185,7 +185,7 @@ def _needs_trust(name: str, value: object) -> bool:
     """
     if table_of(name) is not None:
         return table_of(name) != "run.target"
-    if name == "environment.id" or name.startswith("algorithm."):
+    if name in ("environment.id", "environment.controller") or name.startswith("algorithm."):
         return ":" in str(value)
     if name == "environment.wrappers":
         return not isinstance(value, list) or not all(map(_is_harmless_wrapper, value))

@@ -16,15 +16,22 @@ from zpala.simulators.returned_values import single_number, values_of
 
 
 class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
-    """The ``InnerRewards`` of a ``ParallelEnv``: it sums each agent's raw rewards."""
+    """The ``InnerRewards`` of a ``ParallelEnv``: it sums each agent's raw rewards, and keeps the observations."""
 
     def __init__(self, env: Any) -> None:
         super().__init__(env)
         self._totals: dict[Hashable, float] = {}
         self._has_non_scalar_rewards = False
+        self.own_observations: Any = {}
+
+    def reset(self, seed: int | None = None, options: Any = None) -> Any:
+        returned = values_of("reset", super().reset(seed=seed, options=options), "as a ParallelEnv, ")
+        self.own_observations = returned[0]
+        return returned
 
     def step(self, actions: Any) -> Any:
         returned = values_of("step", self.env.step(actions), "as a ParallelEnv, ")
+        self.own_observations = returned[0]
         try:
             for agent, reward in returned[1].items():
                 total = self._totals.get(agent, 0.0)

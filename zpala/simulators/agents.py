@@ -46,6 +46,11 @@ class AgentsSimulator(Simulator):
         self._max_episode_steps = max_episode_steps
         self._columns = {agent: column for column, agent in enumerate(self.agents)}
         self._inner_rewards = inner
+        if inner is not None:
+            own_spaces = [inner.action_space(agent) for agent in inner.possible_agents]
+            self.own_action_space = next((space for space in own_spaces if space != self.action_space), own_spaces[0])
+        self._observations: ByAgent = {}
+        self._step_infos: ByAgent = {}
         self._active: list[Hashable] = []
         self._just_ended: set[Hashable] = set()  # the active agents that the last step has ended
         self._has_new_lives = False
@@ -90,6 +95,7 @@ class AgentsSimulator(Simulator):
     def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
         returned = self.env.step({agent: actions[self._columns[agent]] for agent in self._listed_agents()})
         observations, rewards, terminations, truncations, infos = _checked_dictionaries("step", returned)
+        self._step_infos = infos
         self._steps += 1
         ended = {agent for agent in self.agents if terminations.get(agent) or truncations.get(agent)}
         self._has_new_lives |= bool(self._just_ended.intersection(self.env.agents) - ended)
@@ -129,6 +135,15 @@ class AgentsSimulator(Simulator):
         metrics = metrics_of(mean_info(self._last_infos.values()) | shared_info)
         return Outcome(return_change, True, {0: metrics})
 
+    def own_observations(self) -> Mapping[int, Any]:
+        observations = self._observations if self._inner_rewards is None else self._inner_rewards.own_observations
+        return {self._columns[agent]: observations[agent] for agent in self._active}
+
+    def step_info(self) -> Any:
+        """Returns the means of the agents' numbers, and the entries that belong to no agent."""
+        infos = [info for agent, info in self._step_infos.items() if agent in self._columns and info]
+        return mean_info(infos) | {name: value for name, value in self._step_infos.items() if name not in self._columns}
+
     def _listed_agents(self) -> list[Hashable]:
         agents = list(self.env.agents)
         for agent in agents:
@@ -160,6 +175,7 @@ class AgentsSimulator(Simulator):
         rows: NDArray[Any],
     ) -> None:
         """Keeps the observations of ``agents``, and writes those of the active ones to ``rows``."""
+        self._observations = observations
         acting = self.acting = np.zeros(len(self.agents), np.bool_)
         acting[[self._columns[agent] for agent in self._active]] = True
         for agent in agents:

@@ -87,6 +87,7 @@ class AtariSimulator(VectorSimulator):
             return outcome
         observations, self._info = self.env.reset(options={"reset_mask": too_long})
         row.next_observation[too_long] = observations[too_long]
+        self._observations = observations
         self._lengths[too_long] = 0
         cut_off: dict[int, Any] = {i: {} for i in np.flatnonzero(too_long).tolist()}
         return outcome._replace(ended={**outcome.ended, **cut_off})

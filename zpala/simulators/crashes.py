@@ -70,6 +70,16 @@ class Crash:
             advice="" if isinstance(error, ConfigError) else install_advice(error) or _ARGS_ADVICE,
         )
 
+    @property
+    def cause(self) -> SimulatorTraceback | None:
+        return SimulatorTraceback(f"\n{self.traceback}") if self.traceback else None
+
+
+def controller_error(settings: EnvironmentConfig, problem: str, where: str) -> ConfigError:
+    return ConfigError(
+        f"controller {settings.controller_label}: {problem.removesuffix('.')}. It was acting in {where}."
+    )
+
 
 class SimulatorTraceback(Exception):
     """Carries a simulator's traceback as a string, because it may come from another process."""
@@ -108,6 +118,8 @@ class CrashMonitor:
         ``where`` begins the message. ``longest`` is the length of the longest episode so far,
         finished or not.
         """
+        if crash.call is Call.CONTROL:  # Another simulator wouldn't help.
+            raise controller_error(self._settings, crash.problem, where) from crash.cause
         is_start = crash.call not in (Call.STEP, Call.RESET, Call.INSPECT)
         if crash.is_unsupported:
             raise UnsupportedEnvironment(f"{where}: {crash.problem}")
@@ -143,15 +155,14 @@ class CrashMonitor:
 
     def _fail(self, crash: Crash, where: str, reason: str = "") -> NoReturn:
         """Raises the crash as an error. A simulator that was never created has wrong settings."""
-        cause = SimulatorTraceback(f"\n{crash.traceback}") if crash.traceback else None
         if crash.call is not Call.CREATE or reason:
-            raise EnvironmentFailed(f"{where}: {crash.problem}{reason}") from cause
+            raise EnvironmentFailed(f"{where}: {crash.problem}{reason}") from crash.cause
         args = self._settings.args
         given = ", ".join(f"{name}={value!r}" for name, value in args.items()) or "no arguments"
         raise ConfigError(
             f"environment.id: {self._settings.id!r} can't be created with {given}: "
             f"{crash.problem}{f'. {crash.advice}' if crash.advice else ''}."
-        ) from cause
+        ) from crash.cause
 
     def _log(self, crash: Crash, where: str, now: float) -> None:
         """Logs a warning, with each traceback only once.

@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.rollout import StepRow
 from zpala.simulators.attributes import Arguments
+from zpala.simulators.controller import Controller
 from zpala.simulators.crashes import Crash
 from zpala.simulators.create import create_simulator, describe_simulator, with_any_masks
 from zpala.simulators.formats import Format
@@ -65,6 +66,7 @@ class Start(NamedTuple):
     format: Format | None  # None lets the simulator find it.
     state: WrapperState
     frozen: bool  # whether the wrappers' running statistics stop learning
+    reseeds: bool = False  # see ``Options``
 
 
 class Request(NamedTuple):
@@ -82,6 +84,7 @@ class Request(NamedTuple):
     inspect: Callable[[Simulator], Any] | None = None  # It gets the first simulator.
     copies_states: bool = False  # The reply must have the states, however long that takes.
     is_trial: bool = False
+    proposes: bool = False  # The reply has the controller's actions for the new observations.
 
 
 class Started(NamedTuple):
@@ -104,6 +107,7 @@ class Reply:
     started: list[Started] = field(default_factory=list)
     crashes: list[Crash] = field(default_factory=list)
     acting: dict[int, NDArray[np.bool_]] = field(default_factory=dict)  # ``Simulator.acting``
+    proposals: dict[int, NDArray[Any]] = field(default_factory=dict)  # by simulator
     states: dict[int, WrapperState] = field(default_factory=dict)  # new copies, by simulator
     warnings: list[str] = field(default_factory=list)
     answer: Any = None  # the result of ``Request.inspect``
@@ -148,6 +152,8 @@ class Host:
         self._job = job
         self._announce = announce
         self._simulators: dict[int, Simulator] = {}
+        self._controllers: dict[int, Controller] = {}
+        self._episode_seeds: dict[int, int] = {}  # only for simulators that get one in every episode
         self._broken: set[int] = set()
         self._programs = Programs(job.simulators)
         self._next_copy_at = 0.0
@@ -179,7 +185,7 @@ class Host:
     def _serve(self, request: Request, row: StepRow | None, reply: Reply) -> None:
         for start in request.starts:
             try:
-                self._start(start, request.args, reply)
+                self._start(start, request, reply)
             except (Exception, SystemExit) as error:
                 self._record_crash(start.simulator, error, reply)
                 self._discard(start.simulator)  # It may hold a licence during its pause.
@@ -202,7 +208,7 @@ class Host:
             except (Exception, SystemExit) as error:
                 self._record_crash(0, error, reply)
 
-    def _start(self, start: Start, args: Arguments, reply: Reply) -> None:
+    def _start(self, start: Start, request: Request, reply: Reply) -> None:
         job = self._job
         number = start.simulator
         if number in self._broken:
@@ -219,7 +225,9 @@ class Host:
         load_wrapper_state(simulator.env, start.state, fixed=start.frozen)
 
         self._begin_call(number, Call.FIRST_RESET)
-        simulator.attributes.update(args)
+        simulator.attributes.update(request.args)
+        if start.reseeds:
+            self._seed_episode(number, start.seeds[0])
         with self._programs.started_by(number), preserve_global_state():
             first = simulator.reset(start.seeds)
         if known_format is None:
@@ -236,6 +244,8 @@ class Host:
         reply.started.append(Started(number, self.format, observations, changeable))
         if simulator.acting is not None:
             reply.acting[number] = simulator.acting
+        if request.proposes:
+            self._propose(number, observations, np.ones(len(observations), np.bool_), reply)
 
     def _step(self, number: int, actions: NDArray[Any], row: StepRow, request: Request, reply: Reply) -> None:
         simulator = self._simulators[number]
@@ -260,12 +270,31 @@ class Host:
         if outcome.ended and not simulator.resets_itself:
             self._begin_call(number, Call.RESET)
             simulator.attributes.update(request.args)
+            seeds = []
+            if number in self._episode_seeds:
+                seeds = [self._seed_episode(number, self._episode_seeds[number] + 1)]
             # Looking for newly started programs costs 50 microseconds, so most resets skip it.
             with self._programs.started_by(number) if self._programs.any_started else nullcontext():
-                first = simulator.reset()
+                first = simulator.reset(seeds)
             simulator.store_first(first, row.next_observation)
         if simulator.acting is not None:
             reply.acting[number] = simulator.acting
+        if request.proposes:
+            self._propose(number, row.next_observation, row.terminated | row.truncated | ~row.valid, reply)
+
+    def _seed_episode(self, number: int, seed: int) -> int:
+        """Notes and returns the seed of a simulator's next episode. Many simulators use the global generators."""
+        seed = self._episode_seeds[number] = seed % 2**31
+        random.seed(seed)
+        np.random.seed(seed)
+        return seed
+
+    def _propose(self, number: int, rows: NDArray[Any], begins: NDArray[np.bool_], reply: Reply) -> None:
+        if (setting := self._job.settings.controller) is not None:
+            self._begin_call(number, Call.CONTROL)
+            if number not in self._controllers:
+                self._controllers[number] = Controller(setting, self._simulators[number])
+            reply.proposals[number] = self._controllers[number].propose(rows, begins)
 
     def _begin_call(self, number: int, call: Call) -> None:
         self._call = call
@@ -303,6 +332,7 @@ class Host:
             self._close(number)
 
     def _close(self, number: int) -> None:
+        self._controllers.pop(number, None)
         if (simulator := self._simulators.pop(number, None)) is not None:
             _release(simulator)
             self._begin_call(number, Call.CLOSE)

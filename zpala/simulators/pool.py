@@ -32,7 +32,7 @@ from zpala.rl.rollout import StepRow
 from zpala.rl.seeding import next_seed
 from zpala.simulators.actor import Actor, Calling, Threads
 from zpala.simulators.attributes import ANY_NAME, Arguments
-from zpala.simulators.crashes import Crash, CrashMonitor
+from zpala.simulators.crashes import Crash, CrashMonitor, controller_error
 from zpala.simulators.create import is_vector, takes_num_envs
 from zpala.simulators.episodes import Accounts, Episode
 from zpala.simulators.formats import Format
@@ -64,6 +64,9 @@ class Options:
     kept: Actor | None = None  # The simulator of a trial's actor becomes the first one.
     states: Sequence[WrapperState] = ()  # They repeat if there are too few.
     frozen: bool = False  # whether the wrappers' running statistics stop learning
+    proposes: bool = False  # the first value of ``Pool.proposes``
+    # Every episode gets a seed, so that it doesn't depend on the actions in earlier ones. A vector environment can't.
+    reseeds: bool = False
     deterministic: bool = False  # Wait for every start, and copy the states after every step.
     strict: bool = False  # A crash raises its error.
     is_trial: bool = False  # see ``Request``
@@ -118,6 +121,7 @@ class Pool:
 
     format: Format  # ``start`` sets it.
     row: StepRow  # ``start`` and ``step`` write into it.
+    proposals: NDArray[Any]  # the controller's action for each column's next observation, while ``proposes``
 
     def __init__(
         self,
@@ -129,6 +133,7 @@ class Pool:
     ) -> None:
         self.num_envs = len(seeds)
         self.busy_s = 0.0  # the duration of the last request, in a trial
+        self.proposes = options.proposes  # whether it asks the controller, if there is one, after every step
         self._settings = settings
         self._instances = instances
         self._seeds = list(seeds)
@@ -351,7 +356,9 @@ class Pool:
 
     def _request(self, group: Group, **work: Any) -> None:
         options = self._options
-        group.request = Request(self._args, copies_states=options.deterministic, is_trial=options.is_trial, **work)
+        group.request = Request(
+            self._args, copies_states=options.deterministic, is_trial=options.is_trial, proposes=self.proposes, **work
+        )
         group.actor.send(group.request, group.row if "steps" in work else None)
 
     def _start_due(self, group: Group, now: float) -> None:
@@ -368,7 +375,8 @@ class Pool:
                 instance = self._instances[environments.start]
                 known_format = self._options.format if self._placeholder is None else self.format
                 state = self._states[simulator]
-                starts.append(Start(number, instance, seeds, known_format, state, self._options.frozen))
+                options = self._options
+                starts.append(Start(number, instance, seeds, known_format, state, options.frozen, options.reseeds))
         if starts:
             self._request(group, starts=starts)
 
@@ -418,6 +426,8 @@ class Pool:
             self._acting[first + number] = acting
         for started in reply.started:
             self._take_start(group, started, request.args)
+        for number, actions in reply.proposals.items():
+            self.proposals[group.columns][number * len(actions) : (number + 1) * len(actions)] = actions
         if request.steps:
             self._take_steps(group, reply, request.args, now)
         for crash in reply.crashes:
@@ -449,6 +459,7 @@ class Pool:
         self._placeholder = started.observations[0]
         self.row = self.format.empty_row(self.num_envs)
         self.row.next_observation[...] = self._placeholder
+        self.proposals = self.format.spec.actions.sample(np.random.default_rng(0), len(self.row.valid))
         width = self.format.spec.columns(self._size)
         for group in self.groups:
             group.columns = slice(width * group.simulators.start, width * group.simulators.stop)
@@ -546,10 +557,10 @@ class Pool:
                 "increase environment.timeout_s"
             )
             if not self.uses_workers:
-                raise EnvironmentFailed(
-                    f"{self._name(group.simulators[calling.simulator])}: {problem}. With "
-                    "--workers, a simulator that hangs is replaced."
-                )
+                name = self._name(group.simulators[calling.simulator])
+                if calling.call is Call.CONTROL:
+                    raise controller_error(self._settings, problem, name)
+                raise EnvironmentFailed(f"{name}: {problem}. With --workers, a simulator that hangs is replaced.")
             group.actor.abandon(calling, problem)
         # Steps of the usual duration need no notice, however slow they are.
         is_unusual = self._idle_s > 2 * self._limits.longest_step_s
@@ -576,7 +587,7 @@ class Pool:
         name = self._name(simulator)
         if crash.call is Call.FIRST_RESET:
             return f"{name}, the first reset"
-        if crash.call not in (Call.STEP, Call.RESET):
+        if crash.call not in (Call.STEP, Call.RESET, Call.CONTROL):
             return name
         environment = self._environments(simulator)[min(crash.culprits, default=0)]
         steps = self._accounts.steps_since_start(environment)

@@ -9,8 +9,10 @@ from pydantic import Field, field_validator
 
 from zpala.settings_base import Section
 from zpala.system.user_code.files import absolute_file, file_label
+from zpala.system.user_code.references import Reference
 
 WORKERS_MAX = 500  # Each worker needs two of the 1,023 sockets that ZeroMQ allows.
+ControllerSetting = str | float | list[Any]  # the name of the user's code, or a constant action
 
 
 class EnvironmentConfig(Section):
@@ -30,6 +32,11 @@ class EnvironmentConfig(Section):
         "gymnasium.wrappers, module:Class or path/to/file.py:Class, each with arguments if "
         "needed: FrameStackObservation(stack_size=4). Reported returns stay those of the "
         "environment without them.",
+    )
+    controller: ControllerSetting | None = Field(
+        None,
+        description="Your own controller, as the baseline and as the start of training: path/to/file.py:function, "
+        "a class with a state for each episode, or a constant action such as 0 or [0,0.5].",
     )
     action_memory: bool = Field(
         False,
@@ -94,6 +101,29 @@ class EnvironmentConfig(Section):
             for text in wrappers:
                 parse_wrapper(text)
         return tuple(map(absolute_file, wrappers))
+
+    @field_validator("controller")
+    @classmethod
+    def _check_controller(cls, controller: ControllerSetting | None) -> ControllerSetting | None:
+        if not isinstance(controller, str):
+            return controller
+        reference = Reference.parse(controller)
+        reference.literals()  # It raises for arguments that can't be read.
+        if not reference.place:
+            raise ValueError("write path/to/file.py:function, module:function, a number, or a list of numbers")
+        return absolute_file(controller)
+
+    @property
+    def controller_names(self) -> list[str]:
+        """The name of the controller's code, without arguments. A constant action has none."""
+        return [Reference.parse(self.controller).name] if isinstance(self.controller, str) else []
+
+    @property
+    def controller_label(self) -> str:
+        if not isinstance(self.controller, str):
+            return str(self.controller).removesuffix(".0")
+        reference = Reference.parse(self.controller)
+        return reference.label + reference.arguments
 
     @property
     def label(self) -> str:

@@ -56,6 +56,7 @@ class Simulator(ABC):
         self.attributes = Attributes(env)
         self.observation_space = observation_space
         self.action_space = action_space
+        self.own_action_space = action_space  # that of the environment without ``environment.wrappers``
 
     @abstractmethod
     def reset(self, seeds: Sequence[int] = ()) -> Any:
@@ -72,6 +73,14 @@ class Simulator(ABC):
     @abstractmethod
     def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
         """Steps once. It copies the results, because the user's object may reuse its arrays."""
+
+    @abstractmethod
+    def own_observations(self) -> Mapping[int, Any]:
+        """Returns the latest observation of each column whose next action counts, without ``environment.wrappers``."""
+
+    @abstractmethod
+    def step_info(self) -> Any:
+        """Returns the first environment's ``info`` of the latest step."""
 
     def remember(self, actions: NDArray[Any], row: StepRow) -> None:
         """Adds the averages of past actions to the observations that ``step`` has written, if the format has them."""
@@ -106,6 +115,10 @@ class SingleSimulator(Simulator):
     def __init__(self, env: gymnasium.Env[Any, Any]) -> None:
         super().__init__(env, env.observation_space, env.action_space)
         self._inner_rewards = inner_rewards(env)
+        if self._inner_rewards is not None:
+            self.own_action_space = self._inner_rewards.action_space
+        self._observation: Any = None
+        self._step_info: Any = None
 
     def reset(self, seeds: Sequence[int] = ()) -> Any:
         try:
@@ -130,11 +143,14 @@ class SingleSimulator(Simulator):
 
     def store_first(self, first: Any, rows: NDArray[Any]) -> None:
         observation, info = first
+        self._observation = observation
         self.store(observation, self._mask(observation, info), rows, terminated=False)
 
     def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
         returned = values_of("step", self.env.step(actions[0]))
         observation, reward, terminated, truncated, info = returned
+        self._observation = observation
+        self._step_info = info
         reward = finite_reward(reward, "the step")
         terminated = bool(terminated)
         has_ended = terminated or bool(truncated)
@@ -149,6 +165,12 @@ class SingleSimulator(Simulator):
             reward = self._inner_rewards.pop_raw_reward(reward)
         row.raw_reward[0] = reward
         return Outcome(reward, True, {0: metrics_of(info)} if has_ended else {})
+
+    def own_observations(self) -> Mapping[int, Any]:
+        return {0: self._observation if self._inner_rewards is None else self._inner_rewards.own_observation}
+
+    def step_info(self) -> Any:
+        return self._step_info
 
     def _mask(self, observation: Any, info: Any) -> Any:
         if self.format.spec.masked is None:

@@ -23,6 +23,7 @@ class Call(Enum):
     FIRST_RESET = "to make its first reset"
     STEP = "to finish a step"
     RESET = "to reset"
+    CONTROL = "to get an action from the controller"
     INSPECT = "to answer"
     CLOSE = "to close"
 
@@ -50,7 +51,7 @@ class Limits:
                 return START_LIMIT_S
             case Call.STEP:
                 return max(settings.timeout_s, PATIENCE * self.longest_step_s)
-            case Call.CLOSE:
+            case Call.CLOSE | Call.CONTROL:
                 return settings.timeout_s
             case Call.RESET:  # Many simulators start anew for every episode.
                 return max(settings.timeout_s, PATIENCE * self.longest_s)

@@ -119,7 +119,7 @@ def find_format(
     has_worked: Callable[[], bool] = lambda: False,
 ) -> Format:
     """Starts one simulator briefly, and returns the format of its observations and actions."""
-    with _smallest_pool(settings, first_index, has_worked, evaluation) as pool:
+    with _smallest_pool(settings, first_index, Options(has_worked=has_worked), evaluation) as pool:
         return pool.format
 
 
@@ -138,7 +138,7 @@ def try_environment(
     open if training can go on with it. ``nodes`` nodes share this machine's memory.
 
     Raises:
-        ConfigError: The environment can't be created, or is not supported.
+        ConfigError: The environment can't be created or is not supported, or the controller fails.
         EnvironmentFailed: Its first reset fails.
     """
     is_numbered = takes_instance(settings.id)
@@ -148,7 +148,7 @@ def try_environment(
             f"parameter {PARAMETER}, because a node has {TRAINING_MAX} of its {BLOCK} indices for "
             f"training. Use at most {TRAINING_MAX}, and more nodes."
         )
-    with _smallest_pool(settings, first_index, has_worked) as pool:
+    with _smallest_pool(settings, first_index, Options(has_worked=has_worked, proposes=True)) as pool:
         trial = Trial(pool.format, settings.worker_count, "the settings say so", start_s=pool.busy_s)
         fitting = min(WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes() // nodes // WORKER_BYTES))
         alone: list[NDArray[np.float32]] = []
@@ -268,15 +268,14 @@ def _obstacle_to_sharing(settings: EnvironmentConfig, first_index: int, alone: l
 
 
 def _smallest_pool(
-    settings: EnvironmentConfig, first_index: int, has_worked: Callable[[], bool], evaluation: bool = False
+    settings: EnvironmentConfig, first_index: int, options: Options, evaluation: bool = False
 ) -> AbstractContextManager[Pool]:
     workers = min(1, settings.worker_count)
     if settings.workers == "auto" and not is_shipped(settings):
         workers = 1
     # The user's vector environment may be able to have only the run's size.
     num_envs = settings.num_envs if takes_num_envs(settings.id) else 1
-    options = Options(workers=workers, has_worked=has_worked)
-    return trial_pool(settings, num_envs, options, first_index, evaluation)
+    return trial_pool(settings, num_envs, replace(options, workers=workers), first_index, evaluation)
 
 
 def is_shipped(settings: EnvironmentConfig) -> bool:

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 from gymnasium.vector import AutoresetMode, VectorEnv
+from gymnasium.vector.utils import iterate
 from numpy.typing import NDArray
 
 from zpala.errors import UnsupportedEnvironment
@@ -42,6 +43,7 @@ class VectorSimulator(Simulator):
         self._nowhere = np.zeros(env.num_envs, np.bool_)
         self._resetting = self._nowhere  # The environments whose next step only resets them.
         self._info: Any = {}  # The info of the latest reset or step.
+        self._observations: Any = None  # The same holds for these.
 
     def reset(self, seeds: Sequence[int] = ()) -> Any:
         observations, self._info = values_of("reset", self.env.reset(seed=seeds[0]))
@@ -85,7 +87,19 @@ class VectorSimulator(Simulator):
         row.reward[...] = row.raw_reward[...] = rewards
         return Outcome(rewards, stepped, ended, failure)
 
+    def own_observations(self) -> Mapping[int, Any]:
+        observations = enumerate(iterate(self.env.observation_space, self._observations))
+        return {i: observation for i, observation in observations if not self._resetting[i]}
+
+    def step_info(self) -> Any:
+        # "final_info" is there when any environment has ended an episode, but tells only of those that have.
+        running = self._info
+        if isinstance(running, Mapping):
+            running = {name: value for name, value in running.items() if name != "final_info"}
+        return last_info(self._info, 0, self.env.num_envs) or last_info(running, 0, self.env.num_envs)
+
     def _store_all(self, observations: Any, rows: NDArray[Any], terminal: NDArray[Any]) -> None:
+        self._observations = observations
         self.format.pack(observations, rows)
         if self.format.spec.masked is not None:
             for i, mask in enumerate(self._info.get(MASK, [None] * len(rows))):

@@ -27,14 +27,22 @@ _GYMNASIUM_WRAPPERS = [name for name in gymnasium.wrappers.__all__ if name != "v
 class InnerRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
     """A wrapper that sums an environment's rewards before other wrappers scale or clip them.
 
-    It is applied innermost, so that reported returns are those of the environment itself.
+    It is applied innermost, so that reported returns are those of the environment itself. It also
+    keeps the latest observation, for the controller.
     """
 
     total = 0.0
     has_non_scalar_rewards = False
+    own_observation: Any = None
+
+    def reset(self, **arguments: Any) -> Any:
+        returned = values_of("reset", self.env.reset(**arguments))
+        self.own_observation = returned[0]
+        return returned
 
     def step(self, action: Any) -> Any:
         returned = values_of("step", self.env.step(action))
+        self.own_observation = returned[0]
         try:
             self.total += single_number(returned[1], "the step")
         except UnsupportedEnvironment:  # An outer wrapper may combine several rewards into one.

@@ -3,6 +3,7 @@
     pip install --group suite
     python -m tests.benchmarks.suite run                     # all runs that the data file lacks, at any commit
     python -m tests.benchmarks.suite run reactor --arms sac-simulator ppo --simulators 32 --nodes 4
+    python -m tests.benchmarks.suite run --arms sac-controller sac-poor ppo-controller sac-steps-from
     python -m tests.benchmarks.suite report
 
 The film needs a clone of beacon in ./beacon, as examples/falling_film.py says, and burgers one at the commit 9e6e205
@@ -15,11 +16,12 @@ from __future__ import annotations
 import argparse
 import importlib
 import random
+import statistics
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +32,7 @@ import torch
 import zpala
 from tests.benchmarks.nodes import LocalNodes, time_spent
 from tests.benchmarks.results import RESULTS, ROOT, Result, append_result, read_results, source_commit
-from zpala.runs.checkpoints import load_checkpoint
+from zpala.runs.checkpoints import Checkpoint, load_checkpoint
 from zpala.runs.trained_models import Parameters
 
 DATA = RESULTS / "suite.jsonl"
@@ -45,6 +47,17 @@ OPTIONS = {
     "sac-droq": ("--preset", "sac-droq", "--set", "algorithm.min_train_frequency=0.125"),  # none in spare time
 }
 ARMS = ("random", "controller", *OPTIONS, "sb3-sac", "sb3-ppo")
+# These arms start from a controller, or from the steps of a first run. Each has the options of another arm.
+STARTS = {
+    "sac-controller": "sac-simulator",
+    "sac-poor": "sac-simulator",
+    "ppo-controller": "ppo",
+    "sac-steps-from": "sac-simulator",
+}
+FIRST_RUN_STEPS = {"reactor": 3_000, "halfcheetah": 6_000}
+POOR_CONTROLLERS = {"reactor": 0.5, "ponds": 1.0, "motor": 0.0}  # constant actions
+# An agent is as good as the controller if it lacks at most this share of the controller's lead over random actions.
+AS_GOOD = 0.02
 
 Act = Callable[[Any], Any]  # from an observation to an action
 
@@ -65,9 +78,11 @@ class Task:
 
 
 TASKS = {
-    "reactor": Task("examples.reactor:make", (1_000, 1_500, 2_000, 3_000, 5_000, 10_000), 5, "examples.reactor:PI"),
-    "ponds": Task(f"{HERE}.ponds:Ponds", (3_000, 5_000, 10_000), 1, f"{HERE}.ponds:equal_filling"),
-    "motor": Task(f"{HERE}.motor:make", (3_000, 5_000, 10_000, 20_000), 10, f"{HERE}.motor:PI"),
+    "reactor": Task(
+        "examples.reactor:make", (250, 500, 750, 1_000, 1_500, 2_000, 3_000, 5_000, 10_000), 5, "examples.reactor:PI"
+    ),
+    "ponds": Task(f"{HERE}.ponds:Ponds", (250, 500, 1_500, 3_000, 5_000, 10_000), 1, f"{HERE}.ponds:equal_filling"),
+    "motor": Task(f"{HERE}.motor:make", (1_500, 3_000, 5_000, 10_000, 20_000), 10, f"{HERE}.motor:PI"),
     "film": Task(
         "examples.falling_film:FallingFilm",
         (10_000, 20_000, 30_000, 40_000, 50_000),
@@ -137,8 +152,20 @@ def play_models(task: Task, run: Path, models: Sequence[Parameters], *, stochast
         yield mean_return(task, begin)
 
 
-def collect_models(nodes: LocalNodes) -> dict[int, Parameters]:
-    """Waits for the end of the run. Returns the first node's models by the env_steps that they have learned from."""
+def worst_episode(run: Path) -> float | None:
+    """Returns the lowest return of a whole episode of training, if the run has a log of its steps."""
+    try:
+        steps = zpala.Run(run).steps()
+    except zpala.RunDirectoryError:
+        return None
+    beginnings = np.flatnonzero(steps["step"] == 0)
+    returns = np.add.reduceat(steps["reward"].astype(np.float64), beginnings)
+    has_ended = np.logical_or.reduceat(steps["terminated"] | steps["truncated"], beginnings)
+    return float(f"{returns[has_ended].min():.4g}") if has_ended.any() else None
+
+
+def collect_models(nodes: LocalNodes) -> dict[int, Checkpoint]:
+    """Waits for the end of the run. Returns the first node's checkpoints by the env_steps that they have learned from."""
     models = {}
     deadline = time.monotonic() + RUN_LIMIT_S
     is_running = True
@@ -149,16 +176,17 @@ def collect_models(nodes: LocalNodes) -> dict[int, Parameters]:
         is_running = any(node.running() for node in nodes.running.values())
         with suppress(zpala.Error, OSError):  # It has no checkpoint yet, or has just replaced it.
             checkpoint = load_checkpoint(nodes.directory(0))
-            models[checkpoint.state["marks"]["learned"] or checkpoint.state["cluster_env_steps"]] = checkpoint.model
+            models[checkpoint.state["marks"]["learned"] or checkpoint.state["cluster_env_steps"]] = checkpoint
     for node in nodes.running.values():
         if node.end():
             raise RuntimeError(f"a node has failed:\n{node.text}")
     return models
 
 
-def train_zpala(task: Task, run: Result) -> Result:
+def train_zpala(task: Task, run: Result, *further_options: object) -> Result:
     """Trains with real nodes. For each mark, the last checkpoint that has learned from no more env_steps plays."""
-    options = [*OPTIONS[run["arm"]], "--env", task.env, "--total-env-steps", task.marks[-1], "--seed", run["seed"]]
+    options = [*OPTIONS[STARTS.get(run["arm"], run["arm"])], *further_options]
+    options += ["--env", task.env, "--total-env-steps", task.marks[-1], "--seed", run["seed"]]
     options += [f"--env-arg={name}={value}" for name, value in task.args.items()]
     if task.action_memory and run["arm"] == "sac-simulator":
         options.append("--action-memory")
@@ -171,12 +199,20 @@ def train_zpala(task: Task, run: Result) -> Result:
         models = collect_models(nodes)
         chosen = {max(env_steps for env_steps in [0, *models] if env_steps <= mark) for mark in task.marks[:-1]}
         marks = sorted({*chosen, max(models)} - {0})
-        returns = play_models(task, nodes.directory(0), [models[env_steps] for env_steps in marks])
-        return {
+        returns = play_models(task, nodes.directory(0), [models[env_steps].model for env_steps in marks])
+        result = {
             "curve": list(zip(marks, returns, strict=True)),
-            "sampled": next(play_models(task, nodes.directory(0), [models[marks[-1]]], stochastic=True)),
+            "sampled": next(play_models(task, nodes.directory(0), [models[marks[-1]].model], stochastic=True)),
             "spent": time_spent(nodes.rows(0)),
+            "worst": worst_episode(nodes.folder / "run"),
+            "optimizer_steps": [models[env_steps].state["optimizer_steps"] for env_steps in marks],
         }
+        if run["arm"] == "sac-steps-from" and not further_options:
+            marks = [task.marks[-1] // divisor for divisor in (16, 8, 4, 2)]
+            second_run = run | {"seed": run["seed"] + 100}
+            second_task = replace(task, marks=tuple(marks))
+            return train_zpala(second_task, second_run, "--steps-from", nodes.folder / "run") | {"first": result}
+        return result
 
 
 def train_stable_baselines3(task: Task, run: Result) -> Result:
@@ -199,7 +235,9 @@ def planned_runs(options: argparse.Namespace) -> Iterator[Result]:
         for name in options.tasks:
             for arm in options.arms:
                 run = {"task": name, "arm": arm, "seed": 0, "simulators": 0, "nodes": 1, "settings": []}
-                if arm in OPTIONS:
+                if arm in STARTS and name not in (FIRST_RUN_STEPS if arm == "sac-steps-from" else POOR_CONTROLLERS):
+                    continue
+                if arm in OPTIONS or arm in STARTS:
                     run |= {"simulators": options.simulators, "nodes": options.nodes, "settings": options.set}
                 if arm not in ("random", "controller"):
                     yield run | {"seed": seed}
@@ -209,6 +247,11 @@ def planned_runs(options: argparse.Namespace) -> Iterator[Result]:
 
 def make_run(run: Result) -> Result:
     task = TASKS[run["task"]]
+    if run["arm"] == "sac-steps-from":
+        return train_zpala(replace(task, marks=(FIRST_RUN_STEPS[run["task"]],)), run)
+    if run["arm"] in STARTS:
+        controller = POOR_CONTROLLERS[run["task"]] if run["arm"] == "sac-poor" else task.controller
+        return train_zpala(task, run, "--controller", controller, "--set=run.eval_episodes=1")
     if run["arm"] in OPTIONS:
         return train_zpala(task, run)
     if run["arm"].startswith("sb3-"):
@@ -224,7 +267,7 @@ def table(results: Sequence[Result]) -> str:
     """Returns the final returns of all seeds, with a row for each task. Runs with further options are left out."""
     finals = defaultdict(list)
     for result in sorted(results, key=lambda result: result["seed"]):
-        if not (result["simulators"] or result["settings"]) and result["nodes"] == 1:
+        if is_plain(result):
             finals[result["task"], result["arm"]].append(number(result["curve"][-1][1]))
     arms = [arm for arm in ARMS if any((name, arm) in finals for name in TASKS)]
     lines = [f"| task, env_steps | {' | '.join(arms)} |", "|---" * (len(arms) + 1) + "|"]
@@ -235,11 +278,41 @@ def table(results: Sequence[Result]) -> str:
     return "\n".join(lines)
 
 
+def controller_table(results: Sequence[Result]) -> str:
+    """Returns a row for each task and arm with a controller, and for the same algorithm without one."""
+    levels = {(result["task"], result["arm"]): result["curve"][-1][1] for result in results}
+    lines = ["| task | arm | env_steps until as good | final return | worst episode of training, median |"]
+    lines.append("|---" * 5 + "|")
+    for name in POOR_CONTROLLERS:
+        for arm in ("sac-simulator", "sac-controller", "sac-poor", "ppo", "ppo-controller"):
+            runs = [run for run in results if (run["task"], run["arm"]) == (name, arm) and is_plain(run)]
+            if not runs or not {(name, "controller"), (name, "random")} <= levels.keys():
+                continue
+            runs.sort(key=lambda run: run["seed"])
+            level = levels[name, "controller"] - AS_GOOD * (levels[name, "controller"] - levels[name, "random"])
+            reached = [next((f"{steps:,}" for steps, value in run["curve"] if value >= level), "-") for run in runs]
+            finals = [number(run["curve"][-1][1]) for run in runs]
+            worst = [run["worst"] for run in runs if run.get("worst") is not None]
+            cells = (" / ".join(reached), " / ".join(finals), number(statistics.median(worst)) if worst else "-")
+            lines.append(f"| {name} | {arm} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def is_plain(result: Result) -> bool:
+    """Returns whether a run has no further options."""
+    return not (result["simulators"] or result["settings"]) and result["nodes"] == 1
+
+
 def curves(results: Sequence[Result]) -> Iterator[str]:
     for result in sorted(results, key=lambda result: (result["task"], result["arm"], result["simulators"])):
         names = ("simulators", "nodes", "settings", "seed", "sampled")
         facts = ", ".join(f"{name} {result[name]}" for name in names if result.get(name))
         points = "  ".join(f"{env_steps:,}: {number(value)}" for env_steps, value in result["curve"])
+        if first := result.get("first"):
+            points += (
+                f"  optimiser steps {result['optimizer_steps']}; the first run had {number(first['curve'][-1][1])}"
+            )
+            points += f" after {first['curve'][-1][0]:,} env_steps and {first['optimizer_steps'][-1]:,} optimiser steps"
         yield f"{result['task']}, {result['arm']} ({facts})  {points}"
 
 
@@ -247,7 +320,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("command", choices=["run", "report"])
     parser.add_argument("tasks", nargs="*", default=list(TASKS), help=f"among {', '.join(TASKS)}")
-    parser.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS)
+    parser.add_argument("--arms", nargs="+", choices=[*ARMS, *STARTS], default=ARMS)
     parser.add_argument("--seeds", nargs="+", type=int, default=range(811, 816))
     parser.add_argument("--simulators", type=int, default=0, help="of all nodes; by default, those of the arm")
     parser.add_argument("--nodes", type=int, default=1)
@@ -260,7 +333,7 @@ def main() -> None:
             if not any(run.items() <= result.items() for result in read_results(options.data)):
                 append_result(options.data, run | {"commit": source_commit()} | make_run(run))
     results = [result for result in read_results(options.data) if result["task"] in options.tasks]
-    print(*curves(results), "", table(results), sep="\n")
+    print(*curves(results), "", table(results), "", controller_table(results), sep="\n")
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from functools import cache
 from typing import Any
 
 import gym_electric_motor
+import numpy as np
 from gymnasium.wrappers import FlattenObservation, TimeLimit
 from numpy.typing import NDArray
 
@@ -36,4 +37,4 @@ class PI:
         self._controller.reset()
 
     def __call__(self, observation: NDArray[Any]) -> Any:
-        return self._controller.control(observation[:-REFERENCES], observation[-REFERENCES:])
+        return np.clip(self._controller.control(observation[:-REFERENCES], observation[-REFERENCES:]), -1.0, 1.0)

@@ -151,6 +151,7 @@ function plot(chart, data) {
   const series = shown.lines.map((line) => ({
     stroke: stroke(colour(line), several() && line.node ? "80" : ""),
     width: line.node ? 1.3 : 2.6,
+    dash: line.node === "controller" ? [6, 4] : [],
     points: { show: false },
     show: !hidden.has(label(line)),
   }));

@@ -41,8 +41,9 @@ class Shipment:
         self._folder = folder
         self._root = f"{folder}/{messages.FILES}"
         self._record = parse_record(plan.record, plan.run)
-        # These files may be gone when a node joins late. It gets the weights from its peers then.
+        # These files may be gone when a node joins late. It gets the weights and steps from its peers then.
         self._init_files = plan.init_files if all(map(os.path.exists, plan.init_files)) else []
+        self._step_files = plan.step_files if all(map(os.path.exists, plan.step_files)) else []
         self.cwd = f"{self._root}{plan.cwd}"
 
     def send(self, target: Files) -> dict[str, str]:
@@ -53,7 +54,7 @@ class Shipment:
         plan = self._plan
         record = self._record
         topology = Path(record.settings["gossip.topology"])
-        files = [*self._init_files, topology] if topology.is_absolute() else self._init_files
+        files = [*self._init_files, *self._step_files, *([topology] if topology.is_absolute() else [])]
         contents: dict[str, Path | bytes] = {f"{messages.FILES}{file}": file for file in files}
         for source in record.sources.values():
             contents[f"{messages.FILES}{source.path}"] = source.content()
@@ -84,6 +85,9 @@ class Shipment:
         init_from = tables["run"].pop("init_from", None)
         if self._init_files:
             tables["run"]["init_from"] = f"{self._root}{init_from}"
+        steps_from = tables["run"].pop("steps_from", ())
+        if self._step_files:
+            tables["run"]["steps_from"] = [f"{self._root}{run}" for run in steps_from]
         tables["run"]["directory"] = f"{self._folder}/{messages.RUN}"
         tables["node"]["key"] = f"{self._folder}/{messages.KEY}"
         if tables["node"].get("metrics_port") is not None:

@@ -39,6 +39,10 @@ from zpala.rl.rollout import Rollout
 MASK_OFFSETS = 2**16  # number of different dropout masks
 # Scaled rewards have this root mean square. With a discount factor of 0.99, values are then about 3 or less.
 SCALED_REWARD = 0.03
+# These apply while the policy imitates a controller (``learning/imitation.py``).
+IMITATION_WEIGHT = 15.0  # times the root mean square of the rewards that the critics learn
+IMITATION_LOG_STD = -1.5  # The policy starts with it. It gives about the entropy that the temperature keeps later.
+IMITATION_LR_FACTOR = 0.1  # The policy's learning rate falls to this share, so that the fit becomes precise.
 
 
 class SACSettings(ReplaySettings):
@@ -133,6 +137,10 @@ class StepInputs(NamedTuple):
     target_dropout: Tensor | None
     critic_dropout: Tensor | None
     actor_dropout: Tensor | None
+    # These are None unless the policy imitates a controller.
+    proposals: Tensor | None = None  # f32[B, D], the controller's actions
+    imitation_weights: Tensor | None = None  # f32[B]
+    reinforcement_weight: Tensor | None = None  # a scalar, which is 0 while only the controller has played
 
 
 class SAC(OffPolicy):
@@ -155,6 +163,7 @@ class SAC(OffPolicy):
     HEADS: ClassVar[Heads] = "twin_critics"
     SUPPORTS_SQUASHING = True
     SUPPORTS_UNEVEN_STEPS = True
+    IMITATES = True
     # These are the defaults of stable-baselines3's SAC.
     DEFAULTS: ClassVar[Mapping[str, object]] = {
         "environment.num_envs": 1,
@@ -184,10 +193,15 @@ class SAC(OffPolicy):
         if settings.policy_delay > 1:
             # The critics come last in the flat vector, so this delays all other parameters.
             optimizer.add_group(slice(0, flat.span(critics).start), period=settings.policy_delay)
+        self._policy_group = optimizer.add_group(flat.span(torch.nn.ModuleList([network.trunk, self.network.policy])))
         self._dropout_masks: DropoutMasks | None = None
         if settings.critic_dropout:
             units = sum(critics.mlp.hidden_sizes)
             self._dropout_masks = DropoutMasks(settings.critic_dropout, settings.batch_size, units, self.device)
+
+    def start(self, rollout: Rollout) -> None:
+        if self.imitation is not None:
+            self.network.policy.bias.detach()[self.policy.outputs // 2 :] = IMITATION_LOG_STD
 
     def begin(self, rollout: Rollout, progress: float) -> None:
         """Draws a rollout's noise at once, so that actions don't depend on how they are batched."""
@@ -214,7 +228,10 @@ class SAC(OffPolicy):
         """
         learns_policy = self.optimizer.steps % self.settings.policy_delay == 0
         gradient = self._gradient if learns_policy else self._critic_gradient
-        results: list[float] = self.executor.learn(gradient, self._step_inputs(batch), {}).tolist()
+        inputs = self._step_inputs(batch)
+        if learns_policy:
+            inputs = self._with_imitation(inputs, batch)
+        results: list[float] = self.executor.learn(gradient, inputs, {}).tolist()
         finite = apply_step(results, self.flat, self.optimizer, learning_rate)
         if finite:
             self.target.count_step()
@@ -240,15 +257,35 @@ class SAC(OffPolicy):
             *masks,
         )
 
+    def _with_imitation(self, inputs: StepInputs, batch: Transitions) -> StepInputs:
+        """Adds the controller's proposals while the policy imitates them, and sets the policy's learning rate."""
+        imitation = self.imitation
+        if imitation is None or not imitation.weight or self.replay is None:
+            self._policy_group.lr_factor = 1.0
+            return inputs
+        self._policy_group.lr_factor = max(IMITATION_LR_FACTOR, 1.0 / max(1.0, imitation.openings))
+        reward_size = SCALED_REWARD if self.settings.scale_rewards else self.replay.reward_magnitude()
+        proposals, has_proposal = self.replay.proposals(batch.indices)
+        return inputs._replace(
+            proposals=proposals,
+            imitation_weights=IMITATION_WEIGHT * imitation.weight * reward_size * has_proposal.float(),
+            reinforcement_weight=torch.tensor(imitation.openings >= 1.0, dtype=torch.float32),
+        )
+
     def _gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
         """Writes the gradient of all three losses, and returns their sum and ``STATISTICS``."""
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q = self._critic_loss(inputs, features)
-        actor_loss, entropy = self._actor_loss(inputs, features)
+        outputs = self.network.policies(inputs.observations)
+        actor_loss, entropy = self._actor_loss(inputs, features, outputs)
         target_entropy = self.settings.entropy_per_action * inputs.actions.shape[-1]
         temperature_loss = self.network.log_temperature.squeeze() * (entropy - target_entropy)
         statistics = (critic_loss, mean_q, actor_loss, entropy, self._temperature())
-        total = critic_loss + actor_loss + temperature_loss
+        if inputs.proposals is None or inputs.imitation_weights is None or inputs.reinforcement_weight is None:
+            total = critic_loss + actor_loss + temperature_loss
+        else:
+            imitation_loss = (inputs.imitation_weights * self.policy.distance(outputs, inputs.proposals)).mean()
+            total = critic_loss + inputs.reinforcement_weight * (actor_loss + temperature_loss) + imitation_loss
         return backward_and_clip(self.flat, total, self.settings.max_grad_norm, statistics)
 
     def _critic_gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
@@ -261,7 +298,8 @@ class SAC(OffPolicy):
     def _critic_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
         """Returns both critics' summed soft Bellman losses, and the batch's mean Q-value."""
         with torch.no_grad():
-            next_actions, log_probabilities = self._sample_actions(inputs.next_observations, inputs.noise[1])
+            next_outputs = self.network.policies(inputs.next_observations)
+            next_actions, log_probabilities = self.policy.sample_in_units(next_outputs, inputs.noise[1])
             next_inputs = self.network.critic_inputs(inputs.next_observations)
             next_q_values = self.target(next_inputs, next_actions, inputs.target_dropout)
             soft_values = next_q_values.amin(0) - self._temperature() * log_probabilities
@@ -272,18 +310,14 @@ class SAC(OffPolicy):
         loss = 0.5 * (q_values - targets).square().mean(-1).sum()
         return loss, q_values.detach().mean()
 
-    def _actor_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns the policy's loss and its entropy."""
-        actions, log_probabilities = self._sample_actions(inputs.observations, inputs.noise[0])
+    def _actor_loss(self, inputs: StepInputs, features: Tensor, outputs: Tensor) -> tuple[Tensor, Tensor]:
+        """Returns the loss and the entropy of the policy, whose ``outputs`` are those for the observations."""
+        actions, log_probabilities = self.policy.sample_in_units(outputs, inputs.noise[0])
         q_values = self.network.critics.mlp.detached(features, actions, inputs.actor_dropout)
         values = q_values.amin(0) if self.settings.policy_value == "min" else q_values.mean(0)
         loss = (self._temperature() * log_probabilities - values).mean()
         entropy = -log_probabilities.detach().mean()
         return loss, entropy
-
-    def _sample_actions(self, observations: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns sampled actions, scaled to [-1, 1], and their log-probabilities."""
-        return self.policy.sample_in_units(self.network.policies(observations), noise)
 
     def _temperature(self) -> Tensor:
         """Returns the current weight of the entropy (alpha), as a scalar without gradient."""

@@ -34,6 +34,9 @@ ENOUGH_STEPS_SHARE = 0.75
 ROUND_STEPS = 8
 # Many optimiser steps on fewer transitions would overfit the trained model that a node has copied.
 JOINING_STEPS = 1_000
+# Each new env_step brings the optimiser steps of this many steps of earlier runs, until all have had theirs.
+# Learning from all at once, without new steps, would let the critics' errors grow unchecked.
+CATCH_UP = 7
 # With vectors, a step takes two observations, its action and this many bytes, in the log and in the buffer.
 LOGGED_BYTES = 48
 LOGGED_COPIES = 2.35
@@ -99,6 +102,7 @@ class OffPolicy(Algorithm):
         batch_generator: The CPU generator that samples the batches. ``learn`` may use it, too.
         replay: The replay buffer. It may be None until the first update, because evaluation needs none.
         env_steps: The env_steps of all updates so far. The node sets it when it resumes or copies a model.
+        earlier_steps: The env_steps of earlier runs that the replay buffer has got (``run.steps_from``).
     """
 
     LEARNS_MEANWHILE = True
@@ -119,6 +123,7 @@ class OffPolicy(Algorithm):
         self._saved_replay: Mapping[str, Tensor] = {}
 
         self.env_steps = 0
+        self.earlier_steps = 0
         self._steps_due = 0.0  # optimiser steps that ``train_frequency`` asks for
         self._steps_made = 0  # optimiser steps since the last ``update``
         self._step_s = 0.0  # moving average of the duration of an optimiser step
@@ -184,7 +189,7 @@ class OffPolicy(Algorithm):
             return True
         settings = self.settings
         self._offered_spare_time = True
-        steps_required = self._steps_due + env_steps / settings.train_frequency
+        steps_required = self._steps_due + self._with_earlier(env_steps) / settings.train_frequency
         while True:
             next_step = self._steps_made + 1
             if next_step > steps_required:
@@ -207,10 +212,11 @@ class OffPolicy(Algorithm):
         if replay.TAKES_ROLLOUTS:
             replay.add(rollout)
         env_steps = rollout.valid_steps()
+        counted_steps = self._with_earlier(env_steps)
         self.env_steps += env_steps
         finite = True
         if self._can_learn(replay):
-            self._steps_due += env_steps / self.settings.train_frequency
+            self._steps_due += counted_steps / self.settings.train_frequency
             while finite and self._steps_due >= self._steps_made + 1:
                 finite = self._step_once(replay, learning_rate, progress)
             # Extra steps in spare time don't count towards the steps that are due later.
@@ -279,7 +285,15 @@ class OffPolicy(Algorithm):
         return 0.0
 
     def _can_learn(self, replay: Replay) -> bool:
-        return len(replay) > 0 and self.env_steps >= self.settings.learning_starts and not self.lacks_steps
+        if self.imitation is not None and self.imitation.weight:  # The policy is fitted from the first step on.
+            return len(replay) > 0 and not self.lacks_steps
+        has_started = self.env_steps + self.earlier_steps >= self.settings.learning_starts
+        return len(replay) > 0 and has_started and not self.lacks_steps
+
+    def _with_earlier(self, env_steps: int) -> int:
+        """Returns the next ``env_steps``, plus the steps of earlier runs that get their optimiser steps with them."""
+        left = max(0, self.earlier_steps - CATCH_UP * self.env_steps)
+        return env_steps + min(left, CATCH_UP * env_steps)
 
     def _judge_spare_time(self, env_steps: int) -> None:
         """Counts a rollout's ``env_steps``, and logs if there was time for few optimiser steps."""

@@ -10,8 +10,9 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -20,7 +21,8 @@ from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.models.flat_parameters import FlatParameters
 
 
-class _Group(NamedTuple):
+@dataclass(slots=True)
+class _Group:
     span: slice
     lr_factor: float
     period: int
@@ -57,15 +59,19 @@ class Optimizer(ABC):
         self._learning = flat.learning
         self._groups: list[_Group] = []
 
-    def add_group(self, span: slice, *, lr_factor: float = 1.0, period: int = 1) -> None:
+    def add_group(self, span: slice, *, lr_factor: float = 1.0, period: int = 1) -> _Group:
         """Gives some parameters their own learning rate, or delays their updates.
 
         Args:
             span: Their slice of the flat vector, usually from ``FlatParameters.span``.
             lr_factor: The factor for their learning rate.
             period: They and their state change only in every Nth step, beginning with the first.
+
+        Returns:
+            The group, whose ``lr_factor`` may be changed.
         """
         self._groups.append(_Group(span, lr_factor, period))
+        return self._groups[-1]
 
     @torch.no_grad()
     def step(self, parameters: Tensor, gradients: Tensor, lr: float) -> None:

@@ -30,6 +30,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from zpala.rl.learning.imitation import GUIDANCE, PROPOSALS, Guidance
 from zpala.rl.learning.sum_tree import Priorities, tree_bytes
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
@@ -110,6 +111,9 @@ class Replay:
         self._next_stacks = np.full((*cells, layout.stack), 0, dtype=np.int64)
         action_dtype = torch.empty(0, dtype=spec.actions.dtype).numpy().dtype
         self._actions = np.full((*cells, *spec.actions.shape), 0, dtype=action_dtype)
+        # The controller's proposals. They take memory only where they are written, and no checkpoint has them.
+        self._proposals = np.zeros(self._actions.shape, action_dtype)
+        self._has_proposal = np.zeros(cells, np.bool_)
         self._rewards = np.full(cells, 0.0, dtype=np.float32)
         self._terminated = np.full(cells, False)
         # Whether the environment's next step belongs to another episode.
@@ -160,6 +164,9 @@ class Replay:
                         stacks[cell], observations[t, cell], final_observations[t, cell]
                     )[0]
             self._actions[row] = arrays["actions"][t]
+            if PROPOSALS in rollout.extra:
+                self._proposals[row] = rollout.extra[PROPOSALS][t].cpu().numpy()
+                self._has_proposal[row] = rollout.extra[GUIDANCE][t].cpu().numpy() != Guidance.NONE
             self._rewards[row] = np.where(arrays["valid"][t], arrays["rewards"][t], 0.0)
             self._terminated[row] = arrays["terminated"][t]
             cut_off = arrays["truncated"][t] & ~rollout.split[t]
@@ -201,6 +208,11 @@ class Replay:
             weights=self._as_tensor(self._importance_weights(cells, beta)),
             indices=torch.from_numpy(rows * self.num_envs + environments),
         )
+
+    def proposals(self, indices: Tensor) -> tuple[Tensor, Tensor]:
+        """Returns the controller's actions [B, ...] for a batch's ``indices``, and which of them exist, bool[B]."""
+        cells = np.divmod(indices.numpy() % self.capacity, self.num_envs)
+        return self._as_tensor(self._proposals[cells]), self._as_tensor(self._has_proposal[cells])
 
     def reward_magnitude(self) -> float:
         """Returns the root mean square of the stored rewards, or 1 if all are 0.

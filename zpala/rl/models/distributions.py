@@ -25,6 +25,10 @@ from torch.nn import functional
 
 from zpala.rl.action_spaces import NO_BOUND, ActionSpace, Box, Discrete, MultiDiscrete
 
+# A policy that imitates a choice gives it this probability, so that it still explores.
+IMITATED_PROBABILITY = 0.9
+IMITATED_BOUND = 0.995  # tanh never reaches 1, so a squashed policy imitates a bound with this value.
+
 
 class Evaluated(NamedTuple):
     """The log-probabilities f32[B] of draws, and the entropies f32[B] of their distributions."""
@@ -64,6 +68,13 @@ class Distribution(ABC):
     @abstractmethod
     def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
         """Returns the log-probabilities or log-densities of ``draws``, and the entropies."""
+
+    def distance(self, outputs: Tensor, actions: Tensor) -> Tensor:
+        """Returns the losses f32[B] with which a policy imitates ``actions``.
+
+        They are absolute differences, so that a controller's rare extreme actions don't outweigh its usual ones.
+        """
+        return (self.evaluate(outputs, actions).log_probabilities - math.log(IMITATED_PROBABILITY)).abs()
 
     def actions(self, draws: Tensor) -> Tensor:
         """Converts ``draws`` to actions for the environment."""
@@ -220,6 +231,10 @@ class Gaussian(Distribution):
         entropies = log_std.sum(-1) + 0.5 * self._dimensions * math.log(2.0 * math.pi * math.e)
         return Evaluated(log_probabilities, entropies)
 
+    def distance(self, outputs: Tensor, actions: Tensor) -> Tensor:
+        targets = actions if self._interval is None else self._interval.in_units(actions)
+        return (outputs[..., : self._dimensions] - targets).abs().sum(-1)
+
     def initial(self, space: Box) -> tuple[Tensor, Tensor]:
         """Returns the means and log standard deviations f32[D] with which a policy for ``space`` starts.
 
@@ -276,6 +291,10 @@ class SquashedGaussian(Gaussian):
         log_probabilities = gaussian.log_probabilities - _log_tanh_derivative(draws)
         entropies = gaussian.entropies + _log_tanh_derivative(reparameterised)
         return Evaluated(log_probabilities, entropies)
+
+    def distance(self, outputs: Tensor, actions: Tensor) -> Tensor:
+        """Compares before tanh, so that the policy becomes more precise near a bound, as for a nearly closed valve."""
+        return super().distance(outputs, self.bounds.in_units(actions).clamp(-IMITATED_BOUND, IMITATED_BOUND).atanh())
 
     def sample_in_units(self, outputs: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
         """Returns actions f32[B, D] in -1 .. 1 and their log-densities, both with gradients."""

@@ -1,0 +1,192 @@
+"""``zpala plot --episode``: draws one episode of the agent over time, and the controller's on the same scenario."""
+
+from __future__ import annotations
+
+import csv
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from pathlib import Path
+from types import MappingProxyType
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+
+from zpala.errors import ConfigError, list_names
+from zpala.results.agent import Turn, compare_with_training, controller_turns, load_agent, playing_pool, turns
+from zpala.results.evaluate import CONTROLLER, CUT_OFF_STEPS, environment_seeds, has_declared_end
+from zpala.results.output import writing
+from zpala.results.plot import COLOURS, GREY, check_picture, drawing
+from zpala.results.steps import in_units, units_of
+from zpala.rl.action_spaces import NO_BOUND, Box
+from zpala.rl.observations import is_image
+from zpala.runs.trained_models import Trained, load_trained
+from zpala.simulators.create import takes_num_envs
+from zpala.simulators.episode_metrics import metrics_of
+from zpala.simulators.instances import temporary_instances
+from zpala.simulators.pool import Options, Pool
+from zpala.simulators.simulator import Simulator
+from zpala.system.tables_and_progress import progress
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+AGENT = "agent"
+# Without --show, the picture has the first few quantities of each group.
+SHOWN = {"observation": 6, "action": 4, "reward": 1, "info": 4}
+PANELS_MAX = 40
+PANELS_PER_COLUMN = 6
+PANEL_INCHES = (5.6, 1.45)
+
+Point = dict[str, float]  # the quantities of one step, by name
+
+
+@dataclass(slots=True)
+class Trace:
+    """One episode, with the names of its quantities and the bounds of its actions."""
+
+    points: list[Point]
+    bounds: dict[str, list[float]]
+    return_: float = 0.0
+    ending: str = ""  # It is empty if the episode has ended by itself.
+
+
+def draw_episode(
+    run: Path,
+    out: Path,
+    *,
+    show: Sequence[str] = (),
+    seed: int = 0,
+    overrides: Mapping[str, object] = MappingProxyType({}),
+    trust: bool = False,
+) -> str:
+    """Draws the quantities that match the patterns ``show``, writes all as CSV, and returns a text to print."""
+    check_picture(out)
+    trained = load_trained(run, overrides=overrides, trust=trust)
+    settings = trained.config.environment
+    players = [AGENT] if settings.controller is None else [AGENT, CONTROLLER]
+    with progress(f"playing {settings.label}"):
+        traces = {player: _play(trained, player, seed) for player in players}
+    found = dict.fromkeys(name for trace in traces.values() for point in trace.points for name in point)
+    names = sorted(found, key=lambda name: list(SHOWN).index(_group(name)))
+    points = out.with_suffix(".csv")
+    with writing(points) as path, path.open("w", encoding="utf-8", newline="") as file:  # The episodes were expensive.
+        writer = csv.DictWriter(file, ["player", "step", *names], lineterminator="\n")
+        writer.writeheader()
+        for player, trace in traces.items():
+            for step, point in enumerate(trace.points):
+                writer.writerow({"player": player, "step": step, **{name: f"{point[name]:.7g}" for name in point}})
+    shown = _chosen(names, show)
+    labels = {player: f"{player}: return {trace.return_:.4g}{trace.ending}" for player, trace in traces.items()}
+    columns = math.ceil(len(shown) / PANELS_PER_COLUMN)
+    rows = math.ceil(len(shown) / columns)
+    with drawing(out, PANEL_INCHES[0] * columns, PANEL_INCHES[1] * rows + 0.9) as figure:
+        figure.suptitle(f"One episode of {settings.label}")
+        for column, part in enumerate(np.ravel(figure.subfigures(1, columns))):
+            panels = part.subplots(rows, sharex=True, squeeze=False)[:, 0]
+            column_names = shown[column * rows : (column + 1) * rows]
+            for axes, name in zip(panels, column_names, strict=False):
+                _draw_quantity(axes, name, traces)
+            for unused in panels[len(column_names) :]:
+                unused.set_visible(False)
+            panels[len(column_names) - 1].set_xlabel("step")
+            panels[len(column_names) - 1].tick_params(labelbottom=True)
+        lines = figure.axes[0].lines[: len(traces)]
+        figure.legend(lines, labels.values(), loc="outside lower center", ncols=2, frameon=False)
+    hidden = [name for name in names if name not in shown]
+    hint = [f"--show also draws {list_names(hidden, 6)}"] if hidden else []
+    return "\n".join([*labels.values(), *hint, f"picture: {out}", f"points:  {points}"])
+
+
+def _play(trained: Trained, player: str, seed: int) -> Trace:
+    """Plays the first episode of ``zpala eval --seed`` with the agent or the controller."""
+    config, parameters, wrapper_states, record = trained
+    settings = config.environment
+    count = settings.num_envs if takes_num_envs(settings.id) else 1
+    options = Options(states=wrapper_states, proposes=player == CONTROLLER, reseeds=True)
+    with (
+        temporary_instances(count, evaluation=True) as instances,
+        playing_pool(settings, instances, environment_seeds(seed, 0, count)[:-1], options) as pool,
+    ):
+        limit = math.inf if has_declared_end(settings, pool) else CUT_OFF_STEPS
+        if player == CONTROLLER:
+            return _record(controller_turns(pool), pool, limit)
+        compare_with_training(config, pool.format.spec, record)
+        agent = load_agent(config, pool.format.spec, parameters, torch.device("cpu"))
+        return _record(turns(agent, pool, None), pool, limit)
+
+
+def _record(steps: Iterator[Turn], pool: Pool, limit: float) -> Trace:
+    """Follows the first environment to the end of its episode. Each agent's quantities end with its name."""
+    units = units_of(pool.format)
+    arrays = [
+        array
+        for array, leaf in zip(units.observations, pool.format.packing.leaves, strict=True)
+        if not is_image(leaf.shape)
+    ]
+    suffixes = [f" of {agent}" if agent else "" for agent in units.agents]
+    row = pool.row.part(slice(len(suffixes)))
+    space = pool.format.spec.actions
+    trace = Trace([], {})
+    before: dict[str, np.ndarray] = {}
+    for turn in steps:
+        ended = next((episode for episode in turn.ended if episode.environment == 0), None)
+        if before and row.valid.any():
+            columns = np.flatnonzero(row.valid)
+            quantities = {**before, "reward": row.raw_reward}
+            point = {name + suffixes[n]: float(values[n]) for n in columns for name, values in quantities.items()}
+            trace.points.append(point if ended and ended.crashed else point | pool.inspect(_info_numbers))
+        if ended or len(trace.points) >= limit:
+            trace.return_ = (ended or pool.running(0)).return_
+            if not ended or ended.crashed:
+                trace.ending = f", {'crashed' if ended else 'cut off'} after {len(trace.points):,} steps"
+            break
+        actions = in_units("action", turn.actions[: len(suffixes)], units.actions)
+        observations = pool.format.without_masks(row.next_observation)
+        before = (in_units("observation", observations, arrays) if arrays else {}) | actions
+        if isinstance(space, Box) and not trace.bounds:
+            for name, *bounds in zip(actions, space.low, space.high, strict=True):
+                trace.bounds |= {name + suffix: [b for b in bounds if abs(b) < NO_BOUND] for suffix in suffixes}
+    return trace
+
+
+def _info_numbers(simulator: Simulator) -> Point:
+    return {name.replace("env/", "info.", 1): value for name, value in metrics_of(simulator.step_info()).items()}
+
+
+def _group(name: str) -> str:
+    return next(group for group in SHOWN if name.startswith(group))
+
+
+def _chosen(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
+    """Returns the ``names`` that a pattern matches, as a whole or up to a dot, or the first few of each group."""
+    if not names:
+        raise ConfigError("the simulator has crashed in its first step, so there is nothing to draw.")
+    if not patterns:
+        return [name for group in SHOWN for name in [n for n in names if _group(n) == group][: SHOWN[group]]]
+    chosen = []
+    for pattern in patterns:
+        matching = [name for name in names if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}[. ]*")]
+        if not matching:
+            raise ConfigError(f"--show {pattern}: the episode has no such quantity. It has {list_names(names, 30)}.")
+        chosen += [name for name in matching if name not in chosen]
+    if len(chosen) > PANELS_MAX:
+        raise ConfigError(
+            f"--show: {len(chosen)} quantities match, and a picture has room for {PANELS_MAX}. Choose fewer."
+        )
+    return chosen
+
+
+def _draw_quantity(axes: Axes, name: str, traces: Mapping[str, Trace]) -> None:
+    for colour, trace in zip(COLOURS, traces.values(), strict=False):
+        values = [point.get(name, math.nan) for point in trace.points]
+        style = "steps-post" if _group(name) == "action" else "default"
+        marker = "." if np.count_nonzero(np.isfinite(values)) == 1 else ""  # Some numbers come only with the last step.
+        axes.plot(values, color=colour, linewidth=1.4, drawstyle=style, marker=marker)
+    for bound in traces[AGENT].bounds.get(name, ()):
+        axes.axhline(bound, color=GREY, linestyle=":", linewidth=1.0)
+    axes.set_title(name, loc="left", fontsize="medium")
+    axes.grid(visible=True, linewidth=0.5, alpha=0.4)
+    axes.spines[["top", "right"]].set_visible(False)

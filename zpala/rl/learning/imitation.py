@@ -1,0 +1,164 @@
+"""Starts training from the user's controller, without holding the agent at the controller's level.
+
+1. The controller plays the first env_steps, which are called the *opening*, and the policy is fitted to its actions.
+2. Then the agent plays. The controller still proposes an action for every observation, as in DAgger (Ross et al.
+   2011, arXiv 1011.0686). The policy's loss has a further term, its distance from these proposals.
+3. The weight of that term fades to 0, as in kickstarting (Schmitt et al. 2018, arXiv 1803.03835). But the fading
+   starts again after each episode that is far worse than the controller's, until the first one is not.
+
+The third rule serves tasks in which exploring costs far more than the controller could be improved by. An agent
+that is left alone there forgets the controller, and never finds its way back.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping
+from enum import IntEnum
+
+import torch
+from torch import Tensor
+
+from zpala.rl.rollout import PerStep, Rollout
+from zpala.rl.spec import EnvironmentSpec
+
+OPENING_STEPS = 500  # The opening has this many env_steps, or one batch if that is more.
+FADING_OPENINGS = 2  # The fading lasts this many times as long as the opening.
+TOLERANCE = 0.5  # A return is far worse if it lacks more than this share of the size of the controller's.
+# If the controller has ended no episode in the opening, one simulator goes on, up to this share of the budget.
+FIRST_EPISODE_SHARE = 0.2
+
+# Names of the tensors that are stored with each step. Their spaces tell them from those of an algorithm.
+PROPOSALS = "proposed actions"
+GUIDANCE = "guidance of the controller"
+# Through these two, nodes that share their steps fade together.
+FADING_START = "start of the fading"
+IS_RELEASED = "is released"
+_STATE = "imitation"
+
+_log = logging.getLogger(__name__)
+
+
+class Guidance(IntEnum):
+    """The controller's part in a step."""
+
+    NONE = 0
+    PROPOSED = 1
+    PLAYED = 2
+
+
+class Imitation:
+    """Decides in which steps the controller plays, and how much the policy imitates it.
+
+    ``batch_size`` is the number of env_steps in one update of the run. All other counts are those of all nodes, too.
+    """
+
+    def __init__(self, spec: EnvironmentSpec, batch_size: int) -> None:
+        self.is_over = False  # whether this node needs no further proposals
+        self._spec = spec
+        self._opening = max(OPENING_STEPS, batch_size)
+        self._fading_start = self._opening
+        self._is_released = False  # whether an episode of the agent has come near the controller's return
+        self._controller_episodes = 0
+        self._controller_total = 0.0  # the sum of their returns
+        self._played: Counter[int] = Counter()  # the controller's steps in each environment's running episode
+        self._env_steps = 0
+        self._progress = 0.0
+        self._has_told_of_shortfall = False
+
+    def per_step(self) -> dict[str, PerStep]:
+        actions = self._spec.actions
+        flag = PerStep(torch.uint8)
+        proposals = PerStep(actions.dtype, actions.shape)
+        return {PROPOSALS: proposals, GUIDANCE: flag, FADING_START: PerStep(torch.int64), IS_RELEASED: flag}
+
+    @property
+    def openings(self) -> float:
+        """The run's env_steps so far, as a multiple of the opening's."""
+        return self._env_steps / self._opening
+
+    @property
+    def weight(self) -> float:
+        """The weight of the imitation, which falls from 1 to 0."""
+        faded = (self._env_steps - self._fading_start) / (FADING_OPENINGS * self._opening)
+        return min(max(1.0 - faded, 0.0), 1.0) ** 2
+
+    def follow(self, env_steps: int, progress: float) -> None:
+        """Notes the run's ``env_steps``, and the used share of its budget."""
+        self._env_steps = env_steps
+        self._progress = progress
+        may_start_again = not self._is_released and (self._controller_episodes or self._wants_episode)
+        if not (self.weight or may_start_again):
+            self.is_over = True
+
+    def guide(self, rollout: Rollout, t: int, columns: slice, proposals: Tensor) -> None:
+        """Stores the ``proposals`` for these cells, and replaces their actions where the controller plays."""
+        guidance = rollout.extra[GUIDANCE][t]
+        guidance[columns] = Guidance.NONE if self.is_over else Guidance.PROPOSED
+        rollout.extra[PROPOSALS][t, columns].copy_(proposals)
+        rollout.extra[FADING_START][t, columns] = self._fading_start
+        rollout.extra[IS_RELEASED][t, columns] = self._is_released
+        agents = self._spec.agents
+        if self.openings < 1.0:
+            stop = columns.stop
+        elif columns.start == 0 and self._wants_episode:
+            stop = agents
+        else:
+            return
+        rollout.set_actions(t, columns.start, stop, proposals[: stop - columns.start])
+        guidance[columns.start : stop] = Guidance.PLAYED
+        self._played.update(range(columns.start // agents, stop // agents))
+
+    def episode_ended(self, environment: int, return_: float, length: int, has_crashed: bool) -> None:
+        """Compares an episode of the agent with those of the controller, or adds it to these."""
+        played = self._played.pop(environment, 0)
+        if has_crashed:
+            return
+        if played >= length:
+            self._controller_episodes += 1
+            self._controller_total += return_
+        elif not played and self._controller_episodes and not self._is_released:
+            self._judge(return_, self._controller_total / self._controller_episodes)
+
+    def restarted(self) -> None:
+        self._played.clear()
+
+    def learn_of_peers(self, rollout: Rollout) -> None:
+        """Takes over the state of the nodes that have made the steps in ``rollout``."""
+        valid = rollout.valid
+        if not self._is_released and valid.any():
+            self._fading_start = max(self._fading_start, int(rollout.extra[FADING_START].cpu()[valid].max()))
+            self._is_released = bool(rollout.extra[IS_RELEASED].cpu()[valid].any())
+
+    def state(self) -> dict[str, Tensor]:
+        numbers = (self._fading_start, self._is_released, self._controller_episodes, self._controller_total)
+        return {_STATE: torch.tensor(numbers, dtype=torch.float64)}
+
+    def load_state(self, state: Mapping[str, Tensor]) -> None:
+        if _STATE in state:  # The run may have had no controller so far.
+            fading_start, is_released, episodes, self._controller_total = state[_STATE].tolist()
+            self._fading_start = int(fading_start)
+            self._is_released = bool(is_released)
+            self._controller_episodes = int(episodes)
+
+    @property
+    def _wants_episode(self) -> bool:
+        return not (self._controller_episodes or self._is_released) and self._progress < FIRST_EPISODE_SHARE
+
+    def _judge(self, return_: float, controller_return: float) -> None:
+        if return_ >= controller_return - TOLERANCE * abs(controller_return):
+            self._is_released = True
+            end = max(self._env_steps, self._fading_start + FADING_OPENINGS * self._opening)
+            text = "an episode with the return %.4g is near the controller's %.4g: imitation ends at %s env_steps"
+            _log.info(text, return_, controller_return, f"{end:,}")
+            return
+        self._fading_start = max(self._fading_start, self._env_steps)
+        if not self._has_told_of_shortfall:
+            self._has_told_of_shortfall = True
+            _log.info(
+                "an episode with the return %.4g is far below the controller's %.4g: the policy keeps imitating "
+                "until one is near it. With --compare-only, the agent would learn alone",
+                return_,
+                controller_return,
+            )
