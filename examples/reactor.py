@@ -4,7 +4,7 @@ It is the quick start of pcgym (Bloor et al. 2024, arXiv 2410.22093). The contro
 
     pip install --group suite
     zpala launch --env examples/reactor.py:make --preset sac-simulator --total-env-steps 3000 -n 1
-    zpala eval runs/latest
+    zpala eval runs/latest --controller examples/reactor.py:PI
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ import gymnasium
 import pytest
 
 import zpala
+from tests.end_to_end import test_controller
 from tests.end_to_end.processes import ZPALA, Process, Processes, column
 from tests.faults import machines
 from tests.faults.machines import PORT, Computer, Site, make_key, site, wait_until
@@ -326,6 +327,18 @@ def test_machines_with_their_own_users_pythons_and_modules(
             )
         assert "1/1 peers" in launcher.text
         assert launcher.text.count("old solver") == 1, launcher.text
+
+
+def test_a_controller_and_earlier_steps_reach_the_machines(tmp_path: Path, processes: Processes) -> None:
+    with site(tmp_path, 2) as place:
+        place.boot()
+        desk = Desk(place, processes)
+        test_controller.prepare(desk.folder)
+        options = ("--steps-from", "old", "--workers", 0, "--eval-every", 500, "--total-env-steps", 600)
+        output = desk.result("launch", "--peers", "../hosts.txt", *test_controller.OPTIONS.split(), *options)
+        assert re.search(test_controller.VERDICT, output), output
+        for name in ("m0", "m1"):
+            assert f"from 64 env_steps of {desk.folder}/old" in (desk.run / "nodes" / name / "log.txt").read_text()
 
 
 def test_the_problems_of_all_machines_are_reported_together(tmp_path: Path, processes: Processes) -> None:

@@ -20,18 +20,20 @@ from tests.end_to_end.processes import alive
 from zpala.config.precedence import load_config
 from zpala.node import evaluation
 from zpala.node.evaluation import Evaluations
-from zpala.results.evaluate import Evaluation, Score
+from zpala.results.evaluate import Evaluation, PlayOptions, Score
 from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint
 from zpala.runs.directory import NodeDirectory
+from zpala.runs.record import make_record
 from zpala.system.child_process import start_fork_server
 
 
-def play(node: Connection, path: Path, episodes: int, args: dict[str, Any], instances: object) -> None:
+def play(node: Connection, path: Path, players: str, options: PlayOptions, overrides: dict[str, Any]) -> None:
     """Replaces the child's work. The model's only parameter is its return; -1 fails, -2 hangs, and -3 is slow."""
     value = float(load_file(path / "model.safetensors")["w"][0])
+    args = {name.rpartition(".")[2]: value for name, value in overrides.items() if ".args." in name}
     time.sleep(0.1)  # The node lowers the priority.
     (path.parents[1] / "arguments").write_text(
-        json.dumps([os.getpid(), os.getpriority(os.PRIO_PROCESS, 0), episodes, args])
+        json.dumps([os.getpid(), os.getpriority(os.PRIO_PROCESS, 0), options.episodes, args])
     )
     node.send((0, 0))
     if value == -1:
@@ -90,7 +92,7 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
         run = {f"run.{name}": value for name, value in {"eval_every": 100, **settings}.items()}
         config = load_config(None, {"environment.workers": 1, "environment.timeout_s": limit_s / 10, **run})
         folder = CheckpointFolder(directory.checkpoints_path, node, 1.0)
-        made.append(Evaluations(config, directory, 0, folder, model, env_steps))
+        made.append(Evaluations(config, make_record(config, None), directory, 0, folder, model, env_steps))
         return made[-1]
 
     yield factory

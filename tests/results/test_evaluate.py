@@ -548,11 +548,11 @@ def test_a_constant_action_is_the_first_score(
 ) -> None:
     config = configure(f"{__name__}:PaysTheAction", space=space)
     save(tmp_path, "n0", config, parameters_of(config, 0))
-    baseline, agent = evaluated([tmp_path], episodes=3, constant_action=action).scores
-    assert (baseline.node, baseline.minimum, baseline.maximum, agent.node) == ("baseline", expected, expected, "n0")
+    baseline, agent = evaluated([tmp_path], episodes=3, overrides={"environment.controller": action}).scores
+    assert (baseline.node, baseline.minimum, baseline.maximum, agent.node) == ("controller", expected, expected, "n0")
     for wrong in refused:
-        with pytest.raises(ConfigError, match="it isn't in the action space"):
-            evaluated([tmp_path], episodes=1, constant_action=wrong)
+        with pytest.raises(ConfigError, match="controller"):
+            evaluated([tmp_path], episodes=1, overrides={"environment.controller": wrong})
 
 
 class PaysTheAction(Lengths):

@@ -15,6 +15,7 @@ import pytest
 
 from tests.simulators.pools import environment_spec
 from zpala.cli import commands as cli
+from zpala.cluster.dashboard import chart_lines
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import POINTS_MAX, SPS, csv_text, curve, iqm_curve, mean_curve, read_runs, title
@@ -159,6 +160,22 @@ def test_the_picture_and_its_points(run: Path, tmp_path: Path) -> None:
     assert points[0]["return"] == points[0]["cluster_return"] == ""
     assert (points[5]["time_s"], points[5]["env_steps"], points[5]["cluster_env_steps"]) == ("60", "6000", "12000")
     assert {point["sps"] for point in points} == {"100", "200"}
+
+
+def test_the_controller_has_a_line_only_where_it_has_played(tmp_path: Path) -> None:
+    rows = [row | {"eval/return": 1.0} for row in rows_of([100, 100])]
+    baselines = {
+        "same": ({"controller/return": -3.0}, {"controller/return": -7.5}),
+        "other arguments": ({}, {"controller/eval/return": -7.5}),
+        "removed": ({"controller/return": -7.5}, {}),
+    }
+    drawn = []
+    for name, (first, last) in baselines.items():
+        run = make_run(tmp_path / name, {"n0": [rows[0] | first, rows[1] | last]})
+        drawn += ["controller (-7.5)" in plot_runs([run], out=None, metric=metric) for metric in (None, "eval/return")]
+    assert drawn == [True, True, False, True, False, False]
+    lines: Any = chart_lines(read_runs([tmp_path / "same"]), over_time=False)["lines"]
+    assert [set(line["return"]) for line in lines if line["node"] == "controller"] == [{-7.5}]
 
 
 def test_a_metric_instead_of_the_return(tmp_path: Path) -> None:

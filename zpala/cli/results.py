@@ -121,7 +121,7 @@ def plot(
         float | None,
         typer.Option(
             metavar="VALUE",
-            help="Draw a horizontal line at this value, such as a published return. A run's controller has its own line.",
+            help="Draw a horizontal line at this value, such as a published return.",
         ),
     ] = None,
     sps: Annotated[bool, typer.Option("--sps", help="Also draw env_steps per second.")] = False,

@@ -81,7 +81,7 @@ def bench(config: Config, *, as_json: bool = False) -> int:
 
 
 def endless(config: Config, directory: Path | None = None) -> Config:
-    """Returns ``config`` without a step limit, target, evaluation, periodic checkpoint or W&B."""
+    """Returns ``config`` without a step limit, target, evaluation, controller, periodic checkpoint or W&B."""
     run = RunConfig(
         seed=config.run.seed,
         deterministic=config.run.deterministic,
@@ -95,6 +95,7 @@ def endless(config: Config, directory: Path | None = None) -> Config:
     return config.model_copy(
         update={
             "run": run.model_copy(update={interval: ENDLESS}),
+            "environment": config.environment.model_copy(update={"controller": None}),
             "node": config.node.model_copy(update=node),
             "gossip": config.gossip.model_copy(update={"wait_for": "all"}),
         }

@@ -15,8 +15,17 @@ from zpala.gossip.messages import LogId
 
 
 def step_files(run: Path) -> list[Path]:
-    """Returns the files of the logs of all nodes of ``run``, oldest first."""
-    return sorted((path for node in run.glob("nodes/*") for path in log_files(node)), key=lambda path: path.name)
+    """Returns the files of the logs of all nodes of ``run``, oldest first. Raises ConfigError if it has none."""
+    paths = [path for node in run.glob("nodes/*") for path in log_files(node) if path.lstat().st_size]
+    if not paths:
+        raise ConfigError(
+            f"run.steps_from: {run} has no logged steps on this machine. Name a run directory that has files in "
+            "nodes/*/steps. Runs with images have none, and a2c has them only with workers."
+        )
+    for path in paths:  # A link in a stranger's run could name any file of the user.
+        if path.is_symlink():
+            raise ConfigError(f"run.steps_from: {path} is a link. Replace it by the file itself.")
+    return sorted(paths, key=lambda path: path.name)
 
 
 def read_runs(
@@ -46,10 +55,7 @@ def read_runs(
                 restarts = max(restarts, int(steps[RESTART].max()) + 1) % 2**31
                 parts.append(steps)
         if not parts:
-            raise ConfigError(
-                f"run.steps_from: {run} has no logged steps on this machine. Name a run directory that has files in "
-                "nodes/*/steps. Runs with images have none, and a2c has them only with workers."
-            )
+            raise ConfigError(f"run.steps_from: the log of {run} has no whole step. Leave out that run.")
         steps = np.concatenate(parts)
         steps[VERSION] = 0  # A full replay buffer drops these steps first.
         if not has_wrappers:  # A wrapper of the earlier run may have scaled them.

@@ -13,6 +13,7 @@ from zpala.simulators.instances import BLOCK, TRAINING_MAX
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.trial import Trial, find_format, try_environment
 from zpala.system.tuning import share_of_cores
+from zpala.system.user_code.imports import load
 
 # A launcher stores its trial here, so that the node in this process needn't repeat it.
 inherited_trials: list[Trial] = []
@@ -44,6 +45,11 @@ def check_environment(
     ``num_envs`` is the number on the node's line of hosts.txt. With ``keep``, this process will
     train, and continues with the trial's simulator.
     """
+    for name in config.environment.controller_names:  # The run's record finds its imports only after this.
+        try:
+            load(name)
+        except ConfigError as error:
+            raise ConfigError(f"controller {config.environment.controller_label}: {error}") from error
     earlier = earlier_record(config, resume)
     own_envs = given_environments(config, num_envs, nodes_here)
     if own_envs is not None:

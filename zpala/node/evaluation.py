@@ -30,6 +30,7 @@ from pydantic import BaseModel
 
 from zpala.config.measures import Measure
 from zpala.config.sections import Config
+from zpala.errors import RunDirectoryError
 from zpala.node.metrics import Row
 from zpala.results.comparison import Comparison
 from zpala.results.evaluate import Evaluation, Played, Players, PlayOptions, evaluate_runs
@@ -52,7 +53,7 @@ from zpala.runs.metrics_log import (
     format_evaluation,
 )
 from zpala.runs.ranking import best_of, is_measured
-from zpala.runs.record import Record, digest
+from zpala.runs.record import Record, digest, newest_record
 from zpala.simulators.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, numbered_instances
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod, start_fork_server
 from zpala.system.threads import POLL_INTERVAL_S
@@ -69,6 +70,7 @@ SEED = 2**32 - 1
 VERDICT_SEED = SEED - 1
 BASELINE_FILE = "controller.json"  # These files are in a node's directory.
 VERDICT_FILE = "verdict.json"
+BEST_AGENT = "the best agent, on new episodes,"
 
 # The child sends its episodes and env_steps so far, and at the end its result or an error's text.
 Message = tuple[int, int] | Evaluation | str
@@ -86,6 +88,7 @@ class Baseline(BaseModel):
 class Verdict(BaseModel):
     """The comparison of the best model, which has learned from ``env_steps``, with the controller."""
 
+    key: str  # as in ``Baseline``
     env_steps: int
     comparison: Comparison
 
@@ -138,13 +141,9 @@ class Evaluations:
         self._overrides |= {f"environment.args.{name}": value for name, value in run.eval_args.items()}
         self._has_controller = settings.controller is not None
         self._controller = settings.controller_label
-        self._baseline_key = digest(
-            [record.task, record.learning()["environment.controller"], record.checksums(), run.eval_episodes]
-        )
+        self._baseline_key = _baseline_key(record)
         self.baseline: Row = {}  # the controller's metrics, when they are known
         self._lacks_baseline = self._has_controller
-        with suppress(OSError):  # The run goes on, so the verdict will be another.
-            (self._path / VERDICT_FILE).unlink()
 
     def updated(self, env_steps: int, first: bool) -> None:
         """Starts an evaluation if one is due, the last has ended, and this node is ``first``."""
@@ -194,8 +193,10 @@ class Evaluations:
             if not self._running():
                 break
             self._wait(interrupted, "the last evaluation")
+        if not (self._has_controller and self._run.eval_every and self._is_lowest_rank) or interrupted():
+            return
         best = best_checkpoint(self._nodes.iterdir(), self._run.measure)
-        if best and self._has_controller and self._run.eval_every and self._is_lowest_rank and not interrupted():
+        if best and not _stored_verdict(self._nodes, best):
             name = "the comparison with the controller"
             self._start(partial(self._compare, best), name)
             self._wait(interrupted, name)
@@ -265,16 +266,18 @@ class Evaluations:
         row = _row(asdict(self._run_process(path, "controller").scores[0]))
         text = "the controller %s has a mean %s in %d episodes"
         _log.info(text, self._controller, format_evaluation(row, self._run.measure.name), self._run.eval_episodes)
-        self.baseline = {CONTROLLER_METRICS + name.removeprefix(EVAL): value for name, value in row.items()}
+        # With other arguments, the result says nothing about the episodes of training.
+        prefix = CONTROLLER_METRICS + EVAL if self._run.eval_args else CONTROLLER_METRICS
+        self.baseline = {prefix + name.removeprefix(EVAL): value for name, value in row.items()}
         self._results.append(self.baseline)
         write_atomically(
             self._path / BASELINE_FILE, Baseline(key=self._baseline_key, row=self.baseline).model_dump_json()
         )
 
     def _compare(self, best: Path) -> None:
-        if comparison := self._run_process(best, "all", VERDICT_SEED).comparison:
-            _log.info("%s", comparison.describe("on new episodes, the best agent"))
-            verdict = Verdict(env_steps=cluster_env_steps_of(best), comparison=comparison)
+        if comparison := self._run_process(best, "all").comparison:
+            _log.info("%s", comparison.describe(BEST_AGENT))
+            verdict = Verdict(key=self._baseline_key, env_steps=cluster_env_steps_of(best), comparison=comparison)
             write_atomically(self._path / VERDICT_FILE, verdict.model_dump_json())
 
     def _evaluate(self, path: Path, env_steps: int) -> None:
@@ -324,15 +327,18 @@ class Evaluations:
         self._without_improvement = 0
         return "the best so far"
 
-    def _run_process(self, path: Path, players: Players, seed: int = SEED) -> Evaluation:
+    def _run_process(self, path: Path, players: Players) -> Evaluation:
         """Evaluates the checkpoint ``path`` in a child process, or raises RuntimeError."""
+        options = PlayOptions(self._run.eval_episodes, seed=SEED, instances=self._instances, has_worked=True)
+        if players == "all":  # A second episode shows whether the simulator is deterministic.
+            options = replace(options, episodes=max(2, options.episodes), seed=VERDICT_SEED)
         self._progress = (0, 0)
         with self._output.open("wb") as output:
             process = self._process = ChildProcess(
                 _play,
                 path,
                 players,
-                PlayOptions(self._run.eval_episodes, seed=seed, instances=self._instances, has_worked=True),
+                options,
                 self._overrides,
                 start_method=self._start_method,
                 stdout=output.fileno(),
@@ -398,13 +404,27 @@ def describe_best(run: Path, measure: Measure) -> list[str]:
     score = evaluated_score(best) if best else None
     if best is None or score is None:
         return []
-    env_steps = cluster_env_steps_of(best)
-    line = f"best evaluation at {env_steps:,} env_steps: {format_evaluation(_row(score), measure.name)}"
-    for file in run.glob(f"nodes/*/{VERDICT_FILE}"):
-        with suppress(OSError, ValueError):
-            if (verdict := Verdict.model_validate_json(file.read_bytes())).env_steps == env_steps:
-                return [line, verdict.comparison.describe("on new episodes, the best agent")]
-    return [line]
+    line = (
+        f"best evaluation at {cluster_env_steps_of(best):,} env_steps: {format_evaluation(_row(score), measure.name)}"
+    )
+    verdict = _stored_verdict(run / "nodes", best)
+    return [line] if verdict is None else [line, verdict.comparison.describe(BEST_AGENT)]
+
+
+def _stored_verdict(nodes: Path, best: Path) -> Verdict | None:
+    """Returns the verdict on the model ``best`` and the current controller, if a node has one."""
+    for file in nodes.glob(f"*/{VERDICT_FILE}"):
+        with suppress(OSError, ValueError, RunDirectoryError):
+            verdict = Verdict.model_validate_json(file.read_bytes())
+            record = newest_record(file.parent)
+            if record and (verdict.key, verdict.env_steps) == (_baseline_key(record), cluster_env_steps_of(best)):
+                return verdict
+    return None
+
+
+def _baseline_key(record: Record) -> str:
+    controller = record.learning().get("environment.controller")
+    return digest([record.task, controller, record.checksums(), record.settings.get("run.eval_episodes")])
 
 
 def _row(score: Mapping[str, Any]) -> Row:

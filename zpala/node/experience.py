@@ -160,7 +160,7 @@ def read_earlier_runs(config: Config, environment: Format, task: str) -> dict[Pa
             "or of REPLAYS_LOG. Leave out --steps-from."
         )
     header = Header(log=LogId(0, IMPORTED), task=task, fields=[], units=units_of(environment))
-    return dict(
+    runs = dict(
         read_runs(
             config.run.steps_from,
             header,
@@ -169,6 +169,11 @@ def read_earlier_runs(config: Config, environment: Format, task: str) -> dict[Pa
             insists=getattr(config.algorithm, "keep_replay", None) is True,
         )
     )
+    room = getattr(config.algorithm, "capacity", 0)
+    for run in reversed(runs):  # The replay buffer would drop the others at once.
+        runs[run] = runs[run][max(0, len(runs[run]) - room) :]
+        room -= len(runs[run])
+    return runs
 
 
 def describe_earlier_runs(runs: Mapping[Path, Steps]) -> list[str]:
@@ -216,9 +221,13 @@ def read_earlier_steps(log: Log, config: Config, node: Path, task: str) -> list[
         return []
     pieces: list[Piece] = []
     left_out: Counter[str] = Counter()
+    sizes: Counter[tuple[LogId, int]] = Counter()
     folders = node.parent.iterdir() if log.is_shared else [node]
     for file in read_files(folders):
         piece = file.piece
+        if len(piece.data) <= sizes[piece.log, piece.first]:  # Every node has a copy of the imported steps.
+            continue
+        sizes[piece.log, piece.first] = len(piece.data)
         step_bytes = file.header.dtype.itemsize
         # A replay buffer can do without a controller's proposals, if the run has gained or lost one.
         is_foreign = file.header.dtype != log.format.dtype

@@ -394,6 +394,8 @@ class Node:
                     attendance.connect(connection.proxy)
                     stack.callback(attendance.connect, None)
                 self._join()
+                # A finished run makes no update when it resumes, but may lack its verdict.
+                self._evaluations.updated(self._learner.cluster_env_steps, connection.view.first)
                 reason = self._learner.train(self._after_update)
                 if attendance is not None:
                     attendance.ignore_finish()
@@ -600,7 +602,7 @@ class Node:
                 self._attendance.finish()
             self._evaluations.finish(learner.cluster_env_steps, self._interrupted)
             row = {name: value for name, value in monitor.row.items() if not name.startswith(EVAL)}
-            while result := self._evaluations.take_result():
+            while row and (result := self._evaluations.take_result()):
                 monitor.row = {**row, **self._evaluations.baseline, **result}
                 self._metrics.log(monitor.row)
         if saver.failed and ending.exit_code in FINISHED_CODES:

@@ -269,6 +269,9 @@ def restore(checkpoint: Checkpoint, config: Config, record: Record, parts: Parts
             report.load_state(state["report"], int(state["env_steps"]), int(state["updates"]))
             if trained.task != record.task:
                 report.forget_episodes()
+        has_other_code = trained.task != record.task or trained.checksums() != record.checksums()
+        if parts.algorithm.imitation is not None and (has_other_code or "environment.controller" in changed):
+            parts.algorithm.imitation.forget_controller()
         run = state["run"]
         counts = tuple((rank, incarnation, steps) for rank, incarnation, steps in run["counts"])
         # Only callbacks set these arguments of the environments. Without this condition, a run that

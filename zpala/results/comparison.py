@@ -14,13 +14,19 @@ from zpala.runs.ranking import Outcome
 CONFIDENCE = 0.95
 ROUNDING = 1e-9  # Returns count as equal if they differ by less than this share of their size.
 _GRID_POINTS = 20_000
+_VERDICTS: dict[float, Literal["better", "worse", "not distinguishable"]] = {
+    1.0: "better",
+    -1.0: "worse",
+    0.0: "not distinguishable",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
     """The paired difference between the returns of an agent and of the controller.
 
-    A crashed episode counts as the worst episode of both, so that crashes help neither.
+    A crashed episode counts as the worst episode of both, so that crashes help neither. One that crashes in all
+    episodes is worse.
 
     Attributes:
         verdict: "better" or "worse" if the interval excludes 0, and otherwise "not distinguishable".
@@ -29,7 +35,9 @@ class Comparison:
         interval: The 95 % confidence interval of ``agent - controller``, by Student's t. It is None for a
             single pair, and for a deterministic simulator, in which all episodes are the same.
         pairs: The number of differences.
-        unit: "episodes", or "seeds" if each difference is the mean of one run.
+        unit: "episodes", or "seeds" if each difference is the mean of one run. The interval then includes the
+            variation between the seeds, and that between the episodes.
+        crashes: The numbers of the agent's and of the controller's episodes that have crashed.
 
     Example:
         ```python
@@ -44,21 +52,23 @@ class Comparison:
     interval: tuple[float, float] | None
     pairs: int
     unit: Literal["episodes", "seeds"] = "episodes"
+    crashes: tuple[int, int] = (0, 0)
 
     def describe(self, agent: str = "the agent") -> str:
         """Returns the verdict and its figures in plain words."""
         relation = "not distinguishable from" if self.verdict == "not distinguishable" else f"{self.verdict} than"
+        returns = f"return {self.agent:.4g} against {self.controller:.4g}"
+        if self.pairs == 1:
+            return f"one episode can't tell whether {agent} is better than the controller: {returns}. Play at least two"
+        certainty = f"no interval, because all {self.pairs} {self.unit} have the same return"
         if self.interval is not None:
-            low, high = self.interval
-            certainty = f"95 % interval {low:+.3g} to {high:+.3g}, from {self.pairs} {self.unit}"
-        elif self.pairs > 1:
-            certainty = f"no interval, because all {self.pairs} {self.unit} are the same"
-        else:
-            certainty = "one episode gives no interval"
-        return (
-            f"{agent} is {relation} the controller: return {self.agent:.4g} against {self.controller:.4g}, "
-            f"a difference of {self.agent - self.controller:+.3g} ({certainty})"
-        )
+            certainty = (
+                f"95 % interval {self.interval[0]:+.3g} to {self.interval[1]:+.3g}, from {self.pairs} {self.unit}"
+            )
+        text = f"{agent} is {relation} the controller: {returns}, a difference of {self.agent - self.controller:+.3g}"
+        if any(self.crashes):
+            certainty += f"; {self.crashes[0]} and {self.crashes[1]} episodes have crashed, and count as the worst one"
+        return f"{text} ({certainty})"
 
 
 def compare(agents: Sequence[Sequence[Outcome]], controller: Sequence[Outcome]) -> Comparison:
@@ -68,21 +78,27 @@ def compare(agents: Sequence[Sequence[Outcome]], controller: Sequence[Outcome]) 
     returns[crashed] = returns.min()
     are_seeds = len(agents) > 1
     differences = returns[1:] - returns[0]
-    samples = differences.mean(axis=1) if are_seeds else differences[0]
-    mean = float(samples.mean())
-    margin = ROUNDING * float(np.abs(returns).max())
-    varies = are_seeds or np.ptp(returns, axis=1).max() > margin
+    mean = float(differences.mean())
+    # All seeds play the same episodes, so the luck of these doesn't show in the variation between the seeds.
+    samples = [means for means in (differences.mean(axis=0), differences.mean(axis=1)) if len(means) > 1]
+    margin = ROUNDING * float(np.abs(returns).max()) if samples else math.inf
     interval = None
-    if len(samples) == 1:
-        margin = math.inf
-    elif varies:
-        margin += t_quantile(len(samples) - 1) * float(samples.std(ddof=1)) / math.sqrt(len(samples))
+    if np.ptp(returns, axis=1).max() > margin or are_seeds:
+        errors = [t_quantile(len(means) - 1) * means.std(ddof=1) / math.sqrt(len(means)) for means in samples]
+        margin += math.hypot(*errors)
         interval = (mean - margin, mean + margin)
-    verdict: Literal["better", "worse", "not distinguishable"] = "not distinguishable"
-    if abs(mean) > margin:
-        verdict = "better" if mean > 0 else "worse"
-    unit: Literal["episodes", "seeds"] = "seeds" if are_seeds else "episodes"
-    return Comparison(verdict, float(returns[1:].mean()), float(returns[0].mean()), interval, len(samples), unit)
+    lead = math.copysign(1.0, mean) if abs(mean) > margin else 0.0
+    if samples and crashed[0].all() != crashed[1:].all():  # The worst episode may be one of those that haven't crashed.
+        lead = 1.0 if crashed[0].all() else -1.0
+    return Comparison(
+        verdict=_VERDICTS[lead],
+        agent=float(returns[1:].mean()),
+        controller=float(returns[0].mean()),
+        interval=interval,
+        pairs=len(agents) if are_seeds else len(controller),
+        unit="seeds" if are_seeds else "episodes",
+        crashes=(int(crashed[1:].sum()), int(crashed[0].sum())),
+    )
 
 
 def t_quantile(degrees: int) -> float:

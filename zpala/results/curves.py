@@ -324,9 +324,14 @@ def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
 
 def controller_value(run: RunCurves, metric: str | None) -> float | None:
     """Returns the controller's value of a ``metric`` of training or evaluation, if it has one. None is the return."""
-    name = "return" if metric in (None, NODE_RETURN, CLUSTER_RETURN) else str(metric).removeprefix(EVAL)
-    values = (node_curve.newest(CONTROLLER_METRICS + name) for node_curve in run.curves)
-    return next((value for value in values if value is not None), None)
+    name = "return" if metric in (None, NODE_RETURN, CLUSTER_RETURN) else str(metric)
+    # Only last rows count, because the controller may have changed when the run resumed.
+    for node_curve in sorted(run.curves, key=lambda node_curve: -(node_curve.newest("cluster_env_steps") or 0)):
+        last = Curve(node_curve.node, node_curve.rows[-1:])
+        for candidate in (name, name.removeprefix(EVAL)):
+            if (value := last.newest(CONTROLLER_METRICS + candidate)) is not None:
+                return value
+    return None
 
 
 def mean_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector]:

@@ -7,22 +7,22 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from itertools import product
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
+from gymnasium import spaces
 
 from zpala.errors import ConfigError, list_names
 from zpala.results.agent import Turn, compare_with_training, controller_turns, load_agent, playing_pool, turns
-from zpala.results.evaluate import CONTROLLER, CUT_OFF_STEPS, environment_seeds, has_declared_end
+from zpala.results.evaluate import CONTROLLER, cut_off_steps, environment_seeds, has_declared_end
 from zpala.results.output import writing
 from zpala.results.plot import COLOURS, GREY, check_picture, drawing
-from zpala.results.steps import in_units, units_of
-from zpala.rl.action_spaces import NO_BOUND, Box
-from zpala.rl.observations import is_image
-from zpala.runs.trained_models import Trained, load_trained
+from zpala.rl.action_spaces import NO_BOUND
+from zpala.runs.trained_models import Trained, load_agents, load_trained
 from zpala.simulators.create import takes_num_envs
 from zpala.simulators.episode_metrics import metrics_of
 from zpala.simulators.instances import temporary_instances
@@ -37,6 +37,7 @@ AGENT = "agent"
 # Without --show, the picture has the first few quantities of each group.
 SHOWN = {"observation": 6, "action": 4, "reward": 1, "info": 4}
 PANELS_MAX = 40
+IMAGE_NUMBERS = 1_000  # An array with several axes and more numbers than this is left out, as an image.
 PANELS_PER_COLUMN = 6
 PANEL_INCHES = (5.6, 1.45)
 
@@ -64,11 +65,12 @@ def draw_episode(
 ) -> str:
     """Draws the quantities that match the patterns ``show``, writes all as CSV, and returns a text to print."""
     check_picture(out)
-    trained = load_trained(run, overrides=overrides, trust=trust)
+    trained = load_trained(run, overrides=overrides, trust=trust, with_controller=True)
+    limit = cut_off_steps(load_agents([run])[0])
     settings = trained.config.environment
     players = [AGENT] if settings.controller is None else [AGENT, CONTROLLER]
     with progress(f"playing {settings.label}"):
-        traces = {player: _play(trained, player, seed) for player in players}
+        traces = {player: _play(trained, player, seed, limit) for player in players}
     found = dict.fromkeys(name for trace in traces.values() for point in trace.points for name in point)
     names = sorted(found, key=lambda name: list(SHOWN).index(_group(name)))
     points = out.with_suffix(".csv")
@@ -100,7 +102,7 @@ def draw_episode(
     return "\n".join([*labels.values(), *hint, f"picture: {out}", f"points:  {points}"])
 
 
-def _play(trained: Trained, player: str, seed: int) -> Trace:
+def _play(trained: Trained, player: str, seed: int, limit: float) -> Trace:
     """Plays the first episode of ``zpala eval --seed`` with the agent or the controller."""
     config, parameters, wrapper_states, record = trained
     settings = config.environment
@@ -110,7 +112,8 @@ def _play(trained: Trained, player: str, seed: int) -> Trace:
         temporary_instances(count, evaluation=True) as instances,
         playing_pool(settings, instances, environment_seeds(seed, 0, count)[:-1], options) as pool,
     ):
-        limit = math.inf if has_declared_end(settings, pool) else CUT_OFF_STEPS
+        if has_declared_end(settings, pool):
+            limit = math.inf
         if player == CONTROLLER:
             return _record(controller_turns(pool), pool, limit)
         compare_with_training(config, pool.format.spec, record)
@@ -120,36 +123,50 @@ def _play(trained: Trained, player: str, seed: int) -> Trace:
 
 def _record(steps: Iterator[Turn], pool: Pool, limit: float) -> Trace:
     """Follows the first environment to the end of its episode. Each agent's quantities end with its name."""
-    units = units_of(pool.format)
-    arrays = [
-        array
-        for array, leaf in zip(units.observations, pool.format.packing.leaves, strict=True)
-        if not is_image(leaf.shape)
-    ]
-    suffixes = [f" of {agent}" if agent else "" for agent in units.agents]
+    suffixes = [f" of {agent}" for agent in pool.format.agents] or [""]
     row = pool.row.part(slice(len(suffixes)))
-    space = pool.format.spec.actions
     trace = Trace([], {})
-    before: dict[str, np.ndarray] = {}
+    if isinstance(space := pool.format.action_space, spaces.Box):
+        highs = _numbers("action", space.high)
+        for (name, low), suffix in product(_numbers("action", space.low).items(), suffixes):
+            trace.bounds[name + suffix] = [bound for bound in (low, highs[name]) if abs(bound) < NO_BOUND]
+    before: dict[int, Point] = {}  # the observation and the action of each agent that acts
     for turn in steps:
         ended = next((episode for episode in turn.ended if episode.environment == 0), None)
-        if before and row.valid.any():
-            columns = np.flatnonzero(row.valid)
-            quantities = {**before, "reward": row.raw_reward}
-            point = {name + suffixes[n]: float(values[n]) for n in columns for name, values in quantities.items()}
+        point = {
+            name + suffixes[column]: value
+            for column, numbers in before.items()
+            if row.valid[column]
+            for name, value in (numbers | {"reward": float(row.raw_reward[column])}).items()
+        }
+        if point:
             trace.points.append(point if ended and ended.crashed else point | pool.inspect(_info_numbers))
         if ended or len(trace.points) >= limit:
             trace.return_ = (ended or pool.running(0)).return_
             if not ended or ended.crashed:
                 trace.ending = f", {'crashed' if ended else 'cut off'} after {len(trace.points):,} steps"
             break
-        actions = in_units("action", turn.actions[: len(suffixes)], units.actions)
-        observations = pool.format.without_masks(row.next_observation)
-        before = (in_units("observation", observations, arrays) if arrays else {}) | actions
-        if isinstance(space, Box) and not trace.bounds:
-            for name, *bounds in zip(actions, space.low, space.high, strict=True):
-                trace.bounds |= {name + suffix: [b for b in bounds if abs(b) < NO_BOUND] for suffix in suffixes}
+        actions = pool.format.for_simulator(turn.actions)
+        observed = pool.inspect(_observation_numbers)
+        before = {n: observed[n] | _numbers("action", actions[n]) for n in range(len(suffixes)) if n in observed}
     return trace
+
+
+def _numbers(name: str, value: Any) -> Point:
+    """Returns the numbers in nested dictionaries, tuples and arrays, with names such as "observation.tank.2"."""
+    if isinstance(value, Mapping | tuple):
+        parts = value.items() if isinstance(value, Mapping) else enumerate(value)
+        return {key: number for part, inner in parts for key, number in _numbers(f"{name}.{part}", inner).items()}
+    array = np.asarray(value)
+    if array.dtype.kind not in "biuf" or (array.ndim > 1 and array.size > IMAGE_NUMBERS):
+        return {}
+    if array.size == 1:
+        return {name: float(array.item())}
+    return {".".join([name, *map(str, index)]): float(array[index]) for index in np.ndindex(array.shape)}
+
+
+def _observation_numbers(simulator: Simulator) -> dict[int, Point]:
+    return {column: _numbers("observation", value) for column, value in simulator.own_observations().items()}
 
 
 def _info_numbers(simulator: Simulator) -> Point:
@@ -180,11 +197,11 @@ def _chosen(names: Sequence[str], patterns: Sequence[str]) -> list[str]:
 
 
 def _draw_quantity(axes: Axes, name: str, traces: Mapping[str, Trace]) -> None:
-    for colour, trace in zip(COLOURS, traces.values(), strict=False):
+    for colour, dashes, trace in zip(COLOURS, ("-", "--"), traces.values(), strict=False):
         values = [point.get(name, math.nan) for point in trace.points]
         style = "steps-post" if _group(name) == "action" else "default"
         marker = "." if np.count_nonzero(np.isfinite(values)) == 1 else ""  # Some numbers come only with the last step.
-        axes.plot(values, color=colour, linewidth=1.4, drawstyle=style, marker=marker)
+        axes.plot(values, color=colour, linestyle=dashes, linewidth=1.4, drawstyle=style, marker=marker)
     for bound in traces[AGENT].bounds.get(name, ()):
         axes.axhline(bound, color=GREY, linestyle=":", linewidth=1.0)
     axes.set_title(name, loc="left", fontsize="medium")

@@ -268,8 +268,7 @@ def evaluate_runs(
     episodes = options.episodes
     total = episodes * len(agents)
     longest = max(map(_longest_episode, checkpoints))
-    # An episode that ends in training may be endless without exploration.
-    limit = max(CUT_OFF_STEPS, CUT_OFF_FACTOR * longest)
+    limit = cut_off_steps(checkpoints)
     expected_length = longest or config.environment.max_episode_steps or limit
     cut_off = 0
     with progress(f"evaluating {config.environment.label}") as advance:
@@ -314,6 +313,11 @@ def _check_device(name: str) -> None:
         raise ConfigError(
             f"--device {name}: this machine shows {torch.cuda.device_count()} CUDA device(s). Use --device cpu."
         )
+
+
+def cut_off_steps(checkpoints: Sequence[Checkpoint]) -> int:
+    """Returns the length at which an episode is given up, because it may be endless without exploration."""
+    return max(CUT_OFF_STEPS, CUT_OFF_FACTOR * max(map(_longest_episode, checkpoints)))
 
 
 def _longest_episode(checkpoint: Checkpoint) -> int:

@@ -115,17 +115,17 @@ def _columns(file: File, steps: Steps) -> Columns:
         "agent": np.array(units.agents, object)[agents],
         "episode": field(EPISODE, np.int64),
         "step": field(STEP, np.int64),
-        **in_units("observation", steps["observations"], units.observations),
-        **in_units("action", steps["actions"], units.actions),
+        **_in_units("observation", steps["observations"], units.observations),
+        **_in_units("action", steps["actions"], units.actions),
         "reward": field("raw_rewards", np.float32),
         "learned_reward": field("rewards", np.float32),
-        **in_units("next_observation", steps[NEXT], units.observations),
+        **_in_units("next_observation", steps[NEXT], units.observations),
         "terminated": field("terminated", np.bool_),
         "truncated": field("truncated", np.bool_),
     }
 
 
-def in_units(prefix: str, stored: NDArray[Any], arrays: list[Array]) -> Columns:
+def _in_units(prefix: str, stored: NDArray[Any], arrays: list[Array]) -> Columns:
     """Returns a column for each number of the ``arrays`` in the field ``stored`` [N, ...]."""
     rows = np.ascontiguousarray(stored).reshape(len(stored), -1)
     if rows.dtype == np.uint8:

@@ -23,7 +23,7 @@ Row = Mapping[str, Value]
 EVAL = "eval/"  # names with this prefix are only in the one row that reports an evaluation
 EVAL_RETURN = "eval/return"
 EVAL_CRASHED = "eval/crashed_share"
-CONTROLLER_METRICS = "controller/"  # the prefix of the controller's results, which are named as those of EVAL
+CONTROLLER_METRICS = "controller/"  # the prefix of the controller's results; with run.eval_args, EVAL follows it
 EVAL_ENV_STEPS = "eval/cluster_env_steps"  # the env_steps at which the model was copied
 
 _log = logging.getLogger(__name__)

@@ -53,8 +53,11 @@ def load_trained(
     overrides: Mapping[str, object] = MappingProxyType({}),
     *,
     trust: bool = False,
+    with_controller: bool = False,
 ) -> Trained:
     """Loads the mean of the models that ``load_agents`` selects, with the settings to run it."""
+    if not with_controller:  # The policy doesn't need it, so it must not need trust.
+        overrides = {**overrides, "environment.controller": None}
     checkpoints = load_with_warnings(run, node, checkpoint)
     record = record_of(*checkpoints)
     config = settings_for_playing(record, run, overrides, trust=trust)

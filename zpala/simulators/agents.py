@@ -137,7 +137,9 @@ class AgentsSimulator(Simulator):
 
     def own_observations(self) -> Mapping[int, Any]:
         observations = self._observations if self._inner_rewards is None else self._inner_rewards.own_observations
-        return {self._columns[agent]: observations[agent] for agent in self._active}
+        dead = set() if self._has_new_lives else self._just_ended
+        living = [agent for agent in self._active if agent in observations and agent not in dead]
+        return {self._columns[agent]: observations[agent] for agent in living}
 
     def step_info(self) -> Any:
         """Returns the means of the agents' numbers, and the entries that belong to no agent."""

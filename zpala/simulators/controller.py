@@ -35,6 +35,7 @@ class Controller:
     def __init__(self, setting: ControllerSetting, simulator: Simulator) -> None:
         self._simulator = simulator
         self._space = simulator.action_space
+        self._generator = np.random.default_rng(0)
         self._running: dict[int, Act] = {}
         if isinstance(setting, str):
             self._create = _factory(setting)
@@ -54,6 +55,8 @@ class Controller:
         """
         spec = self._simulator.format.spec
         actions = np.zeros((len(rows), *spec.actions.shape), np.float32 if self._is_continuous else np.int64)
+        if spec.masked is not None:  # An agent that seems to have ended gets no proposal, but may still act.
+            actions = self._simulator.format.random_actions(rows, [self._generator] * len(rows))
         for column, observation in self._simulator.own_observations().items():
             if begins[column] or column not in self._running:
                 self._running[column] = self._create()
@@ -75,7 +78,7 @@ class Controller:
             action = np.asarray(returned.tolist() if hasattr(returned, "tolist") else returned)
         except ValueError:  # Its lists have different lengths.
             action = np.asarray(None)
-        if action.dtype.kind not in "biuf" or action.size != np.prod(space.shape):
+        if action.dtype.kind not in "biuf" or action.squeeze().shape != tuple(n for n in space.shape if n != 1):
             raise ConfigError(f"it returned {returned!r}. Return numbers of the shape {space.shape}, for {space}")
         action = action.astype(np.float64).ravel()
         if not np.isfinite(action).all():

@@ -299,7 +299,7 @@ class Host:
     def _begin_call(self, number: int, call: Call) -> None:
         self._call = call
         self._announce(number, call)
-        if self._trial_calls is not None:
+        if self._trial_calls is not None and call is not Call.CONTROL:  # Some pools of a trial have no controller.
             self._trial_calls[number] += 1
             seed = self._trial_calls[number] * 1000 + number
             random.seed(seed)

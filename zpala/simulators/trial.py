@@ -43,6 +43,7 @@ SLOW_STEP_S = 0.002
 SLOW_START_S = 10.0
 STEPS = 200  # The number of steps of a fast simulator.
 COMPARED_STEPS = 100  # The most steps in which two instances show whether they can share a process.
+CONTROLLER_STEPS = 2  # The controller plays these if the trial needs no random steps.
 FIRST_SEED = 1_000
 WORKERS_ALWAYS = 16  # Lack of memory never limits the workers to fewer than this.
 WORKER_BYTES = 100_000_000  # The memory of a worker without its simulator, with a margin.
@@ -163,6 +164,12 @@ def try_environment(
                 trial.reason = f"it crashed in the trial: {error}"
             trial.workers = settings.num_envs if trial.reason else 0
             is_decided = 0 < trial.workers <= fitting
+        if settings.controller is not None and not (alone or trial.failure):
+            try:
+                for _ in range(CONTROLLER_STEPS):
+                    pool.step(pool.proposals.copy())
+            except EnvironmentFailed as error:
+                trial.failure = str(error)
         if not trial.failure:
             trial.time_limit = settings.max_episode_steps or pool.inspect(time_limit_of)
         if is_decided:

@@ -165,7 +165,7 @@ def worst_episode(run: Path) -> float | None:
 
 
 def collect_models(nodes: LocalNodes) -> dict[int, Checkpoint]:
-    """Waits for the end of the run. Returns the first node's checkpoints by the env_steps that they have learned from."""
+    """Waits for the end of the run. Returns the first node's checkpoints by their learned env_steps."""
     models = {}
     deadline = time.monotonic() + RUN_LIMIT_S
     is_running = True

@@ -16,6 +16,8 @@ import pytest
 
 from tests.cluster.slurm import mpi_solver
 from tests.cluster.slurm.cluster import LIMIT_S, ROOT, SlurmCluster, obstacle, wait_until
+from tests.end_to_end import test_controller
+from tests.simulators import tank
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import newest_state
 
@@ -179,6 +181,17 @@ def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster
     first, second, both = json.loads(cluster.run("zpala eval runs/* --episodes 2 --json 2>/dev/null"))["scores"]
     assert (first["node"], second["node"], both["node"]) == ("seed 1", "seed 3", "2 seeds")
     assert both["mean"] == pytest.approx((first["mean"] + second["mean"]) / 2)
+
+
+def test_jobs_start_from_a_controller_and_from_earlier_steps(cluster: SlurmCluster) -> None:
+    shutil.copy(tank.__file__, cluster.home)
+    launch = f"zpala launch {test_controller.OPTIONS} --workers 0 --eval-every 500 --total-env-steps 600"
+    assert "controller 2: it returned array([2.])" in cluster.run(f"{launch} --controller 2 --slurm '-t 5'", status=ExitCode.USAGE)
+    assert not cluster.jobs()
+    cluster.run("zpala launch --env tank.py:Tank --algorithm sac --workers 0 --total-env-steps 64 --run-dir runs/old")
+    output = cluster.run(f"{launch} --steps-from runs/old -n 2 --slurm '-t 5'")
+    assert "learning also from 64 env_steps" in output
+    assert re.search(test_controller.VERDICT, output), output
 
 
 def test_refusals_leave_nothing_behind_and_failures_are_not_requeued_forever(cluster: SlurmCluster) -> None:

@@ -137,7 +137,7 @@ class StepInputs(NamedTuple):
     target_dropout: Tensor | None
     critic_dropout: Tensor | None
     actor_dropout: Tensor | None
-    # These are None unless the policy imitates a controller.
+    # These are None unless training has started from a controller.
     proposals: Tensor | None = None  # f32[B, D], the controller's actions
     imitation_weights: Tensor | None = None  # f32[B]
     reinforcement_weight: Tensor | None = None  # a scalar, which is 0 while only the controller has played
@@ -258,18 +258,22 @@ class SAC(OffPolicy):
         )
 
     def _with_imitation(self, inputs: StepInputs, batch: Transitions) -> StepInputs:
-        """Adds the controller's proposals while the policy imitates them, and sets the policy's learning rate."""
+        """Adds the controller's proposals, and sets the policy's learning rate.
+
+        They stay when their weight has become 0, because another set of inputs would have to be compiled again.
+        """
         imitation = self.imitation
-        if imitation is None or not imitation.weight or self.replay is None:
-            self._policy_group.lr_factor = 1.0
+        if imitation is None or self.replay is None:
             return inputs
-        self._policy_group.lr_factor = max(IMITATION_LR_FACTOR, 1.0 / max(1.0, imitation.openings))
+        lr_factor = max(IMITATION_LR_FACTOR, 1.0 / max(1.0, imitation.openings))
+        self._policy_group.lr_factor = lr_factor if imitation.weight else 1.0
         reward_size = SCALED_REWARD if self.settings.scale_rewards else self.replay.reward_magnitude()
         proposals, has_proposal = self.replay.proposals(batch.indices)
+        shares = has_proposal / has_proposal.sum().clamp(min=1)  # The steps of earlier runs have none.
         return inputs._replace(
             proposals=proposals,
-            imitation_weights=IMITATION_WEIGHT * imitation.weight * reward_size * has_proposal.float(),
-            reinforcement_weight=torch.tensor(imitation.openings >= 1.0, dtype=torch.float32),
+            imitation_weights=IMITATION_WEIGHT * imitation.weight * reward_size * shares,
+            reinforcement_weight=torch.tensor(not imitation.is_opening, dtype=torch.float32),
         )
 
     def _gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
@@ -284,7 +288,7 @@ class SAC(OffPolicy):
         if inputs.proposals is None or inputs.imitation_weights is None or inputs.reinforcement_weight is None:
             total = critic_loss + actor_loss + temperature_loss
         else:
-            imitation_loss = (inputs.imitation_weights * self.policy.distance(outputs, inputs.proposals)).mean()
+            imitation_loss = (inputs.imitation_weights * self.policy.distance(outputs, inputs.proposals)).sum()
             total = critic_loss + inputs.reinforcement_weight * (actor_loss + temperature_loss) + imitation_loss
         return backward_and_clip(self.flat, total, self.settings.max_grad_norm, statistics)
 

@@ -7,12 +7,14 @@
    starts again after each episode that is far worse than the controller's, until the first one is not.
 
 The third rule serves tasks in which exploring costs far more than the controller could be improved by. An agent
-that is left alone there forgets the controller, and never finds its way back.
+that is left alone there forgets the controller, and never finds its way back. The rule doesn't apply to a controller
+that always proposes the same action, because an agent can find that again by itself.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections import Counter
 from collections.abc import Mapping
 from enum import IntEnum
@@ -25,7 +27,7 @@ from zpala.rl.spec import EnvironmentSpec
 
 OPENING_STEPS = 500  # The opening has this many env_steps, or one batch if that is more.
 FADING_OPENINGS = 2  # The fading lasts this many times as long as the opening.
-TOLERANCE = 0.5  # A return is far worse if it lacks more than this share of the size of the controller's.
+TOLERANCE = 0.5  # A return is far worse if it is below the controller's worst by this share of that one's size.
 # If the controller has ended no episode in the opening, one simulator goes on, up to this share of the budget.
 FIRST_EPISODE_SHARE = 0.2
 
@@ -55,13 +57,15 @@ class Imitation:
     """
 
     def __init__(self, spec: EnvironmentSpec, batch_size: int) -> None:
-        self.is_over = False  # whether this node needs no further proposals
         self._spec = spec
         self._opening = max(OPENING_STEPS, batch_size)
+        # A batch has fewer env_steps than cells if an agent is absent, or a step only resets.
+        self._opening_end = max(OPENING_STEPS, batch_size // 2)
         self._fading_start = self._opening
         self._is_released = False  # whether an episode of the agent has come near the controller's return
-        self._controller_episodes = 0
-        self._controller_total = 0.0  # the sum of their returns
+        self._controller_return = math.inf  # that of its worst episode
+        self._first_proposal: Tensor | None = None
+        self._proposals_vary = False
         self._played: Counter[int] = Counter()  # the controller's steps in each environment's running episode
         self._env_steps = 0
         self._progress = 0.0
@@ -72,6 +76,15 @@ class Imitation:
         flag = PerStep(torch.uint8)
         proposals = PerStep(actions.dtype, actions.shape)
         return {PROPOSALS: proposals, GUIDANCE: flag, FADING_START: PerStep(torch.int64), IS_RELEASED: flag}
+
+    @property
+    def is_opening(self) -> bool:
+        return self._env_steps < self._opening_end
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no further proposals are needed."""
+        return self._is_released and not self.weight
 
     @property
     def openings(self) -> float:
@@ -88,9 +101,8 @@ class Imitation:
         """Notes the run's ``env_steps``, and the used share of its budget."""
         self._env_steps = env_steps
         self._progress = progress
-        may_start_again = not self._is_released and (self._controller_episodes or self._wants_episode)
-        if not (self.weight or may_start_again):
-            self.is_over = True
+        if self._wants_episode and self._played[0]:
+            self._fading_start = max(self._fading_start, env_steps)
 
     def guide(self, rollout: Rollout, t: int, columns: slice, proposals: Tensor) -> None:
         """Stores the ``proposals`` for these cells, and replaces their actions where the controller plays."""
@@ -100,7 +112,7 @@ class Imitation:
         rollout.extra[FADING_START][t, columns] = self._fading_start
         rollout.extra[IS_RELEASED][t, columns] = self._is_released
         agents = self._spec.agents
-        if self.openings < 1.0:
+        if self.is_opening:
             stop = columns.stop
         elif columns.start == 0 and self._wants_episode:
             stop = agents
@@ -109,20 +121,24 @@ class Imitation:
         rollout.set_actions(t, columns.start, stop, proposals[: stop - columns.start])
         guidance[columns.start : stop] = Guidance.PLAYED
         self._played.update(range(columns.start // agents, stop // agents))
+        if self._first_proposal is None:
+            self._first_proposal = proposals[0].clone()
+        self._proposals_vary |= bool((proposals != self._first_proposal).any())
 
     def episode_ended(self, environment: int, return_: float, length: int, has_crashed: bool) -> None:
         """Compares an episode of the agent with those of the controller, or adds it to these."""
         played = self._played.pop(environment, 0)
-        if has_crashed:
-            return
-        if played >= length:
-            self._controller_episodes += 1
-            self._controller_total += return_
-        elif not played and self._controller_episodes and not self._is_released:
-            self._judge(return_, self._controller_total / self._controller_episodes)
+        if played >= length and not has_crashed:
+            self._controller_return = min(self._controller_return, return_)
+        elif not (played or self._is_released) and self._controller_return < math.inf:
+            self._judge(return_, has_crashed)
 
     def restarted(self) -> None:
         self._played.clear()
+
+    def forget_controller(self) -> None:
+        """Forgets the controller's return, because the controller or the task has changed."""
+        self._controller_return = math.inf
 
     def learn_of_peers(self, rollout: Rollout) -> None:
         """Takes over the state of the nodes that have made the steps in ``rollout``."""
@@ -132,33 +148,34 @@ class Imitation:
             self._is_released = bool(rollout.extra[IS_RELEASED].cpu()[valid].any())
 
     def state(self) -> dict[str, Tensor]:
-        numbers = (self._fading_start, self._is_released, self._controller_episodes, self._controller_total)
+        numbers = (self._fading_start, self._is_released, self._proposals_vary, self._controller_return)
         return {_STATE: torch.tensor(numbers, dtype=torch.float64)}
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         if _STATE in state:  # The run may have had no controller so far.
-            fading_start, is_released, episodes, self._controller_total = state[_STATE].tolist()
+            fading_start, is_released, proposals_vary, self._controller_return = state[_STATE].tolist()
             self._fading_start = int(fading_start)
             self._is_released = bool(is_released)
-            self._controller_episodes = int(episodes)
+            self._proposals_vary = bool(proposals_vary)
 
     @property
     def _wants_episode(self) -> bool:
-        return not (self._controller_episodes or self._is_released) and self._progress < FIRST_EPISODE_SHARE
+        return self._controller_return == math.inf and not self._is_released and self._progress < FIRST_EPISODE_SHARE
 
-    def _judge(self, return_: float, controller_return: float) -> None:
-        if return_ >= controller_return - TOLERANCE * abs(controller_return):
+    def _judge(self, return_: float, has_crashed: bool) -> None:
+        controller_return = self._controller_return
+        is_near = not has_crashed and return_ >= controller_return - TOLERANCE * abs(controller_return)
+        if is_near or not self._proposals_vary:
             self._is_released = True
             end = max(self._env_steps, self._fading_start + FADING_OPENINGS * self._opening)
-            text = "an episode with the return %.4g is near the controller's %.4g: imitation ends at %s env_steps"
-            _log.info(text, return_, controller_return, f"{end:,}")
+            _log.info("the policy imitates the controller until %s env_steps, and then learns alone", f"{end:,}")
             return
         self._fading_start = max(self._fading_start, self._env_steps)
         if not self._has_told_of_shortfall:
             self._has_told_of_shortfall = True
             _log.info(
-                "an episode with the return %.4g is far below the controller's %.4g: the policy keeps imitating "
+                "an episode with the return %s is far worse than the controller's %.4g: the policy keeps imitating "
                 "until one is near it. With --compare-only, the agent would learn alone",
-                return_,
+                f"{return_:.4g} and a crash" if has_crashed else f"{return_:.4g}",
                 controller_return,
             )

@@ -201,7 +201,7 @@ class PolicyGradient(Algorithm):
         if self.network.state_size:
             begins = _ends_sequence(rollout, slice(None)).roll(1, dims=0)
             fixed[BEGINS] = self.executor.hold(BEGINS, begins)
-        if self.imitation is not None and not self.imitation.is_over:
+        if self.imitation is not None and self.imitation.weight:
             weight = torch.tensor(self.imitation.weight, dtype=torch.float32)
             fixed[IMITATION_WEIGHT] = self.executor.hold(IMITATION_WEIGHT, weight)
         return fixed

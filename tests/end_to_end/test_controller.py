@@ -1,0 +1,60 @@
+"""A run of two nodes with workers starts from a controller, resumes, and gives its steps to the next run."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import zpala
+from tests.end_to_end.processes import Processes
+from tests.simulators import tank
+from zpala.errors import ExitCode
+from zpala.runs.checkpoints import load_checkpoint
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+LIMIT_S = 240.0
+VERDICT = r"the best agent, on new episodes, is (better than|worse than|not distinguishable from) the controller"
+# A launch with these options uses all that a controller and earlier steps need of its machines.
+OPTIONS = (
+    "--env tank.py:Tank --controller tank.py:steady --algorithm sac --set algorithm.train_frequency=16 "
+    "--set algorithm.batch_size=16 --set network.hidden_sizes=[16] --set run.eval_episodes=2 --set node.compile=false"
+)
+
+
+def prepare(folder: Path) -> Path:
+    """Gives ``folder`` the file tank.py, and the run "old" with 64 env_steps of PPO in it."""
+    shutil.copy(tank.__file__, folder)
+    settings = {"environment.num_envs": 2, "algorithm.num_steps": 32, "environment.workers": 0}
+    env = f"{folder}/tank.py:Tank"
+    return zpala.train(env=env, algorithm="ppo", total_env_steps=64, run_dir=folder / "old", settings=settings).path
+
+
+def test_the_controller_opens_and_plays_its_episodes_once_although_the_run_resumes(processes: Processes) -> None:
+    old = prepare(processes.folder)
+    options = ("--steps-from", "old", "--workers", 2, "--num-envs", 2, "--eval-every", 600, "--run-dir", "run")
+    first = processes("launch", "-n", 2, *OPTIONS.split(), *options, "--total-env-steps", 700)
+    assert first.end(LIMIT_S) == ExitCode.FINISHED, first.text
+    assert re.search(r"learning also from 64 env_steps of \S*old", first.text)
+    assert re.search(VERDICT, first.text)
+    run = zpala.Run(processes.folder / "run")
+    steps = run.steps()
+    is_controller = np.isclose(steps["action.0"], steps["observation.target.0"] / 2)
+    assert 500 <= is_controller.sum() < len(is_controller) - 64
+    assert sum(name.startswith("0-0-") for name in steps["simulator"]) == 64
+
+    shutil.rmtree(old)
+    second = processes("launch", "run", "--resume", "--total-env-steps", 2_000)
+    assert second.end(LIMIT_S) == ExitCode.FINISHED, second.text
+    assert re.search(VERDICT, second.text)
+    logs = "".join(file.read_text() for file in run.path.glob("nodes/*/log.txt"))
+    assert logs.count("the controller tank.py:steady has a mean return") == 1
+    for node in ("n0", "n1"):
+        assert run.metrics(node)["losses/imitation_weight"][-1] == 0.0
+        assert load_checkpoint(run / "nodes" / node).state["cluster_env_steps"] < 2_000 + 200
+    baseline = np.nanmax(run.metrics()["controller/return"])
+    assert f"controller ({baseline:.4g})" in run.plot(run / "curves.svg").read_text(encoding="utf-8")

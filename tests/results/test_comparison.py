@@ -1,0 +1,107 @@
+"""The verdict on an agent against the controller, and the picture of their episodes."""
+
+from __future__ import annotations
+
+import csv
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from typer.testing import CliRunner
+
+import zpala
+from tests.results.test_evaluate import parameters_of, save
+from tests.simulators.tank import STEPS
+from zpala.cli.commands import app
+from zpala.config.precedence import load_config
+from zpala.results.comparison import compare, t_quantile
+from zpala.runs.ranking import Outcome
+
+TANK = "tests.simulators.tank"
+
+
+def untrained(run: Path, controller: str = "steady", **args: object) -> Path:
+    settings = {"id": f"{TANK}:Tank", "controller": f"{TANK}:{controller}", "args": args, "workers": 0, "num_envs": 3}
+    config = load_config(
+        None, {f"environment.{name}": value for name, value in settings.items()} | {"network.hidden_sizes": [8]}
+    )
+    save(run, "n0", config, parameters_of(config, 0))
+    return run
+
+
+def outcomes(returns: Any, crashed: bool = False) -> list[Outcome]:
+    return [{"return": value, "crashed": crashed} for value in returns]
+
+
+def test_the_quantiles_are_those_of_the_tables() -> None:
+    quantiles = [t_quantile(degrees) for degrees in (1, 2, 9, 29, 1000)]
+    assert quantiles == pytest.approx([12.706, 4.303, 2.262, 2.045, 1.962], abs=1e-3)
+
+
+def test_both_play_the_same_scenarios_whatever_their_actions_draw(tmp_path: Path) -> None:
+    np.random.seed(3)
+    expected = np.random.RandomState(3).uniform()
+    evaluation = zpala.evaluate(untrained(tmp_path, noise=0.3), episodes=10)
+    assert np.random.uniform() == expected, "the user's generator is as before"
+    controller, agent = ([outcome["env/target"] for outcome in score.outcomes] for score in evaluation.scores)
+    assert controller == agent
+    assert len(set(agent)) == 10
+    returns = np.array([[outcome["return"] for outcome in score.outcomes] for score in evaluation.scores])
+    differences = returns[1] - returns[0]
+    margin = 2.262 * differences.std(ddof=1) / np.sqrt(10)
+    assert evaluation.comparison is not None
+    assert evaluation.comparison.interval == pytest.approx(differences.mean() + np.array([-margin, margin]), abs=1e-3)
+    assert "the agent is worse than the controller" in evaluation.table()
+    assert json.loads(evaluation.json())["comparison"]["verdict"] == "worse"
+
+
+def test_a_deterministic_simulator_has_a_verdict_without_an_interval(tmp_path: Path) -> None:
+    run = untrained(tmp_path, is_fixed=True)
+    comparison = zpala.evaluate(run, episodes=4, controller=0).comparison
+    assert comparison is not None
+    assert (comparison.verdict, comparison.interval, comparison.controller) == ("better", None, -STEPS)
+    assert "one episode can't tell" in zpala.evaluate(run, episodes=1).table()
+    with pytest.warns(DeprecationWarning, match="Use controller"):
+        assert zpala.evaluate(run, episodes=4, constant_action=0).comparison == comparison
+
+
+def test_crashing_early_is_not_better() -> None:
+    comparison = compare([outcomes([-10.0] * 5, crashed=True)], outcomes([-100.0] * 5))
+    assert comparison.verdict == "worse"
+    assert "5 and 0 episodes have crashed" in comparison.describe()
+
+
+@pytest.mark.slow
+def test_a_noisy_controller_differs_from_itself_in_a_twentieth_of_the_trials(tmp_path: Path) -> None:
+    """Of 600 trials, 30 +- 5.3 are expected. With several seeds, the interval errs on the safe side."""
+    run = untrained(tmp_path, "shaky")
+    plays = [zpala.evaluate(run, episodes=3_000).scores[0].outcomes for _ in range(4)]
+
+    def false_verdicts(seeds: int) -> int:
+        trials = [[play[first : first + 5] for play in plays] for first in range(0, 3_000, 5)]
+        return sum(compare(trial[1 : 1 + seeds], trial[0]).verdict != "not distinguishable" for trial in trials)
+
+    print(f"of 600 trials: {false_verdicts(1)} with one seed, {false_verdicts(3)} with three")
+    assert 10 <= false_verdicts(1) <= 54
+    assert false_verdicts(3) <= 54
+
+
+def test_the_picture_has_the_steps_of_both_in_the_units_of_the_environment(tmp_path: Path) -> None:
+    run = untrained(tmp_path / "run", noise=0.3)
+    picture = zpala.Run(run).plot_episode(tmp_path / "episode.svg", show=["action", "observation.l*"])
+    with picture.with_suffix(".csv").open(encoding="utf-8") as file:
+        rows = list(csv.DictReader(file))
+    names = ["observation.level", "observation.target", "action", "reward", "info.target"]
+    assert list(rows[0]) == ["player", "step", *names]
+    assert [row["player"] for row in rows] == ["agent"] * STEPS + ["controller"] * STEPS
+    assert len({row["info.target"] for row in rows}) == 1
+    level, target, action, reward, _ = np.array([[float(row[name]) for row in rows] for name in names])
+    np.testing.assert_allclose(reward, -np.abs(0.5 * level + action - target), atol=1e-5)
+    np.testing.assert_allclose(action[STEPS:], target[STEPS:] / 2, atol=1e-5)
+    text = picture.read_text(encoding="utf-8")
+    assert [name for name in names if f"<!-- {name} -->" in text] == ["observation.level", "action"]
+
+    result = CliRunner().invoke(app, ["plot", str(run), "--episode", "--show", "pressure"])
+    assert "It has observation.level, observation.target, action" in f"{result.output}{result.exception}"

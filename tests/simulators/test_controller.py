@@ -1,0 +1,124 @@
+"""The user's controller beside its simulators: its state, its observations, and its mistakes."""
+
+from __future__ import annotations
+
+import threading
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import pytest
+from gymnasium.vector import AutoresetMode, SyncVectorEnv
+
+from tests.simulators.pools import started
+from tests.simulators.tank import STEPS, Tank
+from zpala.config.python_values import as_settings
+from zpala.errors import ConfigError
+from zpala.results.agent import controller_turns
+from zpala.simulators.pool import Options
+from zpala.simulators.settings import EnvironmentConfig
+from zpala.simulators.trial import try_environment
+
+TANK = "tests.simulators.tank:Tank"
+RELEASED = threading.Event()
+
+
+class Ramp:
+    """Opens the valve a little further in every step."""
+
+    def __init__(self, slope: float = 0.01) -> None:
+        self._slope = slope
+        self._opening = 0.0
+
+    def __call__(self, observation: Any) -> float:
+        observation["level"][:] = np.nan  # The simulator and the agent must not notice this.
+        self._opening += self._slope
+        return self._opening
+
+
+def tanks(num_envs: int, mode: str) -> SyncVectorEnv:
+    return SyncVectorEnv([Tank] * num_envs, autoreset_mode=AutoresetMode[mode])
+
+
+def actions(env: str, controller: object, steps: int, **settings: Any) -> list[list[Any]]:
+    """Returns the valid actions of each column of two environments, while the controller plays."""
+    name = as_settings({"environment.controller": controller})["environment.controller"]
+    pool = started(env, 2, options=Options(proposes=True), controller=name, **settings)
+    columns: list[list[Any]] = [[] for _ in pool.row.valid]
+    last = None
+    for turn in islice(controller_turns(pool), steps + 1):
+        for column in np.flatnonzero(pool.row.valid) if last is not None else ():
+            columns[column].append(last[column].item())  # type: ignore[index]
+        last = turn.actions
+    return columns
+
+
+@pytest.mark.parametrize(
+    ("env", "controller", "settings"),
+    [
+        (TANK, f"{__name__}:Ramp(slope=0.02)", {}),
+        (TANK, Ramp(0.02), {"wrappers": ("FlattenObservation",)}),
+        (f"{__name__}:tanks", Ramp(0.02), {"args": {"mode": "SAME_STEP"}}),
+        (f"{__name__}:tanks", Ramp(0.02), {"args": {"mode": "NEXT_STEP"}}),
+    ],
+)
+def test_each_episode_of_each_simulator_has_a_new_state(env: str, controller: object, settings: Any) -> None:
+    for column in actions(env, controller, 2 * STEPS + 5, **settings):
+        assert len(column) > 2 * STEPS
+        assert column == pytest.approx([0.02 * (1 + step % STEPS) for step in range(len(column))])
+
+
+def legal(observation: Any) -> Any:
+    return observation.sum() % 3
+
+
+def test_each_agent_gets_the_action_for_its_own_observation() -> None:
+    args = {"script": {"early": "++T.", "late": ".++T"}, "masks": "info"}
+    assert actions("tests.rl.parallel_environments:Scripted", legal, 3, args=args) == [[0, 1], [2, 0]] * 2
+    with pytest.raises(ConfigError, match=r"controller 0: it chose 0, which the action mask \[0 1 0\] forbids"):
+        actions("tests.rl.parallel_environments:Scripted", 0, 3, args=args)
+
+
+class Faulty:
+    """Works in its first step, so that only a trial that lets it play finds the fault."""
+
+    def __init__(self, fault: Any) -> None:
+        self._fault = fault
+        self._has_acted = False
+
+    def __call__(self, observation: Any) -> Any:
+        if not self._has_acted:
+            self._has_acted = True
+            return 0
+        if self._fault == "hangs":
+            RELEASED.wait(30.0)
+        return observation["pressure"] if self._fault == "raises" else self._fault
+
+
+@pytest.mark.parametrize(
+    ("env", "fault", "message"),
+    [
+        (TANK, "'raises'", r"KeyError: 'pressure' \(.*test_controller.py:\d+\)"),
+        (TANK, "'hangs'", "has not returned"),
+        (TANK, "1e999", "not finite"),
+        (TANK, "[0, 0]", r"the shape \(1,\)"),
+        (TANK, "None", "it returned None"),
+        (TANK, "1.01", "outside of Box"),
+        ("CartPole-v1", "0.5", r"integers in Discrete\(2\)"),
+        ("CartPole-v1", "2", r"integers in Discrete\(2\)"),
+    ],
+)
+def test_the_trial_names_the_controller_and_its_mistake(env: str, fault: str, message: str) -> None:
+    RELEASED.clear()
+    timeout_s = 0.5 if fault == "'hangs'" else 60.0
+    settings = EnvironmentConfig(id=env, controller=f"{__name__}:Faulty({fault})", workers=0, timeout_s=timeout_s)
+    try:
+        with pytest.raises(ConfigError, match=rf"^controller {__name__}:Faulty\(.*{message}"):
+            try_environment(settings)
+    finally:
+        RELEASED.set()
+
+
+def test_a_wrapper_must_not_change_its_action_space() -> None:
+    with pytest.raises(ConfigError, match="a wrapper changes them"):
+        actions(TANK, Ramp, 1, wrappers=("ClipAction",))
