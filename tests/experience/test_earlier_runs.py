@@ -33,8 +33,9 @@ ARGS = {"observations": "floats", "actions": "integers"}
 DIARIST = "tests.results.test_steps:Diarist"
 
 
-def read(*runs: Path, task: str = "", args: Any = ARGS, **settings: object) -> dict[Path, Steps]:
-    config = load_config(None, {"algorithm.name": "sac", "run.steps_from": list(map(str, runs)), **settings})
+def read(*runs: Path, task: str = "", args: Any = ARGS, **settings: Any) -> dict[Path, Steps]:
+    algorithm = {f"algorithm.{name}": value for name, value in {"name": "sac", **settings}.items()}
+    config = load_config(None, {"run.steps_from": list(map(str, runs)), **algorithm})
     return read_earlier_runs(config, started(DIARIST, 1, args=args).format, task)
 
 
@@ -45,7 +46,7 @@ def test_a_new_run_learns_from_the_steps_of_two_runs_of_ppo(tmp_path: Path) -> N
     earlier = [read_steps(tmp_path / name) for name in "ab"]
     runs = read(tmp_path / "a", tmp_path / "b")
     assert [len(steps) for steps in runs.values()] == [32, 16]
-    assert [len(steps) for steps in read(*runs, **{"algorithm.capacity": 20}).values()] == [4, 16]
+    assert [len(steps) for steps in read(*runs, capacity=20).values()] == [4, 16]
 
     settings = {"algorithm.name": "sac", "algorithm.learning_starts": 40, "algorithm.num_steps": 4}
     config = load_config(None, {**settings, "network.hidden_sizes": [4], "network.normalize_observations": True})
@@ -86,9 +87,9 @@ def test_foreign_and_damaged_logs_are_refused(tmp_path: Path) -> None:
         read(tmp_path, args={**ARGS, "observations": "discrete"})
     with pytest.raises(Error, match=r"other code.*keep_replay=true"):
         read(tmp_path, task="edited")
-    assert read(tmp_path, task="edited", **{"algorithm.keep_replay": True})
+    assert read(tmp_path, task="edited", keep_replay=True)
     with pytest.raises(Error, match="use sac or dqn"):
-        read(tmp_path, **{"algorithm.name": "ppo"})
+        read(tmp_path, name="ppo")
     (file,) = step_files(tmp_path)
     file.write_bytes(file.read_bytes()[:-4] + b"torn")
     with pytest.raises(Error, match="bytes are damaged"):

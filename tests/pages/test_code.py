@@ -14,6 +14,8 @@ import pytest
 
 from tests.end_to_end.processes import Processes
 from tests.pages.markdown import MANUAL, block_commands, blocks
+from tests.simulators.pools import started
+from zpala.simulators.pool import Options
 
 pytestmark = pytest.mark.timeout(300)  # several commands in a row, beside other tests
 
@@ -73,8 +75,19 @@ def test_no_code_is_left_out() -> None:
         "my_ring.py",
         "walkers.py",
         "solver.py",
+        "control.py",
     }
     assert FILES.keys() == {"corridor.py", "zoo.toml", *guides}
+
+
+def test_the_controller_of_the_guide_reaches_its_target(tmp_path: Path) -> None:
+    controller = f"{tmp_path}/control.py:PI(gain=0.5)"
+    pool = started("tests.simulators.tank:Tank", 1, options=Options(proposes=True), controller=controller)
+    errors = []
+    for _ in range(9):
+        pool.step(pool.proposals.copy())
+        errors.append(-pool.row.reward[0])
+    assert errors[-1] < errors[0] / 2
 
 
 @pytest.mark.slow

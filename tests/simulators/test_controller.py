@@ -45,10 +45,11 @@ def actions(env: str, controller: object, steps: int, **settings: Any) -> list[l
     name = as_settings({"environment.controller": controller})["environment.controller"]
     pool = started(env, 2, options=Options(proposes=True), controller=name, **settings)
     columns: list[list[Any]] = [[] for _ in pool.row.valid]
-    last = None
+    last = np.empty(0)
     for turn in islice(controller_turns(pool), steps + 1):
-        for column in np.flatnonzero(pool.row.valid) if last is not None else ():
-            columns[column].append(last[column].item())  # type: ignore[index]
+        for column, action, is_valid in zip(columns, last, pool.row.valid, strict=False):
+            if is_valid:
+                column.append(action.item())
         last = turn.actions
     return columns
 

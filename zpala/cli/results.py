@@ -140,9 +140,9 @@ def plot(
     env_arg: ChangedEnvArgs = None,
     trust: Trust = False,
 ) -> None:
-    """Plot learning curves and print the speed of every node, or plot one episode.
+    """Plot learning curves, or one episode.
 
-    Runs that differ only in their seeds become one curve: their interquartile mean with its 95 %
+    It prints the speed of every node. Runs that differ only in their seeds become one curve: their interquartile mean with its 95 %
     bootstrap interval.
     """
     if episode:

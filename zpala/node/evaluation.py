@@ -259,7 +259,7 @@ class Evaluations:
         for file in self._nodes.glob(f"*/{BASELINE_FILE}"):
             with suppress(OSError, ValueError):
                 if (baseline := Baseline.model_validate_json(file.read_bytes())).key == self._baseline_key:
-                    return baseline.row
+                    return dict(baseline.row)
         return {}
 
     def _play_baseline(self, path: Path) -> None:

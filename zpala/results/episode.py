@@ -86,7 +86,7 @@ def draw_episode(
     rows = math.ceil(len(shown) / columns)
     with drawing(out, PANEL_INCHES[0] * columns, PANEL_INCHES[1] * rows + 0.9) as figure:
         figure.suptitle(f"One episode of {settings.label}")
-        for column, part in enumerate(np.ravel(figure.subfigures(1, columns))):
+        for column, part in enumerate(figure.subfigures(1, columns, squeeze=False)[0]):
             panels = part.subplots(rows, sharex=True, squeeze=False)[:, 0]
             column_names = shown[column * rows : (column + 1) * rows]
             for axes, name in zip(panels, column_names, strict=False):

@@ -55,7 +55,7 @@ _STEPPING_SETTINGS = tuple(
     f"environment.{name}" for name in ("num_envs", "workers", "cores", "timeout_s", "action_memory", "controller")
 )
 # Runs of zpala 0.2.0 lack these settings, and have trained as with these values.
-_ADDED_SETTINGS = {
+_ADDED_SETTINGS: dict[str, object] = {
     "environment.action_memory": False,
     "environment.controller": None,
     "run.steps_from": [],

@@ -185,10 +185,11 @@ def collect_models(nodes: LocalNodes) -> dict[int, Checkpoint]:
 
 def train_zpala(task: Task, run: Result, *further_options: object) -> Result:
     """Trains with real nodes. For each mark, the last checkpoint that has learned from no more env_steps plays."""
-    options = [*OPTIONS[STARTS.get(run["arm"], run["arm"])], *further_options]
+    arm: str = run["arm"]
+    options = [*OPTIONS[STARTS.get(arm, arm)], *further_options]
     options += ["--env", task.env, "--total-env-steps", task.marks[-1], "--seed", run["seed"]]
     options += [f"--env-arg={name}={value}" for name, value in task.args.items()]
-    if task.action_memory and run["arm"] == "sac-simulator":
+    if task.action_memory and arm == "sac-simulator":
         options.append("--action-memory")
     options += [f"--set={setting}" for setting in run["settings"]]
     options.append(f"--set=run.checkpoint_interval_s={CHECKPOINT_INTERVAL_S}")
@@ -207,7 +208,7 @@ def train_zpala(task: Task, run: Result, *further_options: object) -> Result:
             "worst": worst_episode(nodes.folder / "run"),
             "optimizer_steps": [models[env_steps].state["optimizer_steps"] for env_steps in marks],
         }
-        if run["arm"] == "sac-steps-from" and not further_options:
+        if arm == "sac-steps-from" and not further_options:
             marks = [task.marks[-1] // divisor for divisor in (16, 8, 4, 2)]
             second_run = run | {"seed": run["seed"] + 100}
             second_task = replace(task, marks=tuple(marks))

@@ -186,7 +186,9 @@ def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster
 def test_jobs_start_from_a_controller_and_from_earlier_steps(cluster: SlurmCluster) -> None:
     shutil.copy(tank.__file__, cluster.home)
     launch = f"zpala launch {test_controller.OPTIONS} --workers 0 --eval-every 500 --total-env-steps 600"
-    assert "controller 2: it returned array([2.])" in cluster.run(f"{launch} --controller 2 --slurm '-t 5'", status=ExitCode.USAGE)
+    assert "controller 2: it returned array([2.])" in cluster.run(
+        f"{launch} --controller 2 --slurm '-t 5'", status=ExitCode.USAGE
+    )
     assert not cluster.jobs()
     cluster.run("zpala launch --env tank.py:Tank --algorithm sac --workers 0 --total-env-steps 64 --run-dir runs/old")
     output = cluster.run(f"{launch} --steps-from runs/old -n 2 --slurm '-t 5'")
