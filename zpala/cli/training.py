@@ -66,7 +66,8 @@ def launch(
             metavar="N",
             min=1,
             max=256,
-            help="Number of nodes on this machine, or of jobs with --slurm (default 4; with --resume as before).",
+            help="Number of nodes on this machine, or of jobs with --slurm (default 4, but 1 for sac and dqn on this "
+            "machine; with --resume as before).",
         ),
     ] = None,
     slurm: Annotated[
@@ -178,11 +179,13 @@ def launch(
         from zpala.cluster.launch import launch as launch_nodes
         from zpala.cluster.plan import Machines
         from zpala.node.resume import resumed_launch
-    default_nodes = 4
+        from zpala.rl.learning.off_policy import ReplaySettings
     if resume:
         settings, default_nodes = resumed_launch(run_file, overrides, trust=trust)
     else:
         settings = load_config(run_file, overrides)
+        # With a replay buffer, every node makes all optimiser steps, so further ones would only compete for the cores.
+        default_nodes = 1 if isinstance(settings.algorithm, ReplaySettings) and slurm is None else 4
     machines = Machines(
         peers, python, setup, tuple(export or ()), tuple(data or ()), detach, slurm, dry_run=dry_run, no_trial=no_trial
     )

@@ -190,7 +190,8 @@ def test_jobs_start_from_a_controller_and_from_earlier_steps(cluster: SlurmClust
         f"{launch} --controller 2 --slurm '-t 5'", status=ExitCode.USAGE
     )
     assert not cluster.jobs()
-    cluster.run("zpala launch --env tank.py:Tank --algorithm sac --workers 0 --total-env-steps 64 --run-dir runs/old")
+    earlier = "zpala launch --env tank.py:Tank --algorithm sac --workers 0 --total-env-steps 64 --run-dir runs/old"
+    assert "1 node learns" in cluster.run(earlier), "four would compete for the cores of one machine"
     output = cluster.run(f"{launch} --steps-from runs/old -n 2 --slurm '-t 5'")
     assert "learning also from 64 env_steps" in output
     assert re.search(test_controller.VERDICT, output), output
