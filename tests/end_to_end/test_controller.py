@@ -40,6 +40,8 @@ def test_the_controller_opens_and_plays_its_episodes_once_although_the_run_resum
     first = processes("launch", "-n", 2, *OPTIONS.split(), *options, "--total-env-steps", 700)
     assert first.end(LIMIT_S) == ExitCode.FINISHED, first.text
     assert re.search(r"learning also from 64 env_steps of \S*old", first.text)
+    assert "controller tank.py:steady: training starts from it" in first.text
+    assert first.text.count("evaluation of the controller: return") == 1
     assert re.search(VERDICT, first.text)
     run = zpala.Run(processes.folder / "run")
     steps = run.steps()

@@ -120,6 +120,11 @@ def test_the_trial_names_the_controller_and_its_mistake(env: str, fault: str, me
         RELEASED.set()
 
 
+def test_missing_arguments_get_advice() -> None:
+    with pytest.raises(ConfigError, match=r"argument: 'fault'. Give arguments as in"):
+        actions(TANK, Faulty, 1)
+
+
 def test_a_wrapper_must_not_change_its_action_space() -> None:
     with pytest.raises(ConfigError, match="a wrapper changes them"):
         actions(TANK, Ramp, 1, wrappers=("ClipAction",))

@@ -142,8 +142,8 @@ def plot(
 ) -> None:
     """Plot learning curves, or one episode.
 
-    It prints the speed of every node. Runs that differ only in their seeds become one curve: their interquartile mean with its 95 %
-    bootstrap interval.
+    It prints the speed of every node. Runs that differ only in their seeds become one curve: their
+    interquartile mean with its 95 % bootstrap interval.
     """
     if episode:
         if len(runs) > 1 or labels or metric or baseline is not None or sps:

@@ -47,6 +47,7 @@ from zpala.system.stdio import discard_output, printable
 from zpala.system.tables_and_progress import console_for, in_notebook
 from zpala.system.waiting import NOTICE_INTERVAL_S, NOTICE_PREFIX, silence_limit_s
 
+CONTROLLER_RETURNS = ("controller/return", "controller/eval/return")
 PLAIN_WIDTH = 120  # width of the summary in characters, without a terminal
 # The progress bar and the sparkline have this width, or less on a terminal below 80 columns.
 BAR_WIDTH = 24
@@ -148,6 +149,7 @@ class Display:
         if self._console.is_terminal and not self._console.is_dumb_terminal and in_main:
             self._live = Live(console=self._console, auto_refresh=False, transient=True, get_renderable=self._view)
         self._evaluated_env_steps = 0  # env_steps of the newest evaluation
+        self._has_told_of_controller = False
         self._returns: list[float] = []  # the cluster's return after each interval
         self._messages = _Messages(names)
         self._file_was_missing = False  # whether a node has logged a FileNotFoundError
@@ -214,12 +216,16 @@ class Display:
         """
         node = self.nodes[name]
         # An evaluation that ends after training repeats the time of the last row.
-        repeated = "eval/return" in row and row.get("time_s") == node.row.get("time_s")
+        repeated = row.keys() & {"eval/return", *CONTROLLER_RETURNS} and row.get("time_s") == node.row.get("time_s")
         node.row |= {
             key: value for key, value in row.items() if isinstance(value, int | float) and abs(value) < NUMBER_MAX
         }
         if not self._gossips:
             node.row.pop("gossip/live", None)
+        baselines = [row[key] for key in CONTROLLER_RETURNS if key in row]
+        if baselines and not (self._has_told_of_controller or outdated):
+            self._has_told_of_controller = True
+            self.tell(f"evaluation of the controller: return {format_return(baselines[0])}")
         evaluated = int(node.row.get("eval/cluster_env_steps", 0))
         if evaluated > self._evaluated_env_steps:
             self._evaluated_env_steps = evaluated
@@ -436,6 +442,8 @@ class Display:
         # The run is over if any node has finished, even if another one was killed before.
         if status in FINISHED_CODES or any(node.state is State.FINISHED for node in nodes):
             lines = [f"next: {self._command('eval', 'best' if has_best else '')}"]
+            if self._config.environment.controller is not None:
+                lines.append(f"picture: {self._command('plot', 'best' if has_best else '')} --episode")
             if status == ExitCode.TARGET_MISSED:
                 budget = 2 * self._config.run.total_env_steps
                 lines.append(f"continue: {resume} --total-env-steps {budget}")

@@ -59,7 +59,7 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
 
     It also checks that ``local_nodes`` fit into this machine's memory.
     """
-    from zpala.node.build import check_memory, check_parts
+    from zpala.node.build import check_memory, check_parts, describe_controller
     from zpala.node.callbacks import find_callback
     from zpala.node.environments import check_environment
     from zpala.node.experience import describe_earlier_runs, read_earlier_runs
@@ -94,9 +94,8 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
         check_memory(config, spec, local_nodes, free_bytes())
     images = "images " if spec.images else ""
     spaces = f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"
-    return trial, Findings(
-        record=record, facts=[spaces, *describe_earlier_runs(imported)], option=better_option(config, spec)
-    )
+    facts = [spaces, *describe_controller(config), *describe_earlier_runs(imported)]
+    return trial, Findings(record=record, facts=facts, option=better_option(config, spec))
 
 
 def try_as_in_a_job(config: Config, resume: Resume, plan: Plan) -> Findings:

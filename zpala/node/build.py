@@ -95,7 +95,7 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
         algorithm = build_algorithm(config.algorithm, network, flat, optimizer, seed=torch_seed(config.run.seed, rank))
     except ConfigError as error:
         raise ConfigError(f"algorithm: {error}.") from error
-    if config.environment.controller is not None and not why_no_imitation(config):
+    if config.environment.controller is not None and not _why_no_imitation(config):
         algorithm.imitation = Imitation(spec, config.algorithm.num_steps * spec.columns(config.environment.num_envs))
     # A GPU recomputes activations faster than it stores them. A subclass may learn differently.
     algorithm.reuse_activations = device.type == "cpu" and algorithm.ONE_STEP and config.algorithm.name in ALGORITHMS
@@ -109,13 +109,23 @@ def build_parts(config: Config, spec: EnvironmentSpec, rank: int, device: torch.
     return Parts(algorithm, flat, vectors, Schema(flat.entries, flat.numel, flat.trainable_from))
 
 
-def why_no_imitation(config: Config) -> str:
+def _why_no_imitation(config: Config) -> str:
     """Returns why training doesn't start from the controller, or "" if it does."""
     if config.run.compare_only:
         return "run.compare_only is set"
     if not find_algorithm(config.algorithm.name).IMITATES:
         return f"{config.algorithm.label} can't imitate it"
     return ""
+
+
+def describe_controller(config: Config) -> list[str]:
+    """Returns a line with the controller's part in the run, if it has a controller."""
+    if config.environment.controller is None:
+        return []
+    role = "training starts from it, and it is the baseline"
+    if reason := _why_no_imitation(config):
+        role = f"it is only the baseline, because {reason}"
+    return [f"controller {config.environment.controller_label}: {role}"]
 
 
 def check_parts(config: Config, spec: EnvironmentSpec) -> Network:

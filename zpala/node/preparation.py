@@ -20,7 +20,7 @@ from zpala.network.keys import secret_keys
 from zpala.network.status_client import ask
 from zpala.network.topology_files import load_topology
 from zpala.node.attendance import Attendance
-from zpala.node.build import NODE_BYTES, build_parts, check_memory, choose_device, why_no_imitation
+from zpala.node.build import NODE_BYTES, build_parts, check_memory, choose_device, describe_controller
 from zpala.node.callbacks import Callbacks
 from zpala.node.environments import check_environment, given_environments, inherited_trials
 from zpala.node.experience import read_earlier_runs
@@ -155,11 +155,8 @@ class Setup:
         _log.info(text, name, observation_type, spec.observation(), network.describe())
         if requested.environment.workers == "auto":
             _log.info("%s: workers = %d, because %s", name, self.trial.workers, self.trial.reason)
-        if requested.environment.controller is not None:
-            role = "training starts from it, and it is the baseline"
-            if reason := why_no_imitation(requested):
-                role = f"it is only the baseline, because {reason}"
-            _log.info("%s: controller %s: %s", name, requested.environment.controller_label, role)
+        for line in describe_controller(requested):
+            _log.info("%s: %s", name, line)
         if self.claim.key is not None:
             text = "connections are encrypted and authenticated with the secret key %s"
             _log.info(text, self.claim.key.path)

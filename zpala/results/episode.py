@@ -85,7 +85,7 @@ def draw_episode(
     columns = math.ceil(len(shown) / PANELS_PER_COLUMN)
     rows = math.ceil(len(shown) / columns)
     with drawing(out, PANEL_INCHES[0] * columns, PANEL_INCHES[1] * rows + 0.9) as figure:
-        figure.suptitle(f"One episode of {settings.label}")
+        figure.suptitle(f"One episode of {settings.label}, with --seed {seed}")
         for column, part in enumerate(figure.subfigures(1, columns, squeeze=False)[0]):
             panels = part.subplots(rows, sharex=True, squeeze=False)[:, 0]
             column_names = shown[column * rows : (column + 1) * rows]

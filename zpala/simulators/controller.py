@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial
@@ -105,6 +106,10 @@ def _factory(name: str) -> Callable[[], Act]:
     args, kwargs = reference.literals()
     loaded = load(reference.name)
     if isinstance(loaded, type):
+        try:
+            inspect.signature(loaded).bind(*args, **kwargs)
+        except TypeError as error:
+            raise ConfigError(f"{error}. Give arguments as in --controller '{reference.label}(gain=2)'") from None
         return partial(loaded, *args, **kwargs)
     if not callable(loaded):
         raise ConfigError(f"it is a {type(loaded).__name__}. Name a function, or a class that has __call__")

@@ -76,9 +76,7 @@ class Crash:
 
 
 def controller_error(settings: EnvironmentConfig, problem: str, where: str) -> ConfigError:
-    return ConfigError(
-        f"controller {settings.controller_label}: {problem.removesuffix('.')}. It was acting in {where}."
-    )
+    return ConfigError(f"controller {settings.controller_label}: {problem.removesuffix('.')}. That was in {where}.")
 
 
 class SimulatorTraceback(Exception):

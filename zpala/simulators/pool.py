@@ -563,7 +563,8 @@ class Pool:
                 raise EnvironmentFailed(f"{name}: {problem}. With --workers, a simulator that hangs is replaced.")
             group.actor.abandon(calling, problem)
         # Steps of the usual duration need no notice, however slow they are.
-        is_unusual = self._idle_s > 2 * self._limits.longest_step_s
+        is_paused = all(group.is_ready for group in self.groups)  # The caller hasn't asked for a step.
+        is_unusual = self._idle_s > 2 * self._limits.longest_step_s and not is_paused
         if is_unusual and self._notices.is_due(self._idle_s, now):
             self._notices.tell(self._describe_wait(now), now)
 
