@@ -17,6 +17,7 @@ from tests.simulators.tank import STEPS
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.results.comparison import compare, t_quantile
+from zpala.results.evaluate import PlayOptions, evaluate_runs
 from zpala.runs.ranking import Outcome
 
 TANK = "tests.simulators.tank"
@@ -77,7 +78,9 @@ def test_crashing_early_is_not_better() -> None:
 def test_a_noisy_controller_differs_from_itself_in_a_twentieth_of_the_trials(tmp_path: Path) -> None:
     """Of 600 trials, 30 +- 5.3 are expected. With several seeds, the interval errs on the safe side."""
     run = untrained(tmp_path, "shaky")
-    plays = [zpala.evaluate(run, episodes=3_000).scores[0].outcomes for _ in range(4)]
+    short = {"environment.max_episode_steps": 2}
+    evaluations = [evaluate_runs([run], PlayOptions(3_000), players="controller", overrides=short) for _ in range(4)]
+    plays = [evaluation.scores[0].outcomes for evaluation in evaluations]
 
     def false_verdicts(seeds: int) -> int:
         trials = [[play[first : first + 5] for play in plays] for first in range(0, 3_000, 5)]
