@@ -54,7 +54,7 @@ STARTS = {
     "ppo-controller": "ppo",
     "sac-steps-from": "sac-simulator",
 }
-FIRST_RUN_STEPS = {"reactor": 3_000, "halfcheetah": 6_000}
+FIRST_RUN_STEPS = {"reactor": 3_000, "halfcheetah": 16_000}
 POOR_CONTROLLERS = {"reactor": 0.5, "ponds": 1.0, "motor": 0.0}  # constant actions
 # An agent is as good as the controller if it lacks at most this share of the controller's lead over random actions.
 AS_GOOD = 0.02
