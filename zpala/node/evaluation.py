@@ -188,12 +188,14 @@ class Evaluations:
 
     def finish(self, env_steps: int, interrupted: Callable[[], bool]) -> None:
         """Waits for the running evaluation, runs a last one if it is due at ``env_steps``, and then the verdict."""
-        while not interrupted():
+        while True:
+            self._wait(interrupted, "the last evaluation")
+            if interrupted():
+                return
             self.updated(env_steps, self._is_lowest_rank)
             if not self._running():
                 break
-            self._wait(interrupted, "the last evaluation")
-        if not (self._has_controller and self._run.eval_every and self._is_lowest_rank) or interrupted():
+        if not (self._has_controller and self._run.eval_every and self._is_lowest_rank):
             return
         best = best_checkpoint(self._nodes.iterdir(), self._run.measure)
         if best and not _stored_verdict(self._nodes, best):

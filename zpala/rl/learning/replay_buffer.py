@@ -111,7 +111,7 @@ class Replay:
         self._next_stacks = np.full((*cells, layout.stack), 0, dtype=np.int64)
         action_dtype = torch.empty(0, dtype=spec.actions.dtype).numpy().dtype
         self._actions = np.full((*cells, *spec.actions.shape), 0, dtype=action_dtype)
-        # The controller's proposals. They take memory only where they are written, and no checkpoint has them.
+        # The controller's proposals. No checkpoint has them.
         self._proposals = np.zeros(self._actions.shape, action_dtype)
         self._has_proposal = np.zeros(cells, np.bool_)
         self._rewards = np.full(cells, 0.0, dtype=np.float32)
@@ -455,8 +455,8 @@ def bytes_needed(spec: EnvironmentSpec, capacity: int, num_envs: int, *, priorit
     cells = layout.rows * num_envs
     stack_bytes = 2 * 8 * layout.stack  # ``stacks`` and ``next_stacks``
     action_bytes = math.prod(spec.actions.shape) * spec.actions.dtype.itemsize
-    other_bytes = 4 + 1 + 1 + 1 + 8  # reward, terminated, ended, valid and following
-    cell_bytes = stack_bytes + action_bytes + other_bytes
+    other_bytes = 4 + 1 + 1 + 1 + 1 + 8  # reward, terminated, ended, valid, has_proposal and following
+    cell_bytes = stack_bytes + 2 * action_bytes + other_bytes  # A proposal is as large as an action.
     priority_bytes = tree_bytes(cells) if priority_alpha else 0
     return layout.frames * layout.frame_bytes + cells * cell_bytes + priority_bytes
 
