@@ -91,6 +91,28 @@ def test_a_noisy_controller_differs_from_itself_in_a_twentieth_of_the_trials(tmp
     assert false_verdicts(3) <= 54
 
 
+@pytest.mark.parametrize(
+    ("settings", "last_names"),
+    [
+        ({"id": "CartPole-v1"}, ["observation.3", "action", "reward"]),
+        (
+            {"id": "tests.rl.parallel_environments:Scripted", "args": {"script": {"a": "++T.", "b": ".++T"}}},
+            ["reward of a", "reward of b", "info.steps", "info.left_at"],
+        ),
+    ],
+)
+def test_the_picture_follows_a_vector_environment_and_many_agents(
+    tmp_path: Path, settings: dict[str, Any], last_names: list[str]
+) -> None:
+    overrides = {f"environment.{name}": value for name, value in {"controller": 0, "workers": 0, **settings}.items()}
+    config = load_config(None, overrides | {"network.hidden_sizes": [8]})
+    save(tmp_path, "n0", config, parameters_of(config, 0))
+    with zpala.plot_episode(tmp_path).with_suffix(".csv").open(encoding="utf-8") as file:
+        rows = [row for row in csv.DictReader(file) if row["player"] == "controller"]
+    assert list(rows[0])[-len(last_names) :] == last_names
+    assert len(rows) == zpala.evaluate(tmp_path, episodes=1).scores[0].length
+
+
 def test_the_picture_has_the_steps_of_both_in_the_units_of_the_environment(tmp_path: Path) -> None:
     run = untrained(tmp_path / "run", noise=0.3)
     picture = zpala.Run(run).plot_episode(tmp_path / "episode.svg", show=["action", "observation.l*"])
