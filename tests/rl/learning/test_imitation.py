@@ -16,7 +16,7 @@ from zpala.config.precedence import load_config
 from zpala.node.build import build_collector, build_parts
 from zpala.node.experience import open_log
 from zpala.node.metrics import Report
-from zpala.rl.learning.algorithm import learn_from, start_run
+from zpala.rl.learning.algorithm import Algorithm, learn_from, start_run
 from zpala.rl.learning.imitation import GUIDANCE, Guidance, Imitation
 from zpala.rl.rollout import Rollout
 from zpala.simulators.pool import Options
@@ -50,7 +50,7 @@ def test_the_controller_opens_and_finishes_one_episode() -> None:
     assert [weight_at(imitation, env_steps) for env_steps in (2_400, 2_900)] == [0.25, 0.0]
 
 
-def test_the_fading_starts_again_until_an_episode_is_near_and_peers_follow() -> None:
+def test_the_fading_starts_again_until_the_mean_stays_near_and_peers_follow() -> None:
     imitation = Imitation(SPEC, 16)
     players(imitation, 0)
     imitation.episode_ended(0, -10.0, 1, has_crashed=False)
@@ -64,11 +64,15 @@ def test_the_fading_starts_again_until_an_episode_is_near_and_peers_follow() -> 
     resumed.load_state(imitation.state())
     peer.learn_of_peers(players(resumed, 2_000))
     assert (resumed.weight, weight_at(peer, 2_000)) == (0.25, 0.25)
-    resumed.episode_ended(0, -15.0, 5, has_crashed=False)
-    resumed.episode_ended(0, -1e9, 5, has_crashed=False)
-    assert (resumed.weight, resumed.is_over) == (0.25, False)
-    peer.learn_of_peers(players(resumed, 2_500))
-    assert (weight_at(peer, 2_500), peer.is_over, resumed.is_over) == (0.0, True, True)
+    for return_ in (-10.0, -20.0):
+        resumed.episode_ended(0, return_, 5, has_crashed=False)
+    assert resumed.weight == 0.25, "the mean is just near enough"
+    resumed.episode_ended(0, -15.1, 5, has_crashed=False)
+    assert (resumed.weight, weight_at(resumed, 3_000), resumed.is_over) == (1.0, 0.0, False)
+    for return_ in (-15.0, -1e9):
+        resumed.episode_ended(0, return_, 5, has_crashed=False)
+    peer.learn_of_peers(players(resumed, 3_000))
+    assert (weight_at(peer, 3_000), peer.is_over, resumed.is_over) == (0.0, True, True)
 
 
 def test_a_constant_holds_no_agent() -> None:
@@ -93,15 +97,7 @@ def upright(observation: Any) -> int:
     ],
 )
 def test_the_opening_fits_the_policy_to_the_controller(env: str, controller: str, settings: dict[str, Any]) -> None:
-    pool = started(env, 4, options=Options(proposes=True), controller=controller)
-    overrides = {f"algorithm.{name}": value for name, value in {"num_steps": 8, **settings}.items()}
-    overrides |= {"environment.controller": controller, "environment.num_envs": 4, "environment.workers": 0}
-    config = load_config(None, overrides | {"network.hidden_sizes": [32], "network.normalize_observations": True})
-    algorithm = build_parts(config, pool.format.spec, 0, torch.device("cpu")).algorithm
-    log = open_log(config, pool.format.spec, algorithm, columns=4)
-    collector = build_collector(config, pool.format.spec, algorithm, log, Report(1, 1.0, 0.0))
-    collector.attach(pool)
-    start_run(algorithm, collector.buffer)
+    algorithm, collector = started_from(env, controller, settings)
     errors = []
     while collector.env_steps < 480:
         rollout = collector.collect(0.0, Idle())
@@ -112,3 +108,36 @@ def test_the_opening_fits_the_policy_to_the_controller(env: str, controller: str
         assert learn_from(algorithm, rollout, 0.003, 0.0).finite
         collector.commit(0.0)
     assert np.mean(errors[-100:]) < 0.3 * (0.5 if env == "CartPole-v1" else 0.125), "those of the best constant"
+
+
+def test_the_critics_wait_for_steps_that_the_controller_did_not_play() -> None:
+    settings = {"name": "sac", "train_frequency": 16.0, "learning_starts": 200}
+    algorithm, collector = started_from("tests.simulators.tank:Tank", "tests.simulators.tank:steady", settings)
+    assert algorithm.imitation is not None
+    critics = algorithm.flat.parameters[algorithm.flat.span(algorithm.network.get_submodule("critics"))]
+    initial = critics.clone()
+    steps_of_agent = 0
+    while steps_of_agent < 200:
+        assert torch.equal(critics, initial)
+        algorithm.imitation.follow(collector.env_steps, 0.0)
+        rollout = collector.collect(0.0, Idle())
+        assert rollout is not None
+        steps_of_agent += int((rollout.extra[GUIDANCE][rollout.valid] == Guidance.PROPOSED).sum())
+        learn_from(algorithm, rollout, 0.003, 0.0)
+        collector.commit(0.0)
+    assert collector.env_steps >= 700
+    assert not torch.equal(critics, initial)
+
+
+def started_from(env: str, controller: str, settings: dict[str, Any]) -> tuple[Algorithm, Any]:
+    """Returns an algorithm that imitates ``controller``, and its collector."""
+    pool = started(env, 4, options=Options(proposes=True), controller=controller)
+    overrides = {f"algorithm.{name}": value for name, value in {"num_steps": 8, **settings}.items()}
+    overrides |= {"environment.controller": controller, "environment.num_envs": 4, "environment.workers": 0}
+    config = load_config(None, overrides | {"network.hidden_sizes": [32], "network.normalize_observations": True})
+    algorithm = build_parts(config, pool.format.spec, 0, torch.device("cpu")).algorithm
+    log = open_log(config, pool.format.spec, algorithm, columns=4)
+    collector = build_collector(config, pool.format.spec, algorithm, log, Report(1, 1.0, 0.0))
+    collector.attach(pool)
+    start_run(algorithm, collector.buffer)
+    return algorithm, collector

@@ -140,7 +140,7 @@ class StepInputs(NamedTuple):
     # These are None unless training has started from a controller.
     proposals: Tensor | None = None  # f32[B, D], the controller's actions
     imitation_weights: Tensor | None = None  # f32[B]
-    reinforcement_weight: Tensor | None = None  # a scalar, which is 0 while only the controller has played
+    reinforcement_weight: Tensor | None = None  # a scalar, which is 0 while the policy only imitates
 
 
 class SAC(OffPolicy):
@@ -194,6 +194,8 @@ class SAC(OffPolicy):
             # The critics come last in the flat vector, so this delays all other parameters.
             optimizer.add_group(slice(0, flat.span(critics).start), period=settings.policy_delay)
         self._policy_group = optimizer.add_group(flat.span(torch.nn.ModuleList([network.trunk, self.network.policy])))
+        self._critic_group = optimizer.add_group(flat.span(critics))
+        self._explored = False
         self._dropout_masks: DropoutMasks | None = None
         if settings.critic_dropout:
             units = sum(critics.mlp.hidden_sizes)
@@ -228,6 +230,7 @@ class SAC(OffPolicy):
         """
         learns_policy = self.optimizer.steps % self.settings.policy_delay == 0
         gradient = self._gradient if learns_policy else self._critic_gradient
+        self._critic_group.lr_factor = float(self._has_explored())
         inputs = self._step_inputs(batch)
         if learns_policy:
             inputs = self._with_imitation(inputs, batch)
@@ -236,6 +239,18 @@ class SAC(OffPolicy):
         if finite:
             self.target.count_step()
         return Statistics(finite, dict(zip(self.STATISTICS, results[1:], strict=False)))
+
+    def _has_explored(self) -> bool:
+        """Returns whether there are ``learning_starts`` steps besides those of the controller.
+
+        A controller's steps don't show what another action would do. Critics that have been fitted to them
+        alone can mislead the policy for the rest of a run (the primacy bias; Nikishin et al. 2022, arXiv 2205.07802).
+        """
+        if self.imitation is None or self.replay is None or self._explored:
+            return True
+        explored = self.env_steps + self.earlier_steps - self.replay.steps_of_controller()
+        self._explored = explored >= self.settings.learning_starts
+        return self._explored
 
     def _step_inputs(self, batch: Transitions) -> StepInputs:
         size = len(batch.rewards)
@@ -273,7 +288,7 @@ class SAC(OffPolicy):
         return inputs._replace(
             proposals=proposals,
             imitation_weights=IMITATION_WEIGHT * imitation.weight * reward_size * shares,
-            reinforcement_weight=torch.tensor(not imitation.is_opening, dtype=torch.float32),
+            reinforcement_weight=torch.tensor(self._explored and not imitation.is_opening, dtype=torch.float32),
         )
 
     def _gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:

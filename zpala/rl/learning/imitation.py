@@ -4,9 +4,10 @@
 2. Then the agent plays. The controller still proposes an action for every observation, as in DAgger (Ross et al.
    2011, arXiv 1011.0686). The policy's loss has a further term, its distance from these proposals.
 3. The weight of that term fades to 0, as in kickstarting (Schmitt et al. 2018, arXiv 1803.03835). But the fading
-   starts again after each episode that is far worse than the controller's, until the first one is not.
+   starts again whenever the agent's episodes since its start are, on average, far worse than the controller's.
+   Once it has come to its end, the agent learns alone for good.
 
-The third rule serves tasks in which exploring costs far more than the controller could be improved by. An agent
+The third rule serves tasks in which a mistake costs far more than the controller could be improved by. An agent
 that is left alone there forgets the controller, and never finds its way back. The rule doesn't apply to a controller
 that always proposes the same action, because an agent can find that again by itself.
 """
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import logging
 import math
+import statistics
 from collections import Counter
 from collections.abc import Mapping
 from enum import IntEnum
@@ -62,7 +64,8 @@ class Imitation:
         # A batch has fewer env_steps than cells if an agent is absent, or a step only resets.
         self._opening_end = max(OPENING_STEPS, batch_size // 2)
         self._fading_start = self._opening
-        self._is_released = False  # whether an episode of the agent has come near the controller's return
+        self._is_released = False  # whether the fading can't start again
+        self._returns: list[float] = []  # of the agent's episodes since the fading has started
         self._controller_return = math.inf  # that of its worst episode
         self._first_proposal: Tensor | None = None
         self._proposals_vary = False
@@ -164,18 +167,22 @@ class Imitation:
 
     def _judge(self, return_: float, has_crashed: bool) -> None:
         controller_return = self._controller_return
-        is_near = not has_crashed and return_ >= controller_return - TOLERANCE * abs(controller_return)
-        if is_near or not self._proposals_vary:
+        if not has_crashed:
+            self._returns.append(return_)
+        mean = statistics.fmean(self._returns) if self._returns else -math.inf
+        is_near = mean >= controller_return - TOLERANCE * abs(controller_return)
+        if not self._proposals_vary or (is_near and not self.weight):
             self._is_released = True
             end = max(self._env_steps, self._fading_start + FADING_OPENINGS * self._opening)
             _log.info("the policy imitates the controller until %s env_steps, and then learns alone", f"{end:,}")
-            return
-        self._fading_start = max(self._fading_start, self._env_steps)
-        if not self._has_told_of_shortfall:
-            self._has_told_of_shortfall = True
-            _log.info(
-                "an episode with the return %s is far worse than the controller's %.4g: the policy keeps imitating "
-                "until one is near it. With --compare-only, the agent would learn alone",
-                f"{return_:.4g} and a crash" if has_crashed else f"{return_:.4g}",
-                controller_return,
-            )
+        elif not is_near:
+            self._fading_start = max(self._fading_start, self._env_steps)
+            self._returns.clear()
+            if not self._has_told_of_shortfall:
+                self._has_told_of_shortfall = True
+                _log.info(
+                    "the agent's %s is far worse than the controller's return of %.4g: the policy keeps imitating "
+                    "until it stays near that. With --compare-only, the agent would learn alone",
+                    "crash" if mean == -math.inf else f"mean return of {mean:.4g}",
+                    controller_return,
+                )

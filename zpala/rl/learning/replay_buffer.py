@@ -113,7 +113,7 @@ class Replay:
         self._actions = np.full((*cells, *spec.actions.shape), 0, dtype=action_dtype)
         # The controller's proposals. No checkpoint has them.
         self._proposals = np.zeros(self._actions.shape, action_dtype)
-        self._has_proposal = np.zeros(cells, np.bool_)
+        self._guidance = np.zeros(cells, np.uint8)
         self._rewards = np.full(cells, 0.0, dtype=np.float32)
         self._terminated = np.full(cells, False)
         # Whether the environment's next step belongs to another episode.
@@ -166,7 +166,7 @@ class Replay:
             self._actions[row] = arrays["actions"][t]
             if PROPOSALS in rollout.extra:
                 self._proposals[row] = rollout.extra[PROPOSALS][t].cpu().numpy()
-                self._has_proposal[row] = rollout.extra[GUIDANCE][t].cpu().numpy() != Guidance.NONE
+                self._guidance[row] = rollout.extra[GUIDANCE][t].cpu().numpy()
             self._rewards[row] = np.where(arrays["valid"][t], arrays["rewards"][t], 0.0)
             self._terminated[row] = arrays["terminated"][t]
             cut_off = arrays["truncated"][t] & ~rollout.split[t]
@@ -212,7 +212,11 @@ class Replay:
     def proposals(self, indices: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the controller's actions [B, ...] for a batch's ``indices``, and which of them exist, bool[B]."""
         cells = np.divmod(indices.numpy() % self.capacity, self.num_envs)
-        return self._as_tensor(self._proposals[cells]), self._as_tensor(self._has_proposal[cells])
+        return self._as_tensor(self._proposals[cells]), self._as_tensor(self._guidance[cells] != Guidance.NONE)
+
+    def steps_of_controller(self) -> int:
+        """Returns the number of stored steps that the controller has played."""
+        return int(np.count_nonzero(self._guidance[: self._newest] == Guidance.PLAYED))
 
     def reward_magnitude(self) -> float:
         """Returns the root mean square of the stored rewards, or 1 if all are 0.
