@@ -60,19 +60,22 @@ def test_the_fading_starts_again_until_the_mean_stays_near_and_peers_follow() ->
         imitation.episode_ended(0, return_, 5, has_crashed)
         assert imitation.weight == 1.0
 
+    imitation.episode_ended(0, -10.0, 5, has_crashed=False)
+
     resumed, peer = Imitation(SPEC, 16), Imitation(SPEC, 16)
     resumed.load_state(imitation.state())
     peer.learn_of_peers(players(resumed, 2_000))
-    assert (resumed.weight, weight_at(peer, 2_000)) == (0.25, 0.25)
-    for return_ in (-10.0, -20.0):
+    resumed.episode_ended(0, -20.0, 5, has_crashed=False)
+    assert (resumed.weight, weight_at(peer, 2_000)) == (0.25, 0.25), "the mean is just near enough"
+    assert weight_at(resumed, 3_499) == 0.0
+    for return_, weight in ((-15.0, 0.0), (-15.1, 1.0)):
         resumed.episode_ended(0, return_, 5, has_crashed=False)
-    assert resumed.weight == 0.25, "the mean is just near enough"
-    resumed.episode_ended(0, -15.1, 5, has_crashed=False)
-    assert (resumed.weight, weight_at(resumed, 3_000), resumed.is_over) == (1.0, 0.0, False)
+        assert (resumed.weight, resumed.is_over) == (weight, False)
+    resumed.follow(5_499, 0.5)
     for return_ in (-15.0, -1e9):
         resumed.episode_ended(0, return_, 5, has_crashed=False)
-    peer.learn_of_peers(players(resumed, 3_000))
-    assert (weight_at(peer, 3_000), peer.is_over, resumed.is_over) == (0.0, True, True)
+    peer.learn_of_peers(players(resumed, 5_499))
+    assert (weight_at(peer, 5_499), peer.is_over, resumed.is_over) == (0.0, True, True)
 
 
 def test_a_constant_holds_no_agent() -> None:
@@ -111,13 +114,13 @@ def test_the_opening_fits_the_policy_to_the_controller(env: str, controller: str
 
 
 def test_the_critics_wait_for_steps_that_the_controller_did_not_play() -> None:
-    settings = {"name": "sac", "train_frequency": 16.0, "learning_starts": 200}
+    settings = {"name": "sac", "train_frequency": 16.0, "learning_starts": 800}
     algorithm, collector = started_from("tests.simulators.tank:Tank", "tests.simulators.tank:steady", settings)
     assert algorithm.imitation is not None
     critics = algorithm.flat.parameters[algorithm.flat.span(algorithm.network.get_submodule("critics"))]
     initial = critics.clone()
     steps_of_agent = 0
-    while steps_of_agent < 200:
+    while steps_of_agent < 800:
         assert torch.equal(critics, initial)
         algorithm.imitation.follow(collector.env_steps, 0.0)
         rollout = collector.collect(0.0, Idle())
@@ -125,7 +128,8 @@ def test_the_critics_wait_for_steps_that_the_controller_did_not_play() -> None:
         steps_of_agent += int((rollout.extra[GUIDANCE][rollout.valid] == Guidance.PROPOSED).sum())
         learn_from(algorithm, rollout, 0.003, 0.0)
         collector.commit(0.0)
-    assert collector.env_steps >= 700
+    assert collector.env_steps >= 1_300
+    assert algorithm.imitation.weight > 0.2, "the fading has waited, too"
     assert not torch.equal(critics, initial)
 
 

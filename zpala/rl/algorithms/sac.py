@@ -280,6 +280,8 @@ class SAC(OffPolicy):
         imitation = self.imitation
         if imitation is None or self.replay is None:
             return inputs
+        if not self._has_explored():
+            imitation.hold()
         lr_factor = max(IMITATION_LR_FACTOR, 1.0 / max(1.0, imitation.openings))
         self._policy_group.lr_factor = lr_factor if imitation.weight else 1.0
         reward_size = SCALED_REWARD if self.settings.scale_rewards else self.replay.reward_magnitude()
@@ -288,7 +290,7 @@ class SAC(OffPolicy):
         return inputs._replace(
             proposals=proposals,
             imitation_weights=IMITATION_WEIGHT * imitation.weight * reward_size * shares,
-            reinforcement_weight=torch.tensor(self._explored and not imitation.is_opening, dtype=torch.float32),
+            reinforcement_weight=torch.tensor(self._has_explored() and not imitation.is_opening, dtype=torch.float32),
         )
 
     def _gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:

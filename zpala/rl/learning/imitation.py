@@ -5,7 +5,7 @@
    2011, arXiv 1011.0686). The policy's loss has a further term, its distance from these proposals.
 3. The weight of that term fades to 0, as in kickstarting (Schmitt et al. 2018, arXiv 1803.03835). But the fading
    starts again whenever the agent's episodes since its start are, on average, far worse than the controller's.
-   Once it has come to its end, the agent learns alone for good.
+   That stops for good once the agent has stayed near the controller during a fading, and for as long after it.
 
 The third rule serves tasks in which a mistake costs far more than the controller could be improved by. An agent
 that is left alone there forgets the controller, and never finds its way back. The rule doesn't apply to a controller
@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import logging
 import math
-import statistics
 from collections import Counter
 from collections.abc import Mapping
 from enum import IntEnum
@@ -29,6 +28,7 @@ from zpala.rl.spec import EnvironmentSpec
 
 OPENING_STEPS = 500  # The opening has this many env_steps, or one batch if that is more.
 FADING_OPENINGS = 2  # The fading lasts this many times as long as the opening.
+FADINGS_UNTIL_RELEASE = 2  # An agent that learns alone may need some time to lose what it has imitated.
 TOLERANCE = 0.5  # A return is far worse if it is below the controller's worst by this share of that one's size.
 # If the controller has ended no episode in the opening, one simulator goes on, up to this share of the budget.
 FIRST_EPISODE_SHARE = 0.2
@@ -65,7 +65,9 @@ class Imitation:
         self._opening_end = max(OPENING_STEPS, batch_size // 2)
         self._fading_start = self._opening
         self._is_released = False  # whether the fading can't start again
-        self._returns: list[float] = []  # of the agent's episodes since the fading has started
+        # the number and the summed return of the agent's episodes since the fading has started
+        self._episodes = 0
+        self._total_return = 0.0
         self._controller_return = math.inf  # that of its worst episode
         self._first_proposal: Tensor | None = None
         self._proposals_vary = False
@@ -97,15 +99,18 @@ class Imitation:
     @property
     def weight(self) -> float:
         """The weight of the imitation, which falls from 1 to 0."""
-        faded = (self._env_steps - self._fading_start) / (FADING_OPENINGS * self._opening)
-        return min(max(1.0 - faded, 0.0), 1.0) ** 2
+        return min(max(1.0 - self._fadings, 0.0), 1.0) ** 2
 
     def follow(self, env_steps: int, progress: float) -> None:
         """Notes the run's ``env_steps``, and the used share of its budget."""
         self._env_steps = env_steps
         self._progress = progress
         if self._wants_episode and self._played[0]:
-            self._fading_start = max(self._fading_start, env_steps)
+            self._start_fading(env_steps)
+
+    def hold(self) -> None:
+        """Keeps the fading from passing its middle, because the algorithm can't learn from rewards yet."""
+        self._start_fading(self._env_steps - FADING_OPENINGS * self._opening // 2)
 
     def guide(self, rollout: Rollout, t: int, columns: slice, proposals: Tensor) -> None:
         """Stores the ``proposals`` for these cells, and replaces their actions where the controller plays."""
@@ -147,16 +152,18 @@ class Imitation:
         """Takes over the state of the nodes that have made the steps in ``rollout``."""
         valid = rollout.valid
         if not self._is_released and valid.any():
-            self._fading_start = max(self._fading_start, int(rollout.extra[FADING_START].cpu()[valid].max()))
+            self._start_fading(int(rollout.extra[FADING_START].cpu()[valid].max()))
             self._is_released = bool(rollout.extra[IS_RELEASED].cpu()[valid].any())
 
     def state(self) -> dict[str, Tensor]:
         numbers = (self._fading_start, self._is_released, self._proposals_vary, self._controller_return)
-        return {_STATE: torch.tensor(numbers, dtype=torch.float64)}
+        return {_STATE: torch.tensor((*numbers, self._episodes, self._total_return), dtype=torch.float64)}
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         if _STATE in state:  # The run may have had no controller so far.
-            fading_start, is_released, proposals_vary, self._controller_return = state[_STATE].tolist()
+            *integers, self._controller_return, episodes, self._total_return = state[_STATE].tolist()
+            fading_start, is_released, proposals_vary = integers
+            self._episodes = int(episodes)
             self._fading_start = int(fading_start)
             self._is_released = bool(is_released)
             self._proposals_vary = bool(proposals_vary)
@@ -165,24 +172,32 @@ class Imitation:
     def _wants_episode(self) -> bool:
         return self._controller_return == math.inf and not self._is_released and self._progress < FIRST_EPISODE_SHARE
 
+    @property
+    def _fadings(self) -> float:
+        """The env_steps since the fading has started, as a multiple of its length."""
+        return (self._env_steps - self._fading_start) / (FADING_OPENINGS * self._opening)
+
+    def _start_fading(self, env_steps: int) -> None:
+        if env_steps > self._fading_start:
+            self._fading_start = env_steps
+            self._episodes, self._total_return = 0, 0.0
+
     def _judge(self, return_: float, has_crashed: bool) -> None:
         controller_return = self._controller_return
-        if not has_crashed:
-            self._returns.append(return_)
-        mean = statistics.fmean(self._returns) if self._returns else -math.inf
-        is_near = mean >= controller_return - TOLERANCE * abs(controller_return)
-        if not self._proposals_vary or (is_near and not self.weight):
+        self._episodes += 1
+        self._total_return += return_
+        mean = self._total_return / self._episodes
+        is_near = not has_crashed and mean >= controller_return - TOLERANCE * abs(controller_return)
+        if not self._proposals_vary or (is_near and self._fadings >= FADINGS_UNTIL_RELEASE):
             self._is_released = True
-            end = max(self._env_steps, self._fading_start + FADING_OPENINGS * self._opening)
-            _log.info("the policy imitates the controller until %s env_steps, and then learns alone", f"{end:,}")
+            _log.info("the policy will learn alone: its imitation of the controller fades for the last time")
         elif not is_near:
-            self._fading_start = max(self._fading_start, self._env_steps)
-            self._returns.clear()
+            self._start_fading(self._env_steps)
             if not self._has_told_of_shortfall:
                 self._has_told_of_shortfall = True
                 _log.info(
                     "the agent's %s is far worse than the controller's return of %.4g: the policy keeps imitating "
                     "until it stays near that. With --compare-only, the agent would learn alone",
-                    "crash" if mean == -math.inf else f"mean return of {mean:.4g}",
+                    "crash" if has_crashed else f"mean return of {mean:.4g}",
                     controller_return,
                 )

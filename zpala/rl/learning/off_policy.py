@@ -60,7 +60,11 @@ class ReplaySettings(AlgorithmSettings):
         description="While slow environments step, a node makes more optimiser steps, "
         "down to this many env_steps of all nodes per step. With run.deterministic it makes none.",
     )
-    learning_starts: int = Field(1_000, ge=0, description="env_steps that a node stores before it begins to learn.")
+    learning_starts: int = Field(
+        1_000,
+        ge=0,
+        description="env_steps that a node stores before it begins to learn from rewards. A controller's don't count.",
+    )
     keep_replay: bool | Literal["auto"] = Field(
         "auto",
         description="Resume with the earlier transitions. auto: unless the environment has changed; checkpoints "
