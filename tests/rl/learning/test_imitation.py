@@ -50,7 +50,7 @@ def test_the_controller_opens_and_finishes_one_episode() -> None:
     assert [weight_at(imitation, env_steps) for env_steps in (2_400, 2_900)] == [0.25, 0.0]
 
 
-def test_the_fading_starts_again_until_the_mean_stays_near_and_peers_follow() -> None:
+def test_the_fading_starts_again_until_the_agent_is_as_good_and_peers_follow() -> None:
     imitation = Imitation(SPEC, 16)
     players(imitation, 0)
     imitation.episode_ended(0, -10.0, 1, has_crashed=False)
@@ -72,8 +72,9 @@ def test_the_fading_starts_again_until_the_mean_stays_near_and_peers_follow() ->
         resumed.episode_ended(0, return_, 5, has_crashed=False)
         assert (resumed.weight, resumed.is_over) == (weight, False)
     resumed.follow(5_499, 0.5)
-    for return_ in (-15.0, -1e9):
+    for return_, is_over in ((-8.0, False), (-6.0, True), (-1e9, True)):  # The controller's mean is -7.
         resumed.episode_ended(0, return_, 5, has_crashed=False)
+        assert resumed.is_over == is_over
     peer.learn_of_peers(players(resumed, 5_499))
     assert (weight_at(peer, 5_499), peer.is_over, resumed.is_over) == (0.0, True, True)
 

@@ -5,7 +5,7 @@
    2011, arXiv 1011.0686). The policy's loss has a further term, its distance from these proposals.
 3. The weight of that term fades to 0, as in kickstarting (Schmitt et al. 2018, arXiv 1803.03835). But the fading
    starts again whenever the agent's episodes since its start are, on average, far worse than the controller's.
-   That stops for good once the agent has stayed near the controller during a fading, and for as long after it.
+   That stops for good once they are as good as the controller's, over the fading and at least as long after it.
 
 The third rule serves tasks in which a mistake costs far more than the controller could be improved by. An agent
 that is left alone there forgets the controller, and never finds its way back. The rule doesn't apply to a controller
@@ -15,7 +15,7 @@ that always proposes the same action, because an agent can find that again by it
 from __future__ import annotations
 
 import logging
-import math
+import statistics
 from collections import Counter
 from collections.abc import Mapping
 from enum import IntEnum
@@ -68,7 +68,7 @@ class Imitation:
         # the number and the summed return of the agent's episodes since the fading has started
         self._episodes = 0
         self._total_return = 0.0
-        self._controller_return = math.inf  # that of its worst episode
+        self._controller_returns: list[float] = []
         self._first_proposal: Tensor | None = None
         self._proposals_vary = False
         self._played: Counter[int] = Counter()  # the controller's steps in each environment's running episode
@@ -137,16 +137,16 @@ class Imitation:
         """Compares an episode of the agent with those of the controller, or adds it to these."""
         played = self._played.pop(environment, 0)
         if played >= length and not has_crashed:
-            self._controller_return = min(self._controller_return, return_)
-        elif not (played or self._is_released) and self._controller_return < math.inf:
+            self._controller_returns.append(return_)
+        elif not (played or self._is_released) and self._controller_returns:
             self._judge(return_, has_crashed)
 
     def restarted(self) -> None:
         self._played.clear()
 
     def forget_controller(self) -> None:
-        """Forgets the controller's return, because the controller or the task has changed."""
-        self._controller_return = math.inf
+        """Forgets the controller's returns, because the controller or the task has changed."""
+        self._controller_returns.clear()
 
     def learn_of_peers(self, rollout: Rollout) -> None:
         """Takes over the state of the nodes that have made the steps in ``rollout``."""
@@ -156,21 +156,19 @@ class Imitation:
             self._is_released = bool(rollout.extra[IS_RELEASED].cpu()[valid].any())
 
     def state(self) -> dict[str, Tensor]:
-        numbers = (self._fading_start, self._is_released, self._proposals_vary, self._controller_return)
-        return {_STATE: torch.tensor((*numbers, self._episodes, self._total_return), dtype=torch.float64)}
+        integers = (self._fading_start, self._is_released, self._proposals_vary, self._episodes)
+        return {_STATE: torch.tensor((*integers, self._total_return, *self._controller_returns), dtype=torch.float64)}
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         if _STATE in state:  # The run may have had no controller so far.
-            *integers, self._controller_return, episodes, self._total_return = state[_STATE].tolist()
-            fading_start, is_released, proposals_vary = integers
-            self._episodes = int(episodes)
-            self._fading_start = int(fading_start)
+            self._fading_start, is_released, proposals_vary, self._episodes = state[_STATE][:4].long().tolist()
+            self._total_return, *self._controller_returns = state[_STATE][4:].tolist()
             self._is_released = bool(is_released)
             self._proposals_vary = bool(proposals_vary)
 
     @property
     def _wants_episode(self) -> bool:
-        return self._controller_return == math.inf and not self._is_released and self._progress < FIRST_EPISODE_SHARE
+        return not (self._controller_returns or self._is_released) and self._progress < FIRST_EPISODE_SHARE
 
     @property
     def _fadings(self) -> float:
@@ -183,12 +181,13 @@ class Imitation:
             self._episodes, self._total_return = 0, 0.0
 
     def _judge(self, return_: float, has_crashed: bool) -> None:
-        controller_return = self._controller_return
+        controller_return = min(self._controller_returns)
         self._episodes += 1
         self._total_return += return_
         mean = self._total_return / self._episodes
         is_near = not has_crashed and mean >= controller_return - TOLERANCE * abs(controller_return)
-        if not self._proposals_vary or (is_near and self._fadings >= FADINGS_UNTIL_RELEASE):
+        is_as_good = not has_crashed and mean >= statistics.fmean(self._controller_returns)
+        if not self._proposals_vary or (is_as_good and self._fadings >= FADINGS_UNTIL_RELEASE):
             self._is_released = True
             _log.info("the policy will learn alone: its imitation of the controller fades for the last time")
         elif not is_near:
