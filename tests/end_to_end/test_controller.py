@@ -55,8 +55,9 @@ def test_the_controller_opens_and_plays_its_episodes_once_although_the_run_resum
     assert re.search(VERDICT, second.text)
     logs = "".join(file.read_text() for file in run.path.glob("nodes/*/log.txt"))
     assert logs.count("the controller tank.py:steady has a mean return") == 1
+    assert "the policy keeps imitating" in logs, "so few optimiser steps leave the agent far worse than the controller"
     for node in ("n0", "n1"):
-        assert run.metrics(node)["losses/imitation_weight"][-1] == 0.0
+        assert run.metrics(node)["losses/imitation_weight"][-1] > 0.0
         assert load_checkpoint(run / "nodes" / node).state["cluster_env_steps"] < 2_000 + 200
     baseline = np.nanmax(run.metrics()["controller/return"])
     assert f"controller ({baseline:.4g})" in run.plot(run / "curves.svg").read_text(encoding="utf-8")
