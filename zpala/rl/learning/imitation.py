@@ -196,7 +196,7 @@ class Imitation:
                 self._has_told_of_shortfall = True
                 _log.info(
                     "the agent's %s is far worse than the controller's return of %.4g: the policy keeps imitating "
-                    "until it stays near that. With --compare-only, the agent would learn alone",
+                    "while that is so. With --compare-only, the agent would learn alone",
                     "crash" if has_crashed else f"mean return of {mean:.4g}",
                     controller_return,
                 )
