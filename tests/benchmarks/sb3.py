@@ -108,12 +108,13 @@ def _algorithm_arguments(config: Config) -> dict[str, Any]:
             "train_freq": settings.num_steps,
             "gradient_steps": round(settings.num_steps * config.environment.num_envs / settings.train_frequency),
         }
+    if isinstance(settings, DQNSettings | SACSettings):
+        arguments["n_steps"] = settings.n_steps
     if isinstance(settings, SACSettings):
         arguments["tau"] = settings.target_update_weight
     if isinstance(settings, DQNSettings):
         epsilon = settings.epsilon if isinstance(settings.epsilon, float) else settings.epsilon[0]
         arguments |= {
-            "n_steps": settings.n_steps,
             "max_grad_norm": settings.max_grad_norm,
             "target_update_interval": round(settings.target_update_steps * settings.train_frequency),
             "exploration_initial_eps": epsilon,

@@ -98,7 +98,6 @@ def test_a_wrong_value_names_its_option(overrides: dict[str, object], place: str
     [
         ("sac", "buffer_size", ["algorithm.capacity"]),
         ("sac", "gradient_steps", ["algorithm.train_frequency"]),
-        ("sac", "n_steps", []),
         ("sac", "target_entropy", ["algorithm.entropy_per_action"]),
         ("sac", "target_update_interval", []),
         ("dqn", "target_update_interval", ["algorithm.target_update_steps"]),

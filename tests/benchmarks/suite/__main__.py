@@ -189,7 +189,7 @@ def train_zpala(task: Task, run: Result, *further_options: object) -> Result:
     options = [*OPTIONS[STARTS.get(arm, arm)], *further_options]
     options += ["--env", task.env, "--total-env-steps", task.marks[-1], "--seed", run["seed"]]
     options += [f"--env-arg={name}={value}" for name, value in task.args.items()]
-    if task.action_memory and arm == "sac-simulator":
+    if task.action_memory and arm == "sac-simulator" and "environment.action_memory=false" not in run["settings"]:
         options.append("--action-memory")
     options += [f"--set={setting}" for setting in run["settings"]]
     options.append(f"--set=run.checkpoint_interval_s={CHECKPOINT_INTERVAL_S}")

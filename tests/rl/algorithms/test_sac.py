@@ -24,7 +24,7 @@ SETTINGS = SACSettings(
     gamma=0.9, max_grad_norm=1e9, learning_starts=0, train_frequency=6.0, batch_size=40, capacity=1000
 )
 DROQ = {"critic_dropout": 0.2, "policy_delay": 3, "policy_value": "mean", "initial_temperature": 0.3}
-DROQ |= {"scale_rewards": True, "entropy_per_action": -0.25}
+DROQ |= {"scale_rewards": True, "entropy_per_action": -0.25, "n_steps": 2}
 
 
 class Own(nn.Module):
@@ -120,15 +120,18 @@ def test_the_gradient_is_that_of_a_slow_reference(name: str, variant: str) -> No
     losses: list[tuple[Tensor, Tensor, Tensor]] = []
     for i, index in enumerate(batch.indices.tolist()):
         (t, n), rollout = divmod(index, 3), rollouts[0]
-        seen, behind = rollout.observations[t, n], rollout.observations[t + 1, n]
-        if rollout.truncated[t, n] and not rollout.terminated[t, n]:
-            behind = rollout.final_observations[t, n]
+        goes_on = t < 11 and rollout.valid[t + 1, n] and not (rollout.terminated[t, n] or rollout.truncated[t, n])
+        last = t + 1 if variant != "sac" and goes_on else t
+        rewards = sum(0.9 ** (step - t) * rollout.rewards[step, n] for step in range(t, last + 1))
+        seen, behind = rollout.observations[t, n], rollout.observations[last + 1, n]
+        if rollout.truncated[last, n] and not rollout.terminated[last, n]:
+            behind = rollout.final_observations[last, n]
         assert torch.equal(batch.actions[i], rollout.actions[t, n])
         with torch.no_grad():
             gaussian, squashed = policy(agent.network, behind)
             action = (gaussian.mean + gaussian.stddev * noise[1, i]).tanh()
             worth = slow_values(target, behind, action, target_masks[i]).min() - temperature * squashed.log_prob(action)
-            total = reward_scale * rollout.rewards[t, n] + 0.9 * worth * ~rollout.terminated[t, n]
+            total = reward_scale * rewards + 0.9 ** (last + 1 - t) * worth * ~rollout.terminated[last, n]
         values = slow_values(critics, seen, (rollout.actions[t, n] - middle) / half, critic_masks[i])
         gaussian, squashed = policy(actor, seen)
         action = (gaussian.mean + gaussian.stddev * noise[0, i]).tanh()

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import ClassVar, Literal, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
 from pydantic import Field
@@ -66,6 +66,12 @@ class SACSettings(ReplaySettings):
         gt=0,
         le=1,
         description="Soft-update factor of the target critics (tau), applied at every optimiser step.",
+    )
+    n_steps: int = Field(
+        1,
+        ge=1,
+        description="Steps of the n-step target; fewer at the end of an episode, and at the newest step. "
+        "Only the entropy after the last one counts, as in stable-baselines3.",
     )
     policy_delay: int = Field(
         1, ge=1, description="Policy and temperature learn in every Nth optimiser step, the critics in all."
@@ -239,6 +245,9 @@ class SAC(OffPolicy):
         if finite:
             self.target.count_step()
         return Statistics(finite, dict(zip(self.STATISTICS, results[1:], strict=False)))
+
+    def _sampling_options(self, progress: float) -> dict[str, Any]:
+        return {"n_steps": self.settings.n_steps}
 
     def _has_explored(self) -> bool:
         """Returns whether there are ``learning_starts`` steps besides those of the controller.

@@ -48,7 +48,7 @@ _SMALLEST_ERROR = 1e-6  # lets a transition with the error 0 be sampled again
 class Transitions(NamedTuple):
     """A batch of B transitions on the CPU, copied from the replay buffer.
 
-    Each transition spans k >= 1 steps; k is 1 except with DQN's ``n_steps``.
+    Each transition spans k >= 1 steps; k is 1 except with the setting ``n_steps``.
 
     Attributes:
         observations: The observations [B, ...] before the first step.
