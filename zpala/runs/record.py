@@ -61,7 +61,7 @@ _ADDED_SETTINGS: dict[str, object] = {
     "run.steps_from": [],
     "algorithm.scale_rewards": False,
     "algorithm.entropy_per_action": -1.0,
-    "algorithm.n_steps": 1,  # of SAC
+    "algorithm.n_steps": 1,  # Only DQN had this setting.
 }
 
 _log = logging.getLogger(__name__)
