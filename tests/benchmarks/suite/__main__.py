@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import math
 import random
 import statistics
 import time
@@ -58,6 +59,7 @@ FIRST_RUN_STEPS = {"reactor": 3_000, "halfcheetah": 16_000}
 POOR_CONTROLLERS = {"reactor": 0.5, "ponds": 1.0, "motor": 0.0}  # constant actions
 # An agent is as good as the controller if it lacks at most this share of the controller's lead over random actions.
 AS_GOOD = 0.02
+GOALS = {"reactor": -10.6, "film": -0.65}  # the returns at which numbers of simulators are compared
 
 Act = Callable[[Any], Any]  # from an observation to an action
 
@@ -246,8 +248,16 @@ def planned_runs(options: argparse.Namespace) -> Iterator[Result]:
                     yield run
 
 
-def make_run(run: Result) -> Result:
+def task_of(run: Result) -> Task:
+    """Returns the run's task. If the run sets another budget, the marks move in proportion."""
     task = TASKS[run["task"]]
+    settings = dict(setting.split("=", 1) for setting in run["settings"])
+    budget = int(settings.get("run.total_env_steps", task.marks[-1]))
+    return replace(task, marks=tuple(mark * budget // task.marks[-1] for mark in task.marks))
+
+
+def make_run(run: Result) -> Result:
+    task = task_of(run)
     if run["arm"] == "sac-steps-from":
         return train_zpala(replace(task, marks=(FIRST_RUN_STEPS[run["task"]],)), run)
     if run["arm"] in STARTS:
@@ -299,6 +309,30 @@ def controller_table(results: Sequence[Result]) -> str:
     return "\n".join(lines)
 
 
+def simulators_table(results: Sequence[Result]) -> str:
+    """Returns the env_steps until each task's goal, and the minutes that they would take with 1 s per step.
+
+    The minutes are the sum of simulating and learning. The learning is timed in the runs of one node, because
+    several nodes share this machine's cores.
+    """
+    groups = defaultdict(list)
+    for run in results:
+        changes_algorithm = any(setting.startswith("algorithm.") for setting in run["settings"])
+        simulators = run["simulators"] or int(run["arm"] == "sac-simulator")
+        if run["task"] in GOALS and run["arm"] in ("sac-simulator", "ppo") and simulators and not changes_algorithm:
+            groups[run["task"], run["arm"], simulators, run["nodes"]].append(run)
+    lines = ["| task | arm | simulators | nodes | env_steps of each seed | median | minutes |", "|---" * 7 + "|"]
+    for (name, arm, simulators, nodes), runs in sorted(groups.items()):
+        timed = [run["spent"] for run in results if (run["task"], run["arm"], run["nodes"]) == (name, arm, 1)]
+        learning_s = statistics.median([spent["learning_s"] / spent["env_steps"] for spent in timed] or [math.nan])
+        needed = [next((steps for steps, value in run["curve"] if value >= GOALS[name]), math.inf) for run in runs]
+        median = statistics.median(needed)
+        minutes = median * (1.0 / simulators + learning_s) / 60
+        cells = (" / ".join(map(number, needed)), number(median), number(minutes))
+        lines.append(f"| {name} | {arm} | {simulators} | {nodes} | {' | '.join(cells).replace('inf', 'never')} |")
+    return "\n".join(lines)
+
+
 def is_plain(result: Result) -> bool:
     """Returns whether a run has no further options."""
     return not (result["simulators"] or result["settings"]) and result["nodes"] == 1
@@ -334,7 +368,7 @@ def main() -> None:
             if not any(run.items() <= result.items() for result in read_results(options.data)):
                 append_result(options.data, run | {"commit": source_commit()} | make_run(run))
     results = [result for result in read_results(options.data) if result["task"] in options.tasks]
-    print(*curves(results), "", table(results), "", controller_table(results), sep="\n")
+    print("\n".join(curves(results)), table(results), simulators_table(results), controller_table(results), sep="\n\n")
 
 
 if __name__ == "__main__":
