@@ -182,10 +182,12 @@ def test_unequal_nodes_add_up_and_one_that_was_paused_copies_a_state(processes: 
     small.wait_for(r"env_steps [1-9]")
     hosts.write_text(f"{first_line} envs=1\n{second_line} envs=3\n")
     large = processes(*command, "--name", "n1")
-    large.wait_for(r"env_steps \d{3} ", 60.0)
-    small.send(signal.SIGSTOP)
-    large.wait_for("n0 is dead")
-    small.send(signal.SIGCONT)
+    # It takes two pauses, because a node sometimes catches up without a copy.
+    for progress in (r"env_steps \d{3} ", r"env_steps [6-9]\d\d "):
+        large.wait_for(progress, 60.0)
+        small.send(signal.SIGSTOP)
+        large.wait_for("n0 is dead", after=len(large.lines))
+        small.send(signal.SIGCONT)
     small.wait_for("has missed an update, and copies n1's state")
     large.wait_for(r"env_steps 1,[5-9]\d\d ", 60.0)
     for node in (small, large):
