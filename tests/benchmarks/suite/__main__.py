@@ -328,8 +328,12 @@ def simulators_table(results: Sequence[Result]) -> str:
         needed = [next((steps for steps, value in run["curve"] if value >= GOALS[name]), math.inf) for run in runs]
         median = statistics.median(needed)
         minutes = median * (1.0 / simulators + learning_s) / 60
-        cells = (" / ".join(map(number, needed)), number(median), number(minutes))
-        lines.append(f"| {name} | {arm} | {simulators} | {nodes} | {' | '.join(cells).replace('inf', 'never')} |")
+        seeds = [
+            number(steps) if steps < math.inf else f"not within {run['curve'][-1][0]:,}"
+            for run, steps in zip(runs, needed, strict=True)
+        ]
+        summary = f"{number(median)} | {number(minutes)}" if median < math.inf else "- | -"
+        lines.append(f"| {name} | {arm} | {simulators} | {nodes} | {' / '.join(seeds)} | {summary} |")
     return "\n".join(lines)
 
 
