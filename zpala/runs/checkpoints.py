@@ -48,7 +48,7 @@ from safetensors.numpy import load_file, save, save_file
 
 from zpala.config.measures import RETURN, Measure, parse_measure
 from zpala.errors import RunDirectoryError
-from zpala.runs.directory import FORMAT_VERSION, check_format
+from zpala.runs.directory import FORMAT_VERSION, REPLAY_FILE, check_format
 from zpala.runs.ranking import best_of
 from zpala.system.paths import file_digest, flush_to_disk
 from zpala.version import __version__
@@ -67,7 +67,6 @@ _MODEL = "model.safetensors"
 _WRAPPER_STATES = "learned.json"
 _OPTIMIZER = "optimizer.safetensors"
 _LOCAL = "local.safetensors"
-_REPLAY = "replay.safetensors"
 _ESSENTIAL = (_STATE, _RECORD, _MODEL)  # Without these files, a checkpoint is useless.
 # A manifest can list these files.
 _VERIFIED = (*_ESSENTIAL, _WRAPPER_STATES, _OPTIMIZER, _LOCAL)
@@ -268,7 +267,7 @@ def checkpoint_with_replay(folder: Path) -> Path | None:
 
 def verified_replay(path: Path) -> Path:
     """Returns the file of a checkpoint's replay buffer, or raises RunDirectoryError if damaged."""
-    file = path / _REPLAY
+    file = path / REPLAY_FILE
     try:
         if file_digest(file).encode() != (path / _REPLAY_DIGEST).read_bytes():
             raise RunDirectoryError(f"{file}: damaged: its checksum differs from {_REPLAY_DIGEST}")
@@ -572,7 +571,7 @@ def _add_replay(path: Path, replay: Tensors) -> None:
     """Adds the replay buffer without copying it in memory. A full disk causes only a warning."""
     if not replay:
         return
-    file = path / _REPLAY
+    file = path / REPLAY_FILE
     unfinished = path / f"{_REPLAY_DIGEST}.unfinished"
     try:
         save_file(_contiguous(replay), file)
@@ -589,7 +588,7 @@ def _add_replay(path: Path, replay: Tensors) -> None:
 def _remove_replay(path: Path) -> None:
     with suppress(OSError):
         (path / _REPLAY_DIGEST).unlink(missing_ok=True)
-        (path / _REPLAY).unlink(missing_ok=True)
+        (path / REPLAY_FILE).unlink(missing_ok=True)
 
 
 def _contiguous(arrays: Tensors) -> dict[str, NDArray[Any]]:

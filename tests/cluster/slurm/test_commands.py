@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.slurm.simulation import HOME, SimulatedSlurm, World
+from tests.release.keep_run import KEPT
 from zpala.cluster.slurm.commands import Queue, Slurm, job_file, parse_job
-from zpala.cluster.slurm.job import JobNote, is_cancelled, write_note
+from zpala.cluster.slurm.job import JobNote, is_cancelled, lead_s, write_note
 from zpala.cluster.slurm.node import SlurmNode
 from zpala.cluster.slurm.submission import sbatch_options
 from zpala.errors import ConfigError, ExitCode
@@ -41,6 +42,14 @@ def test_only_slurm_can_tell_a_cancelled_job_from_one_that_shall_come_back(
     job = parse_job(f"12|{state}|{reason}|node1|1|0|{preempted_at}|UNLIMITED|UNLIMITED|/n0.sh|/out|".replace("|", "\t"))
     assert job is not None
     assert is_cancelled(job) == cancelled
+
+
+def test_a_job_gives_up_ten_minutes_only_for_a_checkpoint_with_a_replay_buffer(tmp_path: Path) -> None:
+    with_buffer = KEPT / "0.2.0/dqn/run/nodes/n0"
+    without_buffer = KEPT / "0.2.0/ppo/run/nodes/n0"
+    leads = [lead_s(node, 600, limit_s=3600) for node in (with_buffer, without_buffer, tmp_path)]
+    assert leads == [600, 60, 60]
+    assert lead_s(with_buffer, 600, limit_s=120) == 30
 
 
 def test_options_pass_unchanged_unless_the_jobs_could_not_be_found_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -27,10 +27,11 @@ from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
 
+from zpala.cluster.limits import CHECKPOINT_S
 from zpala.cluster.slurm.commands import Job, Queue, Slurm, job_file
 from zpala.cluster.slurm.script import JOB_VARIABLES, ThroughScript
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, Unanswered, describe_status
-from zpala.runs.directory import node_path, unwritable, write_atomically
+from zpala.runs.directory import REPLAY_FILE, node_path, unwritable, write_atomically
 from zpala.runs.follower import GrowingFile
 from zpala.runs.frozen import frozen_variables
 from zpala.runs.log_file import FOLLOWED_VARIABLE, FORMATTER, parse_log_line
@@ -85,6 +86,17 @@ def is_cancelled(job: Job) -> bool:
     return not (job.is_running or job.is_preempted or job.reason == "TimeLimit")
 
 
+def lead_s(node: Path, checkpoint_s: float, limit_s: float) -> float:
+    """Returns how long before the time limit the node with the directory ``node`` is stopped.
+
+    The job doesn't train in that time, so only a node whose checkpoints hold a replay buffer gets all of
+    ``checkpoint_s``.
+    """
+    if not any(node.glob(f"checkpoints/*/{REPLAY_FILE}")):
+        checkpoint_s = CHECKPOINT_S
+    return min(checkpoint_s, limit_s / 4)
+
+
 def _works_elsewhere(entry: Entry | None) -> bool:
     if entry is None or entry.machine == os.uname().nodename:
         return False
@@ -92,15 +104,13 @@ def _works_elsewhere(entry: Entry | None) -> bool:
 
 
 class Supervisor:
-    """Runs the node ``rank`` of ``run`` in the current job.
-
-    The node gets ``checkpoint_s`` seconds to stop, but at most a quarter of the time limit.
-    """
+    """Runs the node ``rank`` of ``run`` in the current job, and gives it ``checkpoint_s`` seconds to stop."""
 
     def __init__(self, run: Path, rank: int, checkpoint_s: float, slurm: Slurm) -> None:
         self._slurm = slurm
         self._run = run
         self._rank = rank
+        self._node = node_path(run, node_name(rank))
         self._checkpoint_s = checkpoint_s
         self._id = os.environ["SLURM_JOB_ID"]
         self._restarts = int(os.environ.get("SLURM_RESTART_COUNT", "0"))
@@ -149,8 +159,7 @@ class Supervisor:
             note.fruitless += 1
             note.last_end = ""
             self._save()
-            log = node_path(self._run, node_name(self._rank)) / "log.txt"
-            logs = [GrowingFile(job_file(self._run, self._rank, ".out")), GrowingFile(log)]
+            logs = [GrowingFile(job_file(self._run, self._rank, ".out")), GrowingFile(self._node / "log.txt")]
             exit_code = self._run_node(variables)
             if exit_code == ExitCode.DUPLICATE:  # The files belong to a newer job now.
                 return exit_code
@@ -260,7 +269,7 @@ class Supervisor:
             job = self._job()
             pause_s = RETRY_S if job is None else ASK_S
             if job is not None and job.limit_s is not None:
-                pause_s = min(job.left_s - min(self._checkpoint_s, job.limit_s / 4), ASK_S)
+                pause_s = min(job.left_s - lead_s(self._node, self._checkpoint_s, job.limit_s), ASK_S)
             self._ask_at = time.monotonic() + pause_s
             if pause_s <= 0:
                 self._leave("met the job's time limit too early. Give the jobs more time with -t")
