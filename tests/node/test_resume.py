@@ -77,10 +77,11 @@ def test_an_unfinished_run_continues_with_the_same_settings_and_nodes(reason: st
     assert choose_run(command(), Resume.NEVER) != run
 
 
-def test_launch_has_the_same_rule() -> None:
+def test_launch_has_the_same_rule(caplog: pytest.LogCaptureFixture) -> None:
     run = start_run(launch_command())
     assert chosen(launch_command()) == run
     assert chosen(launch_command(3)) != run
+    assert f"{run} is not continued, because the list of nodes has changed" in caplog.text
     assert chosen(launch_command(algorithm__lr=0.5)) != run
     start_run(launch_command(), "budget", steps=200)
     assert chosen(launch_command()) != run

@@ -228,20 +228,23 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
         directories = command.own_directories(run)
         if not directories and _has_same_addresses(command, run):  # This node joins late.
             directories = _node_directories(run)
-        if not directories or not _has_same_nodes(command, run):
+        if not directories:
             continue
         differences = _differences(command, directories[0])
         if differences is None:
             continue
-        if not differences:
+        changes = list(differences)
+        if not _has_same_nodes(command, run):
+            changes.append("the list of nodes")
+        if not changes:
             obstacle = _obstacle(command, run)
             if obstacle and not has_finished(run):
                 _log.info("%s %s, so this is a new run. %s", run, obstacle, command.advice(run))
             return None if obstacle else run
-        only_files_differ = differences.keys().isdisjoint(command.record.settings | command.record.spaces)
-        if run == runs[0] and only_files_differ and not has_finished(run):
+        has_same_settings = differences.keys().isdisjoint(command.record.settings | command.record.spaces)
+        if run == runs[0] and has_same_settings and not has_finished(run):
             _log.warning(
-                "%s is not continued, because %s has changed. %s", run, " and ".join(differences), command.advice(run)
+                "%s is not continued, because %s has changed. %s", run, " and ".join(changes), command.advice(run)
             )
     return None
 
