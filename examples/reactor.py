@@ -2,7 +2,7 @@
 
 It is the quick start of pcgym (Bloor et al. 2024, arXiv 2410.22093). The controller below has a return of about -10.5.
 
-    pip install --group suite
+    pip install pcgym
     zpala launch --env examples/reactor.py:make --preset sac-simulator --total-env-steps 3000 -n 1
     zpala eval runs/latest --controller examples/reactor.py:PI
 """

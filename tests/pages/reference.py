@@ -61,7 +61,7 @@ def commands() -> list[str]:
     for name, command in by_name.items():
         has_settings = shared.keys() <= {parameter.name for parameter in command.params}
         parameters = [parameter for parameter in command.params if not (has_settings and parameter.name in shared)]
-        rows = [_parameter_row(parameter) for parameter in parameters]
+        rows = [_parameter_row(parameter) for parameter in parameters if not getattr(parameter, "hidden", False)]
         lines += ["", f"## {name}", "", _text(command.help)]
         if rows:
             lines += header + rows

@@ -92,6 +92,9 @@ class PPOSettings(PolicyGradientSettings):
     gae_lambda: float = 0.95
     entropy_coefficient: float = 0.0
     normalize_advantage: bool = True
+    scale_with_nodes: bool = Field(
+        True, description="Collect each batch together with the other nodes, so that each learns from the steps of all."
+    )
     epochs: int = Field(10, ge=1, description="Passes over each rollout.")
     minibatch_size: int = Field(
         64, ge=1, description="Approximate env_steps per optimiser step; a rollout is split into equal parts."

@@ -50,7 +50,9 @@ class ReplaySettings(AlgorithmSettings):
     """The settings of an ``OffPolicy`` algorithm, which DQN and SAC share."""
 
     capacity: int = Field(
-        100_000, ge=1, description="Size of each node's replay buffer in env_steps, steps that only reset included."
+        100_000,
+        ge=1,
+        description="Size of each node's replay buffer in env_steps. With images, steps that only reset count, too.",
     )
     batch_size: int = Field(32, ge=1, description="Transitions per optimiser step.")
     train_frequency: float = Field(4.0, gt=0, description="env_steps of all nodes per optimiser step.")
@@ -63,7 +65,8 @@ class ReplaySettings(AlgorithmSettings):
     learning_starts: int = Field(
         1_000,
         ge=0,
-        description="env_steps that a node stores before it begins to learn from rewards. A controller's don't count.",
+        description="Number of env_steps in the replay buffer, from any node, before learning from rewards begins. "
+        "Steps that a controller has played don't count.",
     )
     keep_replay: bool | Literal["auto"] = Field(
         "auto",

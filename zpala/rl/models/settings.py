@@ -54,7 +54,11 @@ class NetworkConfig(Section):
         False, description="Box actions: use a tanh-squashed Gaussian instead of clipping a Gaussian; sac always does."
     )
     log_std_init: float = Field(
-        0.0, ge=-20, le=2, description="Box actions with a2c and ppo: initial logarithm of the standard deviation."
+        0.0,
+        ge=-20,
+        le=2,
+        description="Box actions with a2c and ppo: initial logarithm of the standard deviation. If the middle of an "
+        "action's bounds is not 0, the deviation is relative to half of their distance.",
     )
     state_dependent_std: bool = Field(
         False, description="Box actions: the standard deviation depends on the observation; in sac, it always does."
