@@ -414,3 +414,12 @@ def test_a_long_wait_is_logged(
     assert all(
         message.startswith("waiting for environment 0 ") and slow_call.value in message for message in caplog.messages
     )
+
+
+def test_a_long_wait_is_not_blamed_on_a_call_that_has_just_begun(
+    make_pool: MakePool, caplog: pytest.LogCaptureFixture
+) -> None:
+    world = World(duration_s=lambda call, _: 4.8 if call is Call.CREATE else 0.0)
+    with caplog.at_level(logging.INFO, "zpala"), make_pool(world, Layout("Single", 2, 1)) as pool:
+        play(pool, world, 3)
+    assert caplog.messages == ["waiting for the simulators"]

@@ -611,6 +611,8 @@ class Pool:
         name = self._name(group.simulators[calling.simulator])
         limit_s = self._limits.limit_s(calling.call)
         waited_s = now - calling.since
+        if waited_s < 1.0:  # The wait was for earlier calls, such as those of other simulators in its thread.
+            return "the simulators"
         return f"{name} {calling.call.value} ({waited_s:,.0f} s; the limit is {limit_s:,.0f} s)"
 
 

@@ -20,7 +20,7 @@ class Call(Enum):
 
     SPAWN = "to get its worker process"
     CREATE = "to be created"
-    FIRST_RESET = "to make its first reset"
+    FIRST_RESET = "to finish the first reset"
     STEP = "to finish a step"
     RESET = "to reset"
     CONTROL = "to get an action from the controller"
