@@ -152,6 +152,7 @@ def test_the_picture_and_its_points(run: Path, tmp_path: Path) -> None:
     text = plot_runs([run], out=out, sps=True)
     assert out.read_bytes().startswith(PNG)
     assert str(out) in text
+    assert "2 nodes: return -19.5 in the last 100 episodes of all nodes" in text
     with out.with_suffix(".csv").open(newline="") as file:
         points = list(csv.DictReader(file))
     assert [point["node"] for point in points] == ["n0"] * 6 + ["n1"] * 5

@@ -115,7 +115,7 @@ def plot_runs(
     for run in run_curves:
         experiments.setdefault(run.label, []).append(run)
     panel = _Panel(experiments, over, metric)
-    text = "\n".join([_table(run_curves, panel), *_summary(panel), *_controllers(panel)])
+    text = "\n".join([_table(run_curves, panel), *_cluster_returns(panel), *_summary(panel), *_controllers(panel)])
     if out is None:
         return text
     _draw(out, title(run_curves), [panel, replace(panel, metric=SPS)] if sps else [panel], baseline)
@@ -159,6 +159,21 @@ def _mean_speed(curve: Curve) -> float | None:
 
 def _cell(value: float | None, form: str) -> str:
     return "-" if value is None else format(value, form)
+
+
+def _cluster_returns(panel: _Panel) -> list[str]:
+    """Returns a line for each single run of several nodes, whose thick line has newer episodes than the table."""
+    lines = []
+    for label, (run, *other_seeds) in panel.experiments.items():
+        if panel.metric is not None or other_seeds or len(run.curves) == 1:
+            continue
+        last_curve = max(run.curves, key=lambda curve: curve.newest("cluster_env_steps") or 0)
+        if (mean_return := last_curve.newest(CLUSTER_RETURN)) is not None:
+            lines.append(
+                f"{label}: return {format_return(mean_return)} in the last 100 episodes of all nodes; "
+                "each node's own last 100 reach further back"
+            )
+    return lines
 
 
 def _summary(panel: _Panel) -> list[str]:
