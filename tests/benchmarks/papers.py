@@ -12,13 +12,16 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import re
+import statistics
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import zpala
 from tests.benchmarks import lock_and_averaging
 from tests.benchmarks.nodes import POLL_S, NewRows, Row, learning_curve
 from tests.benchmarks.results import RESULTS, Result, read_results
@@ -109,18 +112,26 @@ def train(run: Run, directory: Path, stop_at: int | None) -> None:
         raise SystemExit(launch.returncode)
 
 
+def evaluation_returns(node: Path) -> list[float]:
+    """Plays new episodes with a node's last model, which samples its actions as in PAAC's test.py."""
+    (score,) = zpala.evaluate(node, stochastic=True).scores
+    return [outcome["return"] for outcome in score.outcomes]
+
+
 def read_run(name: str, run: Run, directory: Path) -> Result:
     """Returns the result so far. The curve has seconds, env_steps, and the mean return of the last 100 episodes."""
     rows = kept_rows(directory)
     node = directory / "nodes/n0"
+    has_ended = is_over(directory, run.stop_at)
     return {
         "name": name,
         "command": f"zpala launch {run.options}",
         "commit": (json.loads((node / "run.json").read_text(encoding="utf-8"))["commit"] or "")[:8],
-        "is_over": is_over(directory, run.stop_at),
+        "is_over": has_ended,
         "env_steps": rows[-1]["cluster_env_steps"],
         "hours": round(rows[-1]["time_s"] / 3600, 2),
         "resumes": (node / "log.txt").read_text(encoding="utf-8").count("resuming from "),
+        "evaluation": evaluation_returns(node) if has_ended else [],
         "curve": learning_curve(rows, CURVE_POINTS),
     }
 
@@ -130,14 +141,21 @@ def read_runs(runs: Mapping[str, Run], folder: Path) -> dict[str, Result]:
     return {name: read_run(name, run, folder / name) for name, run in runs.items() if kept_rows(folder / name)}
 
 
+def mean_and_error(returns: Sequence[float]) -> str:
+    return f"{statistics.mean(returns):,.1f} ± {statistics.stdev(returns) / math.sqrt(len(returns)):,.1f}"
+
+
 def table(runs: Mapping[str, Run], results: Mapping[str, Result]) -> str:
-    lines = ["| run | options of `zpala launch` | published return | return | env_steps | hours | resumes | state |"]
-    lines.append("|---|---|---|---|---|---|---|---|")
+    lines = [
+        "| run | options of `zpala launch` | published | training | evaluation | env_steps | hours | resumes | state |",
+        "|---|---|---|---|---|---|---|---|---|",
+    ]
     for name, run in runs.items():
-        cells = ["", "", "", "", "not started"]
+        cells = ["", "", "", "", "", "not started"]
         if result := results.get(name):
             cells = [
                 f"{result['curve'][-1][2]:,.1f}" if result["curve"] else "",
+                mean_and_error(result["evaluation"]) if result["is_over"] else "",
                 f"{result['env_steps']:,}",
                 f"{result['hours']:.1f}",
                 str(result["resumes"]),
@@ -175,9 +193,19 @@ def draw(results: Mapping[str, Result], picture: Path) -> None:
     figure.savefig(picture, metadata={"Software": None})
 
 
+def merge(stored: Sequence[Result], new: Mapping[str, Result]) -> dict[str, Result]:
+    """Returns the results by name. A run that began anew replaces a stored one once it is over or has come further."""
+    results = {result["name"]: result for result in stored}
+    for name, result in new.items():
+        old = results.get(name)
+        if old is None or result["is_over"] or (not old["is_over"] and result["env_steps"] > old["env_steps"]):
+            results[name] = result
+    return results
+
+
 def record(folder: Path) -> str:
-    """Updates the data, the picture and the page's tables, and returns the runs' table. Stored runs are kept."""
-    results = {result["name"]: result for result in read_results(DATA)} | read_runs(CLAIMS, folder)
+    """Updates the data, the picture and the page's tables, and returns the runs' table."""
+    results = merge(read_results(DATA), read_runs(CLAIMS, folder))
     DATA.write_text("".join(f"{json.dumps(result)}\n" for result in results.values()), encoding="utf-8")
     draw(results, PICTURE)
     new_table = table(CLAIMS, results)

@@ -116,6 +116,18 @@ def test_a_run_of_the_papers_stops_early_and_resumes(tmp_path: Path) -> None:
     assert (first["resumes"], second["resumes"]) == (0, 1)
     assert second["env_steps"] > first["env_steps"]
     assert not second["is_over"]
+    assert not second["evaluation"]
+    ended = papers.read_run("run", papers.Run(run.options, stop_at=100), tmp_path / "run")
+    assert len(ended["evaluation"]) == 30
+
+
+def test_a_run_of_the_papers_that_began_anew_does_not_replace_a_better_record() -> None:
+    short = {"name": "run", "env_steps": 1, "is_over": False}
+    long = {"name": "run", "env_steps": 9, "is_over": False}
+    finished = {"name": "run", "env_steps": 5, "is_over": True}
+    for worse, better in ((short, long), (long, finished)):
+        assert papers.merge([worse], {"run": better}) == {"run": better}
+        assert papers.merge([better], {"run": worse}) == {"run": better}
 
 
 def test_the_tables_of_the_papers_are_those_of_their_data() -> None:
