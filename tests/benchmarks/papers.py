@@ -53,7 +53,7 @@ CLAIMS = {
     "a2c-breakout": Run("--preset a2c-atari -n 1", "280 after 10 million"),
     "pala-4-breakout": Run(f"--preset pala {BREAKOUT} -n 4 --total-env-steps 2500000"),
     "gala-4-breakout": Run(f"--preset gala {BREAKOUT} -n 4 --total-env-steps 4000000"),
-    "pala-1-breakout": Run(f"--preset pala {BREAKOUT} -n 1 --total-env-steps 4000000"),
+    "pala-1-breakout": Run(f"--preset pala {BREAKOUT} -n 1 --total-env-steps 2500000"),
 }
 # github.com/Alfredvc/paac has a trained model or a result for these games. The returns are those of its README.
 PAAC_RETURNS = {
