@@ -48,12 +48,20 @@ class Run:
 
 
 BREAKOUT = "--env BreakoutNoFrameskip-v4"
+ONE_PALA_NODE = f"--preset pala {BREAKOUT} -n 1 --total-env-steps 2500000"
+LIFE_LOSS = f"{ONE_PALA_NODE} --set environment.life_loss=true"
+# These short runs give pala some of gala's settings, to explain why it learns less.
+ABLATIONS = {
+    "pala-1-life-loss": Run(LIFE_LOSS, stop_at=600_000),
+    "pala-1-orthogonal": Run(f"{LIFE_LOSS} --set network.initial_weights=orthogonal", stop_at=1_000_000),
+}
 CLAIMS = {
     "paac-pong": Run("--preset paac -n 1 --target-return 18", "optimal after 15 million", stop_at=20_000_000),
     "a2c-breakout": Run("--preset a2c-atari -n 1", "280 after 10 million"),
     "pala-4-breakout": Run(f"--preset pala {BREAKOUT} -n 4 --total-env-steps 2500000"),
     "gala-4-breakout": Run(f"--preset gala {BREAKOUT} -n 4 --total-env-steps 4000000"),
-    "pala-1-breakout": Run(f"--preset pala {BREAKOUT} -n 1 --total-env-steps 2500000"),
+    "pala-1-breakout": Run(ONE_PALA_NODE),
+    **ABLATIONS,
 }
 # github.com/Alfredvc/paac has a trained model or a result for these games. The returns are those of its README.
 PAAC_RETURNS = {
@@ -180,9 +188,6 @@ def draw(results: Mapping[str, Result], picture: Path) -> None:
     pong.axvline(5, color="black", linestyle=":", label="PAAC: begins to learn")
     pong.axvline(15, color="black", linestyle="--", label="PAAC: optimal policy")
     pong.set(title="Pong", xlim=(0, 20), ylim=(-22, 22), ylabel="mean return of 100 episodes")
-    (earlier,) = (result["curve"] for result in read_results(RESULTS / "atari.jsonl") if result["task"] == "breakout")
-    millions = [env_steps / 1e6 for env_steps, _ in earlier]
-    breakout.plot(millions, [mean_return for _, mean_return in earlier], color="grey", label="an earlier run of A2C")
     breakout.plot(10, 280, "o", color="black", label="A2C of stable-baselines3")
     breakout.set(title="Breakout", xlim=(0, 10.5))
     for axes in (pong, breakout):
@@ -207,7 +212,7 @@ def record(folder: Path) -> str:
     """Updates the data, the picture and the page's tables, and returns the runs' table."""
     results = merge(read_results(DATA), read_runs(CLAIMS, folder))
     DATA.write_text("".join(f"{json.dumps(result)}\n" for result in results.values()), encoding="utf-8")
-    draw(results, PICTURE)
+    draw({name: result for name, result in results.items() if name not in ABLATIONS}, PICTURE)
     new_table = table(CLAIMS, results)
     page = re.sub(r"(?m)^\| run \| options .*\n(\|.*\n)+", new_table, PAGE.read_text(encoding="utf-8"))
     lock_table = lock_and_averaging.table(read_results(LOCK_DATA))
