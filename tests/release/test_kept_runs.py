@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import gymnasium
 import numpy as np
 import pytest
 import torch
@@ -24,6 +25,7 @@ from zpala.runs.record import make_record, newest_record
 from zpala.runs.trust import settings_for_resuming
 
 FOLDERS = sorted(str(folder.relative_to(KEPT)) for folder in KEPT.glob("*/*"))
+FOLDERS_WITH_LOG = [folder for folder in FOLDERS if not folder.startswith("0.2.0/")]
 SAVED_BUFFER = "run/nodes/n0/checkpoints/final/replay.safetensors"
 
 Transition = tuple[bytes, bytes, float, bytes, bool]  # observation, action, reward, next observation, terminated
@@ -85,6 +87,28 @@ def test_a_saved_replay_buffer_keeps_its_transitions(algorithm: str, n_steps: in
         assert sorted(restored_transitions(node, algorithm, n_steps, state)) == expected
 
 
+@pytest.mark.parametrize("folder", FOLDERS_WITH_LOG)
+def test_the_logged_steps_are_those_of_the_simulator(folder: str) -> None:
+    options = RUNS[Path(folder).name]
+    steps = zpala.Run(KEPT / folder / "run").steps()
+    assert len(steps["step"]) >= options["total_env_steps"]
+    observations, actions, next_observations = (
+        np.column_stack([column for name, column in steps.items() if name.startswith(prefix)])
+        for prefix in ("observation", "action", "next_observation")
+    )
+    simulator: Any = gymnasium.make(options["env"]).unwrapped
+    for row, observation in enumerate(observations):
+        simulator.reset()
+        simulator.state = observation
+        if options["env"] == "Pendulum-v1":
+            cosine, sine, speed = observation
+            simulator.state = np.array([np.arctan2(sine, cosine), speed])
+        after, reward, terminated, *_ = simulator.step(actions[row].reshape(simulator.action_space.shape))
+        np.testing.assert_allclose(next_observations[row], after, atol=1e-4)
+        assert steps["reward"][row] == pytest.approx(reward, abs=1e-4)
+        assert steps["terminated"][row] == terminated
+
+
 def test_a_run_of_a_retired_preset_keeps_its_settings(tmp_path: Path) -> None:
     run = shutil.copytree(KEPT / "0.2.0/sac/run", tmp_path / "run")
     expected = settings_for_resuming(run, {}, trust=False).values()
@@ -109,7 +133,8 @@ def test_the_run_continues_twice_with_a_larger_budget(folder: str, tmp_path: Pat
     algorithm = Path(folder).name
     budget = RUNS[algorithm]["total_env_steps"]
     old = saved_transitions(folder, 1) if (KEPT / folder / SAVED_BUFFER).exists() else []
-    logged = len(old)
+    logged = len(run.steps()["step"]) if folder in FOLDERS_WITH_LOG else len(old)
+    unlogged = 0 if folder in FOLDERS_WITH_LOG else budget - len(old)
     for _ in range(2):
         before = run.metrics()["updates"]
         budget += 128
@@ -118,8 +143,8 @@ def test_the_run_continues_twice_with_a_larger_budget(folder: str, tmp_path: Pat
         assert after[: len(before)] == before
         assert after[-1] > before[-1]
         assert budget <= run.metrics()["env_steps"][-1] < budget + 128
-        if old:
+        if algorithm != "ppo":
             assert f"has {logged} earlier env_steps" in (run / "nodes/n0/log.txt").read_text()
             assert not Counter(old) - Counter(restored_transitions(run / "nodes/n0", algorithm, 1, {}))
         logged = len(run.steps()["step"])
-        assert logged >= len(old) + budget - RUNS[algorithm]["total_env_steps"]
+        assert logged >= budget - unlogged
