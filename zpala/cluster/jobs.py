@@ -75,6 +75,9 @@ class SlurmRun:
         earlier_options = plan.slurm
         plan.take_options(machines)
         self._plan = plan
+        self._options = sbatch_options(plan.slurm or "")
+        if ignored := ", ".join(self._options.ignored):
+            _log.warning("zpala ignores %s in --slurm. The jobs write their output into %s", ignored, run / FOLDER)
         if not self._is_new:
             self.submission.find_existing(earlier_facts.nodes, self._facts.nodes)
         existing = self.submission.existing
@@ -96,7 +99,7 @@ class SlurmRun:
         submission = self.submission
         slurm = submission.queue.slurm
         if self._machines.slurm is not None:
-            slurm = Slurm.of_this_shell(sbatch_options(self._machines.slurm)[1], plan.site)
+            slurm = Slurm.of_this_shell(self._options.cluster, plan.site)
         if re.search("^all$|,", slurm.site.get("SLURM_CLUSTERS", "")):
             raise ConfigError("the nodes of a run must be on one cluster. Name it in --slurm: -M NAME.")
         if not self._is_new and slurm.site != submission.queue.slurm.site:
@@ -118,13 +121,16 @@ class SlurmRun:
         output = str(job_file(self._run, rank, ".out")).replace("%", "%%")
         job = ["-P", "-m", "zpala.cluster.slurm.job", self._run.resolve(), rank, checkpoint_limit_s(config)]
         command = [*python_command(plan.python or sys.executable), *job, *plan.variables]
+        options = ["--export=ALL", *self._options.arguments]
+        if self._options.cluster:
+            options += ["-M", self._options.cluster]
         lines = [
             shell_line(plan.setup),
             f"#SBATCH --job-name=zpala-s{config.run.seed}-{node_name(rank)}",
             f"#SBATCH --output={shlex.quote(output)}",
             "#SBATCH --open-mode=append",
             "#SBATCH --requeue",
-            *([f"#SBATCH --export=ALL {plan.slurm}".rstrip()] if self._machines.dry_run else []),
+            *([f"#SBATCH {shlex.join(options)}"] if self._machines.dry_run else []),
             *export_lines(plan.variables),
             f"cd {shlex.quote(str(plan.cwd if self._attaches else Path.cwd()))} || exit",
             *setup_lines(plan.setup),
@@ -138,13 +144,12 @@ class SlurmRun:
         if rank in self.submission.existing or self._is_finished or self._machines.dry_run:
             return
         script = job_file(self._run, rank, ".sh")
-        options, _ = sbatch_options(self._plan.slurm or "")
         try:
             script.parent.mkdir(0o755, exist_ok=True)
             script.touch(0o600)  # The lines of --setup and --export may hold secrets.
             script.write_text(self.script(rank), encoding="utf-8")
             # The trial had this shell's variables, but a site may make sbatch withhold them.
-            notices = self.submission.submit(rank, ["--export=ALL", *options, str(script)])
+            notices = self.submission.submit(rank, ["--export=ALL", *self._options.arguments, str(script)])
         except OSError as error:
             raise unwritable(self._run, error) from None
         finally:

@@ -56,13 +56,20 @@ def test_options_pass_unchanged_unless_the_jobs_could_not_be_found_again(monkeyp
     assert sbatch_options("-A lab --comment='two words' --wait-all-nodes=1") == (
         ["-A", "lab", "--comment=two words", "--wait-all-nodes=1"],
         "",
+        [],
+    )
+    assert sbatch_options("-o %j.out -c 2 -Q --error=%j.err -ex --exclusive") == (
+        ["-c", "2", "--exclusive"],
+        "",
+        ["-o", "-Q", "--error", "-e"],
     )
     for option in ("-M other", "-Mother", "--cluster other", "--clusters=other"):
         assert sbatch_options(f"-c 2 {option} --cluster-constraint=x") == (
             ["-c", "2", "--cluster-constraint=x"],
             "other",
+            [],
         )
-    for text in ("--array=1-3", "-a1-3", "--quiet", "-o out", "--wrap x", "-p 'open"):
+    for text in ("--array=1-3", "-a1-3", "--wrap x", "-p 'open"):
         with pytest.raises(ConfigError, match="--slurm"):
             sbatch_options(text)
     monkeypatch.setenv("PATH", "/nowhere")

@@ -160,8 +160,8 @@ def test_a_job_stops_its_node_before_the_time_limit_and_comes_back_where_slurm_a
 
 
 def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster) -> None:
-    launch = f"zpala launch {SMALL} --total-env-steps 400 -n 1 --seeds 1,3 --slurm ''"
-    cluster.run(f"{launch} --detach")
+    launch = f"zpala launch {SMALL} --total-env-steps 400 -n 1 --seeds 1,3 --slurm '-Q -o mine.out'"
+    assert "ignores -Q, -o in --slurm" in cluster.run(f"{launch} --detach")
     assert cluster.jobs().keys() == {"s1-n0", "s3-n0"}
     assert re.findall(r"^runs/.*__(s\d)__", cluster.run("zpala status env.py runs/* || true"), re.MULTILINE) == [
         "s1",

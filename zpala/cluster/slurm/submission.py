@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from zpala.cluster.plan import has_submitted
 from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, Slurm, call_patiently
@@ -26,9 +26,11 @@ SEE_SINFO = "sinfo lists the partitions, with their time limits and machines."
 # zpala couldn't find or release the jobs with these options of sbatch.
 _REFUSED_OPTIONS = {
     "-a|--array": "Use -n for the number of nodes, and --seeds for several runs",
-    "-Q|--quiet|-W|--wait|--wrap|--test-only": "Leave it out. --dry-run prints the script",
-    "-o|--output|-e|--error": "Leave it out. zpala reads why a job has failed from its output in RUN/slurm",
+    "-W|--wait|--wrap|--test-only": "Leave it out. --dry-run prints the script",
 }
+# These options would hide a job's id, or the output from which zpala reads why the job has failed.
+_QUIET_OPTIONS = ("-Q", "--quiet")
+_OUTPUT_OPTIONS = ("-o", "--output", "-e", "--error")
 _CLUSTER_OPTION = re.compile(r"(?:-M|--clusters?=)(.+)|-M|--clusters?")
 _JOB_LIMIT = re.compile(r"(Max|Grp)SubmitJob")  # The line after it is the same for all limits.
 _JOB_ID = re.compile(r"^(?:Submitted batch job )?(\d+)(?:;.*| on cluster .*)?$", re.MULTILINE)
@@ -42,17 +44,23 @@ class JobLimit(ConfigError):
     """Slurm accepts no further job of this user or account."""
 
 
-def sbatch_options(text: str) -> tuple[list[str], str]:
-    """Splits the value of ``--slurm`` as a shell does, or raises ConfigError.
+class SbatchOptions(NamedTuple):
+    """The parts of the value of ``--slurm``."""
 
-    Returns the options without -M, and the cluster that -M names, or "".
-    """
+    arguments: list[str]  # the words that sbatch gets
+    cluster: str  # the cluster that -M names, or ""
+    ignored: list[str]  # the names of the options that are left out
+
+
+def sbatch_options(text: str) -> SbatchOptions:
+    """Splits the value of ``--slurm`` as a shell does, or raises ConfigError."""
     try:
         words = iter(shlex.split(text))
     except ValueError as error:
         raise ConfigError(f"--slurm {text}: {error}. Write the options as for sbatch.") from None
-    options = []
+    arguments = []
     cluster = ""
+    ignored = []
     for word in words:
         name = word.partition("=")[0] if word.startswith("--") else word[:2]
         for pattern, advice in _REFUSED_OPTIONS.items():
@@ -60,16 +68,20 @@ def sbatch_options(text: str) -> tuple[list[str], str]:
                 raise ConfigError(f"--slurm: zpala can't use {name}. {advice}.")
         if match := _CLUSTER_OPTION.fullmatch(word):
             cluster = match[1] or next(words, "")
+        elif name in _QUIET_OPTIONS + _OUTPUT_OPTIONS:
+            ignored.append(name)
+            if word in _OUTPUT_OPTIONS:  # The next word is its value.
+                next(words, "")
         else:
-            options.append(word)
-    return options, cluster
+            arguments.append(word)
+    return SbatchOptions(arguments, cluster, ignored)
 
 
 def refuse_early(text: str) -> None:
     """Raises ConfigError if Slurm would refuse any job with the options ``text``. It needs no PyTorch."""
-    options, cluster = sbatch_options(text)
+    options = sbatch_options(text)
     try:
-        Slurm.of_this_shell(cluster).call("sbatch", "--test-only", *options, "--wrap=true")
+        Slurm.of_this_shell(options.cluster).call("sbatch", "--test-only", *options.arguments, "--wrap=true")
     except NetworkError as refusal:
         # The command may only return to its jobs, or the run may know a cluster that this shell doesn't name.
         may_be_wrong = isinstance(refusal, Unanswered) or _JOB_LIMIT.search(str(refusal)) or has_submitted(text)
