@@ -541,7 +541,12 @@ def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
 
 @pytest.mark.parametrize(
     ("space", "action", "expected", "refused"),
-    [("box", 0.5, 1.0, [9, "off"]), ("box", [2, -0.5], 1.5, [[0, 0, 0]]), ("discrete", 4, 4.0, [9, 2.5])],
+    [
+        ("box", 0.5, 1.0, [9, "off"]),
+        ("box", [0.5], 1.0, []),
+        ("box", [2, -0.5], 1.5, [[0, 0, 0]]),
+        ("discrete", 4, 4.0, [9, 2.5]),
+    ],
 )
 def test_a_constant_action_is_the_first_score(
     tmp_path: Path, space: str, action: Any, expected: float, refused: list[Any]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextlib import suppress
 from copy import deepcopy
 from functools import partial
 from typing import Any
@@ -46,7 +47,9 @@ class Controller:
                     "Leave out that wrapper, or apply it in the function that creates the environment"
                 )
         else:
-            constant = np.full(self._space.shape or (), setting) if np.ndim(setting) == 0 else setting
+            constant: Any = setting
+            with suppress(ValueError):  # ``propose`` names the shape that it needs.
+                constant = np.full(self._space.shape or (), setting)
             self._create = lambda: lambda observation: constant
 
     def propose(self, rows: NDArray[Any], begins: NDArray[np.bool_]) -> Actions:
