@@ -28,7 +28,14 @@ from zpala.cluster.plan import Machines, find_plan, new_plan
 from zpala.cluster.reconciler import Goal, Sighting, Stage, Wanted
 from zpala.cluster.slurm.commands import CLUSTER_FILE, FOLDER, Queue, Slurm, job_file
 from zpala.cluster.slurm.node import SlurmNode, queue_of
-from zpala.cluster.slurm.script import TO_SERVER, export_lines, python_command, server_lines, setup_lines, shell_line
+from zpala.cluster.slurm.script import (
+    ANNOUNCEMENT,
+    TO_SERVER,
+    preparation_lines,
+    python_command,
+    server_lines,
+    shell_line,
+)
 from zpala.cluster.slurm.submission import Submission, sbatch_options
 from zpala.cluster.watch import Watch
 from zpala.errors import ConfigError, RunDirectoryError, Unknown
@@ -76,8 +83,7 @@ class SlurmRun:
         plan.take_options(machines)
         self._plan = plan
         self._options = sbatch_options(plan.slurm or "")
-        if ignored := ", ".join(self._options.ignored):
-            _log.warning("zpala ignores %s in --slurm. The jobs write their output into %s", ignored, run / FOLDER)
+        self._warn_of_options()
         if not self._is_new:
             self.submission.find_existing(earlier_facts.nodes, self._facts.nodes)
         existing = self.submission.existing
@@ -92,6 +98,16 @@ class SlurmRun:
         self._attaches = before is not None and (bool(existing) or self._is_finished)
         if before is not None:
             check_changes(run, changes, before, self._command.record, attaches=self._attaches)
+
+    def _warn_of_options(self) -> None:
+        """Says where the jobs differ from the command line."""
+        if ignored := ", ".join(self._options.ignored):
+            _log.warning("zpala ignores %s in --slurm. The jobs' output is in %s", ignored, self._run / FOLDER)
+        machines = self._machines
+        options = {"--setup": (machines.setup, self._plan.setup), "--python": (machines.python, self._plan.python)}
+        for option, (given, kept) in options.items():
+            if kept and given is None and machines.slurm is not None:
+                _log.warning("the run keeps the %s of an earlier command. To remove it, add %s ''", option, option)
 
     def _choose_cluster(self) -> None:
         """Takes the cluster that ``--slurm`` or its shell names, and otherwise keeps that of the run."""
@@ -131,9 +147,9 @@ class SlurmRun:
             "#SBATCH --open-mode=append",
             "#SBATCH --requeue",
             *([f"#SBATCH {shlex.join(options)}"] if self._machines.dry_run else []),
-            *export_lines(plan.variables),
+            ANNOUNCEMENT,
             f"cd {shlex.quote(str(plan.cwd if self._attaches else Path.cwd()))} || exit",
-            *setup_lines(plan.setup),
+            *preparation_lines(plan.variables, plan.setup),
             server_lines(),
             f"exec {shlex.join(map(str, command))} {TO_SERVER}",
         ]
@@ -168,9 +184,10 @@ class SlurmRun:
 
     def stop_surplus_jobs(self) -> None:
         queue = self.submission.queue
+        meeting = Meeting(self._run)
         for rank, job in self.submission.existing.items():
             if rank >= self._facts.nodes:
-                self.submission.patiently(partial(queue.slurm.stop_job, job, Meeting(self._run).newest(rank)))
+                self.submission.patiently(partial(queue.slurm.stop_job, job, meeting, meeting.newest(rank)))
         queue.forget()
 
     def watch(self, goal: Goal) -> tuple[int, Goal]:

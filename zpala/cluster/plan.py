@@ -78,8 +78,10 @@ class Plan(BaseModel):
 
     def take_options(self, machines: Machines) -> None:
         """Takes the options that a command has given, and keeps the earlier values of the rest."""
-        self.python = machines.python or self.python
-        self.setup = machines.setup or self.setup
+        if machines.python is not None:
+            self.python = machines.python or None
+        if machines.setup is not None:
+            self.setup = machines.setup or None
         self.variables |= exported(machines.export)
         self.data = list(machines.data)
         names_machines = machines.slurm is not None or machines.peers is not None

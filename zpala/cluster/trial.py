@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from pydantic import BaseModel, ValidationError
 
 from zpala.cluster.plan import Plan
-from zpala.cluster.slurm.script import export_lines, python_command, setup_lines, shell_line
+from zpala.cluster.slurm.script import fixed_variables, preparation_lines, python_command, shell_line
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.config.toml_files import toml_source
@@ -41,7 +41,7 @@ class Request(BaseModel):
     record: Record
     resume: Resume
     version: str
-    variables: dict[str, str]  # A container may remove those of --export.
+    variables: dict[str, str]  # A container may remove or replace those of --export.
 
 
 class Findings(BaseModel):
@@ -101,7 +101,7 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
 def try_as_in_a_job(config: Config, resume: Resume, plan: Plan) -> Findings:
     """Makes the trial of ``try_here`` with the ``--export``, ``--setup`` and ``--python`` of ``plan``."""
     python = [*python_command(plan.python or sys.executable), "-P", "-m", "zpala.cluster.trial"]
-    lines = [*export_lines(plan.variables), *setup_lines(plan.setup), f"exec {shlex.join(python)}"]
+    lines = [*preparation_lines(plan.variables, plan.setup), f"exec {shlex.join(python)}"]
     request = Request(
         config=config.to_toml(),
         record=make_record(config, None),
@@ -137,7 +137,7 @@ def main() -> None:
     end_programs_with_this_process()
     prepare_import()
     request = Request.model_validate_json(sys.stdin.buffer.read())
-    os.environ.update(request.variables | dict(os.environ))
+    os.environ.update(request.variables | dict(os.environ) | fixed_variables(request.variables))
     answers = os.fdopen(os.dup(STDOUT), "w", encoding="utf-8")
     os.dup2(STDERR, STDOUT)  # The simulator may print.
     try:

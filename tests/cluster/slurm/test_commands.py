@@ -2,18 +2,32 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.slurm.simulation import HOME, SimulatedSlurm, World
+from tests.cluster.slurm.simulation import HOME, SimulatedJob, SimulatedSlurm, World
 from tests.release.keep_run import KEPT
 from zpala.cluster.slurm.commands import Queue, Slurm, job_file, parse_job
-from zpala.cluster.slurm.job import JobNote, is_cancelled, lead_s, write_note
+from zpala.cluster.slurm.job import STARTS, JobNote, is_cancelled, lead_s, write_note
 from zpala.cluster.slurm.node import SlurmNode
+from zpala.cluster.slurm.script import PREPARES, preparation_lines
 from zpala.cluster.slurm.submission import sbatch_options
-from zpala.errors import ConfigError, ExitCode
+from zpala.errors import ConfigError, ExitCode, Unknown
 from zpala.runs.meeting import hosts_of
+
+
+def node_after(run: Path, output: str, note: JobNote, *listed: SimulatedJob) -> SlurmNode:
+    """Returns the backend of a node whose job has left ``output`` and ``note``."""
+    for folder in ("slurm", "meeting"):
+        (run / folder).mkdir()
+    job_file(run, 0, ".out").write_text(f"{output}\n")
+    write_note(run, 0, note)
+    world = World(0)
+    world.fault_rate = 0.0
+    world.jobs = {job.id: job for job in listed}
+    return SlurmNode(run, hosts_of((), 1)[0], Queue(run, SimulatedSlurm(world, HOME)))
 
 
 @pytest.mark.parametrize(("status", "exit_code"), [("19200", 75), ("75:0", 75), ("4021", 0), ("9", 0)])
@@ -89,12 +103,45 @@ def test_options_pass_unchanged_unless_the_jobs_could_not_be_found_again(monkeyp
 def test_the_output_tells_of_too_little_memory_after_slurm_has_forgotten_the_job(
     output: str, is_stopped: bool, lacked_memory: bool, tmp_path: Path
 ) -> None:
-    for folder in ("slurm", "meeting"):
-        (tmp_path / folder).mkdir()
-    job_file(tmp_path, 0, ".out").write_text(f"job 7 starts the node on node1\n{output}\n")
-    write_note(tmp_path, 0, JobNote(job="7", exit_code=ExitCode.STOPPED, memory_mb=900, is_stopped=is_stopped))
-    world = World(0)
-    world.fault_rate = 0.0
-    sighting = SlurmNode(tmp_path, hosts_of((), 1)[0], Queue(tmp_path, SimulatedSlurm(world, HOME))).observe()
+    note = JobNote(job="7", exit_code=ExitCode.STOPPED, memory_mb=900, is_stopped=is_stopped)
+    sighting = node_after(tmp_path, f"job 7 starts the node on node1\n{output}", note).observe()
     assert sighting.state == ("failed" if lacked_memory else "stopped")
     assert ("--mem=1800M" in str(sighting.failure)) == lacked_memory
+
+
+def test_a_kill_for_memory_that_the_job_has_outlived_hides_no_later_failure(tmp_path: Path) -> None:
+    note = JobNote(job="7", exit_code=ExitCode.NUMERICAL, problem="The loss is NaN.")
+    sighting = node_after(tmp_path, "error: Detected 1 oom_kill event in StepId=7.batch.", note).observe()
+    assert (sighting.exit_code, str(sighting.failure)) == (note.exit_code, note.problem)
+
+
+@pytest.mark.parametrize(
+    ("output", "state", "reason"),
+    [
+        ("FATAL: could not open image", "failed", "Output: FATAL: could not open image"),
+        ("error: *** JOB 7 ON node2 CANCELLED AT 12:00 ***", "stopped", "None"),
+        ("error: *** JOB 7 ON node2 CANCELLED AT 12:00 DUE TO TIME LIMIT ***", "stopped", "Repeat the command."),
+        (f"job 7 {STARTS} node2\nthe job goes back into the queue", "stopped", "None"),
+    ],
+)
+def test_the_output_tells_why_a_forgotten_job_has_ended_after_a_requeue(
+    output: str, state: str, reason: str, tmp_path: Path
+) -> None:
+    before = f"job 7 {STARTS} node1\nerror: *** JOB 7 ON node1 CANCELLED AT 11:00 DUE TO JOB REQUEUE ***"
+    sighting = node_after(tmp_path, f"{before}\njob 7 {PREPARES}\n{output}", JobNote(job="7")).observe()
+    assert sighting.state == state
+    assert str(sighting.failure).endswith(reason)
+
+
+def test_a_job_that_another_cluster_of_a_federation_has_taken_is_not_called_stopped(tmp_path: Path) -> None:
+    revoked = SimulatedJob("7", tmp_path, rank=0, launch=1, state="REVOKED")
+    with pytest.raises(Unknown, match="federation"):
+        node_after(tmp_path, "", JobNote(job="7"), revoked).observe()
+
+
+def test_a_set_up_sees_the_exported_variables_and_changes_only_search_paths() -> None:
+    lines = preparation_lines({"SEAT": "my own", "MANPATH": "/mine"}, "echo $SEAT; SEAT=site; MANPATH+=:/site")
+    output = subprocess.check_output(
+        ["bash", "-c", "\n".join([*lines, "printenv SEAT MANPATH"])], text=True, timeout=60
+    )
+    assert output.splitlines() == ["my own", "my own", "/mine:/site"]

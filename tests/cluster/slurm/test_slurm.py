@@ -45,6 +45,10 @@ AT_MOST_FIVE_JOBS = """#!/bin/bash
 [ "$(squeue --noheader --me | wc -l)" -lt 5 ] && exec /usr/bin/sbatch "$@"
 echo "sbatch: error: QOSMaxSubmitJobPerUserLimit" >&2; exit 1
 """
+ANSWERS_ONCE = """#!/bin/bash
+mkdir has-answered 2>/dev/null && exec /usr/bin/squeue "$@"
+echo "squeue: error: Socket timed out on send/recv operation" >&2; exit 1
+"""
 NEEDS_LICENCE = """
 import os
 def start_solver():
@@ -148,11 +152,17 @@ def test_a_job_stops_its_node_before_the_time_limit_and_comes_back_where_slurm_a
     launch = f"zpala launch {SMALL} --run-dir runs/a -n 1 {contained} --export SEAT=7 --slurm '-t 2' --detach"
     assert "observations float32[4]" in cluster.run(f"SBATCH_EXPORT=NONE TMOUT=5 {launch}")
     (cluster.home / "helper.py").write_text(HELPER)
-    watcher = cluster.start(f"zpala launch {SMALL} --run-dir runs/b --seed 2 -n 1 --slurm '-t 2 --no-requeue'")
+    # For this job, the controller is busy when the time limit nears.
+    (cluster.home / "busy").mkdir()
+    (cluster.home / "busy/squeue").write_text(ANSWERS_ONCE)
+    (cluster.home / "busy/squeue").chmod(0o755)
+    options = "--setup 'PATH=$PWD/busy:$PATH' --slurm '-t 2 --no-requeue'"
+    watcher = cluster.start(f"zpala launch {SMALL} --run-dir runs/b --seed 2 -n 1 {options}")
     watcher.wait_for("will not requeue", LIMIT_S)
     watcher.wait_for("doesn't requeue the job .*repeat the command", LIMIT_S)
     assert watcher.end() == ExitCode.STOPPED
     assert newest_state(runs / "b/nodes/n0")
+    assert (cluster.home / "has-answered").exists()
     wait_for_line(runs / "a/nodes/n0/log.txt", "resuming from .*final")
     assert "TIME LIMIT" not in (runs / "a/slurm/n0.out").read_text()
     assert cluster.run("zpala stop runs/a").endswith("n0: stopped\n")
@@ -221,6 +231,22 @@ def test_refusals_leave_nothing_behind_and_failures_are_not_requeued_forever(clu
     unshared.wait_for("must share that directory", LIMIT_S)
     dying.wait_for("3 starts in a row have added no env_steps.*SIGKILL", LIMIT_S)
     assert (unshared.end(), dying.end()) == (ExitCode.USAGE, ExitCode.UNEXPECTED)
+    wait_until(lambda: not cluster.jobs())
+
+
+def test_a_set_up_that_fails_in_the_job_is_quoted_and_can_be_replaced_by_a_wrapper(cluster: SlurmCluster) -> None:
+    launch = f"zpala launch {SMALL} -n 1 --run-dir runs/a --no-trial --slurm ''"
+    output = cluster.run(f"{launch} --setup '. ./missing.sh'", status=ExitCode.USAGE)
+    assert re.search("ended before it started the node.*missing.sh: No such file", output)
+    assert "prepares its Python" not in output
+    assert "keeps the --setup of an earlier command" in cluster.run(f"{launch} --dry-run")
+
+    # Without "exec", bash passes no signal on to Python.
+    (cluster.home / "wrapper.sh").write_text(f'{sys.executable} "$@"\nexit\n')
+    cluster.run(f"{launch} --setup '' --python 'bash wrapper.sh' --detach")
+    wait_for_line(cluster.home / "runs/a/nodes/n0/metrics.jsonl", "env_steps")
+    assert cluster.run("zpala stop runs/a").endswith("n0: stopped\n")
+    assert newest_state(cluster.home / "runs/a/nodes/n0")
     wait_until(lambda: not cluster.jobs())
 
 

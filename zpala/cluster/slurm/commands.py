@@ -14,12 +14,13 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from zpala.errors import ConfigError, NetworkError, Unanswered, Unknown
 from zpala.runs.follower import last_lines
-from zpala.runs.meeting import Entry, node_name, rank_of
+from zpala.runs.meeting import Entry, Meeting, node_name, rank_of
 from zpala.system.stdio import printable
 from zpala.system.torch_variables import torch_variables
 
@@ -137,11 +138,13 @@ class Slurm:
         machines = [*before.splitlines()[-1:], machine]
         self.call("scontrol", "update", f"JobId={job}", f"ExcNodeList={','.join(filter(None, machines))}")
 
-    def stop_job(self, job: Job, entry: Entry | None) -> None:
+    def stop_job(self, job: Job, meeting: Meeting, entry: Entry | None) -> None:
         """Ends a job, with a checkpoint if its node's ``entry`` says that it runs."""
         if job.is_running and entry is not None and (entry.job, entry.exit_code) == (job.id, None):
             # A job that is cancelled has only Slurm's KillWait, which is too short for a replay buffer.
             self.call("scancel", "--batch", "--state=RUNNING", "--signal=INT", job.id)
+            with suppress(OSError):  # A wrapper in --python may not pass the signal on.
+                meeting.request_stop(entry)
         else:
             self.call("scancel", job.id)
 

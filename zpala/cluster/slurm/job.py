@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import os
 import shutil
 import signal
@@ -28,7 +29,7 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from zpala.cluster.limits import CHECKPOINT_S
-from zpala.cluster.slurm.commands import Job, Queue, Slurm, job_file
+from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, Slurm, job_file
 from zpala.cluster.slurm.script import JOB_VARIABLES, ThroughScript
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, Unanswered, describe_status
 from zpala.runs.directory import REPLAY_FILE, node_path, unwritable, write_atomically
@@ -44,7 +45,7 @@ FRUITLESS_MAX = 3  # the most starts in a row that add no env_steps
 MOVES_MAX = 8  # the most machines in a row that a job leaves because its port is taken
 STARTS = "starts the node on"  # Each start of the node puts these words into the job's output.
 RESTART_S = 2.0  # pause before a restart, in which Slurm's own signal may arrive
-ASK_S = 600.0  # longest pause between two questions for the time limit, which may be changed
+ASK_S = 600.0  # pause between two questions for the time limit, which may be changed
 RETRY_S = 10.0
 REQUEUE_S = 600.0  # longest time for which a requeue is tried while Slurm doesn't answer
 # Another start would end in the same way.
@@ -119,6 +120,7 @@ class Supervisor:
         self._note = read_note(run, rank)
         self._signals: list[int] = []
         self._ask_at = 0.0
+        self._leave_at = math.inf
         self._is_leaving = False  # whether the job has to end now, for its time limit or a signal
         self._comes_back = True
         self._is_requeued = False
@@ -265,14 +267,22 @@ class Supervisor:
             if self._comes_back and job is not None and not job.is_running:
                 with suppress(Error):  # Slurm will soon kill this program.
                     self._call_requeue()
-        if not self._is_leaving and time.monotonic() >= self._ask_at:
+        if not self._is_leaving:
+            self._watch_time_limit()
+
+    def _watch_time_limit(self) -> None:
+        """Leaves by Slurm's last answer. It doesn't ask shortly before, because a busy controller would delay it."""
+        now = time.monotonic()
+        if now >= self._leave_at:
+            self._leave("met the job's time limit too early. Give the jobs more time with -t")
+        elif self._ask_at <= now < self._leave_at - LIMIT_S:
             job = self._job()
-            pause_s = RETRY_S if job is None else ASK_S
-            if job is not None and job.limit_s is not None:
-                pause_s = min(job.left_s - lead_s(self._node, self._checkpoint_s, job.limit_s), ASK_S)
-            self._ask_at = time.monotonic() + pause_s
-            if pause_s <= 0:
-                self._leave("met the job's time limit too early. Give the jobs more time with -t")
+            self._ask_at = time.monotonic() + (RETRY_S if job is None else ASK_S)
+            if job is None:
+                return
+            self._leave_at = math.inf
+            if job.limit_s is not None:
+                self._leave_at = now + job.left_s - lead_s(self._node, self._checkpoint_s, job.limit_s)
 
     def _leave(self, reason: str) -> None:
         if not self._is_leaving:

@@ -17,7 +17,8 @@ from pathlib import Path
 from zpala.cluster.plan import find_plan
 from zpala.cluster.reconciler import NodeAction, Sighting, Signal, Stage
 from zpala.cluster.slurm.commands import Job, Queue, Slurm, job_file
-from zpala.cluster.slurm.job import STARTS, JobNote, memory_advice, read_note, write_note
+from zpala.cluster.slurm.job import FINAL_CODES, STARTS, JobNote, memory_advice, read_note, write_note
+from zpala.cluster.slurm.script import PREPARES
 from zpala.errors import (
     FINISHED_CODES,
     ConfigError,
@@ -52,6 +53,7 @@ _BLOCKED = (
 _REPORTED = (ExitCode.STOPPED, ExitCode.TARGET_MISSED, ExitCode.NETWORK, ExitCode.NUMERICAL)
 # Slurm writes one of these into the output of a job that exceeds its memory: without and with cgroups.
 _OUT_OF_MEMORY = re.compile(r"error: .*(exceeded (\w+ )?memory limit|oom.kill event)", re.IGNORECASE)
+_QUOTED_LINES = 10  # The error of the command "module" has several lines.
 
 
 class MeetingNode:
@@ -164,7 +166,7 @@ class SlurmNode(MeetingNode):
             if action.number == signal.SIGKILL:
                 slurm.call("scancel", job.id)
             else:
-                slurm.stop_job(job, self._entry())
+                slurm.stop_job(job, self._meeting, self._entry())
         except NetworkError as error:
             if "permission denied" in str(error):
                 raise Error(f"refused: {error}") from None
@@ -179,18 +181,35 @@ class SlurmNode(MeetingNode):
     def _job(self) -> tuple[Job | None, Unknown | None]:
         """Returns the node's job, or else the reason why it may have one that squeue doesn't list."""
         try:
-            return self._queue.by_rank().get(self.host.rank), None
+            job = self._queue.by_rank().get(self.host.rank)
         except Unknown as doubt:
             return None, doubt
+        if job is not None and job.state == "REVOKED":
+            return None, Unknown(f"another cluster of the federation has taken its job {job.id}.")
+        return job, None
 
     def _lacked_memory(self, job: Job | None, note: JobNote) -> bool:
         """Returns whether Slurm has ended the job for its memory. The output says so even after Slurm forgets it."""
-        if note.is_stopped:
+        if note.is_stopped or note.exit_code in FINAL_CODES:  # The job has outlived any kill.
             return False
         if job is not None and job.state == "OUT_OF_MEMORY":
             return True
-        output = "\n".join(last_lines(job_file(self._run, self.host.rank, ".out")))
+        output = self._last_output().rpartition(PREPARES)[2]
         return bool(note.job and _OUT_OF_MEMORY.search(output.rpartition(STARTS)[2]))
+
+    def _last_output(self) -> str:
+        return "\n".join(last_lines(job_file(self._run, self.host.rank, ".out")))
+
+    def _failure_in_output(self) -> Error | None:
+        """Returns why a job has ended without writing the reason into its note, if its output tells."""
+        _, announcement, output = self._last_output().rpartition(PREPARES)
+        if "DUE TO TIME LIMIT" in output:
+            return Error("its job has not come back after its time limit. Repeat the command.", ExitCode.STOPPED)
+        if not announcement or STARTS in output or "CANCELLED AT" in output:
+            return None
+        lines = [printable(line.strip()) for line in output.splitlines() if line.strip()]
+        quote = " ".join(lines[-_QUOTED_LINES:]) or "none"
+        return ConfigError(f"its job has ended before it started the node. Check --setup and --python. Output: {quote}")
 
     def _in_queue(self, job: Job) -> Sighting:
         if job.is_running or job.is_ending:
@@ -212,6 +231,9 @@ class SlurmNode(MeetingNode):
         if note.exit_code is not None:
             failure = Error(printable(note.problem)) if note.problem else None
             return Sighting(Stage.ENDED, note.exit_code, failure, job=printable(note.job))
+        may_have_failed = job is None or (job.state in ("FAILED", "TIMEOUT") and job.exit_code not in _REPORTED)
+        if may_have_failed and (failure := self._failure_in_output()):
+            return Sighting(Stage.ENDED, failure.exit_code, failure, job=job.id if job else "")
         if job is None:
             return Sighting(Stage.ENDED, ExitCode.STOPPED) if note.job else Sighting(Stage.IDLE)
         sighting = Sighting(Stage.ENDED, job.exit_code or None, job=job.id, machine=job.machine)

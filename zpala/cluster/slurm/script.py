@@ -33,6 +33,9 @@ _SEPARATOR = "\x1f"
 _NO_ANSWER = "none"  # It replaces the exit status of a command that has not ended in time.
 _YEAR_S = 365 * 86_400
 TO_SERVER = '<&"${zpala_server[0]}" >&"${zpala_server[1]}"'
+# Each start of the script puts these words into the job's output, in the format of log.txt.
+PREPARES = "prepares its Python"
+ANNOUNCEMENT = f"TZ=UTC printf '%(%FT%T)T.000Z INFO [script] job %s {PREPARES}\\n' -1 \"$SLURM_JOB_ID\""
 
 
 def server_lines() -> str:
@@ -74,13 +77,21 @@ def shell_line(setup: str | None) -> str:
     return "#!/bin/bash -l" if setup else "#!/bin/bash"  # The command "module" may exist only in a login shell.
 
 
-def export_lines(variables: Mapping[str, str]) -> list[str]:
-    """Returns the lines that set the variables of ``--export``, which no option of sbatch can hold back."""
+def fixed_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables of ``--export`` that a set-up can't change. A module must be able to extend a path."""
+    return {name: value for name, value in variables.items() if not name.endswith("PATH")}
+
+
+def preparation_lines(variables: Mapping[str, str], setup: str | None) -> list[str]:
+    """Returns the lines for ``--export`` and ``--setup``. No option of sbatch can hold these variables back."""
+    lines = _export_lines(variables)
+    if setup:
+        lines += [f"{{ {setup}\n}} </dev/null || exit", *_export_lines(fixed_variables(variables))]
+    return lines
+
+
+def _export_lines(variables: Mapping[str, str]) -> list[str]:
     return [f"export {name}={shlex.quote(value)}" for name, value in variables.items()]
-
-
-def setup_lines(setup: str | None) -> list[str]:
-    return [f"{{ {setup}\n}} </dev/null || exit"] if setup else []
 
 
 class ThroughScript(Slurm):
