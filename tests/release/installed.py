@@ -48,7 +48,9 @@ def check_package() -> None:
 def check_commands() -> None:
     """Two nodes learn CartPole, and the other commands use their run."""
     training = ["--preset", "cartpole", "-n", "2", "--set", "gossip.topology=ring", "--target-return", "100"]
-    assert "target return 100 reached" in command("launch", *training, "--run-dir", "run")
+    output = command("launch", *training, "--run-dir", "run")
+    assert "target return 100 reached" in output
+    assert "UserWarning" not in output, output
     assert list(Path("run/nodes/n0/tb").iterdir())
     command("plot", "run", "--out", "curves.png")
     assert Path("curves.png").read_bytes().startswith(b"\x89PNG")

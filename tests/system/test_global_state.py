@@ -84,7 +84,7 @@ class Strict(gymnasium.Env[Any, Any]):
 
 
 def settings() -> list[object]:
-    of_torch = torch.is_grad_enabled(), torch.get_num_threads(), torch.get_default_device()
+    of_torch = torch.is_grad_enabled(), torch.get_num_threads(), torch.zeros(1).device
     return [np.geterr(), list(warnings.filters), of_torch, signal.getsignal(signal.SIGTERM), Path.cwd()]
 
 

@@ -14,7 +14,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-import torch
 import zmq
 
 from zpala.network import sockets
@@ -24,6 +23,7 @@ from zpala.simulators.host import Host, Job, Reply, Request
 from zpala.simulators.states import Call, Limits
 from zpala.simulators.worker import Worker, WorkerLost
 from zpala.system.threads import POLL_INTERVAL_S
+from zpala.system.tuning import flush_denormals
 
 _socket_numbers = itertools.count()
 
@@ -102,7 +102,7 @@ class Actor:
     # ---- in the actor's thread -------------------------------------------------------------------
 
     def _run(self) -> None:
-        torch.set_flush_denormal(True)  # Arithmetic on denormal numbers is tens of times slower.
+        flush_denormals()
         with self._thread_socket as pool:
             while not self._is_stopping:
                 with suppress(zmq.Again):

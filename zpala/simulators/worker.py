@@ -31,6 +31,7 @@ from zpala.simulators.states import Call
 from zpala.system.child_process import ChildProcess, start_fork_server
 from zpala.system.signals import ending_signals
 from zpala.system.threads import POLL_INTERVAL_S
+from zpala.system.tuning import flush_denormals
 
 # A simulator that is interrupted in a call has this time to leave it. Then it is given up.
 INTERRUPT_S = 2.0
@@ -135,7 +136,7 @@ def _main(actor: Connection, job: Job) -> None:
     # Job schedulers send these signals to all processes, but the node decides when a worker ends.
     for number in ending_signals():
         signal.signal(number, lambda *_: None)
-    torch.set_flush_denormal(True)  # A node does the same.
+    flush_denormals()
     if (cores := job.settings.cores) is not None:
         # The variables limit the libraries and programs that the simulator has yet to load.
         os.environ.update(dict.fromkeys(_THREAD_VARIABLES, str(cores)))

@@ -49,7 +49,7 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
     # number that ``torch_threads`` sets for a moment.
     with _lock:
         threads = torch.get_num_threads()
-    device = torch.get_default_device()
+    device = _default_device()
     grad_enabled = torch.is_grad_enabled()
     handlers = {
         number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
@@ -78,10 +78,14 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
         locale.setlocale(locale.LC_ALL, locale_name)
         if torch.get_num_threads() != threads:
             torch.set_num_threads(threads)
-        if torch.get_default_device() != device:
+        if _default_device() != device:
             torch.set_default_device(None if device.type == "cpu" else device)
         torch.set_grad_enabled(grad_enabled)
         restore_loggers()
+
+
+def _default_device() -> torch.device:
+    return torch.empty(0).device  # In PyTorch 2.9, ``get_default_device`` fails after ``set_default_device(None)``.
 
 
 class _RandomStates:

@@ -6,9 +6,8 @@ import logging
 import threading
 from collections.abc import Callable
 
-import torch
-
 from zpala.errors import Error
+from zpala.system.tuning import flush_denormals
 
 POLL_INTERVAL_S = 0.1  # interval at which a wait checks whether it should end
 
@@ -67,7 +66,7 @@ class Worker:
             raise Error(f"{self.name}: did not stop within {limit_s:g} s")
 
     def _run(self) -> None:
-        torch.set_flush_denormal(True)  # arithmetic on denormal numbers is tens of times slower
+        flush_denormals()
         try:
             self._body(self)
             if not self.stopping.is_set():

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 
+import numpy as np
 import torch
 
 from zpala.system.cgroups import available_cores
@@ -37,10 +38,16 @@ def prepare_process(threads: int, *, deterministic: bool = False) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # every peer needs descriptors
     if not any(name in os.environ for name in _TUNED_BY_USER):
         keep_freed_memory()
-    # Arithmetic on denormal numbers is tens of times slower. PyTorch's own threads, too, get this
-    # setting.
-    torch.set_flush_denormal(True)
+    flush_denormals()  # PyTorch's own threads inherit this setting.
     torch.set_num_threads(threads)
+
+
+def flush_denormals() -> None:
+    """Makes this thread treat denormal numbers as 0, because arithmetic on them is tens of times slower."""
+    torch.set_flush_denormal(False)  # The thread may have inherited it.
+    for dtype in (np.float32, np.float64):
+        np.finfo(dtype)  # Older versions of NumPy compute these limits once, and warn if a denormal one is 0.
+    torch.set_flush_denormal(True)
 
 
 def keep_freed_memory(mallopt: Callable[[int, int], int] | None = None) -> None:
