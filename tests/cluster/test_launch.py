@@ -17,7 +17,7 @@ import pytest
 from tests.cluster import fake_node
 from tests.node.test_resume import launch_command, start_run
 from tests.runs.test_record import untrained
-from zpala.cluster import children, limits, reconciler
+from zpala.cluster import children, limits, loop, reconciler
 from zpala.cluster import launch as launching
 from zpala.cluster.launch import choose_nodes, launch
 from zpala.cluster.plan import Machines
@@ -94,7 +94,13 @@ def test_the_status_is_that_of_the_child_that_failed(tmp_path: Path) -> None:
     assert "failed: n1 ended with exit status 7 after" in text
 
 
-def test_nodes_that_never_met_do_not_report_success(tmp_path: Path) -> None:
+def test_nodes_that_never_met_do_not_report_success(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def tell_the_node(node: reconciler.Seen, sighting: reconciler.Sighting, now: float) -> reconciler.Seen:
+        if sighting.is_alive:
+            (tmp_path / f"n{node.rank}.seen").touch()
+        return reconciler.after_sighting(node, sighting, now)
+
+    monkeypatch.setattr(loop, "after_sighting", tell_the_node)
     status, text = start(configure(tmp_path, n0="alone", n1="alone"))
     assert status == ExitCode.NETWORK
     assert re.fullmatch(r"never reached n0 \(127.0.0.1:\d+\), n1 \(127.0.0.1:\d+\)", text.splitlines()[-1])
