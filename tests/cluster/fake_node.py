@@ -80,6 +80,7 @@ def follow_plan(plan: int | str, directory: NodeDirectory, metrics: MetricsLog) 
                 print("what went wrong", file=sys.stderr)
             return plan
         case "alone":  # finishes without ever having heard of the other node
+            signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # The launcher would stop the slower one.
             # The launcher takes a row that comes before the news of the start for one of an earlier process.
             wait_until((run.parent / f"{name}.seen").exists)
             metrics.log({**row, "gossip/unmet": "1" if name == "n0" else "0"})
