@@ -43,8 +43,8 @@ nav:
   - Home: README.md
   - Start:
       - start/first-run.md
-      - start/own-environment.md
       - start/several-machines.md
+      - start/own-environment.md
       - start/stable-baselines3.md
   - Guides:
       - Environments:

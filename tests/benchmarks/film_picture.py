@@ -1,4 +1,4 @@
-"""Draws the README's picture: the falling film without and with control, and the returns of one and eight machines.
+"""Draws the guide's picture: the falling film without and with control, and the returns of one and eight machines.
 
     python -m tests.benchmarks.same_run film --nodes 8 --seeds 31 32 33
     zpala launch examples/falling_film.toml -n 1

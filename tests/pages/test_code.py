@@ -23,7 +23,13 @@ LIMIT_S = 200.0
 FILE_NAME = re.compile(r"# (\w+\.(?:py|toml))\n")
 CODE = [block for page in MANUAL.values() for language in ("python", "toml") for block in blocks(page, language)]
 FILES = {match[1]: block for block in CODE if (match := FILE_NAME.match(block))}
-SMALLER = {"launch": "--total-env-steps 1000", "eval": "--episodes 2", "video": "--seconds 0.2", "env": "--steps 100"}
+SMALLER = {
+    "node": "--total-env-steps 1000",
+    "launch": "--total-env-steps 1000",
+    "eval": "--episodes 2",
+    "video": "--seconds 0.2",
+    "env": "--steps 100",
+}
 
 # The pages leave these names to the reader.
 SIMULATOR = """
@@ -40,7 +46,7 @@ from gymnasium.wrappers import RecordEpisodeStatistics as MyWrapper
 from network import Net as MyNetwork
 
 zpala.train = functools.partial(zpala.train, total_env_steps=200, num_envs=2)
-observations = np.zeros((3, 1), np.float32)
+observations = np.zeros((3, 4), np.float32)
 """
 SCRIPT_PAGES = ("guides/trained-runs.md", "guides/own-training-loop.md", "guides/python.md")
 
@@ -93,6 +99,7 @@ def test_the_controller_of_the_guide_reaches_its_target(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["first-run", "own-environment", "stable-baselines3"])
 def test_a_start_page(processes: Processes, name: str) -> None:
+    processes.hosts(1)
     run_page(processes, f"start/{name}.md")
 
 
@@ -102,8 +109,10 @@ def test_several_machines_and_the_scripts(processes: Processes, tmp_path: Path) 
 
     The script of the page on ONNX reads the policy that is exported here.
     """
+    node, launch, *others = block_commands(MANUAL["start/several-machines.md"])
+    processes.hosts(1)
+    run(processes, f"{node} --num-envs 2")
     processes.hosts(2)
-    launch, *others = block_commands(MANUAL["start/several-machines.md"])
     options = ["--total-env-steps", "2000", "--eval-every", "1200"]
     launcher = processes(*shlex.split(launch)[1:], *options, HOME=str(tmp_path))
     assert launcher.end(LIMIT_S) == 0, launcher.text

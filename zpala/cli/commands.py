@@ -18,7 +18,19 @@ from zpala.errors import ExitCode
 from zpala.system.stdio import print_result
 from zpala.version import __version__
 
-# These end the help of a command. The mark \b keeps typer from wrapping the lines.
+# The mark \b keeps typer from wrapping the lines.
+OVERVIEW = """Reinforcement learning on several machines, without a broker or a head node. Every node steps its own
+environments and learns, on a GPU if it has one. Random pairs of nodes average their models over ZeroMQ.
+
+\b
+Write one host:port line per node into hosts.txt, and start on each machine:
+  zpala node --peers hosts.txt --preset cartpole
+Other machines need keys (zpala keys new). With a topology, and on Atari:
+  zpala node --peers hosts.txt --topology ring --preset pala
+Or start all nodes with one command, here, over ssh or on Slurm:
+  zpala launch --peers hosts.txt --env my_env.py:make
+"""
+# These end the help of a command.
 EXAMPLES = {
     "node": "\b\nExample:\n  zpala node --peers hosts.txt --env CartPole-v1 --algorithm ppo",
     "launch": "\b\nExamples:\n"
@@ -42,16 +54,16 @@ def _group(summary: str, commands: Mapping[str, Callable[..., None]]) -> typer.T
 
 
 app = _group(
-    "Reinforcement learning on several machines: every node learns, and nodes average their models over the network.",
+    OVERVIEW,
     {
         "node": training.node,
+        "status": cluster.status,
+        "stop": cluster.stop,
         "launch": training.launch,
         "eval": results.evaluate,
         "plot": results.plot,
         "video": results.video,
         "export": results.export,
-        "status": cluster.status,
-        "stop": cluster.stop,
         "dashboard": cluster.dashboard,
         "bench": checks.bench,
     },
