@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import networkx
 import pytest
 
 from zpala.errors import ConfigError
@@ -50,6 +51,14 @@ def test_a_python_file_plugs_in(tmp_path: Path) -> None:
 def test_an_edge_list_plugs_in(tmp_path: Path) -> None:
     path = write(tmp_path, "graph.edges", "\ufeff# a path\r\n0 1\r\n\r\n2 1   # once more\r\n1 2\r\n")
     assert [load_topology(path, 3).neighbours(index) for index in range(3)] == [{1}, {0, 2}, {1}]
+
+
+@pytest.mark.parametrize("data", [True, False, ["weight"]])
+def test_an_edge_list_of_networkx_plugs_in(tmp_path: Path, data: object) -> None:
+    graph = networkx.petersen_graph()
+    graph.add_edge(0, 1, weight=1e-5, colour="#ff0000")
+    networkx.write_edgelist(graph, tmp_path / "graph.edgelist", data=data)
+    assert load_topology(str(tmp_path / "graph.edgelist"), 10).adjacency == tuple(map(frozenset, graph.adj.values()))
 
 
 def test_equal_graphs_have_equal_digests_whatever_the_file(tmp_path: Path) -> None:
@@ -106,10 +115,11 @@ def test_shipped_topology_says_which_sizes_work() -> None:
         ("raise SystemExit(3)", r"mine\.py: .*SystemExit"),
         ("def neighbors(index, size): return set()", r"mine\.py: .*'neighbours'"),
         ("neighbours = 3", r"mine\.py: .*'neighbours'"),
-        ("def neighbours(index): return set()", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
-        ("def neighbours(index, size): return None", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
-        ("def neighbours(index, size): return {'a'}", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
-        ("def neighbours(index, size): return {0.5}", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
+        ("def neighbours(index): return set()", r"mine\.py: neighbours\(index\) .*\(index: int, size: int\)"),
+        ("def neighbours(index, size): yield len(size)", r"mine\.py: neighbours\(0, 4\) failed: TypeError"),
+        ("def neighbours(index, size): return None", r"mine\.py: neighbours\(0, 4\) returned None.*set\[int\]"),
+        ("def neighbours(index, size): return {'a'}", r"mine\.py: neighbours\(0, 4\) returned \{'a'\}"),
+        ("def neighbours(index, size): return {0.5}", r"mine\.py: neighbours\(0, 4\) returned \{0\.5\}"),
         (
             "def neighbours(index, size): raise ValueError('odd sizes only')",
             r"mine\.py: neighbours\(0, 4\): odd sizes only",
@@ -137,7 +147,7 @@ def test_unusable_python_files(tmp_path: Path, code: str, text: str) -> None:
     ("rank", "text"),
     [
         ("1", "'1'"),
-        ("1 2 3", "'1 2 3'"),
+        ("1 2 3 0", "'1 2 3 0'"),
         ("1, 2", "'1, 2'"),
         ("a b", "'a b'"),
         ("0 -1", "'0 -1'"),

@@ -24,6 +24,7 @@ from zpala.config.toml_files import toml_document, toml_source
 from zpala.gossip.hosts import NODE_ENVS_MAX
 from zpala.gossip.messages import METRICS_MAX
 from zpala.gossip.settings import GossipSettings
+from zpala.gossip.topology import FILE_SUFFIXES
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.models.settings import NetworkConfig, Patterns
 from zpala.settings_base import Section
@@ -309,7 +310,7 @@ class Config(Section):
     @classmethod
     def _make_topology_absolute(cls, gossip: GossipSettings) -> GossipSettings:
         """Makes the path of a topology absolute, so that the run can resume from any folder."""
-        if not gossip.topology.endswith((".py", ".edges")):
+        if not gossip.topology.endswith(FILE_SUFFIXES):
             return gossip
         file = shipped_path(os.path.abspath(user_path(gossip.topology)))
         return gossip.model_copy(update={"topology": file})

@@ -1,11 +1,13 @@
-"""The graph of nodes that average with each other: one set of neighbours for each rank."""
+"""The graph of nodes that average with each other, and the rule that bridges over missing nodes."""
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Set
 from dataclasses import dataclass
 
 DIGEST_BYTES = 16
+FILE_SUFFIXES = (".py", ".edges", ".edgelist")
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +21,39 @@ class Topology:
 
     def neighbours(self, index: int) -> frozenset[int]:
         return self.adjacency[index]
+
+    def bridge(self, rank: int, live: Set[int]) -> tuple[set[int], set[int]]:
+        """Returns the neighbours of ``rank`` among the ``live`` nodes, and the missing nodes that decided this.
+
+        The nearest live node takes over the edges of a missing node; in a tie, the lowest rank does.
+        This contracts edges of the graph. So the live nodes stay connected, no path gets longer, the
+        number of edges doesn't grow, and a ring or a star keeps its shape.
+        """
+        live = {rank, *live}
+        neighbours: set[int] = set()
+        missing: set[int] = set()
+        visited = {rank}
+        taken_over = [rank]
+        while taken_over:
+            for other in self.adjacency[taken_over.pop()] - visited:
+                visited.add(other)
+                substitute, passed_over = self._nearest(other, live)
+                missing |= passed_over
+                if substitute == rank:
+                    taken_over.append(other)
+                else:
+                    neighbours.add(substitute)
+        return neighbours, missing
+
+    def _nearest(self, start: int, live: set[int]) -> tuple[int, set[int]]:
+        """Returns the live node nearest to ``start``, and the nodes that would be chosen if they were live."""
+        nearer: set[int] = set()
+        level = {start}
+        while level.isdisjoint(live):
+            nearer |= level
+            level = set().union(*(self.adjacency[rank] for rank in level)) - nearer
+        nearest = min(level & live)
+        return nearest, nearer | {rank for rank in level if rank < nearest}
 
     def digest(self) -> str:
         """Returns a hash of the graph's edges as 32 hex digits, which nodes compare."""

@@ -7,29 +7,55 @@ files are executed: they are the user's own code, never a peer's.
 
 from __future__ import annotations
 
+import inspect
 import operator
+import re
 import runpy
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from zpala.errors import ConfigError, list_names, suggest_names
-from zpala.gossip.topology import Topology
+from zpala.gossip.topology import FILE_SUFFIXES, Topology
 from zpala.system.paths import decode_text, user_path
 from zpala.system.user_code.files import belongs_to_user, import_file
 
+SIGNATURE = "def neighbours(index: int, size: int) -> set[int]"
+# ``or_more`` tries the sizes up to this one, or up to twice the number of nodes.
+SIZES_TRIED = 256
+# Two ranks, and the attributes or the weight that NetworkX writes after them.
+_EDGE = re.compile(r"([0-9]{1,9})\s+([0-9]{1,9})(\s+\{.*|(\s+[-+.e0-9]+)?)")
 
-def load_topology(name_or_path: str, size: int) -> Topology:
+_Adjacency = tuple[frozenset[int], ...]
+_Neighbours = Callable[[int, int], Iterable[int]]
+
+
+def load_topology(name_or_path: str, size: int, *, or_more: bool = False) -> Topology:
     """Loads the graph of ``size`` nodes, and checks that it is symmetric and connected.
+
+    ``or_more`` is for nodes that come and go: it gives the smallest usable graph of at least
+    ``size`` nodes, such as a hypercube of 8 for 6.
 
     Raises ConfigError if the file is missing, its code fails, or the graph is unusable.
     """
     if size < 1:
         raise ConfigError(f"a topology needs at least one node, not {size}")
     path = _find(name_or_path)
-    if path.suffix == ".edges":
+    function = _load_function(path) if path.suffix == ".py" else None
+    size_max = max(2 * size, SIZES_TRIED) if or_more else size
+    problems = []
+    for nodes in range(size, size_max + 1):
+        try:
+            return Topology(name_or_path, str(path), nodes, _checked_graph(path, function, nodes))
+        except ConfigError as error:
+            problems.append(str(error))
+    raise ConfigError(problems[0])
+
+
+def _checked_graph(path: Path, function: _Neighbours | None, size: int) -> _Adjacency:
+    """Returns the graph that ``function`` describes, or else the edge list ``path``."""
+    if function is None:
         adjacency = _read_edges(path, size)
     else:
-        function = _load_function(path)
         adjacency = tuple(_neighbours_of(path, function, index, size) for index in range(size))
     for i, neighbours in enumerate(adjacency):
         for j in sorted(neighbours):
@@ -43,7 +69,7 @@ def load_topology(name_or_path: str, size: int) -> Topology:
             f"{path}: not connected for {size} nodes: no path leads from node 0 to "
             f"{list_names(unreachable)}; add an edge between the parts"
         )
-    return Topology(name_or_path, str(path), size, adjacency)
+    return adjacency
 
 
 def shipped_topologies() -> dict[str, Path]:
@@ -63,7 +89,7 @@ def _find(name_or_path: str) -> Path:
     if name_or_path in shipped:
         return shipped[name_or_path]
     path = user_path(name_or_path).absolute()  # an environment may change the working directory
-    if path.suffix in (".py", ".edges"):
+    if path.suffix in FILE_SUFFIXES:
         if not path.is_file():
             raise ConfigError(
                 f"{name_or_path}: no such topology file; the shipped ones have no file ending: {', '.join(shipped)}"
@@ -71,11 +97,11 @@ def _find(name_or_path: str) -> Path:
         return path
     raise ConfigError(
         f"unknown topology {name_or_path!r}. {suggest_names(name_or_path, shipped)} "
-        "Or name your own file by its path; it ends in .py or .edges."
+        "Or name your own file by its path; it ends in .py, .edges or .edgelist."
     )
 
 
-def _load_function(path: Path) -> Callable[[int, int], Iterable[int]]:
+def _load_function(path: Path) -> _Neighbours:
     """Executes a topology's Python file, and returns its ``neighbours`` function."""
     try:
         # Importing adds the working directory to ``sys.path``. A shipped topology mustn't, because
@@ -86,20 +112,30 @@ def _load_function(path: Path) -> Callable[[int, int], Iterable[int]]:
         raise ConfigError(f"{path}{where}: cannot be loaded: {type(error).__name__}: {error}") from error
     function = names.get("neighbours")
     if not callable(function):
-        raise ConfigError(f"{path}: no function 'neighbours'; define neighbours(index: int, size: int) -> set[int]")
-    loaded: Callable[[int, int], Iterable[int]] = function
+        raise ConfigError(f"{path}: no function 'neighbours'; write: {SIGNATURE}")
+    signature = inspect.signature(function)
+    try:
+        signature.bind(0, 1)
+    except TypeError:
+        raise ConfigError(f"{path}: neighbours{signature} has the wrong arguments; write: {SIGNATURE}") from None
+    loaded: _Neighbours = function
     return loaded
 
 
-def _neighbours_of(path: Path, function: Callable[[int, int], Iterable[int]], index: int, size: int) -> frozenset[int]:
+def _neighbours_of(path: Path, function: _Neighbours, index: int, size: int) -> frozenset[int]:
     """Calls the ``neighbours`` function of the file ``path``, and checks its result."""
     call = f"neighbours({index}, {size})"
     try:
-        neighbours = frozenset(map(operator.index, function(index, size)))
+        returned = function(index, size)
+        returned = list(returned) if isinstance(returned, Iterator) else returned
     except ValueError as error:  # a file raises this for a size that it doesn't support
         raise ConfigError(f"{path}: {call}: {error}") from error
     except Exception as error:
         raise ConfigError(f"{path}: {call} failed: {type(error).__name__}: {error}") from error
+    try:
+        neighbours = frozenset(map(operator.index, returned))
+    except TypeError:
+        raise ConfigError(f"{path}: {call} returned {returned!r:.60}, not ranks; write: {SIGNATURE}") from None
     for neighbour in sorted(neighbours):
         if neighbour == index:
             raise ConfigError(f"{path}: {call} contains {index} itself; leave it out")
@@ -108,7 +144,7 @@ def _neighbours_of(path: Path, function: Callable[[int, int], Iterable[int]], in
     return neighbours
 
 
-def _read_edges(path: Path, size: int) -> tuple[frozenset[int], ...]:
+def _read_edges(path: Path, size: int) -> _Adjacency:
     """Reads a file with two ranks per line; returns the neighbours of each of ``size`` nodes."""
     try:
         text = decode_text(path.read_bytes())
@@ -116,13 +152,12 @@ def _read_edges(path: Path, size: int) -> tuple[frozenset[int], ...]:
         raise ConfigError(f"{path}: cannot be read as UTF-8 text: {error}") from error
     adjacency: list[set[int]] = [set() for _ in range(size)]
     for number, line in enumerate(text.split("\n"), start=1):
-        words = line.partition("#")[0].split()
-        if not words:
+        content = line.partition("#")[0].strip()
+        if not content:
             continue
-        are_ranks = all(word.isascii() and word.isdigit() and len(word) < 10 for word in words)
-        if len(words) != 2 or not are_ranks:
+        if (edge := _EDGE.fullmatch(content)) is None:
             raise ConfigError(f"{path}:{number}: {line.strip()!r} is not an edge; write two ranks, for example '0 1'")
-        first, second = map(int, words)
+        first, second = int(edge[1]), int(edge[2])
         if max(first, second) >= size:
             raise ConfigError(
                 f"{path}:{number}: node {max(first, second)}; hosts.txt has {size} nodes, numbered 0 to {size - 1}"
@@ -134,7 +169,7 @@ def _read_edges(path: Path, size: int) -> tuple[frozenset[int], ...]:
     return tuple(frozenset(neighbours) for neighbours in adjacency)
 
 
-def _unreachable(adjacency: tuple[frozenset[int], ...]) -> list[int]:
+def _unreachable(adjacency: _Adjacency) -> list[int]:
     """Returns the nodes of a symmetric graph that can't be reached from node 0, in order."""
     reached = {0}
     frontier = reached
