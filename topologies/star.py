@@ -9,8 +9,7 @@
             3
 
 The degree is size - 1 for node 0 and 1 for the others, and the diameter is 2. A node takes part
-in one exchange at a time, so node 0 is the bottleneck, and no node averages without it. Use
-this topology only for comparisons.
+in one exchange at a time, so node 0 is the bottleneck. Use this topology only for comparisons.
 """
 
 

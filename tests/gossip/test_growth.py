@@ -172,14 +172,14 @@ def test_a_crash_in_between_and_a_restart_with_either_copy() -> None:
     assert cluster.problems() == []
 
 
-def test_new_lines_never_remove_an_edge() -> None:
-    """A ring of four grows to five. Nodes 3 and 0 keep averaging, also after a restart with the new list."""
+def test_a_ring_that_grows_is_a_ring() -> None:
+    """A ring of four grows to five. Nodes 3 and 0 no longer average, nor after a restart with the new list."""
     cluster = running(4, graph=ring)
     (rank,) = cluster.append()
     cluster.restart(rank)
     cluster.read(range(4))
     cluster.run(1.0)
-    edges = {frozenset({i, (i + 1) % 5}) for i in range(5)} | {frozenset({3, 0})}
+    edges = {frozenset({i, (i + 1) % 5}) for i in range(5)}
     assert averaged(cluster, 6.0) == edges
     cluster.kill(0)
     cluster.restart(0)

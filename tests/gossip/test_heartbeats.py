@@ -36,7 +36,7 @@ RUNNING, LEAVING, WAITING = Phase.RUNNING, Phase.LEAVING, Phase.WAITING
 def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> NodeState:
     hosts = parse_hosts("\n".join(f"10.0.0.{i + 1}:5000" for i in range(5)), "memory")
     rules = GossipSettings()
-    members = Membership([], rules, 0.0)
+    members = Membership(rules, 0.0)
     return NodeState(
         rank=rank,
         hosts=hosts,

@@ -38,7 +38,9 @@ class Node:
 
     def __init__(self, rank: int, peers: Iterable[int], pieces: Iterable[Piece] = (), held_steps: int = 10**6) -> None:
         settings = GossipSettings()
-        members = Membership(peers, settings, 0.0)
+        members = Membership(settings, 0.0)
+        for peer in peers:
+            members.add(peer)
         for member in members:
             members.bind(member, bytes([member.rank]), session=1)
             member.session_out = 1

@@ -12,7 +12,9 @@ SETTINGS = GossipSettings()  # suspect 2 s, dead 5 s, heartbeat 0.5 s
 
 
 def make(now: float = 0.0) -> tuple[Membership, Member]:
-    membership = Membership([1, 2], SETTINGS, now)
+    membership = Membership(SETTINGS, now)
+    membership.add(1)
+    membership.add(2)
     member = membership.get(1)
     assert member is not None
     membership.reset_process(member, 7, now)

@@ -74,14 +74,17 @@ def test_a_dead_node_is_no_longer_counted_and_one_that_leaves_at_once() -> None:
 
 
 def test_two_runs_that_form_at_the_same_time_become_one() -> None:
-    """With ``wait_for`` several nodes lead a start. Nodes that wait hear of both runs and pass it on."""
-    size, rng = 24, random.Random(5)
+    """Each side of a partition starts a run, with bridges over the other side."""
+    size, rng = 10, random.Random(5)
     starts = [rng.uniform(0.0, 4.0) for _ in range(size)]
-    topology = load_topology("full", size)
+    topology = load_topology("torus", size)
     cluster = VirtualCluster(
         size, 5, topology=topology, settings=GossipSettings(wait_for=2), periods=3.0, start_times=starts
     )
-    assert cluster.run(15.0, cluster.all_started)
+    cluster.network.partition(range(size // 2), range(size // 2, size))
+    cluster.later(8.0, cluster.network.heal, None)
+    cluster.run(15.0)
+    assert cluster.all_started()
     assert sum(any("starting run" in log.text for log in node.logs) for node in cluster.nodes) > 1
     assert len({node.protocol.run_id for node in cluster.nodes}) == 1
     assert [node.fatal for node in cluster.nodes] == [None] * size

@@ -162,9 +162,9 @@ def test_a_donor_that_dies_in_the_middle_is_replaced_by_the_next() -> None:
     late = cluster.nodes[3]
     late.run()
     assert cluster.run(
-        5.0, lambda: cluster.network.sent["StateRequest"] > 0 and late.protocol._joiner._donor is not None
+        5.0, lambda: cluster.network.sent["StateRequest"] > 0 and late.protocol._joiner.donor is not None
     )
-    donor = late.protocol._joiner._donor
+    donor = late.protocol._joiner.donor
     assert donor is not None
     cluster.kill(donor.rank)
     assert cluster.run(20.0, lambda: late.learner.state == "learning")

@@ -10,7 +10,7 @@ import pytest
 
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError, SecurityError
-from zpala.node.attendance import Attendance, PeerTable, RunIsFinished, topology_of
+from zpala.node.attendance import Attendance, PeerTable, RunIsFinished
 from zpala.runs.meeting import Entry, Listing, Meeting
 
 Attend = Callable[..., Attendance]
@@ -92,11 +92,33 @@ def test_a_folder_that_others_can_write_is_refused_and_so_are_other_runs_and_top
         path.chmod(0o775)
         with pytest.raises(SecurityError, match=f"{path}: .*chmod"):
             attend()
-    with pytest.raises(ConfigError, match=r"gossip\.topology: ring"):
-        attend({"gossip.topology": "ring"})
     (tmp_path / "run/hosts.txt").write_text("a:1\n")
     with pytest.raises(RunDirectoryError, match="another directory"):
         attend()
+
+
+def test_the_topology_grows_to_the_next_size_that_it_allows(attend: Attend) -> None:
+    first = attend({"gossip.topology": "hypercube"})
+    sizes = []
+    for _ in range(4):
+        attend({"gossip.topology": "hypercube"})
+        sizes.append(first.topology(first.hosts()).size)
+    assert sizes == [2, 4, 4, 8]
+
+
+def test_a_node_without_a_place_in_the_graph_is_refused_until_the_file_has_one(attend: Attend, tmp_path: Path) -> None:
+    edges = tmp_path / "graph.edges"
+    edges.write_text("0 1\n")
+    settings = {"gossip.topology": str(edges)}
+    first = attend(settings)
+    attend(settings)
+    with pytest.raises(ConfigError, match=r"graph\.edges: not connected for 3 nodes"):
+        attend(settings)
+    assert len(first.hosts()) == 2
+    edges.write_text("0 1\n1 2\n")
+    assert attend(settings).claim.rank == 2
+    edges.unlink()
+    assert first.topology(first.hosts()).size == 2
 
 
 def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
@@ -106,7 +128,6 @@ def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
         table.record(other, own, now=1000.0)
     hosts = table.hosts(own)
     assert (len(hosts), hosts.present) == (10, frozenset({0, 1, 3, 9}))
-    assert [sorted(topology_of(hosts).neighbours(rank)) for rank in (1, 2)] == [[0, 3, 9], []]
     for other in (entry(0, beat=1), entry(3), entry(9, beat=1, exit_code=75)):
         table.record(other, own, now=1001.0 + PATIENCE_S)
     assert table.hosts(own).present == frozenset({0, 1})

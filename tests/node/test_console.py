@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from zpala.gossip.events import View
+from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import EndReason
 from zpala.node.console import Console
 from zpala.node.shutdown import log_error
@@ -29,6 +31,15 @@ def test_text_for_people(capsys: pytest.CaptureFixture[str]) -> None:
     assert "[n0] ended (target), checkpoint somewhere\n" in output.out
     assert "add --run-dir 'runs/a b' --resume auto" in output.out
     assert re.fullmatch(r"\d\d:\d\d:\d\d careful\n", output.err)
+
+
+def test_each_absent_peer_is_named_once_with_the_true_reason(capsys: pytest.CaptureFixture[str]) -> None:
+    hosts = parse_hosts("".join(f"n{rank} machine:{5000 + rank}\n" for rank in range(5)), "hosts.txt")
+    with Console() as console:
+        console.absent_peers("n0", hosts, View(unmet=(1, 2), lost=(3, 4), refused=(2, 4)))
+    lines = capsys.readouterr().out.splitlines()
+    names = {line.split()[1]: re.findall(r"n[1-4]", line) for line in lines}
+    assert names == {"never": ["n1"], "lost": ["n3"], "ended": ["n2", "n4"]}
 
 
 def test_the_log_file_has_time_level_thread_and_the_traceback(

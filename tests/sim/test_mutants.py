@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.sim import missing_nodes
 from tests.sim.cluster import VirtualCluster
 from tests.sim.simulation import LOGS, Scenario, simulate
 from zpala.experience.rounds import ALL_COLUMNS, POLICY_AGE_MAX, Marks, Rounds
@@ -16,6 +17,7 @@ from zpala.gossip.membership import Membership
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Shadow, Vector
+from zpala.gossip.topology import Topology
 
 pytestmark = pytest.mark.slow
 
@@ -101,6 +103,16 @@ def test_blaming_others_for_the_own_pause(monkeypatch: pytest.MonkeyPatch) -> No
 def test_waiting_for_a_learner_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Membership, "is_stalled", lambda self, member, now: False)
     caught("whose learner it has not heard of", faults=("hang",))
+
+
+@pytest.mark.parametrize("text", ["are not in one run", "have not kept one budget"])
+def test_not_bridging_over_missing_nodes(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    def without_bridges(self: Topology, rank: int, live: set[int]) -> tuple[set[int], set[int]]:
+        return set(self.neighbours(rank) & live), set(self.neighbours(rank) - live)
+
+    monkeypatch.setattr(Topology, "bridge", without_bridges)
+    stars = range(missing_nodes.NAMES.index("star"), SEEDS, len(missing_nodes.NAMES))
+    assert any(text in violation for seed in stars for violation in missing_nodes.simulate(seed)[0])
 
 
 # ---- logs ------------------------------------------------------------------------------------------------------------

@@ -29,7 +29,7 @@ from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.events import RunRecord
 from zpala.gossip.messages import Progress
 from zpala.gossip.schema import Schema
-from zpala.node.attendance import Attendance, topology_of
+from zpala.node.attendance import Attendance
 from zpala.runs.meeting import Listing, Meeting
 from zpala.system.threads import Supervisor
 
@@ -65,7 +65,7 @@ def attend(run: Path, config: Config, options: argparse.Namespace, results: Any)
     hosts = attendance.hosts()
     connection = Connection(
         attendance.claim,
-        Cluster(hosts, topology_of(hosts), config.gossip, {}),
+        Cluster(hosts, attendance.topology(hosts), config.gossip, {}),
         Goal(10**9),
         History(resumed=RunRecord(run_id=attendance.run_id, rank=0, incarnation=0, counts=())),
         LiveModel(Schema((("weight", (4,), 0, 4),), 4), {"parameters": torch.ones(4)}),

@@ -317,7 +317,7 @@ def _topology_edges(config: Mapping[str, Any], size: int) -> list[tuple[int, int
         return []
     return [
         (rank, peer)
-        for rank, neighbours in enumerate(load_topology(gossip["topology"], size).adjacency)
+        for rank, neighbours in enumerate(load_topology(gossip["topology"], size, or_more=True).adjacency)
         for peer in sorted(neighbours)
-        if rank < peer
+        if rank < peer < size
     ]

@@ -41,7 +41,6 @@ from zpala.gossip.hosts import Host, parse_hosts
 from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology
-from zpala.node.attendance import check_topology
 from zpala.node.ignored_settings import advice_on_algorithm
 from zpala.node.resume import Command, choose_run, has_finished
 from zpala.node.start import check_wandb
@@ -176,7 +175,6 @@ class _Launcher:
             self._hosts = list(parse_hosts(lines, "hosts.txt"))
         elif self.is_on_slurm:
             check_wandb(config)
-            check_topology(config)
             if not machines.dry_run:
                 Slurm.of_this_shell().call("sbatch", "--version")
             self._hosts = hosts_of((), machines.jobs)

@@ -102,6 +102,8 @@ class View:
     round_trip_s: float = 0.0  # the duration of a request for steps
     live: int = 0  # the number of other live nodes in this run
     unmet: tuple[int, ...] = ()  # the ranks that this process has never heard of
+    lost: tuple[int, ...] = ()  # the ranks that fell silent before they had finished or left
+    refused: tuple[int, ...] = ()  # the ranks that answered with other settings, or from another run
     joining: int = 0  # the number of live neighbours that don't learn yet
     first: bool = True  # The learning node with the lowest rank is first, and evaluates the model.
     # The next two counts include drained neighbours, so that the last metrics don't depend on which node leaves first.

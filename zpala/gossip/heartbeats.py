@@ -28,7 +28,7 @@ from typing import NamedTuple
 from zpala.gossip.events import RunRecord, View
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.logs import FIRST_ROUND_TRIP_S, Logs
-from zpala.gossip.membership import ACTIVE, Member, NodeState, Phase
+from zpala.gossip.membership import ACTIVE, ENDED, Member, NodeState, Phase
 from zpala.gossip.messages import (
     AGE_UNKNOWN,
     ENTRIES_SENT_MAX,
@@ -274,6 +274,19 @@ class KnownProcesses:
         met = {self._node.rank, *self._newest_incarnations}
         return tuple(host.rank for host in self._node.hosts if host.rank not in met)
 
+    def lost(self, now: float) -> tuple[int, ...]:
+        """Returns the ranks that fell silent before they had finished or left, and so may have trained on."""
+        node = self._node
+        # The news of a distant node takes up to one heartbeat for each hop.
+        distant_s = node.settings.dead_s + len(node.hosts) * node.settings.heartbeat_s
+        ranks = []
+        for rank, incarnation in sorted(self._newest_incarnations.items()):
+            process = self._processes[rank, incarnation]
+            limit_s = node.settings.suspect_s if rank in node.members else distant_s
+            if now - process.heard_at > limit_s and process.phase not in ENDED | {Phase.LEAVING}:
+                ranks.append(rank)
+        return tuple(ranks)
+
     def episodes(self, now: float) -> ClusterEpisodes:
         """Returns the means over the last episodes of all live nodes that learn or finished."""
         near = [member.condition.progress.episodes for member in self._node.live()]
@@ -354,6 +367,7 @@ class Heartbeats:
                 condition=condition,
                 processes=entries,
                 decision=known.decision,
+                needs_receiver=member.is_needed,
             )
             node.send(member, heartbeat)
         record = RunRecord(
@@ -399,6 +413,8 @@ class Heartbeats:
             **self._told._asdict(),
             live=len(live),
             unmet=known.unmet(),
+            lost=known.lost(now),
+            refused=tuple(sorted(node.refused)),
             first=all(rank > node.rank for rank in live),
             averaged=len(averaged),
             other_env_steps=known.total - node.progress.env_steps,

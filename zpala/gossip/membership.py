@@ -1,8 +1,8 @@
 """The phases, sessions, liveness and progress of this node and its peers.
 
 This module runs in the proxy thread. ``NodeState`` is the record that all parts of the protocol
-share. ``Membership`` holds the peers. These are the neighbours in the topology, and also nodes that
-have connected to this node, because their copy of hosts.txt may be newer.
+share. ``Membership`` holds the peers. These are the nodes that ``bridges`` has dialled, and those
+that have connected to this node. While no node is missing, they are its neighbours in the topology.
 
 A peer gives three independent signs of life. A session in each direction shows that the connection
 works, any message shows that the process runs, and updates show that the learner runs. Times are
@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field, fields
 from enum import StrEnum
 
@@ -105,6 +105,14 @@ class Member(ProcessState):
     hello_wait_s: float = 0.0
     hello_sent_at: float = -math.inf
     dialled_at: float = -math.inf
+    connect_by: float = -math.inf  # Without both sessions, it is missing from this time on.
+    is_expected: bool = False  # whether it counts as live until then, even before its first message
+    is_needed: bool = True  # whether this node needs the connection
+    needs_this_node: bool = True
+
+    def is_connecting(self, now: float) -> bool:
+        """Returns whether a session is missing that may still come in time."""
+        return not self.established and now < self.connect_by and self.liveness is not Liveness.LEFT
 
     @property
     def established(self) -> bool:
@@ -127,9 +135,9 @@ class Member(ProcessState):
 class Membership:
     """Holds this node's peers by rank, and tracks their connections, liveness and progress."""
 
-    def __init__(self, ranks: Iterable[int], settings: GossipSettings, now: float) -> None:
+    def __init__(self, settings: GossipSettings, now: float) -> None:
         self._settings = settings
-        self._members = {rank: Member(rank=rank) for rank in sorted(ranks)}
+        self._members: dict[int, Member] = {}
         self._links: dict[bytes, Member] = {}
         self._last_event_at = now
 
@@ -148,6 +156,12 @@ class Membership:
     def add(self, rank: int) -> Member:
         """Returns the peer with ``rank``, and adds it first if it is new."""
         return self._members.setdefault(rank, Member(rank=rank))
+
+    def remove(self, member: Member) -> None:
+        """Forgets the peer. Other parts that still hold it see a peer that has left."""
+        self.unbind(member)
+        self.record_leave(member)
+        del self._members[member.rank]
 
     # ---- sessions --------------------------------------------------------------------------------
 
@@ -189,11 +203,18 @@ class Membership:
     def has_connected_peer(self) -> bool:
         return any(member.live and member.established for member in self)
 
+    def is_searching(self, now: float) -> bool:
+        """Returns whether a peer is neither connected nor known to be missing."""
+        return any(member.is_connecting(now) for member in self)
+
     # ---- messages from peers ---------------------------------------------------------------------
 
     def record_message(self, member: Member, now: float) -> Liveness:
         """Marks the peer as alive now, unless it has left; returns its previous liveness."""
         before = member.liveness
+        # A peer that can only send, as behind a firewall, gets no more time by repeating its HELLO.
+        if member.established or not member.live:
+            member.connect_by = now + self._settings.dead_s
         member.heard_at = now
         if before is not Liveness.LEFT:
             member.liveness = Liveness.ALIVE
@@ -312,6 +333,7 @@ class NodeState:
     shares_steps: bool = False  # whether every node learns from the steps of all; see ``logs``
     rounds: dict[int, m.RoundEntry] = field(default_factory=dict)  # the newest of each rank
     unknown_until: float = -math.inf  # A node that a peer's hosts.txt lacks starts no run.
+    refused: set[int] = field(default_factory=set)  # the ranks that have other settings, or another run
     rejoining: bool = False  # whether the node is JOINING again, while its learner continues
     stopping: bool = False  # whether the node is about to leave, and so begins no exchange
     halted: bool = False  # whether ``fail`` has stopped the node

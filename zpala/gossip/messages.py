@@ -20,7 +20,7 @@ STATE_DATA down carries that part, or the first part of a newer state
 LOGS       up   reports the lengths of the sender's logs of experience, and the nodes' rounds
 STEPS_REQ  up   asks for the rest of one log
 STEPS_DATA down carries these steps, or the first of them
-LEAVE      down says that the sender leaves the run
+LEAVE      down says that the sender leaves the run, or that neither side needs the connection
 QUERY      up   asks for the state of a node; ``zpala status`` sends it without a session
 STOP       up   ends the receiver as SIGTERM does; ``zpala stop`` sends it without a session
 STATUS     down answers a QUERY or a STOP with settings, progress and peers
@@ -53,6 +53,7 @@ TEXT_MAX_BYTES = 256
 WORD_MAX = 32  # The longest ``Word``, in characters.
 ARGUMENTS_MAX_BYTES = 1024
 MARKS_BYTES_MAX = 4 * 2**20  # The longest description of the steps that a model has learned from.
+UNNEEDED = "unneeded"  # The reason of a LEAVE that ends only the connection; see ``bridges``.
 
 
 class EndReason(StrEnum):
@@ -278,6 +279,7 @@ class Heartbeat:
     condition: Condition
     processes: ProcessEntries = ()  # The sender's own entry comes first.
     decision: Decision = UNDECIDED
+    needs_receiver: bool = True  # Two nodes disconnect if neither needs the other.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -370,7 +372,7 @@ class StepsData:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leave:
-    """Tells a peer that the sender leaves the run."""
+    """Tells a peer that the sender leaves the run, or with the reason ``UNNEEDED`` only this peer."""
 
     session: Count
     reason: Word

@@ -24,6 +24,7 @@ from dataclasses import replace
 
 from zpala.gossip import messages as m
 from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
+from zpala.gossip.bridges import Bridges
 from zpala.gossip.codec import clip
 from zpala.gossip.events import (
     Action,
@@ -88,7 +89,7 @@ class Protocol:
             hosts=cluster.hosts,
             settings=cluster.settings,
             incarnation=identity.incarnation,
-            members=Membership(cluster.topology.neighbours(identity.rank), cluster.settings, now),
+            members=Membership(cluster.settings, now),
             rng=rng,
             since=now,
             version=history.version,
@@ -101,7 +102,6 @@ class Protocol:
         self._counters = node.counters
         self._now = now
         self._stoppable = stoppable
-        self._topology_name = cluster.topology.name
         self._env_steps_made = 0  # This count includes the steps of a long rollout so far.
         self._warned_isolated = False
         # The last time at which a peer connected, or this process continued after a long pause.
@@ -117,6 +117,7 @@ class Protocol:
         self._donor = Donor(node, memory.state_parts, known)
         self._startup = Startup(node, known, self._joiner, self._donor, identity.run_id, history, cluster.start_limit_s)
         self._sessions = Sessions(node, cluster, self._exchanges, self._startup)
+        self._bridges = Bridges(node, cluster.topology, known, self._sessions, self._exchanges, self._joiner)
         self._partners = Partners(node, self._exchanges, self._startup)
         self._logs = Logs(node, cluster.step_bytes, cluster.log_bytes_max)
         self._heartbeats = Heartbeats(node, known, self._exchanges, self._logs)
@@ -129,6 +130,10 @@ class Protocol:
     @property
     def run_id(self) -> bytes:
         return self._node.run_id
+
+    @property
+    def hosts(self) -> HostList:
+        return self._node.hosts
 
     @property
     def has_peer(self) -> bool:
@@ -166,12 +171,10 @@ class Protocol:
         self._lend()
         node.started_at = now
         node.enter(Phase.WAITING, now)
-        size = len(node.hosts.present or node.hosts)
-        if self._topology_name == "full" and len(node.members) < size - 1:
-            text = f"topology full: of {size} nodes each averages with {len(node.members)}"
-            node.out.log("info", f"{text}, not with all")
-        for member in node.members:
-            self._sessions.connect(member, now)
+        topology = self._bridges.topology
+        degree = len(topology.neighbours(node.rank))
+        if topology.name == "full" and degree < topology.size - 1:
+            node.out.log("info", f"topology full: of {topology.size} nodes each averages with {degree}, not with all")
         return self._advance(now)
 
     def on_timer(self, now: float) -> list[Action]:
@@ -223,6 +226,7 @@ class Protocol:
         self._now = now
         if node.halted or node.phase is Phase.LEAVING:
             return node.out.take()
+        self._bridges.advance(now)
         for _ in range(PHASE_CHANGES_MAX):
             before = node.phase
             self._startup.step(now)
@@ -368,6 +372,7 @@ class Protocol:
             self._node.members.unbind(member)
             self._counters["foreign_run"] += 1
             return
+        member.needs_this_node = message.needs_receiver
         self._known.merge(message.processes, message.run_id, now)
         if message.run_id and message.run_id == self._node.run_id:
             self._known.decide(message.decision)
@@ -406,6 +411,8 @@ class Protocol:
                 self._joiner.on_data(member, message, payload, now)
             case m.StepsData():
                 self._logs.on_data(member, message, payload, now)
+            case m.Leave(reason=m.UNNEEDED):
+                self._sessions.remove(member, now)
             case m.Leave() if member.liveness is not Liveness.LEFT:
                 self._on_leave(member, message.reason, now)
 
@@ -476,17 +483,16 @@ class Protocol:
         return []
 
     def on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[Action]:
-        """Switches to an edited hosts.txt. Nodes that are no longer neighbours stay connected."""
+        """Switches to an edited hosts.txt, or to the current nodes of a meeting."""
         node = self._node
-        if topology.size != len(hosts):
+        if topology.size != len(hosts) and not hosts.is_meeting:
             raise ValueError(f"the topology is for {topology.size} nodes, not for {len(hosts)}")
         if node.hosts.discontinued(hosts, "hosts.txt") is not None:
             raise ValueError("these hosts do not follow on those so far")
         if self._begin_event(now) and node.phase is not Phase.LEAVING:
             before = node.hosts
             node.hosts = hosts
-            for rank in sorted(topology.neighbours(node.rank)):
-                node.members.add(rank)
+            self._bridges.change_topology(topology)
             self._sessions.grow(before, topology.digest(), now)
             node.changed = True
         return self._advance(now)

@@ -79,6 +79,13 @@ class Sessions:
         member.hello_wait_s = 0.0
         member.hello_at = now + HELLO_FIRST_S
 
+    def remove(self, member: Member, now: float) -> None:
+        """Disconnects from a peer that is no longer needed, and forgets it."""
+        self._exchanges.on_disconnected(member, now)
+        self._members.remove(member)
+        self._node.out.append(Hangup(member.rank))
+        self._node.changed = True
+
     def lost(self, member: Member, now: float) -> None:
         """Drops the session of a broken connection to the peer, and schedules a new HELLO."""
         member.session_out = 0
@@ -126,9 +133,7 @@ class Sessions:
         new_values = {HOSTS: hosts.agreed(len(hosts)), GRAPH: graph}
         self.agreement.update({field: value for field, value in new_values.items() if field in self.agreement})
         for member in self._members:
-            if member.dialled_at == -math.inf:
-                self.connect(member, now)
-            elif hosts.is_meeting:
+            if hosts.is_meeting:
                 if before[member.rank].key != hosts[member.rank].key:
                     self.redial(member, now)
             elif member.session_out:
@@ -169,6 +174,7 @@ class Sessions:
                 if (member := self._members.by_link(link)) and member.rank == hello.rank:
                     self._members.unbind(member)
             return None
+        node.refused.discard(hello.rank)
         member = self._members.add(hello.rank)
         self._reset_if_restarted(member, hello.incarnation, now)
         self._session += 1
@@ -280,6 +286,7 @@ class Sessions:
         theirs = hello.run_id.hex()
         text = f"rejected {self._label(hello.rank)}: it belongs to another run ({theirs}) than this node ({mine})"
         self._warn_once(hello.rank, "another run", text)
+        self._node.refused.add(hello.rank)
         has_peer = self._members.has_connected_peer()
         return _difference("other_run", "run", mine, theirs, fatal=has_peer)
 
@@ -388,7 +395,8 @@ class Sessions:
                     self._send_hello(other, now, at_once=True)
 
     def _report_disagreement(self, rank: int, field: str, mine: str, theirs: str) -> None:
-        if field.endswith(".py"):
+        self._node.refused.add(rank)
+        if field.endswith(".py") or field == GRAPH:
             advice = "copy the same version of the file to both"
         else:
             advice = "start both with the same settings"
@@ -420,6 +428,7 @@ class Sessions:
             f"{self._label(rank)} belongs to another run ({reject.mine}) than this node "
             f"({reject.yours}); stop the old run, or use other ports for the new one"
         )
+        self._node.refused.add(rank)
         is_weaker = reject.fatal or self._node.condition().version < reject.version
         if is_weaker and not self._members.has_connected_peer():
             self._node.fail(ExitCode.NETWORK, text)

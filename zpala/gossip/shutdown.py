@@ -117,6 +117,8 @@ class Shutdown:
         Nodes that are not neighbours delay the end by at most ``dead_s``, because the information
         about them may be old.
         """
+        if self._node.members.is_searching(now):  # The nodes behind a dead one may not know of the end.
+            return False
         # A neighbour that has trained and is copying a state will need the final averaging, too.
         for member in self._node.in_run():
             is_copying = member.condition.phase == Phase.JOINING and member.condition.finish_reason

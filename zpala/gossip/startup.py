@@ -169,8 +169,8 @@ class Startup:
             return True
         if node.hosts.awaits_peer and connected == 1:
             return False
-        if now < max(node.since + DISCOVER_S, node.unknown_until):  # A run may be under way.
-            return False
+        if now < max(node.since + DISCOVER_S, node.unknown_until) or node.members.is_searching(now):
+            return False  # A run may be under way.
         if wait_for != "all" and connected >= wait_for:
             return True
         return now >= node.since + self._settings.start_timeout_s

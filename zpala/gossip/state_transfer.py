@@ -39,7 +39,7 @@ class Joiner:
         self.give_up_at = math.inf  # the end of the wait for the next part
         self._node = node
         self._parts = list(parts.items())
-        self._donor: Member | None = None
+        self.donor: Member | None = None
         self._donor_incarnation = 0
         self._failed_rank = -1  # The rank of the last donor whose transfer failed.
         self._state_id = 0  # With 0, the joiner accepts any state.
@@ -51,18 +51,18 @@ class Joiner:
         """Ends any transfer, without telling the donor."""
         self.arrived = None
         self.give_up_at = math.inf
-        self._donor = None
+        self.donor = None
 
     def advance(self, donors: Collection[Member], now: float) -> None:
         """Chooses one of ``donors``, repeats a request after a reconnect, or gives a donor up."""
-        donor = self._donor
+        donor = self.donor
         if donor is not None:
             if now >= self.give_up_at or self._is_gone(donor, donors):
                 reason = "did not answer within 2 x gossip.exchange_timeout_s, or has left"
                 self._fail(donor, f"{self._node.name(donor)} {reason}", now)
             elif donor.session_out not in (0, self._request_session):
                 self._ask(donor, now)
-        if self._donor is None and donors and now >= self._search_at:
+        if self.donor is None and donors and now >= self._search_at:
             self._choose(donors, now)
 
     def _is_gone(self, donor: Member, donors: Collection[Member]) -> bool:
@@ -77,7 +77,7 @@ class Joiner:
         others = [member for member in donors if member.rank != self._failed_rank]
         candidates = sorted(others or donors, key=lambda member: member.rank)
         donor = self._node.rng.choice(candidates)
-        self._donor = donor
+        self.donor = donor
         self._donor_incarnation = donor.incarnation
         self._state_id = 0
         self._part = 0
@@ -114,7 +114,7 @@ class Joiner:
 
     def on_data(self, member: Member, message: StateData, payload: memoryview | None, now: float) -> None:
         """Checks and stores one part. Then it asks for the next, or tells the learner to adopt."""
-        if member is not self._donor:
+        if member is not self.donor:
             return
         # This is the first answer, or the donor no longer has the state that was asked for.
         if message.part == 0 and message.state_id != self._state_id:

@@ -34,7 +34,6 @@ from zpala.runs.record import digest
 from zpala.system.stdio import print_error
 
 POLL_S = 2.0
-TOPOLOGY = "full"
 
 _log = logging.getLogger(__name__)
 
@@ -112,26 +111,6 @@ def _goes_first(one: Entry, other: Entry) -> bool:
     return (not one.has_met, one.arrival, one.rank) < (not other.has_met, other.arrival, other.rank)
 
 
-def check_topology(config: Config) -> None:
-    """Raises ConfigError if the topology can't be laid over nodes that come and go."""
-    if config.gossip.topology != TOPOLOGY:
-        raise ConfigError(
-            f"gossip.topology: {Path(config.gossip.topology).name} would fall apart when nodes "
-            f"leave, and nodes that meet in the run directory come and go. Use {TOPOLOGY}."
-        )
-
-
-def topology_of(hosts: HostList) -> Topology:
-    """Lays the topology over the nodes that are present. The others have no neighbours."""
-    ranks = sorted(host.rank for host in hosts if hosts.is_present(host.rank))
-    graph = load_topology(TOPOLOGY, len(ranks))
-    neighbours = {
-        rank: frozenset(ranks[other] for other in graph.neighbours(index)) for index, rank in enumerate(ranks)
-    }
-    adjacency = tuple(neighbours.get(rank, frozenset()) for rank in range(len(hosts)))
-    return Topology(graph.name, graph.source, len(hosts), adjacency)
-
-
 class Attendance:
     """Takes a rank, a free port and a new key in the run directory ``run``, until ``close``.
 
@@ -140,7 +119,6 @@ class Attendance:
     """
 
     def __init__(self, run: Path, config: Config, environ: Mapping[str, str]) -> None:
-        check_topology(config)
         facts = open_meeting(run)
         self.run_id = bytes.fromhex(facts.id)
         self.cluster_env_steps = 0  # The node sets it while it trains.
@@ -150,6 +128,7 @@ class Attendance:
         goal = [settings.total_env_steps, list(map(str, settings.targets)), settings.eval_patience]
         self._goal = digest(goal)[:12]
         self._patience_s = max(2 * config.gossip.start_timeout_s, 3 * BEAT_S)
+        self._topology = load_topology(config.gossip.topology, max(1, facts.nodes), or_more=True)
         self._table = PeerTable(facts.nodes, self._patience_s)
         self._lock = threading.Lock()
         self._proxy: Proxy | None = None
@@ -189,6 +168,18 @@ class Attendance:
                 self._read_entries(self._meeting.listing(), everything=True)
             self._hosts = self._table.hosts(self._entry)
             return self._hosts
+
+    def topology(self, hosts: HostList) -> Topology:
+        """Returns the graph for ``hosts``. If the file no longer loads, new nodes still connect by themselves."""
+        try:
+            self._grow_topology(len(hosts))
+        except ConfigError as error:
+            _log.warning("%s; keeping the topology of %d nodes", error, self._topology.size)
+        return self._topology
+
+    def _grow_topology(self, size: int) -> None:
+        if size > self._topology.size:
+            self._topology = load_topology(self._topology.name, size, or_more=True)
 
     def local_ranks(self) -> list[int]:
         """Returns the ranks of the nodes that share this one's machine and job, with its own."""
@@ -244,6 +235,7 @@ class Attendance:
         """Returns the entry with which this process is the node ``name``, or else a free node."""
         listing = self._meeting.listing()
         for rank, start in self._candidates(entry, name, first_rank, listing):
+            self._grow_topology(rank + 1)  # A node that has no place in the graph must leave no entry.
             numbers = {"rank": rank, "start": start, "arrival": sum(listing.starts.values())}
             if self._meeting.create(taken := entry.model_copy(update=numbers)):
                 return taken
@@ -293,7 +285,7 @@ class Attendance:
         self._read_entries(listing, everything=beats and own.answers and not has_peer)
         if self._proxy is not None and (hosts := self._table.hosts(self._entry)) != self._hosts:
             self._hosts = hosts
-            self._proxy.change_hosts(hosts, topology_of(hosts))
+            self._proxy.change_hosts(hosts, self.topology(hosts))
         knows_of_finish = news is not None and bool(news.status.condition.finish_reason)
         if listing.must_stop(own):  # After 75, a batch script would requeue its job.
             self._is_ending = False

@@ -11,6 +11,8 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 
+from zpala.gossip.events import View
+from zpala.gossip.hosts import HostList, labels_of
 from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.runs.log_file import FORMATTER, LogFile
 from zpala.runs.metrics_log import Row, format_line
@@ -56,13 +58,10 @@ class Console:
     def row(self, row: Row) -> None:
         self._print(format_line(row))
 
-    def summary(
-        self, node: str, reason: EndReason, checkpoint: Path | None, unmet: str = "", *, meets: bool = False
-    ) -> None:
+    def summary(self, node: str, reason: EndReason, checkpoint: Path | None, *, meets: bool = False) -> None:
         """Prints why the node has ended, its checkpoint, and how to resume an unfinished run.
 
-        ``unmet`` names the nodes of hosts.txt that it has never reached. ``meets`` says that the
-        nodes meet in the run directory instead.
+        ``meets`` says that the nodes meet in the run directory.
         """
         text = f"[{node}] ended ({reason}), checkpoint {checkpoint or 'none'}"
         if reason not in FINISH_REASONS and checkpoint is not None:
@@ -72,9 +71,21 @@ class Console:
                 text += f"\nto continue, start a node with --run-dir {run} and the same settings"
             else:
                 text += f"\nto continue, repeat the command; with other settings, add --run-dir {run} --resume auto"
-        if unmet:
-            text += f"\n[{node}] never reached {unmet}: a node that ran there has trained apart from this one"
         self._print(text)
+
+    def absent_peers(self, node: str, hosts: HostList, view: View) -> None:
+        """Names the nodes without which this one has ended, because they may have trained on."""
+        refused = set(view.refused)
+        lost = set(view.lost) - refused
+        unmet = set(view.unmet) - refused
+        ranks_by_text = {
+            "ended without {}: the settings or runs differ, as a warning above says": refused,
+            "lost contact with {}: a node that still ran there has trained apart from this one": lost,
+            "never reached {}: a node that ran there has trained apart from this one": unmet,
+        }
+        for text, ranks in ranks_by_text.items():
+            if absent := [host for host in hosts if host.rank in ranks]:
+                self._print(f"[{node}] {text.format(labels_of(absent))}")
 
     def _print(self, text: str) -> None:
         """Prints ``text`` to stdout, and ignores a closed or broken stream."""

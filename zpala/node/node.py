@@ -25,10 +25,9 @@ from zpala.errors import FINISHED_CODES, EnvironmentFailed, Error, ExitCode, Int
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.codec import shortened
 from zpala.gossip.events import RunRecord
-from zpala.gossip.hosts import labels_of
 from zpala.gossip.messages import FINISH_REASONS, EndReason, Round
 from zpala.gossip.settings import DRAIN_S, GossipSettings
-from zpala.node.attendance import Attendance, topology_of
+from zpala.node.attendance import Attendance
 from zpala.node.build import agreement, build_collector
 from zpala.node.compiler import build_compiler
 from zpala.node.console import Console
@@ -283,7 +282,7 @@ class Node:
         config = self._config
         parts = setup.parts
         hosts = self._hosts
-        topology = setup.topology if self._attendance is None else topology_of(hosts)
+        topology = setup.topology if self._attendance is None else self._attendance.topology(hosts)
         versions = [f"{package} {version}" for package, version in setup.record.versions.items()]
         targets = [target.measure.merit(target.value) for target in config.run.targets]
         vectors = {**parts.vectors, "reward scale": self._reward_scale.vector}
@@ -609,8 +608,9 @@ class Node:
             # Without the checkpoint, a script must not take the run for complete.
             ending.exit_code = int(ExitCode.UNEXPECTED)
         self._directory.record(reason=reason, checkpoint=saver.last)
-        unmet = labels_of([host for host in self._hosts if host.rank in self._connection.view.unmet])
-        self._console.summary(self._name, reason, saver.last, unmet, meets=self._hosts.is_meeting)
+        self._console.summary(self._name, reason, saver.last, meets=self._hosts.is_meeting)
+        if self._callbacks.started:
+            self._console.absent_peers(self._name, self._connection.protocol.hosts, self._connection.view)
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:
         """Runs the user's callbacks at the end of training, if it has ever started.

@@ -69,7 +69,7 @@ class Setup:
             )
         self.requested = config  # the settings as the user gave them
         self.peers = peers
-        self.topology = load_topology(config.gossip.topology, nodes)
+        self.topology = load_topology(config.gossip.topology, nodes, or_more=peers.hosts.is_meeting)
 
         # Take a rank, and a share of this machine.
         self.claim, local_ranks = _take_rank(config, peers)

@@ -1,0 +1,102 @@
+"""Keeps this node connected to the nodes that ``Topology.bridge`` names. It runs in the proxy thread.
+
+The rule needs to know which nodes are live. A node judges its peers by its own connections, and
+other nodes by the heartbeats. Every node that the result depends on then becomes a peer. So a wrong
+guess is corrected, and a missing node is noticed when it returns.
+
+Two nodes may disagree, for example if only one of them has lost a third. So each says in its
+heartbeats whether it needs the other, and they disconnect only when neither does.
+"""
+
+from __future__ import annotations
+
+from zpala.errors import list_names
+from zpala.gossip.exchange import Exchanges
+from zpala.gossip.heartbeats import KnownProcesses
+from zpala.gossip.membership import Liveness, Member, NodeState
+from zpala.gossip.messages import UNNEEDED, Leave
+from zpala.gossip.sessions import Sessions
+from zpala.gossip.startup import DISCOVER_S
+from zpala.gossip.state_transfer import Joiner
+from zpala.gossip.topology import Topology
+
+
+class Bridges:
+    """Adds peers while nodes are missing, and removes them when those nodes return."""
+
+    def __init__(
+        self,
+        node: NodeState,
+        topology: Topology,
+        known: KnownProcesses,
+        sessions: Sessions,
+        exchanges: Exchanges,
+        joiner: Joiner,
+    ) -> None:
+        self.topology = topology
+        self._node = node
+        self._known = known
+        self._sessions = sessions
+        self._exchanges = exchanges
+        self._joiner = joiner
+        self._needed: set[int] = set()
+        self._presence: dict[int, bool] | None = None  # whether each peer counted as live for ``_needed``
+        self._substitutes: set[int] = set()  # the neighbours that the topology itself doesn't have
+        self._logged_substitutes: set[int] = set()
+
+    def change_topology(self, topology: Topology) -> None:
+        self.topology = topology
+        self._presence = None
+
+    def advance(self, now: float) -> None:
+        """Applies the rule if a peer has come or gone, and removes the peers that nobody needs."""
+        node = self._node
+        if node.stopping:
+            return
+        presence = {member.rank: self._counts_as_live(member, now) for member in node.members}
+        if presence != self._presence:
+            self._apply_rule(presence, now)
+        exchange = self._exchanges.current
+        for member in list(node.members):
+            member.is_needed = member.rank in self._needed or member is self._joiner.donor
+            if member.is_needed or (member.live and member.needs_this_node):
+                continue
+            if exchange is None or exchange.peer is not member:
+                node.answer(member, Leave(session=member.session_in, reason=UNNEEDED))
+                self._sessions.remove(member, now)
+        self._log_substitutes(now)
+
+    def _counts_as_live(self, member: Member, now: float) -> bool:
+        if member.liveness is Liveness.LEFT:  # At the end of the run, no node needs a substitute for leaving.
+            return bool(self._node.finish_reason and member.condition.finish_reason)
+        if member.live and member.established:
+            return True
+        return member.is_connecting(now) and (member.live or member.is_expected)
+
+    def _apply_rule(self, presence: dict[int, bool], now: float) -> None:
+        """Dials the nodes that the rule needs. Those without a sign of life count as missing until they answer."""
+        node = self._node
+        usual = self.topology.neighbours(node.rank)
+        heard_of = {rank for rank, _ in self._known.others(now)}
+        expected = {rank for rank in usual | heard_of if rank not in presence and node.hosts.is_present(rank)}
+        live = expected | {rank for rank, is_live in presence.items() if is_live}
+        neighbours, missing = self.topology.bridge(node.rank, live)
+        self._needed = neighbours | missing
+        self._substitutes = neighbours - usual
+        for rank in sorted(self._needed):
+            if rank not in presence and node.hosts.is_present(rank):
+                member = node.members.add(rank)
+                member.is_expected = presence[rank] = rank in expected
+                member.connect_by = now + DISCOVER_S
+                self._sessions.connect(member, now)
+        self._presence = presence
+
+    def _log_substitutes(self, now: float) -> None:
+        node = self._node
+        if self._substitutes == self._logged_substitutes or not node.is_learning or node.members.is_searching(now):
+            return
+        self._logged_substitutes = self._substitutes
+        if names := [node.hosts[rank].name for rank in sorted(self._substitutes)]:
+            node.out.log("info", f"nodes are missing from the topology, so this node averages with {list_names(names)}")
+        else:
+            node.out.log("info", "this node no longer averages outside the topology")
