@@ -13,7 +13,7 @@ from zpala.rl.algorithms.sac import SACSettings
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.off_policy import ReplaySettings
 from zpala.rl.learning.policy_gradient import PolicyGradientSettings
-from zpala.simulators import atari
+from zpala.simulators.atari_arguments import AtariArguments
 from zpala.simulators.names import AtariGame, resolve
 
 
@@ -143,11 +143,11 @@ def _atari_arguments(config: Config, game: AtariGame) -> dict[str, Any]:
             "frameskip": 1,
             "repeat_action_probability": config.environment.sticky_action_probability,
             "full_action_space": False,
-            "max_num_frames_per_episode": atari.EPISODE_FRAMES_MAX,
+            "max_num_frames_per_episode": AtariArguments().max_num_frames_per_episode,
         },
         "wrapper_kwargs": {
-            "noop_max": atari.NOOP_MAX,
-            "frame_skip": atari.FRAME_SKIP,
+            "noop_max": AtariArguments().noop_max,
+            "frame_skip": AtariArguments().frameskip,
             "terminal_on_life_loss": False,
             "clip_reward": config.algorithm.clip_rewards,
         },

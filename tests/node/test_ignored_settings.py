@@ -28,7 +28,7 @@ def warned_of(
     environment = IMAGES if images else VECTORS
     network = network_of(environment, hidden_sizes=(4,))
     caplog.clear()
-    warn_of_ignored_settings(config, environment, network, parse_hosts("127.0.0.1:5670\n", "hosts.txt"))
+    warn_of_ignored_settings(config, network, parse_hosts("127.0.0.1:5670\n", "hosts.txt"))
     return [message.split()[0] for message in caplog.messages]
 
 
@@ -90,7 +90,7 @@ def test_with_images_the_critics_of_sac_use_the_hidden_sizes(caplog: pytest.LogC
     config = load_config(None, {"algorithm.name": "sac", "network.hidden_sizes": [8]})
     environment = replace(IMAGES, actions=Box((-1.0,), (1.0,)))
     network = network_of(environment, "twin_critics", hidden_sizes=(8,), activation="relu")
-    warn_of_ignored_settings(config, environment, network, parse_hosts("127.0.0.1:5670\n", "hosts.txt"))
+    warn_of_ignored_settings(config, network, parse_hosts("127.0.0.1:5670\n", "hosts.txt"))
     assert not caplog.messages
 
 

@@ -15,10 +15,8 @@ from typer.testing import CliRunner
 
 from tests.results.test_evaluate import LENGTHS, configure, parameters_of, save
 from zpala.cli.commands import app
-from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
-from zpala.results.video import ScoreOverlay, _atari_renderer, record_video
-from zpala.simulators.names import AtariGame, resolve
+from zpala.results.video import ScoreOverlay, record_video
 
 
 def with_any_arguments(**arguments: Any) -> gymnasium.Env[Any, Any]:
@@ -69,15 +67,6 @@ def test_an_atari_video_is_in_colour(tmp_path: Path) -> None:
     assert (field[..., 0] - field[..., 2]).mean() > 50, "Pong's field is brown"
     record_video(run, tmp_path / "video.mp4", seconds=2.0)
     assert count_frames_and_secs(tmp_path / "video.mp4") == (30, 2.0), "the agent sees every fourth of 60 frames"
-
-
-def test_an_atari_video_shows_a_new_game_after_a_time_limit() -> None:
-    settings = {"environment.id": "pong", "environment.max_episode_steps": 9}
-    game = resolve("pong")
-    assert isinstance(game, AtariGame)
-    render = _atari_renderer(game, load_config(None, settings).environment, 0)
-    frames = [np.array(render(np.array([2]))) for _ in range(20)]
-    assert [step for step in range(20) if np.array_equal(frames[step], frames[0])] == [0, 9, 18]
 
 
 def test_what_cannot_be_recorded_says_why(tmp_path: Path) -> None:

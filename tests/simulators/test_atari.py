@@ -11,10 +11,13 @@ import torch
 
 from tests.simulators.pools import environment_spec, started
 from tests.simulators.test_make import play, random_policy
+from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.rollout import Rollout
 from zpala.simulators import atari
+from zpala.simulators.atari_arguments import describe_slow_atari
 from zpala.simulators.episodes import Episode
+from zpala.simulators.settings import EnvironmentConfig
 
 Step = tuple[float, bool, bool]  # reward, terminated, truncated
 
@@ -60,10 +63,9 @@ def emulate(game: str, actions: list[int], life_loss: bool, limit: int | None) -
     ],
 )
 def test_steps_and_episodes_are_those_of_a_plain_emulator(
-    monkeypatch: pytest.MonkeyPatch, game: str, length: int, life_loss: bool, limit: int | None
+    game: str, length: int, life_loss: bool, limit: int | None
 ) -> None:
-    monkeypatch.setattr(atari, "NOOP_MAX", 0)
-    rollout, ended = played(game, length, life_loss=life_loss, max_episode_steps=limit)
+    rollout, ended = played(game, length, life_loss=life_loss, max_episode_steps=limit, args={"noop_max": 0})
     steps, episodes = emulate(game, rollout.actions[:, 0].tolist(), life_loss, limit)
     columns = (rollout.rewards, rollout.terminated, rollout.truncated)
     assert list(zip(*(column[:, 0].tolist() for column in columns), strict=True)) == steps
@@ -100,9 +102,8 @@ def test_only_episodes_at_their_limit_are_restarted(life_loss: bool) -> None:
     assert torch.equal(rollout.final_observations[rollout.truncated][:, :3], newest_frames[rollout.truncated])
 
 
-def test_the_emulators_own_limit_hands_out_the_final_observation(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(atari, "EPISODE_FRAMES_MAX", 120)
-    rollout, ended = played("pong", 40)
+def test_the_emulators_own_limit_hands_out_the_final_observation() -> None:
+    rollout, ended = played("pong", 40, args={"max_num_frames_per_episode": 120})
     assert not rollout.terminated.any()
     t, n = rollout.truncated.nonzero()[0].tolist()
     assert not torch.equal(rollout.final_observations[t, n], rollout.observations[t + 1, n])
@@ -117,3 +118,71 @@ def test_nodes_agree_on_a_game_by_its_settings_and_not_by_its_name() -> None:
     assert environment_spec("ALE/Pong-v5").agreement() == spec.agreement()
     assert environment_spec("pong", sticky_action_probability=0.25).agreement() != spec.agreement()
     assert environment_spec("pong", life_loss=True).agreement() != spec.agreement()
+    assert environment_spec("pong", args={"noop_max": 0}).agreement() != spec.agreement()
+
+
+@pytest.mark.parametrize(
+    ("game", "steps", "args"),
+    [
+        ("breakout", 70, {}),
+        pytest.param("qbert", 200, {"full_action_space": True, "use_fire_reset": False}, marks=pytest.mark.slow),
+        pytest.param("freeway", 70, {"frameskip": 3, "img_height": 64, "stack_num": 2}, marks=pytest.mark.slow),
+        pytest.param("seaquest", 70, {"grayscale": False, "maxpool": False}, marks=pytest.mark.slow),
+    ],
+)
+def test_a_wrapped_game_has_the_frames_of_the_vector_environment(game: str, steps: int, args: dict[str, Any]) -> None:
+    settings: dict[str, Any] = {"args": {"noop_max": 0, **args}, "life_loss": True, "max_episode_steps": steps - 10}
+    vector, vector_episodes = played(game, steps, **settings)
+    single, single_episodes = played(game, steps, wrappers=["ClipReward(0.5, 1)"], **settings)
+    assert (single.observations.int() - vector.observations.int()).abs().max() <= 1, "only the rounding may differ"
+    assert torch.equal(single.terminated, vector.terminated)
+    assert single.terminated.any() or game != "breakout"
+    assert torch.equal(single.truncated, vector.truncated)
+    assert torch.equal(single.rewards, vector.rewards.clamp(0.5, 1))
+    assert single_episodes == vector_episodes
+
+
+@pytest.mark.slow
+def test_mode_and_difficulty_reach_the_emulator() -> None:
+    args: dict[str, Any] = {"mode": 3, "difficulty": 1, "obs_type": "ram", "repeat_action_probability": 0.0}
+    rollout, _ = played("freeway", 30, args={**args, "noop_max": 0})
+    plain = ale_py.AtariEnv("freeway", **args)
+    plain.reset(seed=1)
+    memories = [plain.step(action)[0] for action in rollout.actions[:, 0].tolist()]
+    assert np.array_equal(rollout.observations[1:, 0].numpy(), memories)
+    assert "mode or difficulty" in describe_slow_atari(EnvironmentConfig(id="freeway", args=args))[0]
+    assert not describe_slow_atari(EnvironmentConfig(id="freeway", args={"full_action_space": True}))
+
+
+@pytest.mark.parametrize(
+    ("args", "text"),
+    [
+        ({"mode": 99}, r"modes \[0, 1\]"),
+        ({"frame_skip": 2}, "Did you mean frameskip"),
+        ({"stack_num": 0}, "stack_num=0"),
+        ({"episodic_life": True}, r"environment\.life_loss"),
+    ],
+)
+def test_a_wrong_argument_is_refused_with_the_right_ones(args: dict[str, Any], text: str) -> None:
+    with pytest.raises(UnsupportedEnvironment, match=text):
+        environment_spec("pong", args=args)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "args"), [("breakout", {}), ("ALE/Breakout-v5", {"mode": 0})])
+def test_a_game_without_a_serve_is_cut_off_with_a_warning_unless_the_user_has_set_the_limit(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, name: str, args: dict[str, Any]
+) -> None:
+    """The reset serves the first ball, and the agent never moves. The names differ because a warning comes once."""
+    monkeypatch.setattr(atari, "STUCK_FRAMES", 4 * 60)
+    steps, _ = emulate("breakout", [0] * 100, life_loss=True, limit=None)
+    length = steps.index((0, True, False)) + 1 + 60
+
+    def lengths(**more: int) -> list[int]:
+        pool = started(name, 1, args={"noop_max": 0, **args, **more})
+        return [episode.length for _ in range(2 * length) for episode in pool.step(np.zeros(1, np.int64))]
+
+    assert lengths(max_num_frames_per_episode=108_000) == []
+    assert "stuck" not in caplog.text
+    assert lengths() == [length, length]
+    assert caplog.text.count("stuck") == 1

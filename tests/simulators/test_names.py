@@ -148,11 +148,6 @@ def test_disabled_autoreset_of_a_factory_is_rejected() -> None:
         environment_spec("tests.rl.scripted:make_vector", args={"mode": "Disabled"})
 
 
-def test_atari_takes_no_args() -> None:
-    with pytest.raises(UnsupportedEnvironment, match="difficulty"):
-        environment_spec("pong", args={"difficulty": 3})
-
-
 def test_args_reach_the_factory_and_the_agreement() -> None:
     spec = environment_spec("tests.rl.scripted:make", args={"number": 4})
     assert spec.agreement()["environment"] == "tests.rl.scripted:make number=4"

@@ -11,7 +11,7 @@ from gymnasium.wrappers import FrameStackObservation
 
 from tests.simulators.pools import environment_spec, started
 from tests.simulators.test_make import play, random_policy
-from zpala.errors import ConfigError, UnsupportedEnvironment
+from zpala.errors import ConfigError
 from zpala.simulators.wrappers import parse_wrapper
 
 
@@ -112,10 +112,3 @@ def test_wrappers_are_agreed_on_without_folders() -> None:
     )
     assert one == other
     assert one != environment_spec("Acrobot-v1").agreement()
-
-
-def test_atari_games_take_none_but_by_another_name() -> None:
-    with pytest.raises(UnsupportedEnvironment, match="--env gymnasium:make --env-arg id=ALE/MsPacman-v5"):
-        environment_spec("ms_pacman", wrappers=["GrayscaleObservation"])
-    spec = environment_spec("gymnasium:make", args={"id": "ALE/MsPacman-v5"}, wrappers=["GrayscaleObservation"])
-    assert spec.observation_shape == (1, 210, 160)

@@ -29,7 +29,8 @@ from zpala.system.user_code.objects import add_pickles
 from zpala.version import exact_version
 
 if TYPE_CHECKING:
-    from zpala.simulators.trial import Trial
+    from zpala.simulators.atari_arguments import describe_slow_atari
+from zpala.simulators.trial import Trial
 
 NO_TRIAL = "If it can run only on the nodes' machines, or only after their --setup, add --no-trial."
 
@@ -94,7 +95,12 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
         check_memory(config, spec, local_nodes, free_bytes())
     images = "images " if spec.images else ""
     spaces = f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"
-    facts = [spaces, *describe_controller(config), *describe_earlier_runs(imported)]
+    facts = [
+        spaces,
+        *describe_slow_atari(config.environment),
+        *describe_controller(config),
+        *describe_earlier_runs(imported),
+    ]
     return trial, Findings(record=record, facts=facts, option=better_option(config, spec))
 
 

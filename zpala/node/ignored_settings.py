@@ -24,19 +24,20 @@ from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.models.trunks import MLP, Convolutions
 from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
+from zpala.simulators.names import AtariGame, resolve
 from zpala.simulators.trial import is_shipped
 
 _log = logging.getLogger(__name__)
 
 
-def warn_of_ignored_settings(config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList) -> None:
+def warn_of_ignored_settings(config: Config, network: Network, hosts: HostList) -> None:
     """Logs a warning for each setting that the user has changed but that this run ignores.
 
     Pass ``config`` as the user gave it, before the node has resolved values such as "auto".
     """
     if config.preset == RETIRED_PRESET:
         _log.warning("the preset %s only serves earlier runs. For a new run, use sac-simulator", RETIRED_PRESET)
-    for name, reason in _without_effect(config, spec, network, hosts):
+    for name, reason in _without_effect(config, network, hosts):
         value = attrgetter(name)(config)
         if value not in _default_values(config, name):
             _log.warning("%s has no effect %s", name, reason)
@@ -58,9 +59,7 @@ def advice_on_algorithm(config: Config, option: str) -> list[str]:
     return [f"the default, a2c, needs many env_steps. If they are expensive, add {option}"]
 
 
-def _without_effect(
-    config: Config, spec: EnvironmentSpec, network: Network, hosts: HostList
-) -> Iterator[tuple[str, str]]:
+def _without_effect(config: Config, network: Network, hosts: HostList) -> Iterator[tuple[str, str]]:
     """Yields every setting that this run ignores, with the words that follow "has no effect"."""
     run = config.run
     environment = config.environment
@@ -78,8 +77,10 @@ def _without_effect(
 
     if environment.workers == 0:
         yield "environment.cores", "on threads with environment.workers = 0"
-    if not spec.atari:
+    if not isinstance(resolve(environment.id), AtariGame):
         yield ("environment.sticky_action_probability", f"with {environment.label}: it is for the names of Atari games")
+    elif "repeat_action_probability" in environment.args:
+        yield "environment.sticky_action_probability", "with the argument repeat_action_probability"
 
     if not any(isinstance(module, MLP | TwinMLP) for module in network.modules()):
         for name in ("network.hidden_sizes", "network.activation"):

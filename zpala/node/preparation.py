@@ -33,6 +33,7 @@ from zpala.node.scaling import own_environments
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.runs.directory import Resume, node_path
 from zpala.runs.record import make_record
+from zpala.simulators.atari_arguments import describe_slow_atari
 from zpala.simulators.names import resolve
 from zpala.simulators.trial import WORKER_BYTES, Trial
 from zpala.system.allocation import allocated_cores, lacks_gpu
@@ -155,7 +156,7 @@ class Setup:
         _log.info(text, name, observation_type, spec.observation(), network.describe())
         if requested.environment.workers == "auto":
             _log.info("%s: workers = %d, because %s", name, self.trial.workers, self.trial.reason)
-        for line in describe_controller(requested):
+        for line in [*describe_slow_atari(requested.environment), *describe_controller(requested)]:
             _log.info("%s: %s", name, line)
         if self.claim.key is not None:
             text = "connections are encrypted and authenticated with the secret key %s"
@@ -164,7 +165,7 @@ class Setup:
             self._log_allocation(cores)
         for advice in advice_on_algorithm(requested, better_option(requested, spec)):
             _log.info("%s", advice)
-        warn_of_ignored_settings(requested, spec, network, self.peers.hosts)
+        warn_of_ignored_settings(requested, network, self.peers.hosts)
         warn_of_rising_functions(requested.algorithm)
 
     def _try_environment(self, resume: Resume, nodes_here: int) -> Trial:

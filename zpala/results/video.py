@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
 
 import numpy as np
 import torch
@@ -20,10 +19,9 @@ from zpala.errors import ConfigError
 from zpala.results.agent import compare_with_training, load_agent, playing_pool, turns
 from zpala.results.output import writing
 from zpala.runs.trained_models import load_trained
-from zpala.simulators.atari import FRAME_SKIP, atari_vector
 from zpala.simulators.create import takes_num_envs
 from zpala.simulators.instances import temporary_instances
-from zpala.simulators.names import AtariGame, Factory, resolve
+from zpala.simulators.names import Factory, resolve
 from zpala.simulators.pool import Options, Pool
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.simulator import Simulator
@@ -38,8 +36,8 @@ GIF_SECONDS = 20  # A longer GIF would be too large for a web page.
 SUFFIXES = (".mp4", ".gif")
 
 Frame = NDArray[np.uint8]  # [height, width, 3]
-# It is called before every step with that step's actions, and returns None if nothing is drawn yet.
-Render = Callable[[NDArray[Any]], Frame | None]
+# It is called before every step, and returns None if nothing is drawn yet.
+Render = Callable[[], Frame | None]
 
 
 # With these variables, pygame draws without a window, and SIGTERM still ends the process.
@@ -79,7 +77,7 @@ def record_video(
     ):
         spec = pool.format.spec
         compare_with_training(config, spec, record)
-        render, fps = _renderer(settings, pool, seeds[0])
+        render, fps = _renderer(settings, pool)
         is_gif = out.suffix.lower() == ".gif"
         if is_gif:
             seconds = min(seconds, GIF_SECONDS)
@@ -100,7 +98,7 @@ def record_video(
                 if frame_count and (len(returns) >= episodes or frame_count >= max_frames):
                     return
                 advance(max(frame_count / max_frames, len(returns) / episodes))
-                frame = render(turn.actions)
+                frame = render()
                 if frame is not None:
                     frame_count += 1
                     yield add_score(frame, score)
@@ -138,8 +136,6 @@ def _write_mp4(path: Path, frames: Iterator[Frame], fps: float) -> None:
 def _with_render_mode(settings: EnvironmentConfig) -> EnvironmentConfig:
     """Returns the settings of an environment that draws frames."""
     named = resolve(settings.id)
-    if isinstance(named, AtariGame):
-        return settings
     if isinstance(named, Factory) and not any(
         parameter.name == "render_mode" or parameter.kind == parameter.VAR_KEYWORD
         for parameter in inspect.signature(named.make).parameters.values()
@@ -151,15 +147,12 @@ def _with_render_mode(settings: EnvironmentConfig) -> EnvironmentConfig:
     return settings.with_args({"render_mode": "rgb_array"})
 
 
-def _renderer(settings: EnvironmentConfig, pool: Pool, seed: int) -> tuple[Render, float]:
+def _renderer(settings: EnvironmentConfig, pool: Pool) -> tuple[Render, float]:
     """Returns a function that draws the pool's first environment, and the frames per second."""
-    named = resolve(settings.id)
-    if isinstance(named, AtariGame):
-        return _atari_renderer(named, settings, seed), 60 / FRAME_SKIP
     has_drawn = False
     blank_frames = itertools.count()  # Some environments draw nothing before their first step.
 
-    def render(actions: NDArray[Any]) -> Frame | None:
+    def render() -> Frame | None:
         nonlocal has_drawn
         frame: Frame | str | None = pool.inspect(_draw)
         if frame is None and not has_drawn and next(blank_frames) > 0:
@@ -173,25 +166,6 @@ def _renderer(settings: EnvironmentConfig, pool: Pool, seed: int) -> tuple[Rende
         return frame
 
     return render, pool.inspect(_frames_per_second)
-
-
-def _atari_renderer(game: AtariGame, settings: EnvironmentConfig, seed: int) -> Render:
-    """Repeats the actions in an emulator in colour, because the agent's has small grey frames."""
-    coloured = atari_vector(game.rom, 1, 1, settings, colour=True)
-    last, _ = coloured.reset(seed=seed)
-    steps = 0  # in the current episode
-
-    def render(actions: NDArray[Any]) -> Frame:
-        nonlocal last, steps
-        frame: Frame = last[0, -1]
-        last, _, terminated, truncated, _ = coloured.step(actions)
-        steps = 0 if terminated[0] or truncated[0] else steps + 1
-        if steps == settings.max_episode_steps:  # The emulator doesn't know this limit.
-            last, _ = coloured.reset(options={"reset_mask": np.ones(1, np.bool_)})
-            steps = 0
-        return frame
-
-    return render
 
 
 def _frames_per_second(simulator: Simulator) -> float:

@@ -33,7 +33,7 @@ class EnvironmentSpec:
     observation_dtype: np.dtype[Any]
     actions: ActionSpace
     frame_skip: int  # frames per env_step, which is 1 except for Atari games
-    atari: bool
+    atari: bool  # whether it is an Atari game with a stack of grey frames, and without wrappers
     protocol: str  # the name and all settings in one line, which must be equal on all nodes
     parts: tuple[ObservationPart, ...] = ()  # the arrays of a ``Dict`` or ``Tuple``
     divisor: str = ""  # the numbers by which an observation was scaled, if any, for messages

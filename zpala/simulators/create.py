@@ -16,7 +16,8 @@ from gymnasium.wrappers import TimeLimit
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Box
 from zpala.simulators.agents import AgentsSimulator
-from zpala.simulators.atari import FRAME_SKIP, AtariSimulator, atari_vector
+from zpala.simulators.atari import AtariSimulator, SingleAtariSimulator, atari_vector
+from zpala.simulators.atari_arguments import atari_arguments, beyond_vector
 from zpala.simulators.formats import Format, spec_of
 from zpala.simulators.instances import PARAMETER, Instance
 from zpala.simulators.layers import is_parallel, is_turn_based
@@ -33,26 +34,24 @@ from zpala.system.user_code.objects import registrations_of
 def is_vector(settings: EnvironmentConfig) -> bool:
     """Returns whether one vector environment steps all environments, or raises ConfigError.
 
-    Atari games and factories that take ``num_envs`` exist only in this form. A Gymnasium id uses
-    its vector entry point unless the settings need single environments.
+    Factories that take ``num_envs`` exist only in this form. Atari games and Gymnasium ids use
+    theirs unless the settings need single environments.
     """
     named = resolve(settings.id)
+    if isinstance(named, AtariGame):
+        return not beyond_vector(settings)
     needs_single = bool(settings.wrappers or settings.worker_count)
     if isinstance(named, str):
         registered = gymnasium.registry[named]
         lacks_limit = settings.max_episode_steps and not registered.max_episode_steps
         return not (registered.vector_entry_point is None or needs_single or lacks_limit)
-    if isinstance(named, Factory) and not takes_num_envs(settings.id):
+    if not takes_num_envs(settings.id):
         return False
     if needs_single:
-        instead = NAME_ONE_ENVIRONMENT
-        if isinstance(named, AtariGame):
-            game = named.rom.title().replace("_", "")
-            instead = f"use --env gymnasium:make --env-arg id=ALE/{game}-v5"
         setting = "environment.wrappers" if settings.wrappers else "environment.workers"
         raise UnsupportedEnvironment(
             f"environment {settings.id!r} steps all its environments in one call, "
-            f"so {setting} can't be used. Leave it out, or {instead}"
+            f"so {setting} can't be used. Leave it out, or {NAME_ONE_ENVIRONMENT}"
         )
     return True
 
@@ -81,13 +80,12 @@ def create_simulator(settings: EnvironmentConfig, instance: Instance, num_envs: 
     """
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
-        if settings.args:
-            raise UnsupportedEnvironment(
-                f"Atari takes no args ({', '.join(settings.args)}); its settings are in [environment]"
-            )
         if settings.action_memory:
             raise UnsupportedEnvironment("action_memory doesn't work for Atari games, whose frames are stacked instead")
-        return AtariSimulator(atari_vector(named.rom, num_envs, threads, settings), settings)
+        if is_vector(settings):
+            return AtariSimulator(atari_vector(named.rom, num_envs, threads, settings), settings)
+        with _constructing(settings.id):
+            return SingleAtariSimulator(named.rom, settings)
     if settings.life_loss:
         raise UnsupportedEnvironment(
             "life_loss works only for Atari games. Your own environment can set terminated when a life is lost"
@@ -166,18 +164,20 @@ def describe_simulator(settings: EnvironmentConfig, simulator: Simulator) -> For
     named = resolve(settings.id)
     is_atari = isinstance(named, AtariGame)
     unwrapped = None
-    if isinstance(simulator, SingleSimulator):
+    if isinstance(simulator, SingleSimulator) and not is_atari:
         # The innermost environment may have no observation space, if a wrapper defines it.
         unwrapped = getattr(simulator.env.unwrapped, "observation_space", None)
     spec = replace(
         spec_of(settings.id, observation, action, action_memory=settings.action_memory),
-        frame_skip=FRAME_SKIP if is_atari else 1,
-        atari=is_atari,
         protocol=_protocol(settings),
         spaces=describe_spaces(observation, action, unwrapped),
         agents=len(simulator.agents) or 1,
         parallel=bool(simulator.agents),
     )
+    if is_atari:
+        arguments = atari_arguments(settings)
+        has_grey_frames = arguments.grayscale and arguments.obs_type != "ram" and not settings.wrappers
+        spec = replace(spec, frame_skip=arguments.frames_per_step, atari=has_grey_frames)
     return Format(spec, observation, action, simulator.agents)
 
 
@@ -199,7 +199,7 @@ def _protocol(settings: EnvironmentConfig) -> str:
         words.append(f"life_loss={settings.life_loss}")
     else:
         words = [named.name if isinstance(named, Factory) else named]
-        words += [f"{key}={settings.args[key]!r}" for key in sorted(settings.args)]
+    words += [f"{key}={settings.args[key]!r}" for key in sorted(settings.args)]
     if settings.max_episode_steps is not None:
         words.append(f"max_episode_steps={settings.max_episode_steps}")
     words += map(wrapper_label, settings.wrappers)

@@ -265,6 +265,8 @@ class Host:
             reply.finished.append(number)
         for index, metrics in outcome.ended.items():
             reply.ended[number + index] = metrics
+        if outcome.warning:
+            reply.warnings.append(outcome.warning)
         if outcome.failure is not None:
             raise outcome.failure
         if outcome.ended and not simulator.resets_itself:

@@ -1,7 +1,7 @@
 """Resolves the name of an environment to an Atari game, a Gymnasium id, or the user's factory.
 
 * ``ALE/Pong-v5``, ``PongNoFrameskip-v4`` and ``pong`` all name the same Atari game. The versions
-  differ only in their settings, and zpala takes these from ``atari.py`` and ``[environment]``.
+  differ only in their settings, and zpala takes these from ``[environment]`` and its ``args``.
 * ``CartPole-v1`` is an id in Gymnasium's registry. So is ``package:Id-v0``, after ``package`` has
   been imported.
 * ``module:factory`` and ``path/to/file.py:factory`` name a callable that returns a
@@ -61,9 +61,7 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
         raise ConfigError(_unknown_name_message(env_id))
     if str(registered.entry_point).startswith(ale_py.__name__):
         if registered.kwargs.get("obs_type", "rgb") == "ram":
-            raise UnsupportedEnvironment(
-                f"environment {env_id!r} has RAM observations; zpala supports only images for Atari"
-            )
+            raise UnsupportedEnvironment(f"environment {env_id!r}: name the game, and add --env-arg obs_type=ram")
         return AtariGame(str(registered.kwargs["game"]))
     return env_id
 

@@ -35,6 +35,7 @@ class Outcome(NamedTuple):
     stepped: Any  # whether the step counts, as one value or bool[n]
     ended: Mapping[int, Mapping[str, float]]  # the metrics of ended episodes, by environment
     failure: NotFinite | None = None  # A vector environment is replaced, but some steps count.
+    warning: str = ""  # The pool logs each text once.
 
 
 class Simulator(ABC):
