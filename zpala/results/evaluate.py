@@ -26,6 +26,7 @@ from zpala.config.measures import RETURN
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.results.agent import Turn, compare_with_training, controller_turns, load_agent, playing_pool, turns
+from zpala.results.atari_scores import human_normalized
 from zpala.results.comparison import Comparison, compare
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
@@ -87,6 +88,9 @@ class Score:
             with their return up to the crash.
         outcomes: One dictionary per episode, with "return", "crashed" and the episode's metrics.
             The episodes of each environment follow each other, so that those of two scores are pairs.
+        human_normalized: For the 57 usual Atari games in their default mode, the mean return on a scale from random
+            play (0) to a professional human tester (1), with the scores of Wang et al. 2016 (arXiv 1511.06581).
+            Otherwise it is None.
 
     Example:
         ```python
@@ -107,6 +111,7 @@ class Score:
     metrics: Mapping[str, float]
     crashed_share: float
     outcomes: tuple[Outcome, ...] = field(repr=False)
+    human_normalized: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,6 +190,7 @@ class Evaluation:
 
 def _cells(score: Score, metrics: Sequence[str]) -> dict[str, str]:
     """Returns an agent's row of the table, by the headings of the columns."""
+    human = {} if score.human_normalized is None else {"human-normalised": f"{score.human_normalized:.1%}"}
     return {
         "episodes": str(score.episodes),
         "mean return": format_return(score.mean, score.crashed_share),
@@ -193,6 +199,7 @@ def _cells(score: Score, metrics: Sequence[str]) -> dict[str, str]:
         "min": format_return(score.minimum),
         "max": format_return(score.maximum),
         "length": format_return(score.length),
+        **human,
         **{name: format_number(score.metrics, name, ".4g") for name in metrics},
         "distance from average": "-" if score.node == CONTROLLER else f"{score.distance:.2e}",
     }
@@ -293,6 +300,7 @@ def evaluate_runs(
         comparison = compare([score.outcomes for score in (trained if are_seeds else trained[-1:])], scores[0].outcomes)
     if are_seeds and len(trained) > 1:
         scores.append(_score_of_seeds(trained))
+    scores = [replace(score, human_normalized=human_normalized(config.environment, score.mean)) for score in scores]
     warning = ""
     if cut_off:
         warning = (
