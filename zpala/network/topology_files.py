@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import operator
+import os
 import re
 import runpy
 from collections.abc import Callable, Iterable, Iterator
@@ -17,7 +18,7 @@ from pathlib import Path
 from zpala.errors import ConfigError, list_names, suggest_names
 from zpala.gossip.topology import FILE_SUFFIXES, Topology
 from zpala.system.paths import decode_text, user_path
-from zpala.system.user_code.files import belongs_to_user, import_file
+from zpala.system.user_code.files import FROZEN_VARIABLE, belongs_to_user, import_file
 
 SIGNATURE = "def neighbours(index: int, size: int) -> set[int]"
 # ``or_more`` tries the sizes up to this one, or up to twice the number of nodes.
@@ -90,6 +91,10 @@ def _find(name_or_path: str) -> Path:
         return shipped[name_or_path]
     path = user_path(name_or_path).absolute()  # an environment may change the working directory
     if path.suffix in FILE_SUFFIXES:
+        frozen = Path(f"{os.environ.get(FROZEN_VARIABLE, '')}{path}")
+        # ``import_file`` itself takes the frozen text of a Python file that still exists.
+        if frozen.is_file() and not (path.suffix == ".py" and path.is_file()):
+            return frozen
         if not path.is_file():
             raise ConfigError(
                 f"{name_or_path}: no such topology file; the shipped ones have no file ending: {', '.join(shipped)}"

@@ -22,15 +22,19 @@ FOLDER = "code"
 
 
 def freeze(run: Path, record: Record) -> None:
-    """Replaces the frozen code of ``run`` with the source files of ``record``. Raises OSError."""
+    """Replaces the frozen code of ``run`` with the source files and the topology of ``record``. Raises OSError."""
     if (run / FOLDER).is_symlink():
         (run / FOLDER).unlink()
     shutil.rmtree(run / FOLDER, ignore_errors=True)
     (run / FOLDER).mkdir(0o755)
-    for source in record.sources.values():
-        copy = Path(f"{run / FOLDER}{source.path}")
+    contents = {Path(source.path): source.content() for source in record.sources.values()}
+    topology = Path(record.settings["gossip.topology"])
+    if topology.is_absolute() and topology not in contents:
+        contents[topology] = topology.read_bytes()
+    for path, content in contents.items():
+        copy = Path(f"{run / FOLDER}{path}")
         copy.parent.mkdir(parents=True, exist_ok=True)
-        copy.write_bytes(source.content())
+        copy.write_bytes(content)
 
 
 def protect(run: Path) -> None:
