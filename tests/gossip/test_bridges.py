@@ -10,6 +10,8 @@ import pytest
 
 from tests.sim.cluster import VirtualCluster, ring
 from tests.sim.missing_nodes import NAMES, contracted_edges, random_topology, simulate, topology_of
+from zpala.gossip.messages import UNNEEDED, Leave
+from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
 from zpala.network.topology_files import load_topology
 
@@ -22,8 +24,8 @@ def subsets(size: int, smallest: int = 1) -> list[set[int]]:
     return [set(live) for count in range(smallest, size + 1) for live in itertools.combinations(range(size), count)]
 
 
-def running(topology: Topology) -> VirtualCluster:
-    cluster = VirtualCluster(topology.size, topology=topology, periods=0.5)
+def running(topology: Topology, settings: GossipSettings | None = None) -> VirtualCluster:
+    cluster = VirtualCluster(topology.size, topology=topology, settings=settings, periods=0.5)
     assert cluster.run(10.0, cluster.all_started)
     cluster.run(2.0)
     return cluster
@@ -88,6 +90,37 @@ def test_a_node_with_another_graph_is_bridged_over_and_reported_as_refused() -> 
     assert stranger.fatal is not None
     assert partners(cluster, 0) == {2, 3}
     assert {rank for node in cluster.live() if node.learner.view for rank in node.learner.view.refused} == {1}
+    cluster.agreements[1] = cluster.agreements[0]
+    cluster.restart(1)
+    cluster.run(2.0)
+    assert {node.learner.view.refused for node in cluster.live() if node.learner.view} == {()}
+
+
+def test_nodes_that_return_together_find_a_distant_run_that_no_longer_dials_them() -> None:
+    cluster = running(ring(6), GossipSettings(wait_for=1))
+    for rank in (2, 4, 1, 5, 0):
+        cluster.nodes[rank].do(cluster.nodes[rank].protocol.on_stop(cluster.now))
+        cluster.run(3.0)
+    returned = [cluster.restart(rank) for rank in (5, 0, 1)]
+    assert cluster.run(10.0, cluster.all_started)
+    assert not any("starting run" in log.text for node in returned for log in node.logs)
+
+
+def test_slow_nodes_have_not_lost_each_other_when_the_fast_ones_between_them_have_finished() -> None:
+    cluster = VirtualCluster(4, topology=ring(4), periods=[1.0, 40.0, 1.0, 40.0], budget=800)
+    assert cluster.run(100.0, lambda: not cluster.live())
+    assert [node.learner.view.lost for node in cluster.nodes if node.learner.view] == [()] * 4
+
+
+def test_a_needed_peer_that_disconnects_is_dialled_again_and_keeps_its_quarantine() -> None:
+    cluster = running(ring(3))
+    node = cluster.nodes[0]
+    peer = node.membership.get(1)
+    peer.quarantined_until = cluster.now + 100.0
+    node.do(node.protocol.on_down(1, Leave(session=peer.session_out, reason=UNNEEDED), None, cluster.now))
+    assert not peer.established
+    assert partners(cluster, 0) == {2}
+    assert peer.established
 
 
 @pytest.mark.slow

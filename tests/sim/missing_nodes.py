@@ -111,6 +111,7 @@ class Story:
             self._check_graph()
         self._check_budget()
         self._check_travel()
+        self._check_starts()
 
     def _note_model(self, source: int, target: int, message: object) -> bool:
         if isinstance(message, Data | StateData):
@@ -174,6 +175,13 @@ class Story:
             ranks = sorted(set().union(*self._expected))
             if self._travelled != set(map(frozenset, itertools.pairwise(ranks + ranks[:1]))):
                 self.cluster.violation("the live nodes of a ring have not averaged in a ring")
+
+    def _check_starts(self) -> None:
+        """Only runs that begin at about the same time may have to merge."""
+        leaders = [node for node in self._processes if any("starting run" in log.text for log in node.logs)]
+        times = [node.phases["running"] for node in leaders]
+        if max(times) - min(times) > STABLE_S:
+            self.cluster.violation("a node has started a run although one was under way")
 
     def _check_budget(self) -> None:
         """Lowers the budget, and compares the steps that the nodes then make with the rest of it."""

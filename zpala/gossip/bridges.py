@@ -54,17 +54,27 @@ class Bridges:
         if node.stopping:
             return
         presence = {member.rank: self._counts_as_live(member, now) for member in node.members}
-        if presence != self._presence:
+        if presence != self._presence or not node.sought <= presence.keys():
             self._apply_rule(presence, now)
         exchange = self._exchanges.current
         for member in list(node.members):
-            member.is_needed = member.rank in self._needed or member is self._joiner.donor
+            is_for_start = member.rank in node.sought or member is self._joiner.donor
+            member.is_needed = member.rank in self._needed or is_for_start
             if member.is_needed or (member.live and member.needs_this_node):
                 continue
             if exchange is None or exchange.peer is not member:
                 node.answer(member, Leave(session=member.session_in, reason=UNNEEDED))
                 self._sessions.remove(member, now)
         self._log_substitutes(now)
+
+    def on_unneeded(self, member: Member, now: float) -> None:
+        """Follows a peer that has disconnected. If this node needs it by now, it asks for a new session."""
+        if not member.is_needed:
+            self._sessions.remove(member, now)
+            return
+        self._exchanges.on_disconnected(member, now)
+        self._node.members.unbind(member)
+        self._sessions.lost(member, now)
 
     def _counts_as_live(self, member: Member, now: float) -> bool:
         if member.liveness is Liveness.LEFT:  # At the end of the run, no node needs a substitute for leaving.
@@ -83,7 +93,7 @@ class Bridges:
         neighbours, missing = self.topology.bridge(node.rank, live)
         self._needed = neighbours | missing
         self._substitutes = neighbours - usual
-        for rank in sorted(self._needed):
+        for rank in sorted(self._needed | node.sought):
             if rank not in presence and node.hosts.is_present(rank):
                 member = node.members.add(rank)
                 member.is_expected = presence[rank] = rank in expected

@@ -28,7 +28,7 @@ from typing import NamedTuple
 from zpala.gossip.events import RunRecord, View
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.logs import FIRST_ROUND_TRIP_S, Logs
-from zpala.gossip.membership import ACTIVE, ENDED, Member, NodeState, Phase
+from zpala.gossip.membership import ACTIVE, ENDED, Liveness, Member, NodeState, Phase
 from zpala.gossip.messages import (
     AGE_UNKNOWN,
     ENTRIES_SENT_MAX,
@@ -274,16 +274,32 @@ class KnownProcesses:
         met = {self._node.rank, *self._newest_incarnations}
         return tuple(host.rank for host in self._node.hosts if host.rank not in met)
 
-    def lost(self, now: float) -> tuple[int, ...]:
-        """Returns the ranks that fell silent before they had finished or left, and so may have trained on."""
+    def lost(self, trained_until: float) -> tuple[int, ...]:
+        """Returns the ranks that fell silent before they had finished or left, and so may have trained on.
+
+        After ``trained_until``, the silence of a distant node means nothing, because the nodes in between leave.
+        """
         node = self._node
         # The news of a distant node takes up to one heartbeat for each hop.
-        distant_s = node.settings.dead_s + len(node.hosts) * node.settings.heartbeat_s
+        due_at = trained_until - node.settings.dead_s - len(node.hosts) * node.settings.heartbeat_s
         ranks = []
         for rank, incarnation in sorted(self._newest_incarnations.items()):
             process = self._processes[rank, incarnation]
-            limit_s = node.settings.suspect_s if rank in node.members else distant_s
-            if now - process.heard_at > limit_s and process.phase not in ENDED | {Phase.LEAVING}:
+            member = node.members.get(rank)
+            if member is None or member.liveness is Liveness.UNKNOWN:
+                is_silent = process.heard_at < due_at
+            else:
+                is_silent = member.liveness in (Liveness.SUSPECT, Liveness.DEAD)
+            if is_silent and process.phase not in ENDED | {Phase.LEAVING}:
+                ranks.append(rank)
+        return tuple(ranks)
+
+    def refused(self) -> tuple[int, ...]:
+        """Returns the ranks that had other settings or another run, and have not been heard of in this run since."""
+        ranks = []
+        for rank, refused_at in sorted(self._node.refused_at.items()):
+            incarnation = self._newest_incarnations.get(rank)
+            if incarnation is None or self._processes[rank, incarnation].heard_at <= refused_at:
                 ranks.append(rank)
         return tuple(ranks)
 
@@ -345,6 +361,7 @@ class Heartbeats:
     def __init__(self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, logs: Logs) -> None:
         self.due_at = math.inf
         self._told = _Urgent()
+        self._trained_until = -math.inf  # the time of the last heartbeat before the end of the run
         self._logs = logs
         self._node = node
         self._known = known
@@ -357,6 +374,8 @@ class Heartbeats:
         heartbeat_s = node.settings.heartbeat_s
         self.due_at = now + (min(NEAR_END_S, heartbeat_s) if near_end else heartbeat_s)
         node.announce = False
+        if not node.finish_reason:
+            self._trained_until = now
         self._logs.on_heartbeat(bool(known.others(now)))
         condition = node.condition()
         entries = known.entries(now)
@@ -413,8 +432,8 @@ class Heartbeats:
             **self._told._asdict(),
             live=len(live),
             unmet=known.unmet(),
-            lost=known.lost(now),
-            refused=tuple(sorted(node.refused)),
+            lost=known.lost(self._trained_until),
+            refused=known.refused(),
             first=all(rank > node.rank for rank in live),
             averaged=len(averaged),
             other_env_steps=known.total - node.progress.env_steps,

@@ -333,7 +333,8 @@ class NodeState:
     shares_steps: bool = False  # whether every node learns from the steps of all; see ``logs``
     rounds: dict[int, m.RoundEntry] = field(default_factory=dict)  # the newest of each rank
     unknown_until: float = -math.inf  # A node that a peer's hosts.txt lacks starts no run.
-    refused: set[int] = field(default_factory=set)  # the ranks that have other settings, or another run
+    refused_at: dict[int, float] = field(default_factory=dict)  # when a rank had other settings, or another run
+    sought: set[int] = field(default_factory=set)  # the ranks that this node dials before it starts without them
     rejoining: bool = False  # whether the node is JOINING again, while its learner continues
     stopping: bool = False  # whether the node is about to leave, and so begins no exchange
     halted: bool = False  # whether ``fail`` has stopped the node
@@ -370,6 +371,7 @@ class NodeState:
     def enter(self, phase: Phase, now: float) -> None:
         self.phase = phase
         self.since = now
+        self.sought.clear()
         self.announce = True
 
     def name(self, member: Member) -> str:

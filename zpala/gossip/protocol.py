@@ -148,7 +148,9 @@ class Protocol:
 
     def status(self, now: float) -> m.Status:
         node = self._node
-        peers = [m.PeerStatus(peer.rank, peer.liveness, node.averaged_with(peer, now)) for peer in node.members]
+        usual = self._bridges.topology.neighbours(node.rank)
+        shown = [peer for peer in node.members if peer.live or peer.rank in usual]
+        peers = [m.PeerStatus(peer.rank, peer.liveness, node.averaged_with(peer, now)) for peer in shown]
         env_steps = max(node.progress.env_steps, self._env_steps_made)
         return m.Status(
             node=node.host.name,
@@ -412,7 +414,7 @@ class Protocol:
             case m.StepsData():
                 self._logs.on_data(member, message, payload, now)
             case m.Leave(reason=m.UNNEEDED):
-                self._sessions.remove(member, now)
+                self._bridges.on_unneeded(member, now)
             case m.Leave() if member.liveness is not Liveness.LEFT:
                 self._on_leave(member, message.reason, now)
 

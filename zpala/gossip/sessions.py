@@ -41,6 +41,7 @@ WARNINGS_MAX = 16
 HOSTS = "hosts"  # The field of the agreement that holds ``HostList.agreed``.
 # The field of the agreement that holds the topology's digest, which depends on the number of nodes.
 GRAPH = "topology graph"
+REFUSALS = ("agreement", "other_run")  # These rejections show that the peer runs, but not with this node.
 
 
 class Sessions:
@@ -168,13 +169,14 @@ class Sessions:
         if reject is not None:
             self._counters["rejects_sent"] += 1
             node.out.append(SendDown(link, replace(reject, version=node.condition().version)))
+            if reject.code in REFUSALS:
+                node.refused_at[hello.rank] = now
             if reject.code == "agreement":
                 self._report_disagreement(hello.rank, reject.field, reject.mine, reject.yours)
                 # The peer may have been accepted before, when one of the two lists was shorter.
                 if (member := self._members.by_link(link)) and member.rank == hello.rank:
                     self._members.unbind(member)
             return None
-        node.refused.discard(hello.rank)
         member = self._members.add(hello.rank)
         self._reset_if_restarted(member, hello.incarnation, now)
         self._session += 1
@@ -286,7 +288,6 @@ class Sessions:
         theirs = hello.run_id.hex()
         text = f"rejected {self._label(hello.rank)}: it belongs to another run ({theirs}) than this node ({mine})"
         self._warn_once(hello.rank, "another run", text)
-        self._node.refused.add(hello.rank)
         has_peer = self._members.has_connected_peer()
         return _difference("other_run", "run", mine, theirs, fatal=has_peer)
 
@@ -339,6 +340,8 @@ class Sessions:
             self._send_hello(member, now)
             return
         member.hello_at = now + HELLO_S
+        if reject.code in REFUSALS:
+            node.refused_at[rank] = now
         if reject.code == "stale_incarnation":
             self._on_newer_process_known(member, reject.known_incarnation, now)
         elif reject.code == "duplicate":
@@ -395,7 +398,6 @@ class Sessions:
                     self._send_hello(other, now, at_once=True)
 
     def _report_disagreement(self, rank: int, field: str, mine: str, theirs: str) -> None:
-        self._node.refused.add(rank)
         if field.endswith(".py") or field == GRAPH:
             advice = "copy the same version of the file to both"
         else:
@@ -428,7 +430,6 @@ class Sessions:
             f"{self._label(rank)} belongs to another run ({reject.mine}) than this node "
             f"({reject.yours}); stop the old run, or use other ports for the new one"
         )
-        self._node.refused.add(rank)
         is_weaker = reject.fatal or self._node.condition().version < reject.version
         if is_weaker and not self._members.has_connected_peer():
             self._node.fail(ExitCode.NETWORK, text)

@@ -135,6 +135,10 @@ class Startup:
         elif self._has_enough_nodes(len(seen) + 1, now) and leads(node.rank, node.version, seen):
             connected = {node.rank, *(peer.rank for peer in seen)}
             missing = [host for host in self._expected() if host.rank not in connected]
+            # A run may be under way on distant nodes, which the nodes in between have yet to find.
+            if undialled := {host.rank for host in missing if host.rank not in node.members}:
+                node.sought |= undialled
+                return
             is_unexpected = self._settings.wait_for == "all" and not node.hosts.is_meeting
             without = f" without {labels_of(missing)}" if missing else ""
             node.out.log(
