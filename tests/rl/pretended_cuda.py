@@ -1,27 +1,43 @@
 """A CUDA device without a GPU: its tensors say ``cuda:0`` and have their numbers on the CPU.
 
-Operations refuse to mix them with the CPU's, also with its scalars, which CUDA accepts in some operations but a CUDA
-graph would never read again. ``PretendedCuda.waits`` counts the places where the host waits for the device.
+``PretendedCuda.waits`` counts the places where the host waits for the device. These mistakes raise RuntimeError:
+
+* An operation mixes devices. That includes the CPU's scalars, which CUDA accepts but a graph would never read again.
+* A generator belongs to the other device.
+* The host changes pinned memory before it has waited for an asynchronous copy of it.
+* A recording of a graph waits for the device, copies from the host, or draws random numbers.
+* A deterministic run uses an operation that has no deterministic kernel.
+
+Graphs are tapes (see ``tape.py``). Streams do nothing, so only a real GPU tests their order.
 """
 
 from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import cache, partial
+from types import SimpleNamespace
 from typing import Any
+from weakref import WeakValueDictionary
 
 import pytest
 import torch
-import torch._dynamo  # else a dispatch mode imports it within an operation, where its warning becomes an error
-from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch import Generator, Tensor
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+
+from tests.rl.tape import Tape, TapeRecorder
 
 CUDA = torch.device("cuda", 0)
 CPU = torch.device("cpu")
 _aten = torch.ops.aten
 _COPIES = {_aten.copy_.default, _aten._to_copy.default}
+_INDEXING = {_aten.index.Tensor, _aten.index_put.default, _aten.index_put_.default, _aten._index_put_impl_.default}
 _READS = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
+# The documentation of ``torch.use_deterministic_algorithms`` has the whole list.
+_NONDETERMINISTIC = {_aten.median.dim, _aten.histc.default, _aten._adaptive_avg_pool2d_backward.default}
+_COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
 
 
 class OnDevice(Tensor):
@@ -52,6 +68,11 @@ class OnDevice(Tensor):
             return self if dtype in (None, self.dtype) else super().to(dtype)
         return super().to(device, self.dtype if dtype is None else dtype, non_blocking)
 
+    def __setitem__(self, index: Any, value: Any) -> None:
+        if not isinstance(value, Tensor):  # PyTorch would put the number on "meta", where it is lost.
+            value = torch.full((), value, dtype=self.dtype, device=CUDA)
+        super().__setitem__(index, value)
+
     def tolist(self) -> Any:
         return self.cpu().tolist()
 
@@ -65,6 +86,12 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.waits: Counter[str] = Counter()
+        self.recorder = TapeRecorder()
+        self._tape: Tape | None = None  # the graph that is being recorded
+        self._graph_seed: Tensor | None = None
+        self._generators: dict[int, Generator] = {}  # the device's generators, by address
+        self._pinned: WeakValueDictionary[int, torch.UntypedStorage] = WeakValueDictionary()
+        self._uploads: list[tuple[Tensor, bytes, str]] = []  # source, content and caller of each unfinished copy
 
     def __torch_dispatch__(self, operation: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
         given: list[Tensor] = []
@@ -73,26 +100,99 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
             given.append(tensor)
             return tensor.numbers if isinstance(tensor, OnDevice) else tensor
 
-        plain, plain_options = _changed(arguments, numbers_of), _changed(options or {}, numbers_of)
-        on_device = {id(each.numbers): each for each in given if isinstance(each, OnDevice)}
-        if on_device and not all(isinstance(each, OnDevice) for each in given) and operation not in _COPIES:
-            raise RuntimeError(
-                f"{operation} mixes devices in {_caller()}: {[(each.device.type, tuple(each.shape)) for each in given]}"
-            )
+        options = options or {}
+        plain, plain_options = _changed((arguments, options), numbers_of)
+        on_device = {id(tensor.numbers): tensor for tensor in given if isinstance(tensor, OnDevice)}
+        if _is_composite(operation) and (on_device or operation.overloadpacket is _aten.to):
+            with self:  # Autograd splits such an operation into its parts, but inference mode skips autograd.
+                return operation._op_dk(_COMPOSITE, *arguments, **options)
+
         there = isinstance(given[0], OnDevice) if operation is _aten.copy_.default else bool(on_device)
-        if plain_options.get("device") is not None:
-            there = torch.device(plain_options["device"]).type != "cpu"
+        if options.get("device") is not None:
+            there = torch.device(options["device"]).type != "cpu"
             plain_options["device"] = CPU
-        if (on_device or there) and _waits(operation, arguments, plain_options, given, there):
-            self.waits[_caller()] += 1
-        plain_options.pop("pin_memory", None)
-        with torch.no_grad():
+        generator = options.get("generator")
+        if generator is not None and (generator._cdata in self._generators) != there:
+            raise RuntimeError(f"{operation} has a generator of the other device in {_caller()}")
+        is_pinned = plain_options.pop("pin_memory", False)
+        if not (on_device or there):
             result = operation(*plain, **plain_options)
-        return (
-            _changed(result, lambda each: on_device[id(each)] if id(each) in on_device else OnDevice(each))
-            if there
-            else result
-        )
+            return self.pin(result) if is_pinned else result
+
+        if operation not in _COPIES:
+            self._check_kernel(operation, arguments, given)
+        elif there != isinstance(given[-1], OnDevice):
+            self._transfer(given[-1], _is_asynchronous(arguments, options))
+        with torch.no_grad(), self._tape or nullcontext():
+            result = operation(*plain, **plain_options)
+        if not there:
+            return result
+        with torch.inference_mode(given[0].is_inference()) if operation.is_view else nullcontext():
+            return _changed(
+                result, lambda tensor: on_device[id(tensor)] if id(tensor) in on_device else OnDevice(tensor)
+            )
+
+    def generator(self, device: torch.device | str = CPU) -> Generator:
+        generator: Any = Generator()
+        if torch.device(device).type == "cuda":
+            self._generators[generator._cdata] = generator
+        return generator  # type: ignore[no-any-return]
+
+    def pin(self, tensor: Tensor) -> Tensor:
+        storage = tensor.untyped_storage()
+        self._pinned[storage.data_ptr()] = storage
+        return tensor
+
+    @contextmanager
+    def record(self, graph: SimpleNamespace, **options: object) -> Iterator[None]:
+        """Replaces ``torch.cuda.graph``."""
+        # Before PyTorch 2.11, the first recording creates a tensor in its own mode, and all recordings write into it.
+        if self._graph_seed is None:
+            self._graph_seed = torch.empty(1)
+        self._graph_seed.zero_()
+        try:
+            with self.recorder.new_tape() as self._tape:
+                yield
+            graph.replay = partial(self._replay, self._tape)
+        finally:
+            self._tape = None
+
+    def _replay(self, tape: Tape) -> None:
+        with _disable_current_modes(), torch.inference_mode():
+            self.recorder.replay(tape)
+
+    def _check_kernel(self, operation: Any, arguments: Sequence[Any], tensors: Sequence[Tensor]) -> None:
+        waits = bool(_READS & set(operation.tags))
+        if operation in _INDEXING:  # CUDA accepts indices on the CPU, and copies them.
+            tensors = [arguments[0], *arguments[2:3]]
+            indices = [index for index in arguments[1] if index is not None]
+            waits = any(index.dtype is torch.bool or not isinstance(index, OnDevice) for index in indices)
+        is_factory = operation not in _INDEXING and not any(isinstance(tensor, OnDevice) for tensor in tensors)
+        if not is_factory and not all(isinstance(tensor, OnDevice) for tensor in tensors):
+            places = [(tensor.device.type, tuple(tensor.shape)) for tensor in tensors]
+            raise RuntimeError(f"{operation} mixes devices in {_caller()}: {places}")
+        if operation in _NONDETERMINISTIC and torch.are_deterministic_algorithms_enabled():
+            raise RuntimeError(f"{operation} has no deterministic kernel, in {_caller()}")
+        if waits:
+            self._wait()
+
+    def _transfer(self, source: Tensor, is_asynchronous: bool) -> None:
+        """Notes a copy between host and device. CUDA reads memory that isn't pinned before the call returns."""
+        if not is_asynchronous or self._tape is not None:
+            self._wait()
+        elif isinstance(source, OnDevice):
+            raise RuntimeError(f"{_caller()} doesn't wait for its copy from the device")
+        elif source.untyped_storage().data_ptr() in self._pinned:
+            self._uploads.append((source, source.numpy().tobytes(), _caller()))
+
+    def _wait(self) -> None:
+        if self._tape is not None:
+            raise RuntimeError(f"{_caller()} needs the host, so it cannot be recorded")
+        self.waits[_caller()] += 1
+        while self._uploads:
+            source, content, caller = self._uploads.pop()
+            if source.numpy().tobytes() != content:
+                raise RuntimeError(f"pinned memory has changed during an asynchronous copy of {caller}")
 
 
 def _changed(tree: Any, change: Callable[[Tensor], Tensor]) -> Any:
@@ -104,19 +204,13 @@ def _changed(tree: Any, change: Callable[[Tensor], Tensor]) -> Any:
     return type(tree)(_changed(each, change) for each in tree) if isinstance(tree, tuple | list) else tree
 
 
-def _waits(
-    operation: Any, arguments: Sequence[Any], options: Mapping[str, Any], given: Sequence[Tensor], there: bool
-) -> bool:
-    """Whether the host waits for the device.
+@cache
+def _is_composite(operation: Any) -> bool:
+    return bool(operation.has_kernel_for_dispatch_key(_COMPOSITE))
 
-    ``given``: tensors among the arguments. ``there``: the result is on the device.
-    """
-    if operation in _COPIES:
-        asynchronous = options.get("non_blocking") or (operation is _aten.copy_.default and True in arguments[2:])
-        return there != isinstance(given[-1], OnDevice) and not asynchronous
-    if operation in (_aten.index.Tensor, _aten.index_put_.default):
-        return any(each.dtype is torch.bool for each in arguments[1] if each is not None)
-    return bool(_READS & set(operation.tags))
+
+def _is_asynchronous(arguments: Sequence[Any], options: Mapping[str, Any]) -> bool:
+    return bool(options.get("non_blocking")) or True in arguments[2:]
 
 
 def _caller() -> str:
@@ -129,14 +223,26 @@ def _caller() -> str:
 
 def install(monkeypatch: pytest.MonkeyPatch) -> PretendedCuda:
     """The device for one test; replaces what PyTorch can't do without a GPU."""
-    real = torch.Generator
-    monkeypatch.setattr(torch.cuda, "_lazy_init", lambda: None)
-    monkeypatch.setattr(torch, "Generator", type("Generator", (), {"__new__": lambda cls, device="cpu": real()}))
-    monkeypatch.setattr(
-        torch, "inference_mode", lambda mode=True: torch.set_grad_enabled(not mode and torch.is_grad_enabled())
-    )
-    monkeypatch.setattr(Tensor, "pin_memory", lambda self: self)
-    monkeypatch.setattr(
-        torch.__future__, "get_overwrite_module_params_on_conversion", lambda: True
-    )  # ``Module.to`` can't change them
-    return PretendedCuda()
+    cuda = PretendedCuda()
+    stream = SimpleNamespace(wait_stream=lambda other: None)
+    replacements: dict[str, object] = {
+        "_lazy_init": lambda: None,
+        "device_count": lambda: 1,
+        "get_device_name": lambda device: "Pretended GPU",
+        "set_device": lambda device: None,
+        "Stream": lambda device: stream,
+        "current_stream": lambda device: stream,
+        "set_stream": lambda stream: None,
+        "stream": nullcontext,
+        "graph_pool_handle": object,
+        "CUDAGraph": SimpleNamespace,
+        "graph": cuda.record,
+    }
+    for name, replacement in replacements.items():
+        monkeypatch.setattr(torch.cuda, name, replacement)
+    generator_class = type("Generator", (), {"__new__": lambda cls, device=CPU: cuda.generator(device)})
+    monkeypatch.setattr(torch, "Generator", generator_class)
+    monkeypatch.setattr(Tensor, "pin_memory", lambda tensor: cuda.pin(tensor.clone()))
+    # ``Module.to`` can't change the class of a parameter in place.
+    monkeypatch.setattr(torch.__future__, "get_overwrite_module_params_on_conversion", lambda: True)
+    return cuda

@@ -8,6 +8,7 @@ all that was computed is spoilt.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import torch
@@ -84,23 +85,31 @@ class TapeRecorder(CudaRecorder):
         return work()
 
     def record(self, work: Callable[[], Result]) -> Callable[[], Result]:
-        tape = Tape()
-        try:
-            with tape:
-                outputs = work()
-        finally:
-            with torch.no_grad():
-                tape.undo()
-        self.tapes.append(tape)
+        with self.new_tape() as tape, tape:
+            outputs = work()
 
         def replay() -> Result:
-            self._spoil()
-            self.replays += 1
-            with torch.no_grad():
-                tape.play()
+            self.replay(tape)
             return outputs
 
         return replay
+
+    @contextmanager
+    def new_tape(self) -> Iterator[Tape]:
+        """Yields a tape to record on, and undoes its operations afterwards."""
+        tape = Tape()
+        try:
+            yield tape
+        finally:
+            with torch.inference_mode():
+                tape.undo()
+        self.tapes.append(tape)
+
+    def replay(self, tape: Tape) -> None:
+        self._spoil()
+        self.replays += 1
+        with torch.no_grad():
+            tape.play()
 
     def _spoil(self) -> None:
         with torch.inference_mode():

@@ -18,6 +18,7 @@ from zpala.config.precedence import load_config
 from zpala.node.build import build_parts
 from zpala.results.agent import load_agent
 from zpala.rl.action_spaces import Box
+from zpala.rl.learning.cuda_graphs import CudaRecorder
 from zpala.rl.spec import EnvironmentSpec
 from zpala.simulators.trial import find_format
 
@@ -119,7 +120,7 @@ def test_the_pretended_device_mixes_nothing_and_notices_every_wait(cuda: Pretend
         mixed: list[Callable[[], object]] = [
             lambda: x + index,
             lambda: x.clamp(max=torch.tensor(1.0)),
-            lambda: x[index],
+            lambda: index[x.long()],
             lambda: torch.cat([x, index]),
         ]
         for work in mixed:
@@ -134,9 +135,32 @@ def test_the_pretended_device_mixes_nothing_and_notices_every_wait(cuda: Pretend
             lambda: x.sum().item(),
             lambda: x.nonzero(),
             lambda: x[x > 0],
+            lambda: x[index],
             lambda: bool(x[1] > 0),
             lambda: x.copy_(index),
         ]
         for number, work in enumerate(waits, 1):
             work()
             assert cuda.waits.total() == number
+
+
+def test_the_pretended_device_has_its_own_generators(cuda: PretendedCuda) -> None:
+    with cuda:
+        for device, other in ((CPU, CUDA), (CUDA, CPU)):
+            torch.rand(1, device=device, generator=torch.Generator(device))
+            with pytest.raises(RuntimeError, match="generator of the other device"):
+                torch.rand(1, device=device, generator=torch.Generator(other))
+
+
+def test_the_pretended_device_notices_pinned_memory_that_changes_during_a_copy(cuda: PretendedCuda) -> None:
+    with cuda:
+        for source in (torch.zeros(3, pin_memory=True), torch.zeros(3).pin_memory()):
+            copy = source[1:].to(CUDA, non_blocking=True)
+            source.numpy()[2] = 1.0
+            with pytest.raises(RuntimeError, match="pinned memory has changed"):
+                copy.cpu()
+
+
+def test_the_pretended_device_records_no_copy_from_the_host(cuda: PretendedCuda) -> None:
+    with cuda, pytest.raises(RuntimeError, match="cannot be recorded"):
+        CudaRecorder(CUDA).record(lambda: torch.ones(1).to(CUDA, non_blocking=True))
