@@ -19,6 +19,7 @@ from zpala.node.build import build_parts
 from zpala.results.agent import load_agent
 from zpala.rl.action_spaces import Box
 from zpala.rl.learning.cuda_graphs import CudaRecorder
+from zpala.rl.models.normalizer import Normalizer
 from zpala.rl.spec import EnvironmentSpec
 from zpala.simulators.trial import find_format
 
@@ -112,6 +113,17 @@ def test_evaluation_on_a_gpu_equals_that_on_the_cpu(
         )
     assert [actions.tolist() for actions in one] == [actions.tolist() for actions in other]
     assert not torch.backends.cudnn.allow_tf32, "as in training"
+
+
+def test_a_deterministic_run_finds_the_origin_of_its_observations(cuda: PretendedCuda) -> None:
+    torch.use_deterministic_algorithms(True)
+    try:
+        with cuda:
+            normalizer = Normalizer(2).to(CUDA)
+            normalizer.start(torch.tensor([[1.0, 9.0], [2.0, 4.0], [7.0, 5.0]]).to(CUDA))
+            assert normalizer.origin.tolist() == [2.0, 5.0]
+    finally:
+        torch.use_deterministic_algorithms(False)
 
 
 def test_the_pretended_device_mixes_nothing_and_notices_every_wait(cuda: PretendedCuda) -> None:

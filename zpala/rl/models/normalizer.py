@@ -84,7 +84,7 @@ class Normalizer(nn.Module):
     @torch.no_grad()
     def start(self, x: Tensor) -> None:
         """Sets ``origin`` to the median of a run's first observations ``x`` f32[B, D]."""
-        self.origin.copy_(x.median(0).values)
+        self.origin.copy_(x.cpu().median(0).values)  # CUDA has no deterministic kernel for it.
 
     @torch.no_grad()
     def observe(self, x: Tensor, valid: Tensor) -> None:
