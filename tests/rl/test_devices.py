@@ -19,6 +19,7 @@ from zpala.node.build import build_parts
 from zpala.results.agent import load_agent
 from zpala.rl.action_spaces import Box
 from zpala.rl.learning.cuda_graphs import CudaRecorder
+from zpala.rl.models.distributions import SquashedGaussian
 from zpala.rl.models.normalizer import Normalizer
 from zpala.rl.spec import EnvironmentSpec
 from zpala.simulators.trial import find_format
@@ -124,6 +125,16 @@ def test_a_deterministic_run_finds_the_origin_of_its_observations(cuda: Pretende
             assert normalizer.origin.tolist() == [2.0, 5.0]
     finally:
         torch.use_deterministic_algorithms(False)
+
+
+def test_actions_have_gradients_after_acting_in_inference_mode(cuda: PretendedCuda) -> None:
+    distribution = SquashedGaussian([0.0], [6.0])
+    with cuda:
+        draws = torch.zeros(1, 1, device=CUDA, requires_grad=True)
+        with torch.inference_mode():
+            distribution.actions(draws)
+        (gradient,) = torch.autograd.grad(distribution.actions(draws).sum(), draws)
+        assert gradient.item() == 3.0
 
 
 def test_the_pretended_device_mixes_nothing_and_notices_every_wait(cuda: PretendedCuda) -> None:

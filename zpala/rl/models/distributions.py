@@ -174,7 +174,8 @@ class Interval:
     def _on(self, device: torch.device) -> tuple[Tensor, Tensor]:
         if device not in self._by_device:
             middle, half = next(iter(self._by_device.values()))
-            self._by_device[device] = middle.to(device), half.to(device)
+            with torch.inference_mode(False):  # autograd may need the copies later
+                self._by_device[device] = middle.to(device), half.to(device)
         return self._by_device[device]
 
 
