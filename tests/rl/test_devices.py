@@ -137,6 +137,16 @@ def test_actions_have_gradients_after_acting_in_inference_mode(cuda: PretendedCu
         assert gradient.item() == 3.0
 
 
+def test_learning_is_recorded_after_acting_and_each_keeps_its_mode(cuda: PretendedCuda) -> None:
+    def modes() -> tuple[bool, bool]:
+        return torch.is_inference_mode_enabled(), torch.is_grad_enabled()
+
+    recorder = CudaRecorder(CUDA)
+    for mode in (torch.inference_mode(), torch.no_grad(), torch.enable_grad()):
+        with mode:
+            assert recorder.record(modes)() == modes()
+
+
 def test_the_pretended_device_mixes_nothing_and_notices_every_wait(cuda: PretendedCuda) -> None:
     with cuda:
         x, index = torch.ones(3, device=CUDA), torch.tensor([0, 2, 1])

@@ -63,11 +63,18 @@ class CudaRecorder:
         """
         graph = torch.cuda.CUDAGraph()
         current = torch.cuda.current_stream(self.device)
+        is_inference = torch.is_inference_mode_enabled()
+        has_gradients = torch.is_grad_enabled()
         try:
-            # The mode "thread_local" means that other threads may use the device meanwhile.
             with (
                 _without_garbage_collection(),
+                # If the first recording begins in inference mode, all later ones outside it fail
+                # (PyTorch's issue 166792, before version 2.11). So only ``work`` gets the caller's mode.
+                torch.inference_mode(False),
+                # The mode "thread_local" means that other threads may use the device meanwhile.
                 torch.cuda.graph(graph, pool=self._pool, stream=self._stream, capture_error_mode="thread_local"),
+                torch.inference_mode(is_inference),
+                torch.set_grad_enabled(has_gradients),
             ):
                 outputs = work()
         finally:
