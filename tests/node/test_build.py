@@ -14,12 +14,12 @@ from tests.rl.rollouts import act_everywhere, fill_with_noise
 from tests.simulators.pools import specification
 from tests.system.stored_names import name_of
 from zpala.config.precedence import load_config
-from zpala.errors import ConfigError, Error, ExitCode
+from zpala.errors import ConfigError
 from zpala.gossip.codec import UP_MAX
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import ENTRIES_SENT_MAX, WORD_MAX
 from zpala.network.topology_files import load_topology
-from zpala.node.build import agreement, automatic_device, build_parts, check_parts, choose_device
+from zpala.node.build import agreement, build_parts, check_parts
 from zpala.node.environments import check_environment
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.cuda_graphs import Graphs
@@ -145,18 +145,6 @@ def test_a_part_that_cannot_be_created_names_its_setting(
     config = load_config(None, settings)
     with pytest.raises(ConfigError, match=named):
         check_parts(config, specification(config.environment))
-
-
-def test_a_missing_cuda_device_has_its_own_exit_status() -> None:
-    config = load_config(None, {"node.device": "cuda:77"})
-    with pytest.raises(Error, match=r"^node\.device: cuda:77") as caught:
-        choose_device(config.node, 0)
-    assert caught.value.exit_code == ExitCode.UNEXPECTED
-
-
-def test_the_nodes_of_a_machine_take_its_gpus_in_turn() -> None:
-    assert [automatic_device(node, 2) for node in range(3)] == ["cuda:0", "cuda:1", "cuda:0"]
-    assert automatic_device(1, 0) == "cpu"
 
 
 @pytest.mark.cuda

@@ -226,7 +226,7 @@ class NodeConfig(Section):
 
     device: Annotated[str, AfterValidator(_checked_device)] = Field(
         "auto",
-        description="cpu, cuda or cuda:1; auto: CUDA if available. The nodes of a machine take its GPUs in turn.",
+        description="cpu, cuda or cuda:1; auto: a GPU if one works. The nodes of a machine take its GPUs in turn.",
     )
     compile: bool | Literal["auto"] = Field(
         "auto",

@@ -15,6 +15,7 @@ from rich import box
 from rich.table import Table
 
 from zpala.system.cgroups import available_cores, cpu_quota
+from zpala.system.device_choice import try_device, why_gpu_is_missing
 from zpala.system.memory import available_bytes
 from zpala.system.tables_and_progress import render_table
 from zpala.version import __version__
@@ -39,7 +40,6 @@ def examine(root: Path = Path("/")) -> list[Finding]:
     memory = available_bytes(root)
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     disk = shutil.disk_usage(Path.cwd()).free
-    devices = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
     quota_note = ""
     if quota is not None:
         quota_note = f", because the quota of this container or batch job is {quota:g}"
@@ -50,7 +50,7 @@ def examine(root: Path = Path("/")) -> list[Finding]:
         Finding(
             "memory", _gigabytes(memory), "" if memory >= MEMORY_MIN_BYTES else "a node for images needs about 0.6 GB"
         ),
-        Finding("CUDA devices", ", ".join(devices) or "none, nodes use the CPU"),
+        _try_gpus(),
         Finding("Atari games", str(len(roms.get_all_rom_ids()))),
         Finding(
             "open files",
@@ -63,6 +63,20 @@ def examine(root: Path = Path("/")) -> list[Finding]:
             "" if disk >= DISK_MIN_BYTES else "checkpoints may not fit; give another --run-dir",
         ),
     ]
+
+
+def _try_gpus() -> Finding:
+    """Names the GPUs that work, and gives the errors of the others as advice."""
+    names = []
+    problems = []
+    for index in range(torch.cuda.device_count()):
+        device = torch.device("cuda", index)
+        if problem := try_device(device):
+            problems.append(f"{device}: {problem}")
+        else:
+            names.append(torch.cuda.get_device_name(device))
+    reason = "none works" if problems else why_gpu_is_missing()
+    return Finding("CUDA devices", ", ".join(names) or f"{reason}, so nodes use the CPU", "\n".join(problems))
 
 
 def as_text(findings: list[Finding]) -> str:

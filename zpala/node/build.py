@@ -12,8 +12,8 @@ from pathlib import Path
 
 import torch
 
-from zpala.config.sections import Config, NodeConfig
-from zpala.errors import ConfigError, Error
+from zpala.config.sections import Config
+from zpala.errors import ConfigError
 from zpala.experience.log import Log
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
@@ -34,7 +34,6 @@ from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.registry import ALGORITHMS, build_algorithm, find_algorithm
 from zpala.rl.seeding import torch_seed
 from zpala.rl.spec import EnvironmentSpec
-from zpala.system.allocation import lacks_gpu
 from zpala.system.global_state import network_lock
 from zpala.system.memory import STOP_SHARE
 from zpala.system.user_code.files import file_label
@@ -49,27 +48,6 @@ NODE_BYTES = 500_000_000
 NAMED_SOURCES_MAX = 24
 
 _log = logging.getLogger(__name__)
-
-
-def automatic_device(node: int, gpus: int) -> str:
-    """Returns the device of the ``node``-th node on this machine. Nodes get the GPUs in turn."""
-    return f"cuda:{node % gpus}" if gpus else "cpu"
-
-
-def choose_device(config: NodeConfig, node: int) -> torch.device:
-    """Returns the device of the ``node``-th node on this machine, and makes it the current one."""
-    name = config.device
-    if name == "auto":
-        name = automatic_device(node, 0 if lacks_gpu() else torch.cuda.device_count())
-    device = torch.device(name)
-    if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
-        raise Error(
-            f"node.device: {name} is not available: this machine has {torch.cuda.device_count()} "
-            "CUDA device(s). Use --device cpu."
-        )
-    if device.index is not None:
-        torch.cuda.set_device(device)  # Streams, graphs and pinned memory use the current device.
-    return device
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from zpala.network.keys import secret_keys
 from zpala.network.status_client import ask
 from zpala.network.topology_files import load_topology
 from zpala.node.attendance import Attendance
-from zpala.node.build import NODE_BYTES, build_parts, check_memory, choose_device, describe_controller
+from zpala.node.build import NODE_BYTES, build_parts, check_memory, describe_controller
 from zpala.node.callbacks import Callbacks
 from zpala.node.environments import check_environment, given_environments, inherited_trials
 from zpala.node.experience import read_earlier_runs
@@ -38,6 +38,7 @@ from zpala.simulators.names import resolve
 from zpala.simulators.trial import WORKER_BYTES, Trial
 from zpala.system.allocation import allocated_cores, lacks_gpu
 from zpala.system.child_process import stop_fork_server
+from zpala.system.device_choice import choose_device
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.tuning import prepare_process, share_of_cores
 from zpala.system.waiting import waiting_for
@@ -93,7 +94,8 @@ class Setup:
 
         # Prepare the process, and build the network.
         position = sum(rank < self.claim.rank for rank in local_ranks)
-        self.device = choose_device(config.node, position)
+        self._device_choice = choose_device(config.node.device, position)
+        self.device = self._device_choice.device
         self.memory = MemoryLimit(config.node.max_memory_mb, available_bytes())
         # Other nodes on this machine may already have taken their share of the memory.
         available = min(available_bytes(), nodes_here * free_bytes())
@@ -143,6 +145,9 @@ class Setup:
             where = f"{platform.node()} ({', '.join(host.addresses)}), port {host.port}"
         text = "%s: %s, %s, %s, %d thread(s), in %s"
         _log.info(text, name, where, spec.id, self.device, self.threads, self.run)
+        if reason := self._device_choice.why_no_gpu:
+            level = logging.WARNING if self._device_choice.has_failed else logging.INFO
+            _log.log(level, "training on the CPU, because %s", reason)
         if spec.parallel:
             _log.info("%s: up to %d agents in each environment share the policy", name, spec.agents)
         num_envs = self.config.environment.num_envs
@@ -211,8 +216,7 @@ class Setup:
         needed_mb = (NODE_BYTES + workers * WORKER_BYTES) // 2**20
         memory_mb = available_bytes() // 2**20
         is_idle = self.config.node.device == "auto" and lacks_gpu() and torch.cuda.device_count()
-        gpu = ", but no GPU; --device cuda takes one anyway" if is_idle else ""
-        _log.info("Slurm has allocated %d core(s) and %d MB%s", cores, memory_mb, gpu)
+        _log.info("Slurm has allocated %d core(s) and %d MB", cores, memory_mb)
         lacking = []
         simulators = min(workers, settings.num_envs)
         if cores < (needed := simulators * (settings.cores or 1)):

@@ -53,6 +53,7 @@ from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.trial import time_limit_of
 from zpala.simulators.wrapper_state import WrapperState
 from zpala.system.cgroups import available_cores
+from zpala.system.device_choice import try_device
 from zpala.system.global_state import torch_threads
 from zpala.system.tables_and_progress import METRICS_SHOWN, progress, render_table
 from zpala.system.user_code.files import file_label
@@ -317,10 +318,8 @@ def _check_device(name: str) -> None:
         device = torch.device(name)
     except RuntimeError:
         raise ConfigError(f"--device {name}: no such device. Use cpu, cuda or cuda:1.") from None
-    if device.type == "cuda" and (device.index or 0) >= torch.cuda.device_count():
-        raise ConfigError(
-            f"--device {name}: this machine shows {torch.cuda.device_count()} CUDA device(s). Use --device cpu."
-        )
+    if problem := try_device(device):
+        raise ConfigError(f"--device {name} can't be used: {problem}. Use --device cpu.")
 
 
 def cut_off_steps(checkpoints: Sequence[Checkpoint]) -> int:

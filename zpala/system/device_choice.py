@@ -1,0 +1,76 @@
+"""Chooses a node's device. A GPU counts only after a trial kernel has run on it.
+
+PyTorch's own answers are not enough: ``device_count`` includes GPUs whose driver is too old, and
+``is_available`` accepts GPUs for which this build has no kernels.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+
+from zpala.errors import Error
+from zpala.system.allocation import lacks_gpu
+
+_CPU = torch.device("cpu")
+
+
+class DeviceChoice(NamedTuple):
+    """A node's device, and the reason if "auto" has taken the CPU."""
+
+    device: torch.device
+    why_no_gpu: str = ""
+    has_failed: bool = False  # whether there are GPUs, but all have failed their trial
+
+
+def choose_device(name: str, node: int) -> DeviceChoice:
+    """Chooses the device of the ``node``-th node on this machine, and makes it the current one.
+
+    Raises Error if ``name``, the value of ``node.device``, asks for a GPU that doesn't work.
+    """
+    if name == "auto":
+        choice = _choose_automatically(node)
+    else:
+        choice = DeviceChoice(torch.device(name))
+        if problem := try_device(choice.device):
+            raise Error(f"node.device: {name} can't be used: {problem}. Use --device cpu.")
+    if choice.device.index is not None:
+        torch.cuda.set_device(choice.device)  # Streams, graphs and pinned memory use the current device.
+    return choice
+
+
+def try_device(device: torch.device) -> str:
+    """Runs a kernel on ``device`` if it is a GPU. Returns why that has failed, in one sentence, or ""."""
+    if device.type != "cuda":
+        return ""
+    if (device.index or 0) >= torch.cuda.device_count():
+        return why_gpu_is_missing()
+    try:
+        torch.ones(1, device=device).item()
+    except Exception as error:  # Not all errors of CUDA's initialisation are RuntimeErrors.
+        first_sentence = str(error).strip().split("\n")[0].split(". ")[0].rstrip(".")
+        return f"a trial kernel of PyTorch {torch.__version__} has failed on the GPU: {first_sentence}"
+    return ""
+
+
+def why_gpu_is_missing() -> str:
+    if not torch.backends.cuda.is_built():  # type: ignore[no-untyped-call]
+        return f"PyTorch {torch.__version__} was built without CUDA"
+    return f"PyTorch finds {torch.cuda.device_count()} CUDA device(s)"
+
+
+def _choose_automatically(node: int) -> DeviceChoice:
+    """Gives the nodes of a machine its GPUs in turn. A node whose GPU fails tries the next one."""
+    count = torch.cuda.device_count()
+    if not count:
+        return DeviceChoice(_CPU, why_gpu_is_missing())
+    if lacks_gpu():
+        return DeviceChoice(_CPU, "Slurm has allocated no GPU; --device cuda takes one anyway")
+    problem = ""
+    for turn in range(node, node + count):
+        device = torch.device("cuda", turn % count)
+        problem = try_device(device)
+        if not problem:
+            return DeviceChoice(device)
+    return DeviceChoice(_CPU, problem, has_failed=True)
