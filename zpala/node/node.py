@@ -345,7 +345,8 @@ class Node:
         has_trained = updates > 0 or setup.earlier is not None
         options = Options(
             # A GPU chooses actions for one half of the environments while the other half steps.
-            actors=2 if setup.device.type == "cuda" else 1,
+            # Only Atari games are known to be thread-safe.
+            actors=2 if setup.device.type == "cuda" and setup.spec.atari else 1,
             threads=setup.threads,
             format=setup.trial.format,
             kept=setup.trial.take_kept(),
