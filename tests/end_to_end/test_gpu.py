@@ -7,14 +7,18 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from tests.end_to_end.processes import ZPALA, Process, Processes
+import zpala
+from tests.end_to_end.processes import ZPALA, Process, Processes, vector
 from tests.simulators import tank
 from zpala.errors import ExitCode
+from zpala.runs.checkpoints import load_checkpoint
 
 HANG_S = 900.0
 PRETENDED = (sys.executable, "-m", "tests.end_to_end.pretended_node")
+TANK = "--env tank.py:Tank --set network.hidden_sizes=[16]"
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * HANG_S)]
 
@@ -43,6 +47,70 @@ class Gpu:
 def gpu(request: pytest.FixtureRequest, processes: Processes) -> Gpu:
     shutil.copy(tank.__file__, processes.folder)
     return Gpu(processes, request.param)
+
+
+# With a budget instead, the faster node could use it up before the other has recorded its graphs.
+UNTIL_AVERAGED = """
+import threading, zpala
+
+class Stop(zpala.Callback):
+    updates = 0
+
+    def on_run_start(self):
+        print("actors:", sum(thread.name == "actor" for thread in threading.enumerate()), flush=True)
+
+    def on_update(self):
+        exchanges = self.metrics.get("gossip/exchanges", 0)
+        self.updates += 1
+        if self.updates <= 5:
+            self.exchanges_before = exchanges
+        elif exchanges >= self.exchanges_before + 3:
+            self.stop()
+"""
+
+
+def test_a2c_plays_atari_with_two_actors_and_averages_with_a_peer_on_the_cpu(gpu: Gpu, processes: Processes) -> None:
+    (processes.folder / "until.py").write_text(UNTIL_AVERAGED)
+    hosts = processes.hosts(2)
+    options = (
+        "--preset pala --set node.num_envs=2 --set algorithm.num_steps=3 --callback until.py:Stop --run-dir run "
+        f"--set run.log_interval_s=0.1 --set gossip.start_timeout_s={HANG_S} --set gossip.max_staleness=2"
+    )
+    peer = processes("node", "--peers", hosts, *options.split(), "--name", "n1", "--device", "cpu", "--lr", 1e-30)
+    node = gpu.train(hosts, f"{options} --name n0")
+    assert peer.end(HANG_S) == ExitCode.FINISHED, peer.text
+    assert "actors: 2" in node.text
+    assert "actors: 1" in peer.text
+    model = load_checkpoint(processes.folder / "run/nodes/n1").model
+    (bias,) = (model[name] for name in model if name.endswith("value.bias"))
+    assert abs(bias.item()) > 1e-12, "it begins at 0, and the peer's own learning rate can't move it"
+
+
+def test_ppo_learns_from_workers_and_a_controller(gpu: Gpu, processes: Processes) -> None:
+    options = (
+        f"{TANK} --algorithm ppo --controller tank.py:steady --workers 3 --num-envs 3 --set algorithm.num_steps=32 "
+        "--set algorithm.epochs=2 --set run.eval_episodes=2 --total-env-steps 960 --run-dir run"
+    )
+    gpu.train(processes.hosts(1), options)
+    run = zpala.Run(processes.folder / "run")
+    steps = run.steps()
+    is_controller = np.isclose(steps["action.0"], steps["observation.target.0"] / 2)
+    assert 0 < is_controller.sum() < len(is_controller), "the policy takes over from the controller"
+    assert load_checkpoint(run / "nodes/n0").state["optimizer_steps"] > 0
+
+
+def test_sac_with_graphs_and_a_resume_equals_sac_without_either(gpu: Gpu, processes: Processes) -> None:
+    hosts = processes.hosts(1)
+    options = (
+        f"{TANK} --preset sac-simulator --workers 0 --deterministic --set run.checkpoint_updates=4 "
+        "--set algorithm.num_steps=5 --set algorithm.learning_starts=10 --set algorithm.batch_size=8"
+    )
+    gpu.train(hosts, f"{options} --run-dir plain --total-env-steps 35 --set node.compile=false", replays=False)
+    gpu.train(hosts, f"{options} --run-dir run --total-env-steps 20")
+    resumed = gpu.train(hosts, f"{options} --run-dir run --total-env-steps 35 --resume auto")
+    assert "resuming from" in resumed.text
+    actual, expected = (vector(processes.folder / run / "nodes/n0") for run in ("run", "plain"))
+    np.testing.assert_allclose(actual, expected, atol=1e-5, equal_nan=False)
 
 
 NOT_THREAD_SAFE = """
