@@ -13,7 +13,7 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c c
 # Containers often forbid compiled files: each of the many processes would compile zpala again.
 PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder
 
-.PHONY: demo test test-all release-check lint format docs bench clean
+.PHONY: demo test test-all test-gpu release-check lint format docs bench clean
 
 demo: $(STAMP)
 	$(BIN)/zpala launch examples/cartpole.toml -n $(NODES) --target-return 475 $(RUN_OPTIONS)
@@ -26,6 +26,12 @@ test: $(CHECKS)
 test-all: test
 	$(PYTEST) -m slow
 	$(BIN)/python -m tests.release.wheel
+
+# All checks that need a real GPU, and a node's speed on it. Without a GPU that works, the first line fails and says why.
+test-gpu: $(CHECKS)
+	$(BIN)/pytest -m cuda
+	$(BIN)/python -m tests.soak.cuda --checks-only --limit inf
+	$(BIN)/zpala bench examples/pong.toml --device cuda $(RUN_OPTIONS)
 
 # The wheel with the lowest versions that pyproject.toml allows, and with the newest Python. This downloads PyTorch twice.
 release-check: $(CHECKS)

@@ -1,4 +1,4 @@
-"""Every test: one torch thread, and no thread left behind. Tests of CUDA run where there is a device."""
+"""Every test: one torch thread, and no thread left behind. Only ``pytest -m cuda`` sees a GPU."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from zmq.utils import garbage
 
 from tests.end_to_end.processes import Processes
 from tests.simulators.pools import OPEN_POOLS
+from zpala.system.device_choice import try_device
 from zpala.system.threads import Supervisor
 
 PROGRESS_BAR = "tqdm_monitor"  # a thread that PyTorch's exporter starts once
@@ -27,13 +28,21 @@ FIRST_FOLDERS = (
 )  # their files take longest: at the end, one worker would be left alone with one
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_configure(config: pytest.Config) -> None:
+    """A process can't hide a GPU after using it, so the tests with the mark ``cuda`` have a session of their own."""
+    if config.option.markexpr != "cuda":
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""  # Child processes inherit it.
+    elif problem := try_device(torch.device("cuda")):
+        raise pytest.UsageError(f"these tests need a GPU, but {problem}. 'make test-all' tests a pretended one.")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: item.path.parent.name not in FIRST_FOLDERS)
-    if torch.cuda.is_available():
+    if config.option.markexpr == "cuda":
         return
     for item in items:
         if item.get_closest_marker("cuda") is not None:
-            item.add_marker(pytest.mark.skip(reason="torch finds no CUDA device"))
+            item.add_marker(pytest.mark.skip(reason="needs a GPU: run 'make test-gpu' or 'pytest -m cuda'"))
 
 
 def pytest_collection_finish() -> None:

@@ -26,7 +26,7 @@ SSHD: Final = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin") or "s
 _numbers: Final = itertools.count()
 _AT_HOME: Final = 'mount --bind "$0/.passwd" /etc/passwd; export HOME="$0"; exec "$@"'
 _SERVE: Final = 'mount -t tmpfs none /run; mkdir /run/sshd; mount -t tmpfs none "$0"; exec "$@"'
-_SSHD_OPTIONS: Final = ("UsePAM=no", "StrictModes=no", "PidFile=none", "SetEnv=CXX=no-compiler")
+_SSHD_OPTIONS: Final = ("UsePAM=no", "StrictModes=no", "PidFile=none", "SetEnv=CXX=no-compiler CUDA_VISIBLE_DEVICES=")
 
 
 def obstacle() -> str | None:
