@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -54,6 +55,15 @@ def test_auto_takes_the_cpu_if_no_kernel_runs(errors: list[str], error: str, end
     assert choice.device == CPU
     assert choice.has_failed
     assert choice.why_no_gpu.endswith(ending)
+
+
+@pytest.mark.parametrize("name", ["auto", "cpu"])
+def test_a_node_on_the_cpu_omits_pytorch_s_warning_of_the_driver(errors: list[str], name: str) -> None:
+    errors.append(OLD_DRIVER)
+    with warnings.catch_warnings(record=True, action="always") as shown:
+        choose_device(name, 0)
+        warnings.warn(f"CUDA initialization: {OLD_DRIVER}", stacklevel=1)
+    assert not shown
 
 
 @pytest.mark.parametrize(("is_built", "reason"), [(True, "0 CUDA device"), (False, "without CUDA")])

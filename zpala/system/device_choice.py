@@ -6,6 +6,7 @@ PyTorch's own answers are not enough: ``device_count`` includes GPUs whose drive
 
 from __future__ import annotations
 
+import warnings
 from typing import NamedTuple
 
 import torch
@@ -35,7 +36,9 @@ def choose_device(name: str, node: int) -> DeviceChoice:
         choice = DeviceChoice(torch.device(name))
         if problem := try_device(choice.device):
             raise Error(f"node.device: {name} can't be used: {problem}. Use --device cpu.")
-    if choice.device.index is not None:
+    if choice.device == _CPU:  # The first backward pass counts the GPUs, and warns of their driver.
+        warnings.filterwarnings("ignore", "CUDA initialization", UserWarning)
+    elif choice.device.index is not None:
         torch.cuda.set_device(choice.device)  # Streams, graphs and pinned memory use the current device.
     return choice
 
