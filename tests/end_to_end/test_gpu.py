@@ -128,3 +128,8 @@ def test_simulators_without_workers_step_in_one_thread(gpu: Gpu, processes: Proc
     (processes.folder / "unsafe.py").write_text(NOT_THREAD_SAFE)
     gpu.train(processes.hosts(1), "--env unsafe.py:Tank --workers 0 --num-envs 4 --total-env-steps 80")
     assert len(set((processes.folder / "threads.txt").read_text().split())) == 1
+
+
+def test_the_node_of_any_other_test_sees_no_gpu_and_says_so(processes: Processes) -> None:
+    node = processes.node(processes.hosts(1))
+    node.wait_for("training on the CPU, because PyTorch (finds 0 CUDA|.* without CUDA)", HANG_S)
