@@ -16,10 +16,10 @@ from zmq.utils import garbage
 
 from tests.end_to_end.processes import Processes
 from tests.simulators.pools import OPEN_POOLS
+from tests.waiting import LIMIT_S
 from zpala.system.threads import Supervisor
 
 PROGRESS_BAR = "tqdm_monitor"  # a thread that PyTorch's exporter starts once
-LEAVE_LIMIT_S = 5.0
 FIRST_FOLDERS = (
     "end_to_end",
     "examples",
@@ -84,7 +84,7 @@ def _no_thread_left() -> Iterator[None]:
         OPEN_POOLS.pop().close()
     new = [thread for thread in threading.enumerate() if thread not in before and thread.name != PROGRESS_BAR]
     for thread in new:
-        thread.join(LEAVE_LIMIT_S)
+        thread.join(LIMIT_S)
     left = [thread.name for thread in new if thread.is_alive()]
     assert not left, f"threads left behind: {left}"
 

@@ -8,12 +8,13 @@ import sys
 import pytest
 
 import zpala
+from tests.waiting import LIMIT_S
 
 
 def modules_loaded_by(code: str) -> set[str]:
     """Runs ``code`` in a new interpreter and returns the names of the modules that it has imported."""
     program = f"import sys\ntry:\n    {code}\nfinally:\n    print(*sys.modules, file=sys.stderr)"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=50, check=False)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=LIMIT_S, check=False)
     assert done.returncode == 0, done.stderr
     return set(done.stderr.split())
 

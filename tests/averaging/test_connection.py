@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 
+from tests.waiting import LIMIT_S
 from zpala.averaging.connection import Connection
 from zpala.averaging.model import LiveModel
 from zpala.averaging.threads import ProcessControl
@@ -65,7 +66,7 @@ class Node:
         )
         try:
             with made as port:
-                port.join(30.0)
+                port.join(LIMIT_S)
                 self.learn(self, port)
         finally:
             claim.close()
@@ -88,7 +89,7 @@ def until_the_budget(size: float) -> Callable[[Node, Connection], None]:
     def learn(node: Node, port: Connection) -> None:
         while not port.view.finish_reason and port.view.other_env_steps + node.updates < node.budget:
             node.step(port, size)
-        port.drain("budget", Progress(updates=node.updates, env_steps=node.updates), 15.0)
+        port.drain("budget", Progress(updates=node.updates, env_steps=node.updates), LIMIT_S)
 
     return learn
 
@@ -126,7 +127,7 @@ def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
     wanted = 5
 
     def learn(node: Node, port: Connection) -> None:
-        deadline = time.monotonic() + 30.0
+        deadline = time.monotonic() + LIMIT_S
         port.boundary(Progress())
         node.interrupt.set()
         while port.deltas_applied < wanted and time.monotonic() < deadline:
@@ -138,7 +139,7 @@ def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
             time.sleep(1e-3)
         node.interrupt.clear()
         port.updated()
-        port.drain("target", Progress(updates=1), 15.0)
+        port.drain("target", Progress(updates=1), LIMIT_S)
 
     hosts = host_list(2)
     nodes = [Node(i, hosts, GossipSettings(), learn, budget=10**9, start=1.0 + i) for i in range(2)]
@@ -156,7 +157,7 @@ def test_the_final_average_includes_what_was_learned_in_an_unfinished_round(pool
             port.attend(Progress())
             time.sleep(0.02)
         node.vector.add_(node.rank)
-        port.drain("target", Progress(), 15.0)
+        port.drain("target", Progress(), LIMIT_S)
 
     hosts = host_list(2)
     nodes = [Node(i, hosts, GossipSettings(), learn, start=1.0, step_bytes=100) for i in range(2)]
@@ -177,7 +178,7 @@ def test_no_learner_runs_further_than_its_staleness_bound(pool: ThreadPoolExecut
                 port.view.eligible and not port.view.finish_reason
             ):  # there was a peer to wait for when this update began
                 seen[node.rank].append(staleness)
-        port.drain("target", Progress(updates=node.updates, env_steps=node.updates), 15.0)
+        port.drain("target", Progress(updates=node.updates, env_steps=node.updates), LIMIT_S)
 
     nodes = [Node(i, hosts, GossipSettings(max_staleness=bound), learn, budget=10**9, start=1.0) for i in range(3)]
     ports = list(pool.map(Node.run, nodes))
@@ -193,4 +194,4 @@ def test_a_wait_at_the_barrier_can_be_interrupted(pool: ThreadPoolExecutor) -> N
     node = Node(0, host_list(2), GossipSettings(), until_the_budget(0.0))
     future = pool.submit(node.run)
     node.interrupt.set()
-    assert isinstance(future.exception(20), Interrupted)
+    assert isinstance(future.exception(LIMIT_S), Interrupted)

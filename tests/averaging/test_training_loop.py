@@ -20,6 +20,7 @@ from torch.nn.utils import prune
 
 import zpala
 from tests.end_to_end.processes import ZPALA, Processes
+from tests.waiting import LIMIT_S
 from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
 from zpala.averaging.training_loop import TrainingLoopModel
@@ -68,7 +69,7 @@ def test_processes_learn_what_only_others_have_seen(tmp_path: Path) -> None:
             optimizer.step()
             nn.init.constant_(model.linear.weight, 0.5)
         if rank == 2:
-            assert half.wait(40)
+            assert half.wait(LIMIT_S)
         with zpala.Gossip(model, optimizer, peers=hosts, name=f"n{rank}", wait_for=2, max_staleness=4) as gossip:
             if rank == 2:
                 joined.set()
@@ -97,7 +98,7 @@ def test_processes_learn_what_only_others_have_seen(tmp_path: Path) -> None:
                 learn(0.02)
                 if step == STEPS // 2:
                     half.set()
-            assert joined.wait(40)
+            assert joined.wait(LIMIT_S)
             return model, int(optimizer.state[model.linear.weight]["step"])
 
     with ThreadPoolExecutor(3) as pool:
@@ -214,8 +215,8 @@ def test_buffers_of_any_dtype_are_averaged_where_they_are_finite(
 ) -> None:
     hosts = write_hosts(tmp_path, 2)
     models = [nn.Linear(2, 2), nn.Linear(2, 2)]
-    both = threading.Barrier(2, timeout=40)
-    deadline = time.monotonic() + 20.0
+    both = threading.Barrier(2, timeout=LIMIT_S)
+    deadline = time.monotonic() + LIMIT_S
 
     def tensor(*values: float) -> torch.Tensor:
         return torch.tensor(values, dtype=dtype)
@@ -267,7 +268,7 @@ def test_processes_with_equal_seeds_and_data_are_a_warning(
     tmp_path: Path, equal: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     hosts = write_hosts(tmp_path, 2)
-    both = threading.Barrier(2, timeout=40)
+    both = threading.Barrier(2, timeout=LIMIT_S)
 
     def train(rank: int) -> None:
         random = torch.Generator().manual_seed(0 if equal else rank)
@@ -349,7 +350,7 @@ def test_neither_the_port_nor_memory_stays_in_use_after_the_block(tmp_path: Path
 
     def work() -> None:
         running.set()
-        time.sleep(60)
+        time.sleep(1000)
 
     worker = context.Process(target=work)
     model = nn.Linear(2, 1)
@@ -363,7 +364,7 @@ def test_neither_the_port_nor_memory_stays_in_use_after_the_block(tmp_path: Path
                 copy_of_model = weakref.ref(gossip._connection._handover._buffers[0])
                 if worker.pid is None:
                     worker.start()
-                    assert running.wait(30)
+                    assert running.wait(LIMIT_S)
             assert copy_of_model() is None
             with pytest.raises(RuntimeError, match="is closed"):
                 gossip.__enter__()
@@ -394,7 +395,7 @@ def test_no_process_waits_for_a_paused_one_and_a_late_one_copies_everything(tmp_
         model, longest_s = Tied(), 0.0
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
         if rank == 2:
-            assert trained.wait(40)
+            assert trained.wait(LIMIT_S)
             hosts.write_text("".join(lines), encoding="utf-8")
         with zpala.Gossip(model, optimizer, peers=hosts, name=f"n{rank}", wait_for=2) as gossip:
             model.decoder.bias.requires_grad_(False)
@@ -405,7 +406,7 @@ def test_no_process_waits_for_a_paused_one_and_a_late_one_copies_everything(tmp_
                 if joined.is_set():
                     break
                 if rank == 0 and step == 20:
-                    assert trained.wait(40)
+                    assert trained.wait(LIMIT_S)
                 x = torch.randn(16, 4)
                 optimizer.zero_grad()
                 (model.decoder(model.encoder(x)) - x).square().mean().backward()

@@ -15,6 +15,7 @@ import pytest
 from typer.main import get_command
 
 from tests.cli.helpers import Run
+from tests.waiting import LIMIT_S
 from zpala import __version__
 from zpala.cli import commands as cli
 from zpala.cluster import launch
@@ -89,7 +90,7 @@ def test_status_without_hosts_checks_this_machine(run: Run, tmp_path: Path, monk
 
 def test_the_module_is_the_command() -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "zpala", "plot", "absent"], capture_output=True, text=True, timeout=30, check=False
+        [sys.executable, "-m", "zpala", "plot", "absent"], capture_output=True, text=True, timeout=LIMIT_S, check=False
     )
     assert done.returncode == ExitCode.USAGE
     assert done.stderr.startswith("zpala: absent")
@@ -124,7 +125,7 @@ def test_an_environment_with_pygame_ends_by_sigterm(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "zpala", "env", "check", "game.py:make"]
     environ = os.environ | {"SDL_VIDEODRIVER": "dummy", "SDL_AUDIODRIVER": "dummy"}
     environ.pop("SDL_NO_SIGNAL_HANDLERS", None)
-    ended = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, timeout=60, check=False)
+    ended = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, timeout=LIMIT_S, check=False)
     assert ended.returncode == -signal.SIGTERM, ended.stderr.decode()
 
 

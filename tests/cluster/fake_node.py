@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from tests.faults.machines import wait_until
+from tests.waiting import wait_until
 from zpala.gossip.messages import EndReason
 from zpala.node.console import Console
 from zpala.runs.directory import NodeDirectory, create_node_directory

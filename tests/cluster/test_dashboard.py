@@ -16,6 +16,7 @@ from typing import Any, cast
 import pytest
 
 from tests.end_to_end.processes import Processes
+from tests.waiting import LIMIT_S
 from zpala.cluster import dashboard
 from zpala.cluster.dashboard import WatchedRun
 from zpala.cluster.reconciler import Sighting, Stage
@@ -29,7 +30,7 @@ from zpala.results.curves import RunCurves, curve
 
 def ask(port: int, path: str, method: str = "GET", **headers: str) -> tuple[int, str, Any]:
     """Status, text and headers of the answer."""
-    connection = HTTPConnection("127.0.0.1", port, timeout=10)
+    connection = HTTPConnection("127.0.0.1", port, timeout=LIMIT_S)
     try:
         connection.request(method, path, headers=headers)
         response = connection.getresponse()
@@ -39,7 +40,7 @@ def ask(port: int, path: str, method: str = "GET", **headers: str) -> tuple[int,
 
 
 def wait_for_states(port: int, expected: dict[str, str]) -> None:
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + LIMIT_S
     found: dict[str, str] = {}
     while found != expected:
         assert time.monotonic() < deadline, found

@@ -85,7 +85,6 @@ def test_the_guarantees_hold_under_all_faults() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_simulator_catches_a_mutant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     source = Path(reconciler.__file__).read_text(encoding="utf-8")

@@ -18,6 +18,7 @@ import pytest
 from torch import nn
 
 import zpala
+from tests.waiting import LIMIT_S
 from zpala.cluster import status as tool
 from zpala.cluster.reconciler import Sighting, Stage, State
 from zpala.cluster.status import NodeReport, Nodes, as_text, compared
@@ -36,7 +37,7 @@ HOST = parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0]
 def training(*starts: Callable[[], zpala.Gossip]) -> Iterator[None]:
     """Nodes that average all the time; all of them have started."""
     stop = threading.Event()
-    started = threading.Barrier(len(starts) + 1, timeout=30)
+    started = threading.Barrier(len(starts) + 1, timeout=LIMIT_S)
 
     def run(start: Callable[[], zpala.Gossip]) -> None:
         with start() as gossip:
@@ -53,7 +54,7 @@ def training(*starts: Callable[[], zpala.Gossip]) -> Iterator[None]:
     finally:
         stop.set()
         for thread in threads:
-            thread.join(30)
+            thread.join(LIMIT_S)
 
 
 def look(peers: Path, key: Path | None) -> list[NodeReport]:
@@ -62,7 +63,7 @@ def look(peers: Path, key: Path | None) -> list[NodeReport]:
 
 def wait_for_problems(hosts: Path, key: Path | None = None, **expected: str) -> None:
     """Waits until the advice for each named node begins with the ``expected`` problem."""
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + LIMIT_S
     while True:
         problems = {report.host.name: report.advice.partition(":")[0] for report in look(hosts, key)}
         if expected.items() <= problems.items():

@@ -10,7 +10,7 @@ from torch import nn
 
 import zpala
 from tests.cluster.test_status import training, write_facts
-from tests.faults.machines import wait_until
+from tests.waiting import wait_until
 from zpala.cluster import stop as tool
 from zpala.network import dns
 from zpala.network.binding import free_ports

@@ -125,7 +125,6 @@ def test_the_report_of_a_slow_simulator_says_that_learning_is_left_out(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(60)
 def test_a_node_with_its_own_number_of_simulators_is_measured(user_code: Path) -> None:
     result = CliRunner().invoke(cli.app, ["bench", "--algorithm", "dqn", "--set", "node.num_envs=2", "--json"])
     assert result.exit_code == 0, result.stderr

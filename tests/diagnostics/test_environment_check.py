@@ -17,6 +17,7 @@ import pytest
 
 from tests.diagnostics.broken_environments import Walk
 from tests.simulators.pools import started
+from tests.waiting import LIMIT_S
 from zpala.diagnostics import environment_check
 from zpala.diagnostics.environment_check import examine
 from zpala.diagnostics.environment_report import Examination
@@ -190,7 +191,7 @@ def test_a_warning_of_the_environment_is_printed_once() -> None:
     command = ["env", "check", f"{BROKEN}:Warns", "--num-envs", "2", "--steps", "100", "--set", "environment.workers=2"]
     root = Path(__file__).parents[2]
     ended = subprocess.run(
-        [sys.executable, "-m", "zpala", *command], cwd=root, capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-m", "zpala", *command], cwd=root, capture_output=True, text=True, timeout=LIMIT_S, check=True
     )
     assert (ended.stdout + ended.stderr).count("the licence ends soon") == 1
     assert ended.stdout.splitlines()[-1] == "usable       yes"

@@ -42,7 +42,7 @@ class Faulty(gymnasium.Env[np.ndarray, np.int64]):
                 case "disk":
                     Path("run/nodes/n0/checkpoints").touch()  # a file where the folder should be
                 case "hang":
-                    threading.Event().wait(120.0)  # longer than any test
+                    threading.Event().wait()
         return self._observation(), float(action), False, self._steps % 10 == 0, {}
 
     def _observation(self) -> np.ndarray:

@@ -18,13 +18,13 @@ import numpy as np
 
 from tests.benchmarks.slow_environments import CARTPOLE
 from tests.programs import run_program
+from tests.waiting import LIMIT_S
 from zpala.cluster.preload import preload_nodes
 from zpala.network.binding import free_ports
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 from zpala.system.child_process import ChildProcess, run_command
 
-LIMIT_S = 100.0  # Beside the other tests, a process may get a tenth of a core.
 ZPALA = (sys.executable, "-m", "zpala")
 # A line of progress with 1,000 env_steps or more. It counts the current rollout, too, which a checkpoint doesn't.
 AFTER_AN_UPDATE = r"env_steps \d+,\d{3}"
@@ -158,11 +158,11 @@ class Processes:
             process.close()
 
 
-def stdout_of(*arguments: object, cwd: Path, limit_s: float = 2 * LIMIT_S) -> str:
-    """What ``zpala`` with ``arguments`` writes to stdout. It must end with status 0 within ``limit_s`` seconds."""
+def stdout_of(*arguments: object, cwd: Path) -> str:
+    """What ``zpala`` with ``arguments`` writes to stdout. It must end with status 0."""
     with TemporaryFile() as stdout, TemporaryFile() as stderr:
         with start((*ZPALA, *map(str, arguments)), stdout.fileno(), stderr.fileno(), cwd, {}) as process:
-            status = process.wait(limit_s)
+            status = process.wait(LIMIT_S)
         out, error = (os.pread(file.fileno(), 1 << 24, 0).decode() for file in (stdout, stderr))
     assert status == 0, out + error
     return out

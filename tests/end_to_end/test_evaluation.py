@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-import time
-from collections.abc import Callable
 
 import pytest
 
-from tests.end_to_end.processes import LIMIT_S, Processes, alive
+from tests.end_to_end.processes import Processes, alive
 from tests.runs.evaluations import evaluation_json
 from tests.simulators.pools import specification
+from tests.waiting import wait_until
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, load_checkpoint
@@ -40,7 +39,7 @@ class Slow(gymnasium.Env):
         if self._hangs:
             with open("hanging", "w") as file:
                 file.write(str(os.getpid()))
-        time.sleep(60.0 if self._hangs else 0.002)
+        time.sleep(1000.0 if self._hangs else 0.002)
         self._steps += 1
         return np.zeros(2, np.float32), self._reward, self._steps == 10, False, {}
 
@@ -48,13 +47,6 @@ def make(reward=1.0, hangs=False):
     return Slow(reward, hangs)
 """
 LONG = ("--env", "slow.py:make", "--workers", "0", "--total-env-steps", "50_000_000", "--eval-every", "200")
-
-
-def wait(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + LIMIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: Processes) -> None:
@@ -76,7 +68,7 @@ def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: P
         processes.node(hosts, "--name", name, *LONG, "--eval-arg", "reward=0.5", "--set", "run.eval_patience=1")
         for name in ("n1", "n0")
     ]
-    assert [node.end(60.0) for node in nodes] == [ExitCode.FINISHED] * 2
+    assert [node.end() for node in nodes] == [ExitCode.FINISHED] * 2
     assert "mean return 5.00 of 10 episodes, the best has return 5.50" in nodes[1].text
     for name, evaluated in (("n0", [5.0]), ("n1", [])):
         directory = processes.folder / "run/nodes" / name
@@ -90,9 +82,9 @@ def test_a_killed_node_leaves_no_evaluation(processes: Processes) -> None:
     (processes.folder / "slow.py").write_text(ENVIRONMENT)
     node = processes.node(processes.hosts(1), *LONG, "--eval-arg", "hangs=true")
     hanging = processes.folder / "hanging"
-    wait(lambda: hanging.exists() and bool(hanging.read_text()))
+    wait_until(lambda: hanging.exists() and bool(hanging.read_text()))
     evaluation = int(hanging.read_text())
     assert evaluation not in (node.pid, os.getpid())
     assert alive(evaluation)
     node.send(signal.SIGKILL)
-    wait(lambda: not alive(evaluation))
+    wait_until(lambda: not alive(evaluation))

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.processes import PACED, SMALL, Processes, column, spread
+from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
 from zpala.network.binding import free_ports
 from zpala.network.keys import SecretKey, new_key
@@ -30,7 +31,7 @@ def write_hosts(path: Path, ports: list[int], public: list[str]) -> Path:
 def mechanism(port: int) -> bytes:
     """Returns the security mechanism in the ZMTP 3.0 greeting of the node on ``port``, and answers with NULL."""
     greeting = b""
-    with socket.create_connection(("127.0.0.1", port), timeout=10) as raw:
+    with socket.create_connection(("127.0.0.1", port), timeout=LIMIT_S) as raw:
         raw.sendall(b"\xff" + bytes(8) + b"\x7f\x03")
         while len(greeting) < 32:
             received = raw.recv(64)

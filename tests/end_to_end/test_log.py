@@ -11,17 +11,16 @@ import numpy as np
 import pytest
 
 import zpala
-from tests.cluster.slurm.cluster import wait_until
 from tests.end_to_end.processes import ZPALA, Process, Processes
+from tests.waiting import wait_until
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 TASK = "tests.end_to_end.shared_task"
 LOST_S = 3.0  # A kill may lose the steps of this time.
-LIMIT_S = 120.0
 
 
 def witnessed(folder: Path, step_s: float = 0.03) -> tuple[object, ...]:
@@ -39,7 +38,7 @@ def ledger(folder: Path) -> list[tuple[int, int, float]]:
 def end_after(node: Process, folder: Path, steps: int, number: signal.Signals) -> float:
     """Sends the signal when the simulators have made as many further ``steps``, and returns its time."""
     before = len(ledger(folder))
-    wait_until(lambda: len(ledger(folder)) >= before + steps or not node.running(), LIMIT_S)
+    wait_until(lambda: len(ledger(folder)) >= before + steps or not node.running())
     assert node.running(), node.text
     sent_at = time.monotonic()
     node.send(number)
@@ -60,7 +59,7 @@ def test_a_later_job_has_the_steps_of_a_killed_one_and_makes_others(processes: P
     end_after(processes(*command, "--name", "n0"), folder, 100, signal.SIGTERM)
     for file in folder.glob("*.npz"):
         file.unlink()
-    assert processes(*command, "--name", "n1").end(LIMIT_S) == 0
+    assert processes(*command, "--name", "n1").end() == 0
 
     made = ledger(folder)
     assert len({(seed, step) for seed, step, _ in made}) == len(made), "a scenario was simulated twice"
@@ -85,7 +84,7 @@ def test_ppo_completes_a_batch_for_which_no_process_lives_long_enough(processes:
     end_after(processes.node(hosts, *arguments), folder, 60, signal.SIGTERM)
     killed_at = end_after(processes.node(hosts, *arguments), folder, 90, signal.SIGKILL)
     assert not list(folder.glob("*.npz"))
-    assert processes.node(hosts, *arguments).end(LIMIT_S) == 0
+    assert processes.node(hosts, *arguments).end() == 0
 
     (batch,) = map(np.load, folder.glob("*.npz"))
     learned = signatures(batch["observations"][:-1])
@@ -127,7 +126,7 @@ def test_a_slow_learner_keeps_simulating_and_a_node_without_its_directory_gets_n
 
     shutil.rmtree(folder / "run/nodes/n1")
     again = processes.node(hosts, "--name", "n1", *arguments)
-    wait_until(lambda: len({seed for seed, _, _ in ledger(folder)}) == 3, LIMIT_S)
+    wait_until(lambda: len({seed for seed, _, _ in ledger(folder)}) == 3)
     end_after(again, folder, 100, signal.SIGTERM)
     fast.send(signal.SIGTERM)
     assert fast.end() == ExitCode.STOPPED

@@ -20,9 +20,10 @@ import zpala
 from tests.end_to_end import test_controller
 from tests.end_to_end.processes import ZPALA, Process, Processes, column
 from tests.faults import machines
-from tests.faults.machines import PORT, Computer, Site, make_key, site, wait_until
+from tests.faults.machines import PORT, Computer, Site, make_key, site
 from tests.faults.namespaces import run
 from tests.runs.test_record import untrained
+from tests.waiting import wait_until
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.experience.files import log_files
@@ -31,7 +32,6 @@ from zpala.rl.seeding import environment_seeds
 from zpala.runs.checkpoints import load_checkpoint
 
 OBSTACLE = machines.obstacle()
-LIMIT_S = 180.0
 ODD_NAME = 'it\'s `touch executed` "$here"'
 SETTINGS = ("--preset", "cartpole", "--num-envs", "2", "--workers", "0")
 OFTEN = ("--set", "run.log_interval_s=0.5", "--set", "run.checkpoint_interval_s=2")
@@ -65,7 +65,6 @@ trap 'rmdir "$IMAGE"' EXIT
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(900),
     pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE)),
 ]
 
@@ -93,7 +92,7 @@ class Desk:
     def result(self, *arguments: object, status: int = 0) -> str:
         """Returns the output of a command that must end with ``status``."""
         process = self.zpala(*arguments)
-        assert process.end(LIMIT_S) == status, process.text
+        assert process.end() == status, process.text
         return process.text
 
     def rows(self, node: str) -> int:
@@ -103,7 +102,7 @@ class Desk:
     def wait_for_rows(self, *nodes: str) -> None:
         """Waits until new rows of metrics of all ``nodes`` have arrived."""
         before = {node: self.rows(node) for node in nodes}
-        wait_until(lambda: all(self.rows(node) > before[node] for node in nodes), LIMIT_S)
+        wait_until(lambda: all(self.rows(node) > before[node] for node in nodes))
 
 
 def node_directory(machine: Computer) -> Path:
@@ -155,7 +154,7 @@ def survive_everything(tmp_path: Path, processes: Processes, cut_s: float) -> No
         command += ["--eval-every", "14000", "--set", "run.eval_episodes=1"]
         with captured(first, processes, tmp_path / "capture"):
             launcher = desk.zpala(*command)
-            launcher.wait_for("2/2 peers", LIMIT_S)
+            launcher.wait_for("2/2 peers")
         assert parameters_in(tmp_path / "capture", old / "nodes/n0") == 0
         assert "starting with the weights of" in (node_directory(third) / "log.txt").read_text()
         assert_keys_are_private(place, desk)
@@ -171,21 +170,21 @@ def survive_everything(tmp_path: Path, processes: Processes, cut_s: float) -> No
 
         with place.desk.unplugged():
             cut_until = time.monotonic() + cut_s
-            launcher.wait_for("Trying again", LIMIT_S)
+            launcher.wait_for("Trying again")
             time.sleep(max(cut_until - time.monotonic(), 0.0))
-        launcher.wait_for("connected again", LIMIT_S)
+        launcher.wait_for("connected again")
 
         os.kill(node_process(second), signal.SIGKILL)
         third.shut_down(signal.SIGTERM)  # its node ends in order, although nobody has stopped it
         place.boot(third)
-        wait_until(lambda: [starts(machine) for machine in place.machines] == [1, 2, 2], LIMIT_S)
+        wait_until(lambda: [starts(machine) for machine in place.machines] == [1, 2, 2])
         desk.wait_for_rows("m0", "m1", "m2")
 
         logs = {node_directory(machine).name: machine.home / "linked-log.txt" for machine in place.machines}
         for machine, link in zip(place.machines, logs.values(), strict=True):
             link.hardlink_to(node_directory(machine) / "log.txt")
             (machine.home / "hurry").touch()
-        assert launcher.end(LIMIT_S) == ExitCode.FINISHED, launcher.text
+        assert launcher.end() == ExitCode.FINISHED, launcher.text
         for name, log in logs.items():
             assert (desk.run / "nodes" / name / "log.txt").read_bytes() == log.read_bytes()
             assert load_checkpoint(desk.run / "nodes" / name, complete=True).path.name == "final"
@@ -220,7 +219,7 @@ def assert_stranger_is_rejected(machine: Computer, desk: Desk, processes: Proces
     hosts = key.path.with_name("hosts.txt")
     hosts.write_text(f"{(desk.run / 'hosts.txt').read_text()}x 127.0.0.1:1 {key.public}\n")
     stranger = processes("stop", hosts, "--key", key.path, command=(*machine.command, *ZPALA))
-    assert stranger.end(LIMIT_S) == ExitCode.NETWORK
+    assert stranger.end() == ExitCode.NETWORK
     assert stranger.text.count("key rejected") == 3, stranger.text
 
 
@@ -244,12 +243,12 @@ def test_a_detached_run_of_a_script_in_containers_is_stopped_and_gets_its_missin
             "env = lambda: pace.Paced(gymnasium.make('CartPole-v1'))\n"
             f"zpala.train(env=env, peers='../hosts.txt', {options})",
         )
-        assert script.end(LIMIT_S) == 0, script.text
+        assert script.end() == 0, script.text
         assert "[m1] ssh: connect to host" in script.text
         assert f"starting without m1 ({second.address}:{PORT})" in script.text
         assert script.lines[-1] == f"never reached m1 ({second.address}:{PORT})"
         wait_until(lambda: not any(text.startswith("sshd") for text in place.leftovers()))
-        wait_until(lambda: list(first.home.rglob("metrics.jsonl")), LIMIT_S)
+        wait_until(lambda: list(first.home.rglob("metrics.jsonl")))
         status = desk.result("status", desk.run, status=ExitCode.NETWORK)
         assert re.search(r"m0 +running", status), status
         assert re.search(r"m1 +unreachable", status), status
@@ -267,13 +266,11 @@ def test_a_detached_run_of_a_script_in_containers_is_stopped_and_gets_its_missin
         launcher = desk.zpala("launch", desk.run, "--resume")
         desk.wait_for_rows("m0")
         place.boot(second)
-        launcher.wait_for(r"\[m1\] the node is not running: starting it", LIMIT_S)
+        launcher.wait_for(r"\[m1\] the node is not running: starting it")
         desk.wait_for_rows("m1")
-        wait_until(
-            lambda: column(desk.run / "nodes/m1", "updates")[-1] > 0, LIMIT_S
-        )  # A row may precede the first update.
+        wait_until(lambda: column(desk.run / "nodes/m1", "updates")[-1] > 0)  # A row may precede the first update.
         launcher.send(signal.SIGINT)
-        assert launcher.end(LIMIT_S) == ExitCode.INTERRUPTED, launcher.text
+        assert launcher.end() == ExitCode.INTERRUPTED, launcher.text
         steps = column(desk.run / "nodes/m0", "env_steps")
         assert steps == sorted(steps), "it has resumed"
         assert load_checkpoint(desk.run / "nodes/m0").state["env_steps"] > stopped_at
@@ -331,7 +328,7 @@ def test_machines_with_their_own_users_pythons_and_modules(
         )
         agent = (*place.desk.at_home, "ssh-agent", *ZPALA)
         launcher = processes("launch", "--peers", "../hosts.txt", *options, command=agent, cwd=desk.folder)
-        assert launcher.end(LIMIT_S) == ExitCode.FINISHED, launcher.text
+        assert launcher.end() == ExitCode.FINISHED, launcher.text
         for machine, user in ((first, "kim"), (second, "root")):
             assert (machine.home / "seen").read_text() == repr(
                 [user, machine.address, "sumo", "27000@licences", None, None]

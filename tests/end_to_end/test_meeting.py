@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.processes import LIMIT_S, PACED, Process, Processes, column, stdout_of
+from tests.end_to_end.processes import PACED, Process, Processes, column, stdout_of
 from tests.node.test_attendance import entry
+from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.meeting import Meeting, open_meeting

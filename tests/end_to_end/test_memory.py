@@ -9,6 +9,7 @@ import pytest
 from tests.end_to_end.processes import Processes
 from tests.faults.raw_zmtp import RawClient
 from tests.faults.zmtp_frames import MORE, frame
+from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
 
@@ -42,7 +43,7 @@ def test_a_message_without_end_ends_the_node_with_a_checkpoint(processes: Proces
     thread.start()
     victim.wait_for(rf"this node's memory is \d+ MB; its limit is {LIMIT_MB} MB \(node.max_memory_mb\)$")
     assert victim.end() == ExitCode.UNEXPECTED
-    thread.join(10.0)
+    thread.join(LIMIT_S)
     assert not thread.is_alive()
     assert sent > 100 * 10**6
     other.wait_for(r"n0 leaves \(leave\)")

@@ -23,7 +23,7 @@ def make(role="training"):
     if os.path.exists("first"):
         os.remove("first")
     elif os.path.exists(f"{role}.slow"):
-        time.sleep(100)
+        time.sleep(1000)
     return gymnasium.make("CartPole-v1")
 """
 RUN = ("--env", "client.py:make", "--workers", "1", "--run-dir", "run")
@@ -40,7 +40,7 @@ def test_a_launch_names_its_wait_for_a_slow_start_and_can_be_stopped_in_it(proce
     launch = processes("launch", "-n", "2", *RUN)
     launch.wait_for(r"\[n0, n1\] waiting for environment (0|256) \(client.py:make\)")  # Either node may report first.
     stop = processes("stop", "run")
-    assert stop.end(60.0) == 0
+    assert stop.end() == 0
     assert stop.lines[-2:] == ["n0: stopped", "n1: stopped"]
     assert launch.end() == ExitCode.STOPPED
 

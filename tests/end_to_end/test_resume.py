@@ -10,7 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.end_to_end.processes import LIMIT_S, SMALL, Processes, alive, vector
+from tests.end_to_end.processes import SMALL, Processes, alive, vector
+from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 
@@ -102,17 +103,17 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
         wait_for_checkpoints(directory, 2)
     for node, number in zip(nodes, (signal.SIGTERM, signal.SIGUSR1), strict=True):
         node.send(number)
-        assert node.end(20.0) == ExitCode.STOPPED
+        assert node.end() == ExitCode.STOPPED
     before = [load_checkpoint(directory).state for directory in directories]
     # It waits for n1, which doesn't come: nothing is learned, and nothing is lost.
     waiting = processes.node(hosts, "--name", "n0", "--resume", "auto")
     waiting.wait_for("resuming from")
     waiting.send(signal.SIGTERM)
-    assert waiting.end(20.0) == ExitCode.STOPPED
+    assert waiting.end() == ExitCode.STOPPED
     assert load_checkpoint(directories[0]).state == before[0]
     other = processes.node(hosts, "--name", "n0", "--resume", "auto", "--algorithm", "ppo")
     other.wait_for(r"algorithm\.name can't change when resuming")
-    assert other.end(20.0) == ExitCode.USAGE
+    assert other.end() == ExitCode.USAGE
     assert json.loads((directories[0] / "run.json").read_text())["exit_code"] == ExitCode.USAGE
     damaged = directories[1] / "checkpoints/final/model.safetensors"
     damaged.write_bytes(damaged.read_bytes()[:-1])

@@ -12,11 +12,11 @@ import pytest
 import torch
 
 import zpala
-from tests.cluster.slurm.cluster import wait_until
 from tests.end_to_end.processes import Process, Processes
 from tests.end_to_end.shared_task import SHUFFLING_SEED
 from tests.faults.bad_link import BadLink
 from tests.simulators.pools import specification
+from tests.waiting import wait_until
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.experience.rounds import POLICY_AGE_MAX
@@ -27,7 +27,7 @@ from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 from zpala.simulators.instances import BLOCK
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.slow
 
 TASK = "tests.end_to_end.shared_task"
 NUM_ENVS = 2
@@ -89,7 +89,7 @@ def test_the_advantages_of_many_simulators_are_those_of_one_pass_over_their_own_
 
     def await_updates(node: Process) -> None:
         before = set(folder.glob("*.npz"))
-        wait_until(lambda: len(set(folder.glob(f"{node.pid}-*.npz")) - before) >= 8 or not node.running(), 90.0)
+        wait_until(lambda: len(set(folder.glob(f"{node.pid}-*.npz")) - before) >= 8 or not node.running())
         assert node.running(), node.text
 
     first, killed = processes(*command, "n0"), processes(*command, "n1")
@@ -184,12 +184,12 @@ def test_unequal_nodes_add_up_and_one_that_was_paused_copies_a_state(processes: 
     large = processes(*command, "--name", "n1")
     # It takes two pauses, because a node sometimes catches up without a copy.
     for progress in (r"env_steps \d{3} ", r"env_steps [6-9]\d\d "):
-        large.wait_for(progress, 60.0)
+        large.wait_for(progress)
         small.send(signal.SIGSTOP)
         large.wait_for("n0 is dead", after=len(large.lines))
         small.send(signal.SIGCONT)
     small.wait_for("has missed an update, and copies n1's state")
-    large.wait_for(r"env_steps 1,[5-9]\d\d ", 60.0)
+    large.wait_for(r"env_steps 1,[5-9]\d\d ")
     for node in (small, large):
         node.send(signal.SIGTERM)
     assert (small.end(), large.end()) == (ExitCode.STOPPED,) * 2
@@ -233,9 +233,9 @@ def test_a_node_that_joins_starts_with_the_reward_scale_of_the_run(processes: Pr
     )
     command = ("node", "--peers", hosts, "--run-dir", "run", *task, *settings)
     first = processes(*command, "--name", "n0")
-    first.wait_for(r"env_steps [2-9]\d\d ", 60.0)
+    first.wait_for(r"env_steps [2-9]\d\d ")
     second = processes(*command, "--name", "n1")
-    second.wait_for(r"env_steps [6-9]\d ", 60.0)
+    second.wait_for(r"env_steps [6-9]\d ")
     for node in (first, second):
         node.send(signal.SIGTERM)
     assert (first.end(), second.end()) == (ExitCode.STOPPED,) * 2

@@ -50,7 +50,6 @@ def learned_actions(folder: Path, reward_factor: float, **settings: object) -> A
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 def test_the_units_of_rewards_observations_and_actions_change_nothing(tmp_path: Path) -> None:
     expected = learned_actions(tmp_path / "plain", 1)
     assert expected.std() > 0.03, "an untrained policy has nearly equal actions"

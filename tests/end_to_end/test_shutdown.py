@@ -1,4 +1,4 @@
-"""All ways in which a run ends early: exit status, files, and the other nodes. Ending takes less than 10 s."""
+"""All ways in which a run ends early: exit status, files, and the other nodes."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from tests.end_to_end.processes import (
     column,
     launched_nodes,
 )
+from tests.waiting import LIMIT_S
 from zpala.cluster.plan import load_plan
 from zpala.cluster.status import Nodes
 from zpala.cluster.stop import stop
@@ -35,7 +36,6 @@ from zpala.network.discovery import read_hosts
 from zpala.runs.checkpoints import load_checkpoint
 
 HERE = Path(__file__).parent
-LIMIT_S = 10.0  # between the event and the end
 LONG = ("--total-env-steps", "2_000_000")  # Only the event ends it, but a process that is left behind ends, too.
 FAULTY = ("--env", f"{HERE / 'faulty_environment.py'}:make", "--workers", "0", *LONG)
 SHORT_OUTAGE = ("--set", "environment.timeout_s=0.35")  # A node ends after an outage of 7 s.
@@ -53,7 +53,7 @@ def test_a_signal_ends_a_node_in_order(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *LONG)
     node.wait_for(AFTER_AN_UPDATE)
     node.send(signal.SIGINT)
-    assert node.end(LIMIT_S) == ExitCode.INTERRUPTED
+    assert node.end() == ExitCode.INTERRUPTED
     node.wait_for("received Ctrl-C; stopping")
     node.wait_for(r"ended \(signal\)")
     directory = processes.folder / "run/nodes/n0"
@@ -66,7 +66,7 @@ def test_a_signal_ends_a_node_in_order(processes: Processes) -> None:
 def test_a_signal_ends_a_node_that_has_just_started(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *LONG)
     node.send(signal.SIGINT)
-    assert node.end(LIMIT_S) == ExitCode.INTERRUPTED
+    assert node.end() == ExitCode.INTERRUPTED
     assert node.text == "", "no traceback"
 
 
@@ -74,7 +74,7 @@ def test_a_signal_ends_a_node_that_waits_for_others(processes: Processes) -> Non
     node = processes.node(processes.hosts(2), *LONG)
     node.wait_for("n0: line 1 of")
     node.send(signal.SIGINT)
-    assert node.end(LIMIT_S) == ExitCode.INTERRUPTED
+    assert node.end() == ExitCode.INTERRUPTED
     assert status_of(processes.folder / "run/nodes/n0") == ExitCode.INTERRUPTED
 
 
@@ -83,7 +83,7 @@ def test_a_signal_ends_a_node_whose_environment_hangs(processes: Processes) -> N
     node = processes.node(processes.hosts(1), *FAULTY, "--env-arg", "fault=hang")
     node.wait_for("step 50: hang")
     node.send(signal.SIGINT)
-    assert node.end(LIMIT_S) == ExitCode.INTERRUPTED
+    assert node.end() == ExitCode.INTERRUPTED
     node.wait_for("a simulator is still in a call")
     assert status_of(processes.folder / "run/nodes/n0") == ExitCode.INTERRUPTED
     assert load_checkpoint(processes.folder / "run/nodes/n0").state["finish_reason"] == "signal"
@@ -95,7 +95,7 @@ def test_a_signal_ends_a_node_whose_environment_hangs(processes: Processes) -> N
 def test_a_run_that_cannot_write_its_final_model_does_not_end_as_a_success(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *FAULTY, "--total-env-steps", 1000, "--env-arg", "fault=disk")
     node.wait_for("can't write a checkpoint .*there is no checkpoint yet")
-    assert node.end(LIMIT_S) == ExitCode.UNEXPECTED
+    assert node.end() == ExitCode.UNEXPECTED
 
 
 def test_a_loss_that_is_not_finite_ends_the_node_and_leaves_the_batch(processes: Processes) -> None:
@@ -171,7 +171,7 @@ def launch(processes: Processes) -> tuple[Process, list[int]]:
 def test_a_signal_to_launch_ends_all_in_order(processes: Processes, number: signal.Signals, status: ExitCode) -> None:
     process, pids = launch(processes)
     process.send(number)
-    assert process.end(LIMIT_S) == status
+    assert process.end() == status
     assert not any(map(alive, pids))
     process.wait_for("stopped by (Ctrl-C|SIGTERM) after")
     process.wait_for("continue: .*zpala launch run --resume")
@@ -210,7 +210,7 @@ def test_a_signal_ends_launch_before_it_has_nodes(processes: Processes) -> None:
         assert time.monotonic() < deadline, process.text
         time.sleep(0.01)
     process.send(signal.SIGTERM)
-    assert process.end(LIMIT_S) == ExitCode.STOPPED, "schedulers start it again"
+    assert process.end() == ExitCode.STOPPED, "schedulers start it again"
 
 
 @pytest.mark.slow

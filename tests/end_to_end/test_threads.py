@@ -41,6 +41,6 @@ def test_the_cores_of_a_simulator_decide_its_threads_and_their_number_for_each_s
     launcher = processes(
         "launch", "-n", 1, *options.split(), "--total-env-steps", 50, "--seeds", "1,3", OMP_NUM_THREADS="2"
     )
-    assert launcher.end(200) == 0, launcher.text
+    assert launcher.end() == 0, launcher.text
     logs = sorted(tmp_path.glob("runs/*__s[13]__*/nodes/n0/log.txt"))
     assert [f"this node steps {cores} environment(s)" in log.read_text() for log in logs] == [True, True]

@@ -14,6 +14,7 @@ import pytest
 
 from tests.benchmarks import allreduce, learning, libraries, lock_and_averaging, papers, same_run, sb3, stopwatch
 from tests.benchmarks.results import read_results
+from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 
@@ -48,7 +49,6 @@ def test_settings_that_stable_baselines3_lacks_are_refused() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 @pytest.mark.skipif(sys.platform != "linux", reason="pins processes to a core")
 def test_the_libraries_do_the_same_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -68,12 +68,11 @@ def test_the_libraries_do_the_same_work(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 def test_a_killed_process_ends_an_allreduce_but_not_gossip() -> None:
     task = replace(allreduce.TASKS["digits"], arguments=("--epochs", "3"))
-    survivor, _ = allreduce.run(task, "all-reduce", "killed", 2, 60.0)
+    survivor, _ = allreduce.run(task, "all-reduce", "killed", 2, LIMIT_S)
     assert "Connection" in survivor.error
-    survivor, _ = allreduce.run(task, "zpala", "killed", 2, 60.0)
+    survivor, _ = allreduce.run(task, "zpala", "killed", 2, LIMIT_S)
     assert not survivor.error
     assert survivor.points[-1][1] > task.killed_after
 
@@ -106,7 +105,6 @@ def test_the_files_of_all_tasks_exist() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 def test_a_run_of_the_papers_stops_early_and_resumes(tmp_path: Path) -> None:
     run = papers.Run("--preset cartpole -n 1 --total-env-steps 100000000 --set run.log_interval_s=0.2")
     papers.train(run, tmp_path / "run", stop_at=100)

@@ -15,6 +15,7 @@ from imageio_ffmpeg import count_frames_and_secs
 
 from tests.benchmarks.allreduce import Task, run
 from tests.end_to_end.processes import SMALL, ZPALA, Processes, column, spread
+from tests.waiting import LIMIT_S
 from zpala.diagnostics.environment_check import examine
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.binding import free_ports, is_own_address
@@ -56,7 +57,7 @@ def test_the_hosts_file_gives_four_nodes_to_four_times_the_same_command(processe
     assert (node, option, file) == ("node", "--peers", "examples/hosts.localhost.txt")
     small = (*SMALL[2:], "--total-env-steps", "30_000", "--run-dir", processes.folder / "run")
     nodes = [processes(node, option, peers, ROOT / run_file, *small) for _ in range(4)]
-    assert [process.end(50.0) for process in nodes] == [0, 0, 0, 0], "\n".join(process.text for process in nodes)
+    assert [process.end() for process in nodes] == [0, 0, 0, 0], "\n".join(process.text for process in nodes)
     assert {process.wait_for(r"127.0.0.1:(\d+): line \d ").group(1) for process in nodes} == set(map(str, ports))
     for process in nodes:
         process.wait_for("averaged with 3/3 peers")
@@ -70,7 +71,7 @@ def test_average_consensus_finds_the_mean(processes: Processes) -> None:
     done = processes(
         "examples/average_consensus.py", "--nodes", "3", "--port", free_ports(1)[0], cwd=ROOT, command=ZPALA[:1]
     )
-    assert done.end(50.0) == 0, done.text
+    assert done.end() == 0, done.text
     found = re.findall(r"distance from the mean (\S+) at the start, (\S+) at the end", done.text)
     assert len(found) == 3
     assert all(float(before) > 0.1 and float(after) < 1e-5 for before, after in found)
@@ -80,7 +81,7 @@ def test_average_consensus_finds_the_mean(processes: Processes) -> None:
 def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
     usage = command_in("train_and_show.py", "python examples/train_and_show.py")
     done = processes(EXAMPLES / "train_and_show.py", *usage, "--target-return", "60", command=ZPALA[:1])
-    assert done.end(110.0) == 0, done.text
+    assert done.end() == 0, done.text
     run = done.wait_for(r"video: (.*)/agent\.mp4")[1]
     assert (processes.folder / run / "curves.png").read_bytes().startswith(b"\x89PNG")
     assert count_frames_and_secs(processes.folder / run / "agent.mp4")[0] > 7, "the pole needs so many steps to fall"
@@ -110,7 +111,7 @@ def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
                 3.2,
                 "loss",
             ),
-            marks=[needs("transformers", group="trainers"), pytest.mark.timeout(180)],
+            marks=needs("transformers", group="trainers"),
         ),
         pytest.param(
             Task(
@@ -119,7 +120,7 @@ def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
                 r"step (?P<steps>\d+)  accuracy (?P<value>\S+)%  peers 1 ",
                 goal=80.0,
             ),
-            marks=[needs("lightning", group="trainers"), pytest.mark.timeout(180)],
+            marks=needs("lightning", group="trainers"),
         ),
         pytest.param(
             Task(
@@ -135,7 +136,7 @@ def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
 )
 def test_a_training_loop_of_ones_own_learns_with_a_peer(task: Task) -> None:
     assert command_in(task.program, f"python examples/{task.program}") == ["--peers", "hosts.txt"]
-    for outcome in run(task, "zpala", "none", 2, 50.0):
+    for outcome in run(task, "zpala", "none", 2, LIMIT_S):
         assert not outcome.error
         assert outcome.learned_at(task), outcome.points
         assert outcome.exchanges > 0
@@ -147,7 +148,7 @@ def test_an_environment_of_ones_own_is_learned(processes: Processes) -> None:
     assert "custom_env:make" in command
     small = ("--total-env-steps", "20_000", "--set", "run.log_interval_s=0.5", "--run-dir", processes.folder / "run")
     done = processes(*command, *small, cwd=EXAMPLES)
-    assert done.end(50.0) == 0, done.text
+    assert done.end() == 0, done.text
     done.wait_for("2 nodes learn custom_env:make")
     for name in ("n0", "n1"):
         last = list(read_rows(processes.folder / "run/nodes" / name / "metrics.jsonl"))[-1]
@@ -163,7 +164,7 @@ def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(
     run = processes.folder / "run"
     small = ("--total-env-steps", "40_000", "--set", "algorithm.baseline=true", "--set", "run.log_interval_s=0.5")
     done = processes(*command, *small, "--run-dir", run, cwd=ROOT)
-    assert done.end(55.0) == 0, done.text
+    assert done.end() == 0, done.text
     done.wait_for(r"2 nodes learn CartPole-v1 \(custom_algorithm.py:Reinforce,")
     for name in ("n0", "n1"):
         assert column(run / "nodes" / name, "charts/episodic_return")[-1] > 44.0, "a random policy gets 22"
@@ -181,9 +182,9 @@ def test_a_network_of_ones_own_learns_resumes_and_is_evaluated_from_anywhere(
     run = processes.folder / "run"
     small = ("--total-env-steps", "20_000", "--set", "run.log_interval_s=0.5")
     done = processes(*command, *small, "--run-dir", run, cwd=ROOT)
-    assert done.end(40.0) == 0, done.text
+    assert done.end() == 0, done.text
     done = processes("launch", "--resume", run, "--total-env-steps", "40_000", cwd=processes.folder)
-    assert done.end(40.0) == 0, done.text
+    assert done.end() == 0, done.text
     for name in ("n0", "n1"):
         assert column(run / "nodes" / name, "gossip/deltas_applied")[-1] > 0
         assert "custom_network.py:Residual(blocks=3) 64" in (run / "nodes" / name / "log.txt").read_text()
@@ -233,10 +234,9 @@ class OldGym:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 @needs("pcgym", group="suite")
 def test_the_reactor_is_learned(processes: Processes) -> None:
     run = processes.folder / "run"
     done = processes(*command_in("reactor.py", "zpala"), "--run-dir", run, cwd=ROOT)
-    assert done.end(300.0) == 0, done.text
+    assert done.end() == 0, done.text
     assert evaluate_runs([run], PlayOptions(3), trust=True).scores[-1].mean > -15.0, "random actions get -50"

@@ -16,12 +16,11 @@ from zpala.config.precedence import load_config
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.timeout(320)
 def test_a_day_of_research_ends_with_a_fine_tuned_model(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     usage = command_in("research_day.py", "python examples/research_day.py")
     assert usage == ["--nodes", "4"]
     done = processes(EXAMPLES / "research_day.py", "--nodes", "2", "--env-steps", "6000", command=ZPALA[:1])
-    assert done.end(300.0) == 0, done.text
+    assert done.end() == 0, done.text
     second = processes.folder / done.wait_for(r"both runs: (.*)/success\.png")[1]
     assert (second / "success.png").read_bytes().startswith(b"\x89PNG")
     monkeypatch.chdir(processes.folder)  # The runs are trusted in the folder in which they were trained.
@@ -46,12 +45,12 @@ def test_a_sweep_ends_bad_trials_early_and_repeats_the_best(processes: Processes
     study = optuna.create_study(storage=storage, study_name="sweep", direction="maximize")
     study.add_trials([optuna.create_trial(value=0.0, intermediate_values=dict.fromkeys(range(1, 11), 500.0))] * 4)
     done = processes("sweep.py", "found", command=ZPALA[:1])
-    assert done.end(80.0) == 0, done.text
+    assert done.end() == 0, done.text
     finished, pruned = study.trials[4:]
     assert (finished.state.name, pruned.state.name, len(pruned.intermediate_values)) == ("COMPLETE", "PRUNED", 1)
 
     done = processes("sweep.py", "found", "best", command=ZPALA[:1])
-    assert done.end(50.0) == 0, done.text
+    assert done.end() == 0, done.text
     assert (processes.folder / "found/best.png").read_bytes().startswith(b"\x89PNG")
     trial, again = (load_config(processes.folder / run / "config.toml", {}) for run in ("found/trial4", "runs/latest"))
     assert (trial.run.seed, again.run.seed) == (1, 2)

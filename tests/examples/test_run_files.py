@@ -41,7 +41,6 @@ def test_a_run_file_runs_and_is_evaluated(tmp_path: Path, name: str, nodes: int,
         assert document["max_distance"] <= 0.01
 
 
-@pytest.mark.timeout(240)
 def test_the_agents_of_simple_spread_beat_random_actions(tmp_path: Path) -> None:
     from mpe2 import simple_spread_v4  # it imports pygame and SciPy
 
@@ -53,7 +52,7 @@ def test_the_agents_of_simple_spread_beat_random_actions(tmp_path: Path) -> None
             _, rewards, *_ = env.step({agent: generator.integers(5) for agent in env.agents})
             random_returns[seed] += np.mean(list(rewards.values()))
     options = ["--total-env-steps", "48000", "--deterministic", "--device", "cpu", "--run-dir", tmp_path / "run"]
-    stdout_of("launch", "examples/simple_spread.toml", "-n", 1, *options, cwd=ROOT, limit_s=200)
+    stdout_of("launch", "examples/simple_spread.toml", "-n", 1, *options, cwd=ROOT)
     *_, last = read_rows(tmp_path / "run/nodes/n0/metrics.jsonl")
     assert (last["env_steps"], last["charts/episodic_length"]) == (48_000, 25)
     assert last["charts/episodic_return"] > random_returns.mean() + 4 * random_returns.std() / np.sqrt(100)

@@ -18,6 +18,7 @@ from tests.benchmarks.slow_environments import CARTPOLE
 from tests.end_to_end.processes import SMALL, ZPALA, Process, Processes, children, column
 from tests.faults import namespaces
 from tests.faults.namespaces import Host, run
+from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
 from zpala.network.discovery import read_hosts
 from zpala.network.keys import secret_keys
@@ -26,12 +27,11 @@ ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
 OBSTACLE = namespaces.obstacle()
 PATH = f"{Path(ZPALA[0]).parent}:{os.environ['PATH']}"
-LIMIT_S = 150.0
 # These nodes hardly need the CPU. Their steps vary: with equal steps, updates keep their order forever, and a node has
 # taken two differences from other peers before a certain peer offers its model. That pair would never average directly.
 SLOW = ("--env", CARTPOLE, "--env-arg", "step_s=0.05", "--env-arg", "pareto=3")
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 
 
 class Pods:
@@ -101,7 +101,7 @@ class Pods:
         others = len(self.running) - 1
         read = [len(process.lines) for process in self.running]
         for process, lines in zip(self.running, read, strict=True):
-            process.wait_for(f"averaged with {others}/{others} peers", LIMIT_S, after=lines)
+            process.wait_for(f"averaged with {others}/{others} peers", after=lines)
         for address in self._addresses.values():
             for probe in ("readinessProbe", "livenessProbe"):
                 assert self._probe(address, **self._container[probe]["httpGet"]) == HTTPStatus.OK
@@ -118,7 +118,7 @@ class Pods:
 
     def _probe(self, address: str, port: str, path: str) -> int:
         """The HTTP status that Kubernetes would get."""
-        connection = HTTPConnection(address, self._ports[port], timeout=10.0)
+        connection = HTTPConnection(address, self._ports[port], timeout=LIMIT_S)
         self._switch.inside(connection.connect)
         with closing(connection):
             connection.request("GET", path)
@@ -135,7 +135,7 @@ class Pods:
 def test_a_kubernetes_set_grows_and_shrinks_while_it_trains(processes: Processes, tmp_path: Path) -> None:
     section = (EXAMPLES / "docs" / "guides" / "start-nodes.md").read_text().partition("## Kubernetes")[2]
     commands = section.split("```")[1].partition("kubectl")[0]
-    subprocess.run(["sh", "-ec", commands], cwd=tmp_path, env={**os.environ, "PATH": PATH}, timeout=120, check=True)
+    subprocess.run(["sh", "-ec", commands], cwd=tmp_path, env={**os.environ, "PATH": PATH}, timeout=LIMIT_S, check=True)
     pods = Pods(processes)
     try:
         pods.scale(3)
@@ -147,8 +147,8 @@ def test_a_kubernetes_set_grows_and_shrinks_while_it_trains(processes: Processes
         failed.send(signal.SIGKILL)
         failed.end()
         again = pods.start(1)
-        again.wait_for("joining run [0-9a-f]{16}", LIMIT_S)
-        again.wait_for("averaged with 4/4 peers", LIMIT_S)
+        again.wait_for("joining run [0-9a-f]{16}")
+        again.wait_for("averaged with 4/4 peers")
 
         environments = [
             Path(f"/proc/{process.pid}/{file}").read_bytes()
@@ -161,7 +161,7 @@ def test_a_kubernetes_set_grows_and_shrinks_while_it_trains(processes: Processes
         assert pods.scale(0) == [ExitCode.STOPPED] * 2  # such as an upgrade of the cluster
         pods.scale(3)
         for process in pods.running:
-            process.wait_for("resuming from ", LIMIT_S)
+            process.wait_for("resuming from ")
         pods.averaged()
         assert pods.scale(0) == [ExitCode.STOPPED] * 3
     finally:
@@ -207,15 +207,15 @@ def test_ray_starts_a_node_elsewhere_when_its_machine_fails(
             command=ZPALA[:1],
             RAY_ADDRESS=cluster.address,
         )
-        driver.wait_for("averaged with 2/2 peers", LIMIT_S)
+        driver.wait_for("averaged with 2/2 peers")
 
         lost = tree(machines[1].all_processes["raylet"][0].process.pid)
         (name,) = (host.name for host in read_hosts(tmp_path / "run/hosts.txt")[1] if host.address == "127.0.0.3")
         for pid in lost:
             os.kill(pid, signal.SIGKILL)
-        driver.wait_for(f"{name} is dead", LIMIT_S)
-        driver.wait_for(f"{name} has restarted", LIMIT_S)
-        assert driver.end(300) == ExitCode.FINISHED, driver.text
+        driver.wait_for(f"{name} is dead")
+        driver.wait_for(f"{name} has restarted")
+        assert driver.end() == ExitCode.FINISHED, driver.text
     finally:
         cluster.shutdown()
     assert driver.text.count("ended (target)") == 3
@@ -229,7 +229,7 @@ def test_the_image_gets_all_files_that_the_package_needs(tmp_path: Path) -> None
         subprocess.run(["mkdir", "-p", tmp_path / "src"], check=True)
         subprocess.run(["cp", "-r", *files.split(), tmp_path / "src" / target], cwd=ROOT, check=True)
     install = ("-m", "pip", "install", "--no-deps", "--target", "site", "./src")
-    subprocess.run([ZPALA[0], *install], cwd=tmp_path, timeout=300, check=True)
+    subprocess.run([ZPALA[0], *install], cwd=tmp_path, timeout=LIMIT_S, check=True)
     command = (
         "-P",
         "-c",

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 import xxhash
 
-from tests.faults.machines import wait_until
+from tests.waiting import wait_until
 from zpala.errors import RunDirectoryError
 from zpala.experience import files
 from zpala.experience.files import Header, Writer, log_files, read_file, read_files
@@ -136,7 +136,7 @@ def test_a_full_disk_costs_only_the_steps_of_that_time(
 
 def test_steps_reach_the_disk_without_another_call(writer: Writer, tmp_path: Path) -> None:
     writer.append(Piece(LOG, 0, np.arange(3).tobytes()))
-    wait_until(lambda: positions(tmp_path) == [0, 1, 2], 5.0)
+    wait_until(lambda: positions(tmp_path) == [0, 1, 2])
 
 
 def test_a_log_that_is_written_again_replaces_its_file(tmp_path: Path) -> None:

@@ -10,7 +10,8 @@ import threading
 from contextlib import suppress
 from typing import Literal, Self
 
-LIMIT_S = 20.0
+from tests.waiting import LIMIT_S
+
 CHUNK_BYTES = 1 << 16
 
 Fault = Literal["flip", "reset"]

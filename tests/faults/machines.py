@@ -13,13 +13,13 @@ import os
 import shutil
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 from tests.faults import namespaces
 from tests.faults.namespaces import Host, run
+from tests.waiting import wait_until
 
 PORT: Final = 5670
 SSHD: Final = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin") or "sshd"
@@ -34,13 +34,6 @@ def obstacle() -> str | None:
     if not os.path.isabs(SSHD) or shutil.which("tcpdump") is None:
         return "needs the packages openssh-server and tcpdump"
     return namespaces.obstacle()
-
-
-def wait_until(condition: Callable[[], object], limit_s: float = 60.0) -> None:
-    deadline = time.monotonic() + limit_s
-    while not condition():
-        assert time.monotonic() < deadline, f"{condition} is not true after {limit_s:g} s"
-        time.sleep(0.1)
 
 
 class Computer(Host):

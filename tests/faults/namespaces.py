@@ -21,8 +21,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, TypeVar
 
+from tests.waiting import LIMIT_S
+
 ADDRESSES: Final = ("10.97.31.1", "10.97.31.2")
-LIMIT_S: Final = 20.0
 _NAME: Final = re.compile(r"zpala(\d+)[a-z]\d*")  # the group is the process id of the test run
 _numbers: Final = itertools.count()
 _NOBODY: Final = "02:00:00:00:00:99"  # an Ethernet address that neither host has

@@ -16,10 +16,10 @@ from random import Random
 from typing import Any, Final, NamedTuple, Self
 
 from tests.faults.zmtp_frames import COMMAND, GREETING_BYTES, LONG, MORE, frame, greeting, ready
+from tests.waiting import LIMIT_S
 from zpala.gossip import codec
 from zpala.gossip import messages as m
 
-LIMIT_S: Final = 20.0
 _SIZE: Final = struct.Struct(">Q")
 
 

@@ -10,9 +10,9 @@ import pytest
 
 from tests.faults import namespaces
 from tests.faults.namespaces import Cable
+from tests.waiting import LIMIT_S
 
 PORT = 5671
-LIMIT_S = 20.0
 OBSTACLE = namespaces.obstacle("tc", "ss")
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE))]

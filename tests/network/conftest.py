@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import zmq
 
+from tests.waiting import LIMIT_S
 from zpala.network import sockets
 from zpala.network.sockets import Context, Socket
 
 if TYPE_CHECKING:
     from tests.network.pair import Pair
 
-LIMIT_S = 10.0
 
 Serve = Callable[[socket.socket], tuple[Socket, int]]
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import pytest
 
-from tests.network.conftest import LIMIT_S
+from tests.waiting import LIMIT_S
 from zpala.gossip import events
 from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
 from zpala.gossip.hosts import Host, HostList, parse_hosts
@@ -180,7 +180,7 @@ class Pair:
         a, b = (learner.model.astype(np.float64) for learner in self.learners)
         return float(np.linalg.norm(a - b) / np.linalg.norm(a))
 
-    def more(self, count: int, limit_s: float = 30.0) -> None:
+    def more(self, count: int, limit_s: float = LIMIT_S) -> None:
         """Both add ``count`` deltas more."""
         goal = [learner.deltas + count for learner in self.learners]
         self.run_until(

@@ -12,12 +12,12 @@ import xxhash
 
 from tests.faults.raw_zmtp import RawNode, RawServer
 from tests.network.pair import Pair
+from tests.waiting import LIMIT_S
 from zpala.gossip import codec
 from zpala.gossip import messages as m
 
 NUMEL: Final = 10_000
 RAW: Final = 2  # its line
-LIMIT_S: Final = 40.0
 BEAT_S: Final = 0.5
 _BACK_OFF_S: Final = 0.002  # an honest node does not offer again at once
 

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 import zmq
 
-from tests.network.conftest import LIMIT_S, receive
+from tests.network.conftest import receive
 from tests.network.pair import Pair
+from tests.waiting import LIMIT_S
 from zpala.gossip import codec
 from zpala.gossip import messages as m
 from zpala.network import sockets

@@ -17,7 +17,6 @@ from zpala.gossip.hosts import Host
 NUMEL = 200_000
 NBYTES = 4 * NUMEL  # so much of what a link carries is DATA that a fault anywhere hits them
 ROUNDING = 1e-4  # of float32 additions; a delta that were lost, or applied on one side only, would be some 0.1
-LIMIT_S = 30.0
 
 
 @dataclasses.dataclass
@@ -34,7 +33,7 @@ class Stage:
     def settle(self) -> None:
         """Waits for a moment at which both have applied the same exchanges, and compares the sum of both models."""
         first, second = self.pair.learners
-        self.pair.run_until(lambda: first.deltas == second.deltas, limit_s=LIMIT_S)
+        self.pair.run_until(lambda: first.deltas == second.deltas)
         np.testing.assert_allclose(self.pair.total(), self.before, atol=ROUNDING)
 
 
@@ -72,7 +71,7 @@ def test_a_flipped_bit_in_data_is_rejected_and_the_next_exchange_is_good(stage: 
     pair = stage.pair
     link = stage.links[0, 1]  # over which node 0 gets node 1's DATA
     link.arm("flip", NBYTES // 2)
-    pair.run_until(lambda: pair.metric("rejected_checksum") == [1, 0], limit_s=LIMIT_S)
+    pair.run_until(lambda: pair.metric("rejected_checksum") == [1, 0])
     pair.more(3)
     stage.settle()
     assert link.happened == ["flip"]
@@ -83,7 +82,7 @@ def test_a_reset_in_the_middle_of_data_costs_the_exchange_at_most(stage: Stage) 
     pair, link = stage.pair, stage.links[0, 1]
     for number, after in enumerate((1000, NBYTES // 2, NBYTES - 1000), start=1):
         link.arm("reset", after)
-        pair.run_until(lambda number=number: len(link.happened) == number, limit_s=LIMIT_S)  # type: ignore[misc]
+        pair.run_until(lambda number=number: len(link.happened) == number)  # type: ignore[misc]
         pair.more(2)
     stage.settle()
     assert pair.metric("rejected_checksum") == [0, 0]

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError, NetworkError, SecurityError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network import sockets
@@ -72,7 +73,7 @@ def test_the_same_command_four_times_takes_four_lines(claim: Claimer, local: Hos
     assert [port(one) for one in claims] == ports
     assert {address(one) for one in claims} == {"127.0.0.1"}
     for one in claims:
-        socket.create_connection(("127.0.0.1", port(one)), timeout=10).close()
+        socket.create_connection(("127.0.0.1", port(one)), timeout=LIMIT_S).close()
     with pytest.raises(NetworkError) as caught:
         claim(local)
     assert caught.value.exit_code == 3
@@ -136,7 +137,7 @@ def test_processes_that_start_at_the_same_instant_take_different_lines(local: Ho
             assert ask() == ["closed"] * 4
     finally:
         for node in nodes:
-            node.communicate(timeout=20)
+            node.communicate(timeout=LIMIT_S)
     assert [node.returncode for node in nodes] == [0] * 4
 
 

@@ -9,6 +9,7 @@ from functools import cache, partial
 
 import pytest
 
+from tests.waiting import LIMIT_S
 from zpala.gossip.hosts import parse_hosts
 from zpala.network import dns
 from zpala.network.binding import Machine
@@ -22,7 +23,7 @@ def silent(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
 
     def answer(host: str) -> tuple[str, ...]:
         if host not in ("node1", "unknown"):
-            may_answer.wait(10.0)
+            may_answer.wait(LIMIT_S)
         if host == "unknown":
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return (f"{host}'s address",)
@@ -40,8 +41,8 @@ def test_a_silent_name_server_blocks_nothing(silent: Callable[[], None]) -> None
     future = look_up("node7")
     assert not future.done()
     silent()
-    assert future.result(10.0) == ("node7's address",)
-    assert "not known" in str(look_up("unknown").exception(10.0))
+    assert future.result(LIMIT_S) == ("node7's address",)
+    assert "not known" in str(look_up("unknown").exception(LIMIT_S))
 
 
 def test_localhost_is_ipv4_first() -> None:

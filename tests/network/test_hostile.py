@@ -21,7 +21,6 @@ from tests.faults.raw_zmtp import RawClient, RawServer, mutation
 from tests.faults.zmtp_frames import MORE, frame, greeting, ready
 from tests.network.pair import Pair
 from tests.network.raw_peer import (
-    LIMIT_S,
     NUMEL,
     RAW,
     be_offered,
@@ -32,6 +31,7 @@ from tests.network.raw_peer import (
     raw_node,
     send_data,
 )
+from tests.waiting import LIMIT_S
 from zpala.gossip import codec
 from zpala.gossip import messages as m
 from zpala.network.sockets import CURVE_OVERHEAD_BYTES
@@ -232,7 +232,7 @@ def test_damaged_frames_are_rejected_and_counted(pair: Pair) -> None:
                 is_served(client, 3 + batch % 250)
 
     before = descriptors()
-    meanwhile(pair, attack, max(55.0, FRAMES / 500))
+    meanwhile(pair, attack, max(LIMIT_S, FRAMES / 500))
     assert bad > FRAMES / 4
     pair.run_until(lambda: pair.metric("bad_frames") == [bad, 0])
     pair.run_until(lambda: descriptors() <= before)
@@ -363,6 +363,6 @@ def test_a_connection_that_goes_within_a_flood_does_not_end_the_process() -> Non
     It learns so at the hundredth frame. After 32 messages the connection is closed, and made anew later.
     """
     node = subprocess.run(
-        [sys.executable, "-c", FLOODS_THAT_END], capture_output=True, text=True, timeout=60.0, check=False
+        [sys.executable, "-c", FLOODS_THAT_END], capture_output=True, text=True, timeout=LIMIT_S, check=False
     )
     assert (node.stdout, node.returncode) == ("alive\n", 0), node.stderr

@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterator
 import pytest
 import zmq
 
-from tests.network.conftest import LIMIT_S, Serve, receive
+from tests.network.conftest import Serve, receive
+from tests.waiting import LIMIT_S
 from zpala.gossip.codec import DOWN_HEADER_MAX
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network import dns, sockets

@@ -15,7 +15,8 @@ import numpy as np
 import pytest
 import zmq
 
-from tests.network.conftest import LIMIT_S, poll, receive
+from tests.network.conftest import poll, receive
+from tests.waiting import LIMIT_S
 from zpala.errors import Error
 from zpala.gossip import codec, events
 from zpala.gossip import messages as m

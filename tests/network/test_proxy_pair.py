@@ -17,7 +17,7 @@ def test_two_nodes_average_to_their_mean(make_pair: Callable[..., Pair], numel: 
     pair.more(1)
     pair.learners[1].learn(0.5)
     assert pair.distance() > 0.3
-    pair.run_until(lambda: pair.distance() < 1e-5, limit_s=30.0)
+    pair.run_until(lambda: pair.distance() < 1e-5)
     pair.run_until(lambda: pair.learners[0].deltas == pair.learners[1].deltas)
     np.testing.assert_allclose(pair.total(), before, atol=1e-5)
 
@@ -38,7 +38,7 @@ def test_a_finished_run_drains_and_both_leave(make_pair: Callable[..., Pair]) ->
     pair.learners[1].learn(0.5)
     for learner in pair.learners:
         learner.proxy.call(learner.protocol.on_finished, "budget")
-    pair.run_until(lambda: all(learner.drained for learner in pair.learners), limit_s=20.0)
+    pair.run_until(lambda: all(learner.drained for learner in pair.learners))
     assert pair.distance() < 1e-3
 
 

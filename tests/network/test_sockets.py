@@ -12,6 +12,7 @@ import zmq
 import zmq.utils.monitor
 
 from tests.network.conftest import Serve, poll, receive
+from tests.waiting import LIMIT_S
 from zpala.gossip.codec import DOWN_HEADER_MAX, UP_MAX
 from zpala.network import sockets
 from zpala.network.sockets import Context, Socket
@@ -39,7 +40,7 @@ def dealer(dial: Dial, router: tuple[Socket, int]) -> Socket:
 
 
 def send_when_connected(dealer: Socket, frame: bytes) -> None:
-    assert dealer.poll(10_000, zmq.POLLOUT)
+    assert dealer.poll(round(1000 * LIMIT_S), zmq.POLLOUT)
     dealer.send(frame, zmq.DONTWAIT)
 
 
@@ -57,7 +58,7 @@ def test_a_port_is_given_to_one_listener_only() -> None:
 def test_the_wildcard_is_reached_over_both_families(host: str) -> None:
     with sockets.listening_socket("*", 0) as listener:
         try:
-            socket.create_connection((host, listener.getsockname()[1]), timeout=10).close()
+            socket.create_connection((host, listener.getsockname()[1]), timeout=LIMIT_S).close()
         except OSError as error:
             if host == "::1" and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                 pytest.skip("this machine has no IPv6 loopback")
@@ -153,7 +154,8 @@ def test_the_limit_of_a_dealer_is_exact(router: tuple[Socket, int], dealer: Sock
 
 @pytest.mark.slow
 def test_a_connection_that_sends_nothing_is_closed(router: tuple[Socket, int]) -> None:
-    with socket.create_connection(("127.0.0.1", router[1]), timeout=10) as silent:
+    """After 30 s, libzmq would close it by default."""
+    with socket.create_connection(("127.0.0.1", router[1]), timeout=25) as silent:
         while silent.recv(1000):  # libzmq's own greeting, then the end
             pass
 

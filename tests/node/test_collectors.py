@@ -14,6 +14,7 @@ import pytest
 import torch
 
 from tests.simulators.pools import environment_spec, started
+from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.experience import rounds
 from zpala.experience.rounds import Decision
@@ -65,7 +66,7 @@ class Numbered(gymnasium.Env[Any, Any]):
         return observation_at(self.number, len(self.actions)), {}
 
     def step(self, action: Any) -> Any:
-        assert self.running.wait(30)
+        assert self.running.wait(LIMIT_S)
         time.sleep(self.np_random.exponential(STEP_S[self.number]))
         step = len(self.actions)
         self.actions.append(int(action))

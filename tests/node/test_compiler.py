@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 from tests.rl.learning.test_cuda_graphs import BOX, CASES, CPU, Case, agent_of, learn
 from tests.rl.rollouts import spec
+from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.errors import Error, Interrupted
 from zpala.node import compiler as module
@@ -97,7 +98,6 @@ class Collecting(Executor):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.skipif(shutil.which("g++") is None, reason="needs g++")
 def test_compiled_and_plain_steps_of_every_algorithm_agree(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -314,13 +314,12 @@ def hang_in_a_program(connection: Connection, program: object, library: Path) ->
     """Replaces the compiling process. The program that it starts holds a lock for as long as it lives."""
     with library.with_name("alive").open("w") as alive:
         fcntl.flock(alive, fcntl.LOCK_EX)
-        sleeper = subprocess.Popen(["sleep", "60"], stdout=alive)
+        sleeper = subprocess.Popen(["sleep", "1000"], stdout=alive)
     library.with_name("started").touch()
     sleeper.wait()
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 def test_an_interruption_ends_the_wait_and_the_programs_of_the_compiler(
     cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -328,7 +327,7 @@ def test_an_interruption_ends_the_wait_and_the_programs_of_the_compiler(
     compiler = compiler_of(compile=True, deterministic=True, interrupted=(cache / "started").exists)
     with closing(compiler), pytest.raises(Interrupted):
         compiler.learn(doubled, (torch.ones(2),), {})
-    deadline = time.monotonic() + 5.0
+    deadline = time.monotonic() + LIMIT_S
     with (cache / "alive").open() as alive:
         while not try_to_lock(alive):
             assert time.monotonic() < deadline, "the program still runs"

@@ -17,6 +17,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from tests.end_to_end.processes import alive
+from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.node import evaluation
 from zpala.node.evaluation import Evaluations
@@ -39,7 +40,7 @@ def play(node: Connection, path: Path, players: str, options: PlayOptions, overr
     if value == -1:
         sys.exit(7)
     if value == -2:
-        time.sleep(60)
+        time.sleep(1000)
     for _ in range(30 if value == -3 else 0):
         time.sleep(0.1)
         node.send((1, 1234))
@@ -86,7 +87,7 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
     start_fork_server("zpala.node.evaluation")
     made = []
 
-    def factory(node: str = "n0", limit_s: float = 6.0, env_steps: int = 0, **settings: object) -> Evaluations:
+    def factory(node: str = "n0", limit_s: float = 2 * LIMIT_S, env_steps: int = 0, **settings: object) -> Evaluations:
         directory = NodeDirectory(tmp_path, tmp_path / "nodes" / node, node)
         directory.path.mkdir(parents=True, exist_ok=True)
         run = {f"run.{name}": value for name, value in {"eval_every": 100, **settings}.items()}
@@ -204,7 +205,7 @@ def test_one_that_makes_progress_has_no_time_limit_and_the_wait_is_explained(
 def test_only_the_first_node_evaluates_one_at_a_time_and_none_is_left(make: Make, model: Model, tmp_path: Path) -> None:
     node = tmp_path / "nodes/n0"
     model.value = -2.0
-    evaluations = make(limit_s=60.0)
+    evaluations = make()
     evaluations.updated(100, first=False)
     evaluations.updated(150, first=True)
     assert not (node / "checkpoints").exists(), "another node has made it"
@@ -214,6 +215,6 @@ def test_only_the_first_node_evaluates_one_at_a_time_and_none_is_left(make: Make
     assert evaluations._thread is running
     evaluations.stop()
     assert running is not None
-    running.join(30.0)  # The child may have to start before it can be ended.
+    running.join(LIMIT_S)  # The child may have to start before it can be ended.
     assert not running.is_alive()
     assert not list((node / "checkpoints").iterdir())

@@ -14,6 +14,7 @@ import torch
 
 from tests.node.recording import Call, Recorder
 from tests.simulators.pools import specification, started
+from tests.waiting import LIMIT_S
 from zpala.averaging.connection import Connection
 from zpala.averaging.model import LiveModel
 from zpala.averaging.threads import ProcessControl
@@ -33,7 +34,6 @@ from zpala.rl.seeding import environment_seeds
 from zpala.simulators.pool import Options
 from zpala.system.threads import Supervisor
 
-LIMIT_S = 40.0
 SMALL: dict[str, object] = {
     "algorithm.name": "tests.node.recording:Recorder",
     "environment.id": "tests.rl.scripted:GuessEnv",
@@ -104,7 +104,7 @@ class Node:
         learner = Learner(self.config, collector, connection, len(self.hosts), self.folder, report_work)
         try:
             with connection as self.port:
-                self.port.join(30.0)
+                self.port.join(LIMIT_S)
                 with pytest.raises(Interrupted):
                     learner.train(updated=lambda: False)
         finally:

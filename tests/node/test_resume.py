@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.network.binding import free_ports
@@ -146,7 +147,7 @@ def test_nodes_that_start_at_the_same_instant_get_one_directory_per_cluster() ->
     barrier = threading.Barrier(len(commands))
 
     def choose(started: Command) -> Path:
-        barrier.wait(10.0)
+        barrier.wait(LIMIT_S)
         return chosen(started)
 
     with ThreadPoolExecutor(len(commands)) as pool:

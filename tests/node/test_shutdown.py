@@ -11,6 +11,7 @@ import time
 
 import pytest
 
+from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError, EnvironmentFailed, Error, ExitCode
 from zpala.node.shutdown import Ending, exit_code_of, log_error
 
@@ -62,7 +63,7 @@ def test_a_second_signal_ends_the_process_at_once() -> None:
             assert process.stdout.readline() == "again\n"
             process.send_signal(signal.SIGINT)
             started = time.monotonic()
-            assert process.wait(10) == ExitCode.INTERRUPTED
+            assert process.wait(LIMIT_S) == ExitCode.INTERRUPTED
             assert time.monotonic() - started < 5.0
         finally:
             process.kill()

@@ -17,9 +17,6 @@ from tests.pages.markdown import MANUAL, block_commands, blocks
 from tests.simulators.pools import started
 from zpala.simulators.pool import Options
 
-pytestmark = pytest.mark.timeout(300)  # several commands in a row, beside other tests
-
-LIMIT_S = 200.0
 FILE_NAME = re.compile(r"# (\w+\.(?:py|toml))\n")
 CODE = [block for page in MANUAL.values() for language in ("python", "toml") for block in blocks(page, language)]
 FILES = {match[1]: block for block in CODE if (match := FILE_NAME.match(block))}
@@ -49,7 +46,7 @@ def run(processes: Processes, line: str) -> None:
     """Runs a command of a page. The options of ``SMALLER`` come last, so they replace those of the page."""
     words = shlex.split(re.sub(r"--eval-every \d+", "--eval-every 400", line))[1:]
     process = processes(*words, *SMALLER.get(words[0], "").split())
-    assert process.end(LIMIT_S) == 0, f"{line}\n{process.text}"
+    assert process.end() == 0, f"{line}\n{process.text}"
 
 
 def run_page(processes: Processes, name: str) -> None:
@@ -106,7 +103,7 @@ def test_several_machines_and_the_scripts(processes: Processes, tmp_path: Path) 
     launch, *others = block_commands(MANUAL["start/several-machines.md"])
     options = ["--total-env-steps", "2000", "--eval-every", "1200"]
     launcher = processes(*shlex.split(launch)[1:], *options, HOME=str(tmp_path))
-    assert launcher.end(LIMIT_S) == 0, launcher.text
+    assert launcher.end() == 0, launcher.text
     for line in others:
         run(processes, line)
 
@@ -114,7 +111,7 @@ def test_several_machines_and_the_scripts(processes: Processes, tmp_path: Path) 
     code = [block for name in SCRIPT_PAGES for block in blocks(MANUAL[name], "python")]
     (tmp_path / "script.py").write_text("\n".join([PRELUDE, *code]))
     script = processes("script.py", command=[sys.executable])
-    assert script.end(LIMIT_S) == 0, script.text
+    assert script.end() == 0, script.text
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from typer.testing import CliRunner
 
 from tests.rl.rollouts import network_of
 from tests.runs.evaluations import evaluation_json
+from tests.waiting import LIMIT_S
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -524,7 +525,7 @@ class Stuck(Lengths):
     released = threading.Event()
 
     def step(self, action: np.int64) -> tuple[NDArray[np.float32], float, bool, bool, dict[str, Any]]:
-        self.released.wait(60.0)
+        self.released.wait(LIMIT_S)
         return super().step(action)
 
 

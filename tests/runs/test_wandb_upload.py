@@ -16,6 +16,7 @@ from threading import Thread
 import pytest
 
 from tests.runs.test_metrics_log import ROW
+from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.node.start import check_wandb
@@ -76,7 +77,7 @@ def run_node(
     environ = {name: value for name, value in os.environ.items() if not name.startswith("WANDB_")}
     environ |= {"HOME": str(node), **variables}
     command = [sys.executable, "-c", NODE, str(node), json.dumps(rows), str(timeout_s)]
-    ended = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=50, check=False)
+    ended = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT_S, check=False)
     assert ended.returncode == 75, ended.stderr
     assert ended.stdout == ""
     return ended.stderr.splitlines()
@@ -85,9 +86,9 @@ def run_node(
 @pytest.mark.slow
 def test_a_resumed_node_continues_its_run(tmp_path: Path) -> None:
     node = tmp_path / "run" / "nodes" / "n0"
-    assert run_node(node, [100, 200], timeout_s=30.0, WANDB_MODE="offline") == []
+    assert run_node(node, [100, 200], timeout_s=LIMIT_S, WANDB_MODE="offline") == []
     # The node was killed at 200, and resumes from a checkpoint at 100.
-    assert run_node(node, [150, 300], timeout_s=30.0, evaluations=[7.0, 8.0], WANDB_MODE="offline") == []
+    assert run_node(node, [150, 300], timeout_s=LIMIT_S, evaluations=[7.0, 8.0], WANDB_MODE="offline") == []
     first, second = sorted(node.glob("wandb/offline-run-*/run-*.wandb"))
     assert first.name == second.name, "both are of one run"
     assert [row["_step"] for row in history(first)] == [100, 200]
@@ -128,7 +129,7 @@ def test_a_failed_start_is_tried_again_and_costs_one_warning(tmp_path: Path) -> 
         Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}"
         try:
-            warnings = run_node(tmp_path, [100], timeout_s=30.0, WANDB_BASE_URL=url, WANDB_API_KEY="0" * 40)
+            warnings = run_node(tmp_path, [100], timeout_s=LIMIT_S, WANDB_BASE_URL=url, WANDB_API_KEY="0" * 40)
         finally:
             server.shutdown()
     assert len(attempts) >= 2
@@ -137,7 +138,7 @@ def test_a_failed_start_is_tried_again_and_costs_one_warning(tmp_path: Path) -> 
 
 @pytest.mark.slow
 def test_a_missing_key_costs_one_warning(tmp_path: Path) -> None:
-    (warning,) = run_node(tmp_path / "n0", [100], timeout_s=30.0, WANDB_BASE_URL="http://127.0.0.1:1")
+    (warning,) = run_node(tmp_path / "n0", [100], timeout_s=LIMIT_S, WANDB_BASE_URL="http://127.0.0.1:1")
     assert "wandb login" in warning
 
 

@@ -46,7 +46,7 @@ class Fragile(gymnasium.Env[np.ndarray, np.int64]):
         self._fault, self._place = faults[self._generation] if is_victim else ("", "")
         self._resets = self._steps = self._step_of_episode = 0
         if program:
-            self._note("programs", os.posix_spawnp("sleep", ["sleep", "100"], os.environ, setsid=True))
+            self._note("programs", os.posix_spawnp("sleep", ["sleep", "1000"], os.environ, setsid=True))
         self._fail_at("create")
 
     def reset(
@@ -89,7 +89,7 @@ class Fragile(gymnasium.Env[np.ndarray, np.int64]):
             case "exit":
                 os._exit(3)
             case "hang":
-                RELEASE.wait(100)
+                RELEASE.wait(1000)
             case "slow":
                 time.sleep(SLOW_S)
         return True

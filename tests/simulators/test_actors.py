@@ -19,6 +19,7 @@ from gymnasium import spaces
 from tests.simulators.pools import started
 from tests.simulators.test_make import new_rollout
 from tests.simulators.test_observations import Cockpit, apart, by_hand
+from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.simulators.instances import Instance
 from zpala.simulators.pool import Options
@@ -53,7 +54,7 @@ def test_two_actors_fill_their_own_columns_of_one_rollout() -> None:
         for group in pool.groups:
             assert not rollout.valid[t, group.columns].any()
             pool.send([group], rollout.action(t, 0, 5), rollout.row(t, 0, 5))
-            ready = pool.recv(10.0)
+            ready = pool.recv(LIMIT_S)
             assert ready.groups == [group]
             episodes += ready.episodes
     for t, row in enumerate(rollout.arrays()["observations"][:3]):
@@ -77,7 +78,7 @@ def test_the_time_until_the_environments_have_stepped() -> None:
     pool.step(actions)
     pool.send(pool.groups, actions, pool.row)
     assert 0.0 < pool.time_left() < 1.0
-    deadline = time.monotonic() + 10.0
+    deadline = time.monotonic() + LIMIT_S
     while pool.time_left() > 0.0:
         assert time.monotonic() < deadline
     assert pool.recv(0.0).groups == pool.groups

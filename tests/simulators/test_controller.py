@@ -12,6 +12,7 @@ from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
 from tests.simulators.pools import started
 from tests.simulators.tank import STEPS, Tank
+from tests.waiting import LIMIT_S
 from zpala.config.python_values import as_settings
 from zpala.errors import ConfigError
 from zpala.results.agent import controller_turns
@@ -92,7 +93,7 @@ class Faulty:
             self._has_acted = True
             return 0
         if self._fault == "hangs":
-            RELEASED.wait(30.0)
+            RELEASED.wait(LIMIT_S)
         return observation["pressure"] if self._fault == "raises" else self._fault
 
 

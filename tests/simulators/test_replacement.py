@@ -17,6 +17,7 @@ from gymnasium.wrappers import TransformReward
 from tests.simulators.fragile import LENGTH, RELEASE, noted
 from tests.simulators.pools import started
 from tests.system.test_child_process import must_end
+from tests.waiting import LIMIT_S
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.simulators.attributes import Argument
 from zpala.simulators.episodes import Episode
@@ -72,7 +73,7 @@ def test_the_replacement_has_the_curriculum_and_the_state_of_the_wrappers(start:
     )
     pool.set_args({"level": Argument(7, 1)})
     steps(pool, 4)
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + LIMIT_S
     while pool.down():
         assert time.monotonic() < deadline
         steps(pool, 1)
@@ -97,7 +98,7 @@ def test_an_episode_stays_complete_if_the_reset_after_it_crashes(start: Start, w
 @SLOW
 def test_a_worker_that_dies_at_its_start_is_started_again(start: Start) -> None:
     pool = start(("exit", "create"), workers=3)
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + LIMIT_S
     while pool.down():  # The others don't wait for the replacement.
         assert time.monotonic() < deadline
         steps(pool, 1)

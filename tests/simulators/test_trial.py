@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 
 from tests.end_to_end.processes import alive
-from tests.faults.machines import wait_until
 from tests.simulators.pools import started
+from tests.waiting import wait_until
 from zpala.errors import ConfigError
 from zpala.simulators import trial
 from zpala.simulators.instances import Instance, numbered_instances
@@ -74,7 +74,7 @@ def needs_main_thread() -> Sleeps:
 
 
 def leaves_program(pid_file: str) -> Sleeps:
-    Path(pid_file).write_text(str(subprocess.Popen(["sleep", "60"]).pid))
+    Path(pid_file).write_text(str(subprocess.Popen(["sleep", "1000"]).pid))
     return Sleeps()
 
 
@@ -224,7 +224,7 @@ def test_a_vector_factory_is_tried_with_the_size_of_the_run() -> None:
 def test_the_programs_of_a_simulator_end_with_the_trial(tmp_path: Path, workers: object) -> None:
     config = configure("leaves_program", args={"pid_file": str(tmp_path / "pid")}, workers=workers)
     assert try_environment(config).workers == 2
-    wait_until(lambda: not alive(int((tmp_path / "pid").read_text())), 10.0)  # A killed process takes a moment to end.
+    wait_until(lambda: not alive(int((tmp_path / "pid").read_text())))  # A killed process takes a moment to end.
 
 
 @pytest.mark.parametrize(("num_envs", "free_gb", "workers"), [(8, 0, 8), (64, 3, 30), (1000, 100, 500)])

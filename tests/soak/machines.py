@@ -16,8 +16,9 @@ from pathlib import Path
 
 from tests.end_to_end.processes import ZPALA, Processes
 from tests.end_to_end.test_machines import Desk, captured, parameters_in, survive_everything
-from tests.faults.machines import Computer, Site, site, wait_until
+from tests.faults.machines import Computer, Site, site
 from tests.runs.test_record import untrained
+from tests.waiting import wait_until
 
 LIMIT_S = 400.0
 SETTINGS = ("--preset", "cartpole", "--set", "run.log_interval_s=0.1", "--set", "gossip.start_timeout_s=300")

@@ -32,7 +32,8 @@ from typing import Any
 import numpy as np
 
 import zpala
-from tests.cluster.slurm.cluster import ROOT, SlurmCluster, wait_until
+from tests.cluster.slurm.cluster import ROOT, SlurmCluster
+from tests.waiting import wait_until
 from zpala.runs.checkpoints import newest_state
 from zpala.runs.meeting import Meeting
 from zpala.runs.metrics_log import read_rows

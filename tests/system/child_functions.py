@@ -12,6 +12,7 @@ import time
 from multiprocessing.connection import Connection
 from pathlib import Path
 
+from tests.waiting import LIMIT_S
 from zpala.system.child_process import ChildProcess, StartMethod, start_fork_server
 from zpala.system.user_code.objects import stored_object
 
@@ -25,15 +26,15 @@ def describe_process(parent: Connection) -> None:
 
 def start_simulator_and_hang(parent: Connection) -> None:
     """Starts a program, and then holds the GIL, so that no other thread or signal handler runs."""
-    simulator = subprocess.Popen(["sleep", "100"])
+    simulator = subprocess.Popen(["sleep", "1000"])
     parent.send(simulator.pid)
     while True:
-        ctypes.PyDLL(None).sleep(100)
+        ctypes.PyDLL(None).sleep(1000)
 
 
 def save_on_sigterm(parent: Connection, file: Path) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    parent.send(subprocess.Popen(["sleep", "100"], start_new_session=True).pid)
+    parent.send(subprocess.Popen(["sleep", "1000"], start_new_session=True).pid)
     signal.sigwait({signal.SIGTERM})
     time.sleep(0.3)  # a checkpoint takes a while
     file.write_text("saved")
@@ -55,4 +56,4 @@ def call_stored_function(parent: Connection, name: str) -> None:
 
 def status_of_a_child() -> int | None:
     with ChildProcess(describe_process) as child:
-        return child.wait(30.0)
+        return child.wait(LIMIT_S)

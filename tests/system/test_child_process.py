@@ -17,10 +17,10 @@ import pytest
 
 from tests.system import child_functions
 from tests.system.stored_names import name_of
+from tests.waiting import LIMIT_S
 from zpala.cluster.preload import preload_nodes
 from zpala.system.child_process import ChildProcess, StartMethod
 
-LIMIT_S = 30.0
 ROOT = Path(__file__).resolve().parents[2]
 START_METHODS = ["spawn", pytest.param("forkserver", marks=pytest.mark.slow)]
 
@@ -119,7 +119,7 @@ tempfile.tempdir = {str(tmp_path / temporary_folder)!r}
 ChildProcess(describe_process, stdout=subprocess.DEVNULL).close()
 start_method = start_fork_server()
 child = ChildProcess(describe_process, start_method=start_method, stdout=subprocess.DEVNULL)
-print(start_method, child.wait(30))
+print(start_method, child.wait(300))
 multiprocessing.set_start_method("fork")
 """)
     ended = subprocess.run(

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.waiting import LIMIT_S
 from zpala.system import memory
 from zpala.system.memory import POLL_INTERVAL_S, MemoryLimit, available_bytes, free_bytes, used_bytes
 
@@ -149,7 +150,7 @@ def test_memory_that_was_freed_is_not_taken_from_the_system_again() -> None:
     said = {}
     for mode in ("keep", "as it is"):
         ran = subprocess.run(
-            [sys.executable, "-c", AGAIN, mode], capture_output=True, text=True, check=True, timeout=50
+            [sys.executable, "-c", AGAIN, mode], capture_output=True, text=True, check=True, timeout=LIMIT_S
         )
         said[mode] = int(ran.stdout)
     assert said["keep"] < 50

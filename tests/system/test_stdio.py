@@ -8,6 +8,8 @@ import sys
 from pathlib import Path
 from typing import IO
 
+from tests.waiting import LIMIT_S
+
 PRELUDE = """
 import ctypes, io, os, subprocess, sys
 from zpala.system.stdio import print_error, print_result, separate_output
@@ -24,7 +26,7 @@ def run(code: str, stdout: int | IO[str] = subprocess.PIPE, **variables: str) ->
         stdout=stdout,
         stderr=subprocess.PIPE,
         encoding="utf-8",
-        timeout=30,
+        timeout=LIMIT_S,
         check=False,
     )
 
@@ -85,5 +87,5 @@ def test_end_process_runs_exit_functions_without_waiting_for_threads() -> None:
         "import atexit, threading; from zpala.system.stdio import end_process\n"
         "atexit.register(print, 'closed'); threading.Thread(target=threading.Event().wait).start(); end_process(3)"
     )
-    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
+    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=LIMIT_S, check=False)
     assert (ended.returncode, ended.stdout) == (3, "closed\n"), ended.stderr

@@ -7,13 +7,14 @@ import time
 
 import pytest
 
+from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.system.threads import Supervisor, Worker
 
 
 def idle(worker: Worker) -> None:
     worker.ready()
-    worker.stopping.wait(10.0)
+    worker.stopping.wait(LIMIT_S)
 
 
 def test_start_returns_only_after_the_body_is_ready(supervisor: Supervisor) -> None:
@@ -45,12 +46,12 @@ def test_a_thread_that_is_not_ready_in_time_is_stopped(supervisor: Supervisor) -
     stopped = threading.Event()
 
     def body(worker: Worker) -> None:
-        worker.stopping.wait(10.0)
+        worker.stopping.wait(LIMIT_S)
         stopped.set()
 
     with pytest.raises(Error, match=r"late: not ready within 0\.05 s"):
         Worker("late", body, supervisor).start(0.05)
-    assert stopped.wait(10.0)
+    assert stopped.wait(LIMIT_S)
 
 
 def test_the_first_of_several_exceptions_is_kept(supervisor: Supervisor) -> None:
@@ -92,7 +93,7 @@ def test_a_thread_that_does_not_stop_is_left_behind(supervisor: Supervisor) -> N
 
     def deaf(worker: Worker) -> None:
         worker.ready()
-        release.wait(10.0)
+        release.wait(LIMIT_S)
 
     worker = Worker("deaf", deaf, supervisor)
     worker.start()

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError
 from zpala.network.discovery import read_hosts
 from zpala.network.hosts_watcher import HostsFile
@@ -83,7 +84,7 @@ def test_a_spawned_worker_finds_the_file_again(tmp_path: Path) -> None:
     write(tmp_path / "rules.py", "LENGTH = 7")
     path = write(tmp_path / "my-env.py", "from rules import LENGTH\ndef make():\n    return LENGTH")
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as workers:
-        assert workers.submit(import_file(path).make).result(timeout=60) == 7
+        assert workers.submit(import_file(path).make).result(timeout=LIMIT_S) == 7
 
 
 def test_a_name_that_no_module_has(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from tests.waiting import LIMIT_S
 from zpala.system import waiting
 from zpala.system.waiting import Notices, reminders
 
@@ -16,7 +17,7 @@ def test_reminders_fill_only_the_time_without_notices(monkeypatch: pytest.Monkey
     reminded_after_s: list[float] = []
     with reminders(reminded_after_s.append):
         Notices().tell("a simulator", 0.0)
-        deadline = time.monotonic() + 10.0
+        deadline = time.monotonic() + LIMIT_S
         while not reminded_after_s and time.monotonic() < deadline:
             time.sleep(0.05)
     assert reminded_after_s[0] >= 1.0, "the notice replaces the reminder at 0.5 s"

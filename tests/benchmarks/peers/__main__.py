@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 
 from tests.benchmarks.peers.tasks import BEACON_VARIABLE, STEPS_VARIABLE
 from tests.benchmarks.results import ROOT, Result, append_result, source_commit
-from tests.cluster.slurm.cluster import wait_until
+from tests.waiting import wait_until
 from zpala.network.binding import free_ports
 
 BATCH = 3200

@@ -9,22 +9,17 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
 
 from tests.end_to_end.processes import Process, Processes
 from tests.faults import namespaces
+from tests.waiting import LIMIT_S
 
 SCRIPT = Path(__file__).with_name("cluster.sh")
 ROOT = Path(__file__).resolve().parents[3]
-LIMIT_S = 240.0
-
-T = TypeVar("T")
 
 
 def obstacle() -> str | None:
@@ -32,15 +27,6 @@ def obstacle() -> str | None:
     if shutil.which("slurmd") is None or shutil.which("munged") is None:
         return "needs the packages slurm-wlm and munge"
     return namespaces.obstacle()
-
-
-def wait_until(condition: Callable[[], T | None], limit_s: float = LIMIT_S) -> T:
-    """Returns the first result of ``condition`` that counts as true."""
-    deadline = time.monotonic() + limit_s
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"not within {limit_s:g} s"
-        time.sleep(0.5)
-    return result
 
 
 class SlurmCluster:
@@ -61,7 +47,7 @@ class SlurmCluster:
         needed = sorted({os.path.realpath(path) for path in (sys.base_prefix, sys.prefix, ROOT)})
         try:
             command = ["bash", str(SCRIPT), str(self._folder), "start", *needed]
-            subprocess.run(command, env={**os.environ, "REQUEUE_S": str(requeue_s)}, timeout=120, check=True)
+            subprocess.run(command, env={**os.environ, "REQUEUE_S": str(requeue_s)}, timeout=LIMIT_S, check=True)
         except BaseException:
             self.close()
             raise
@@ -97,7 +83,7 @@ class SlurmCluster:
 
     def close(self) -> None:
         self._processes.close()
-        subprocess.run(["bash", SCRIPT, self._folder, "stop"], timeout=60, check=False)
+        subprocess.run(["bash", SCRIPT, self._folder, "stop"], timeout=LIMIT_S, check=False)
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def _command(self, line: str, user: str, machine: str) -> list[str]:

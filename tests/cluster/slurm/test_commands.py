@@ -9,6 +9,7 @@ import pytest
 
 from tests.cluster.slurm.simulation import HOME, SimulatedJob, SimulatedSlurm, World
 from tests.release.keep_run import KEPT
+from tests.waiting import LIMIT_S
 from zpala.cluster.slurm.commands import Queue, Slurm, job_file, parse_job
 from zpala.cluster.slurm.job import STARTS, JobNote, is_cancelled, lead_s, write_note
 from zpala.cluster.slurm.node import SlurmNode
@@ -142,6 +143,6 @@ def test_a_job_that_another_cluster_of_a_federation_has_taken_is_not_called_stop
 def test_a_set_up_sees_the_exported_variables_and_changes_only_search_paths() -> None:
     lines = preparation_lines({"SEAT": "my own", "MANPATH": "/mine"}, "echo $SEAT; SEAT=site; MANPATH+=:/site")
     output = subprocess.check_output(
-        ["bash", "-c", "\n".join([*lines, "printenv SEAT MANPATH"])], text=True, timeout=60
+        ["bash", "-c", "\n".join([*lines, "printenv SEAT MANPATH"])], text=True, timeout=LIMIT_S
     )
     assert output.splitlines() == ["my own", "my own", "/mine:/site"]

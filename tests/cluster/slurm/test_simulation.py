@@ -50,7 +50,6 @@ def test_the_guarantees_hold_under_all_faults() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_simulator_catches_a_mutant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     module, *pieces = MUTANTS[name]

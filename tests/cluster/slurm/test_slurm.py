@@ -15,16 +15,16 @@ import psutil
 import pytest
 
 from tests.cluster.slurm import mpi_solver
-from tests.cluster.slurm.cluster import LIMIT_S, ROOT, SlurmCluster, obstacle, wait_until
+from tests.cluster.slurm.cluster import ROOT, SlurmCluster, obstacle
 from tests.end_to_end import test_controller
 from tests.simulators import tank
+from tests.waiting import wait_until
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import newest_state
 
 OBSTACLE = obstacle()
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(900),
     pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE)),
 ]
 
@@ -136,8 +136,8 @@ def test_a_run_outlives_its_jobs_and_belongs_to_its_owner(cluster: SlurmCluster)
 
     # The same command returns to the run, with another number of nodes. Ctrl-C stops it.
     watcher = cluster.start(f"exec {launch} -n 2")
-    watcher.wait_for("continuing this run", LIMIT_S)
-    watcher.wait_for("1/1 peers", LIMIT_S)
+    watcher.wait_for("continuing this run")
+    watcher.wait_for("1/1 peers")
     assert cluster.jobs()["s1-n0"][0] == jobs["s1-n0"][0]
     cluster.send("zpala launch", signal.SIGINT)
     watcher.wait_for("stopped by Ctrl-C")
@@ -169,8 +169,8 @@ def test_a_job_stops_its_node_before_the_time_limit_and_comes_back_where_slurm_a
     (cluster.home / "busy/squeue").chmod(0o755)
     options = "--setup 'PATH=$PWD/busy:$PATH' --slurm '-t 2 --no-requeue'"
     watcher = cluster.start(f"zpala launch {SMALL} --run-dir runs/b --seed 2 -n 1 {options}")
-    watcher.wait_for("will not requeue", LIMIT_S)
-    watcher.wait_for("doesn't requeue the job .*repeat the command", LIMIT_S)
+    watcher.wait_for("will not requeue")
+    watcher.wait_for("doesn't requeue the job .*repeat the command")
     assert watcher.end() == ExitCode.STOPPED
     assert newest_state(runs / "b/nodes/n0")
     assert (cluster.home / "has-answered").exists()
@@ -251,8 +251,8 @@ def test_refusals_leave_nothing_behind_and_failures_are_not_requeued_forever(clu
 
     unshared = cluster.start(f"zpala launch -n 2 --run-dir {cluster.local}/run --slurm ''")
     dying = cluster.start(f"zpala launch {SMALL} --env-arg dies=[node1] -n 1 --slurm '-w node1'")
-    unshared.wait_for("must share that directory", LIMIT_S)
-    dying.wait_for("3 starts in a row have added no env_steps.*SIGKILL", LIMIT_S)
+    unshared.wait_for("must share that directory")
+    dying.wait_for("3 starts in a row have added no env_steps.*SIGKILL")
     assert (unshared.end(), dying.end()) == (ExitCode.USAGE, ExitCode.UNEXPECTED)
     wait_until(lambda: not cluster.jobs())
 
