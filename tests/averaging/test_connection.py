@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
@@ -46,12 +46,14 @@ class Node:
     vector: torch.Tensor = field(init=False)
     drift: np.ndarray = field(init=False)
     updates: int = 0
+    has_joined: bool = False
 
     def __post_init__(self) -> None:
         self.vector = torch.full((NUMEL,), float(self.start))
         self.drift = np.zeros(NUMEL, dtype=np.float64)
 
-    def run(self) -> Connection:
+    def run(self, nodes: Sequence[Node] = ()) -> Connection:
+        """Learns when all ``nodes`` have joined. Until then, it serves their requests for its state."""
         torch.set_flush_denormal(True)
         claim = claim_rank(self.hosts, name=self.hosts.hosts[self.rank].name)
         topology = load_topology("full", len(self.hosts))
@@ -67,6 +69,12 @@ class Node:
         try:
             with made as port:
                 port.join(LIMIT_S)
+                self.has_joined = True
+                deadline = time.monotonic() + LIMIT_S
+                while not all(node.has_joined for node in nodes):
+                    assert time.monotonic() < deadline
+                    port.serve(Progress(), 0)
+                    time.sleep(0.01)
                 self.learn(self, port)
         finally:
             claim.close()
@@ -87,6 +95,7 @@ def until_the_budget(size: float) -> Callable[[Node, Connection], None]:
     """Updates until the cluster's budget is spent, then drains."""
 
     def learn(node: Node, port: Connection) -> None:
+        node.step(port, size)
         while not port.view.finish_reason and port.view.other_env_steps + node.updates < node.budget:
             node.step(port, size)
         port.drain("budget", Progress(updates=node.updates, env_steps=node.updates), LIMIT_S)
@@ -109,7 +118,7 @@ def test_three_nodes_average_while_they_learn(pool: ThreadPoolExecutor) -> None:
     hosts = host_list(3)
     settings = GossipSettings(max_staleness=8)
     nodes = [Node(i, hosts, settings, until_the_budget(1e-3), start=1.0 + i) for i in range(3)]
-    ports = list(pool.map(Node.run, nodes))
+    ports = list(pool.map(lambda node: node.run(nodes), nodes))
     assert all(node.updates > 0 for node in nodes)
     assert all(port.drained is not None and port.deltas_applied > 0 for port in ports)
     assert all(port.view.unconfirmed == 0 and port.staleness_limit.forced == 0 for port in ports)
@@ -143,7 +152,7 @@ def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
 
     hosts = host_list(2)
     nodes = [Node(i, hosts, GossipSettings(), learn, budget=10**9, start=1.0 + i) for i in range(2)]
-    ports = list(pool.map(Node.run, nodes))
+    ports = list(pool.map(lambda node: node.run(nodes), nodes))
     assert all(port.deltas_applied >= wanted for port in ports)
     expected = 1.0 + sum(node.drift for node in nodes) / 2
     mean = sum(node.vector.double().numpy() for node in nodes) / 2
@@ -153,15 +162,16 @@ def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
 def test_the_final_average_includes_what_was_learned_in_an_unfinished_round(pool: ThreadPoolExecutor) -> None:
     def learn(node: Node, port: Connection) -> None:
         port.report_round(Round(), [])
-        for _ in range(40):  # The exchange at the start of the round ends meanwhile.
-            port.attend(Progress())
-            time.sleep(0.02)
+        deadline = time.monotonic() + LIMIT_S
+        while not port.deltas_applied:
+            assert time.monotonic() < deadline, "the round has not begun with an exchange"
+            port.attend(Progress(), 0.02)
         node.vector.add_(node.rank)
         port.drain("target", Progress(), LIMIT_S)
 
     hosts = host_list(2)
     nodes = [Node(i, hosts, GossipSettings(), learn, start=1.0, step_bytes=100) for i in range(2)]
-    list(pool.map(Node.run, nodes))
+    list(pool.map(lambda node: node.run(nodes), nodes))
     for node in nodes:
         np.testing.assert_allclose(node.vector, 1.5)
 
@@ -181,7 +191,7 @@ def test_no_learner_runs_further_than_its_staleness_bound(pool: ThreadPoolExecut
         port.drain("target", Progress(updates=node.updates, env_steps=node.updates), LIMIT_S)
 
     nodes = [Node(i, hosts, GossipSettings(max_staleness=bound), learn, budget=10**9, start=1.0) for i in range(3)]
-    ports = list(pool.map(Node.run, nodes))
+    ports = list(pool.map(lambda node: node.run(nodes), nodes))
     assert max(len(s) for s in seen) == wanted
     assert (
         sum(port.staleness_limit.waits for port in ports) > 0

@@ -58,6 +58,7 @@ def test_processes_learn_what_only_others_have_seen(tmp_path: Path) -> None:
     half, joined = threading.Event(), threading.Event()
     loaded = torch.full((1, 2), 0.5)
     limited_ranks: set[int] = set()
+    deadline = time.monotonic() + LIMIT_S
 
     def train(rank: int) -> tuple[Model, int]:
         random = torch.Generator().manual_seed(rank)
@@ -89,7 +90,7 @@ def test_processes_learn_what_only_others_have_seen(tmp_path: Path) -> None:
 
             # Without the staleness limit, these data drive the models too far apart within 50 steps.
             while len(limited_ranks) < 2:
-                assert gossip.steps < STEPS // 4, "the staleness limit has not begun"
+                assert time.monotonic() < deadline, "the staleness limit has not begun"
                 learn(0.0)
                 time.sleep(0.03)
                 if gossip._connection.view.eligible:
@@ -98,7 +99,9 @@ def test_processes_learn_what_only_others_have_seen(tmp_path: Path) -> None:
                 learn(0.02)
                 if step == STEPS // 2:
                     half.set()
-            assert joined.wait(LIMIT_S)
+            while not joined.wait(0.01):  # A process hands out its state only in a step.
+                assert time.monotonic() < deadline, "process 2 has not joined"
+                learn(0.02)
             return model, int(optimizer.state[model.linear.weight]["step"])
 
     with ThreadPoolExecutor(3) as pool:
@@ -391,8 +394,8 @@ def test_no_process_waits_for_a_paused_one_and_a_late_one_copies_everything(tmp_
     hosts.write_text("".join(lines[:2]), encoding="utf-8")
     trained, joined = threading.Event(), threading.Event()
 
-    def train(rank: int) -> tuple[Tied, torch.Tensor, float]:
-        model, longest_s = Tied(), 0.0
+    def train(rank: int) -> tuple[Tied, torch.Tensor, int]:
+        model = Tied()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
         if rank == 2:
             assert trained.wait(LIMIT_S)
@@ -403,7 +406,7 @@ def test_no_process_waits_for_a_paused_one_and_a_late_one_copies_everything(tmp_
                 joined.set()
             began = time.monotonic()
             for step in itertools.count():
-                if joined.is_set():
+                if joined.wait(0.01):
                     break
                 if rank == 0 and step == 20:
                     assert trained.wait(LIMIT_S)
@@ -411,18 +414,20 @@ def test_no_process_waits_for_a_paused_one_and_a_late_one_copies_everything(tmp_
                 optimizer.zero_grad()
                 (model.decoder(model.encoder(x)) - x).square().mean().backward()
                 optimizer.step()
-                before = time.monotonic()
                 gossip.step()
-                longest_s = max(longest_s, time.monotonic() - before)
                 if (
                     rank == 1 and step > 60 and time.monotonic() > began + 1.0
                 ):  # by now it knows that process 0 has trained
                     trained.set()
-            return model, optimizer.state[model.encoder.weight]["momentum_buffer"], longest_s
+            return (
+                model,
+                optimizer.state[model.encoder.weight]["momentum_buffer"],
+                gossip._connection.staleness_limit.waits,
+            )
 
     with ThreadPoolExecutor(3) as pool:
-        (first, _, _), (second, _, longest_s), (late, momentum, _) = pool.map(train, range(3))
-    assert longest_s < 3.0
+        (first, _, _), (second, _, waits), (late, momentum, _) = pool.map(train, range(3))
+    assert waits == 0
     assert late.decoder.weight is late.encoder.weight
     assert momentum.any()
     for model in (first, second):

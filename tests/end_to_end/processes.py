@@ -28,6 +28,7 @@ from zpala.system.child_process import ChildProcess, run_command
 ZPALA = (sys.executable, "-m", "zpala")
 # A line of progress with 1,000 env_steps or more. It counts the current rollout, too, which a checkpoint doesn't.
 AFTER_AN_UPDATE = r"env_steps \d+,\d{3}"
+NOTICE = r"\d s\)$"  # Notices of waits and of progress end with the time, as in "(5 s)".
 # CartPole with a network so small that an update takes a millisecond, and rows often enough to see what happened when.
 SMALL = (
     "--preset",
@@ -69,11 +70,15 @@ class Process:
         self._open = True
         self.pid = self._child.pid
         self.lines: list[str] = []
-        self.ended_at: float | None = None
 
     @property
     def text(self) -> str:
         return "\n".join(self.lines)
+
+    @property
+    def results(self) -> list[str]:
+        """The lines without the notices that a command prints when it takes some seconds."""
+        return [line for line in self.lines if not re.search(NOTICE, line)]
 
     def read_on(self) -> None:
         """Reads what it has said by now."""
@@ -92,6 +97,11 @@ class Process:
             assert self._open, f"the process ended without a line with {pattern!r}:\n{self.text}"
             assert self._read(deadline), f"no line with {pattern!r} within {limit_s:g} s:\n{self.text}"
 
+    def wait_for_env_steps(self, count: int) -> None:
+        """Waits for a new line of progress with at least ``count`` env_steps."""
+        while int(self.wait_for(r"env_steps (\d[\d,]*)", after=len(self.lines))[1].replace(",", "")) < count:
+            pass
+
     def end(self, limit_s: float = LIMIT_S) -> int:
         """Waits for the end; returns the exit status, which is 128 + N after an uncaught signal N."""
         deadline = time.monotonic() + limit_s
@@ -99,7 +109,6 @@ class Process:
             assert self._read(deadline), f"still running after {limit_s:g} s:\n{self.text}"
         status = self._child.wait(max(deadline - time.monotonic(), 1.0))
         assert status is not None, f"it has closed its output, but still runs:\n{self.text}"
-        self.ended_at = self.ended_at or time.monotonic()
         return status
 
     def running(self) -> bool:

@@ -80,8 +80,7 @@ def test_one_paragraph_an_exit_status_and_nothing_else(processes: Processes, cas
         before = contents(folder)
         node = processes(*NODE.split(), *filled(case.options).split())
         assert node.end() == case.status, node.text
-    # A busy machine adds notices of waits.
-    assert len([line for line in node.lines if not line.endswith(" s)")]) == 1, node.text
+    assert len(node.results) == 1, node.text
     for part in case.says:
         assert filled(part) in node.text
     assert contents(folder) == before, "nothing made, nothing changed"

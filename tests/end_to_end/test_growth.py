@@ -24,14 +24,14 @@ def test_a_third_node_is_appended_to_one_copy_after_the_other(processes: Process
     for copy, count in zip(copies, (2, 2, 3), strict=True):
         copy.write_text("".join(lines[:count]))
     options = [("--name", f"n{line}", "--key", keys[line].path) for line in range(3)]
-    long = ("--total-env-steps", 100_000_000, "--start-timeout", 2)
+    long = ("--total-env-steps", 100_000_000)
 
     first, second = (processes.node(copies[line], *long, *options[line]) for line in range(2))
     for process in (first, second):
         process.wait_for("averaged with 1/1 peers")
     run = first.wait_for("starting run ([0-9a-f]{16})").group(1)
 
-    third = processes.node(copies[2], *long, *options[2])
+    third = processes.node(copies[2], *long, *options[2], "--start-timeout", 2)
     third.wait_for("rejects this node")
     assert "starting run" not in third.text
     with copies[0].open("a") as file:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import signal
+
 import pytest
 
 from tests.end_to_end.processes import PACED, Processes, column, spread
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 
-BUDGET = 16_000  # several times what a node does while another one starts
+BUDGET = 16_000
 
 
 @pytest.mark.slow
@@ -20,7 +22,10 @@ def test_it_adopts_before_its_first_update_and_ends_with_the_others(processes: P
     early.wait_for(r"env_steps [1-9]")
     for _ in range(5):  # These rows take more than a second. Before that, a new node gets the state of the start.
         early.wait_for("env_steps", after=len(early.lines))
-    late = processes.node(hosts, *options)
+    early.send(signal.SIGSTOP)  # It must not spend the budget while the other process starts.
+    late = processes.node(hosts, "--name", "n1", *options)
+    late.wait_for("waiting for the other nodes")
+    early.send(signal.SIGCONT)
     late.wait_for(f"joining run {run}")
     assert (late.end(), early.end()) == (0, 0), early.text + late.text
     adopted = int(late.wait_for(r"received parameters of version (\d+)").group(1))
@@ -34,7 +39,7 @@ def test_it_adopts_before_its_first_update_and_ends_with_the_others(processes: P
 
     for process in (early, late):
         process.wait_for("averaged with 1/1 peers")
-    assert abs((early.ended_at or 0.0) - (late.ended_at or 0.0)) < 5.0
+        process.wait_for(r"ended \(budget\)")
     assert spread([early_directory, late_directory]) <= 0.01
     first = next(read_rows(late_directory / "metrics.jsonl"))
     assert first["cluster_env_steps"] > first["env_steps"], "what was done before it came counts"

@@ -7,6 +7,7 @@ import signal
 import pytest
 
 from tests.end_to_end.processes import Processes
+from tests.waiting import wait_until
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
 
@@ -23,6 +24,7 @@ def make(role="training"):
     if os.path.exists("first"):
         os.remove("first")
     elif os.path.exists(f"{role}.slow"):
+        open(f"{os.getpid()}.starting", "w").close()
         time.sleep(1000)
     return gymnasium.make("CartPole-v1")
 """
@@ -38,10 +40,11 @@ def test_a_launch_names_its_wait_for_a_slow_start_and_can_be_stopped_in_it(proce
     (processes.folder / "first").touch()  # The trial starts at once.
     (processes.folder / "training.slow").touch()
     launch = processes("launch", "-n", "2", *RUN)
-    launch.wait_for(r"\[n0, n1\] waiting for environment (0|256) \(client.py:make\)")  # Either node may report first.
+    wait_until(lambda: len(list(processes.folder.glob("*.starting"))) == 2)
+    launch.wait_for(r"\[n[01].*\] waiting for environment (0|256) \(client.py:make\)")  # Either node may report first.
     stop = processes("stop", "run")
     assert stop.end() == 0
-    assert stop.lines[-2:] == ["n0: stopped", "n1: stopped"]
+    assert stop.results == ["n0: stopped", "n1: stopped"]
     assert launch.end() == ExitCode.STOPPED
 
 

@@ -15,7 +15,7 @@ from tests.end_to_end.processes import Process, Processes, column
 pytestmark = pytest.mark.slow
 
 HANGING = Path(__file__).parent / "hanging_learner.py"
-LONG = ("--total-env-steps", "100_000_000", "--set", "gossip.max_staleness=64", "--set", "gossip.dead_s=1.5")
+LONG = ("--total-env-steps", "100_000_000", "--set", "gossip.max_staleness=64")
 MORE = 5  # exchanges after the pause
 ROWS = 6  # of a node that goes on alone
 

@@ -4,28 +4,23 @@ from __future__ import annotations
 
 import json
 import signal
-import time
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from tests.end_to_end.processes import SMALL, Processes, alive, vector
-from tests.waiting import LIMIT_S
+from tests.end_to_end.processes import PACED, SMALL, Processes, alive, vector
+from tests.waiting import wait_until
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 
 
-def wait_for_checkpoints(node: Path, count: int) -> list[Path]:
-    """The complete checkpoints of ``node`` as soon as there are ``count`` of them."""
-    deadline = time.monotonic() + LIMIT_S
-    while len(found := checkpoint_paths(node / "checkpoints")) < count:
-        assert time.monotonic() < deadline, f"{len(found)} checkpoint(s) after {LIMIT_S:g} s"
-        time.sleep(0.01)
-    return found
+def wait_for_checkpoints(node: Path, count: int) -> None:
+    wait_until(lambda: len(checkpoint_paths(node / "checkpoints")) >= count)
 
 
 HEAVIER = """
+import os, time
 import zpala
 
 class Heavier(zpala.Callback):
@@ -34,6 +29,10 @@ class Heavier(zpala.Callback):
     def on_episode(self, episode):
         self.episodes += 1
         self.set_env_args(gravity=9.8 + 0.01 * self.episodes)
+
+    def on_update(self):
+        while self.progress > 0.9 and not os.path.exists("may finish"):
+            time.sleep(0.05)
 
     def state_dict(self):
         return self.episodes
@@ -71,6 +70,7 @@ def test_a_killed_deterministic_run_ends_as_if_nothing_had_happened(
     wait_for_checkpoints(processes.folder / "b/nodes/n0", 1)
     killed.send(signal.SIGKILL)
     assert killed.end() == 128 + signal.SIGKILL
+    (processes.folder / "may finish").touch()
     resumed = processes.node(processes.folder / "b.txt", *options, "--run-dir", "b", "--resume", "auto")
     assert [undisturbed.end(), resumed.end()] == [ExitCode.FINISHED] * 2
     resumed.wait_for("resuming from b/nodes/n0/checkpoints/0")
@@ -142,14 +142,15 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
 
 def test_zpala_stop_ends_all_nodes_with_checkpoints_and_the_same_commands_continue(processes: Processes) -> None:
     hosts = processes.hosts(2)
-    command = ("node", "--peers", hosts, *SMALL, "--total-env-steps", 10**8)
+    command = ("node", "--peers", hosts, *SMALL, *PACED, "--total-env-steps", 10**8)
     nodes = [processes(*command) for _ in range(2)]
     for node in nodes:
         node.wait_for("averaged with 1/1 peers")
+        node.wait_for_env_steps(100)  # A checkpoint counts only the steps of finished updates.
     stop = processes("stop", hosts)
     assert stop.end() == 0
     assert not any(alive(node.pid) for node in nodes), "the command waits for the end of the processes"
-    assert stop.lines == ["n0: stopped", "n1: stopped"]
+    assert stop.results == ["n0: stopped", "n1: stopped"]
     assert [node.end() for node in nodes] == [ExitCode.STOPPED] * 2
     again = [processes(*command) for _ in range(2)]
     for node in again:

@@ -183,13 +183,14 @@ def test_unequal_nodes_add_up_and_one_that_was_paused_copies_a_state(processes: 
     hosts.write_text(f"{first_line} envs=1\n{second_line} envs=3\n")
     large = processes(*command, "--name", "n1")
     # It takes two pauses, because a node sometimes catches up without a copy.
-    for progress in (r"env_steps \d{3} ", r"env_steps [6-9]\d\d "):
-        large.wait_for(progress)
+    for env_steps in (100, 600):
+        large.wait_for_env_steps(env_steps)
         small.send(signal.SIGSTOP)
         large.wait_for("n0 is dead", after=len(large.lines))
         small.send(signal.SIGCONT)
+        large.wait_for("n0 connected", after=len(large.lines))
     small.wait_for("has missed an update, and copies n1's state")
-    large.wait_for(r"env_steps 1,[5-9]\d\d ")
+    large.wait_for_env_steps(1500)
     for node in (small, large):
         node.send(signal.SIGTERM)
     assert (small.end(), large.end()) == (ExitCode.STOPPED,) * 2
@@ -233,9 +234,9 @@ def test_a_node_that_joins_starts_with_the_reward_scale_of_the_run(processes: Pr
     )
     command = ("node", "--peers", hosts, "--run-dir", "run", *task, *settings)
     first = processes(*command, "--name", "n0")
-    first.wait_for(r"env_steps [2-9]\d\d ")
+    first.wait_for_env_steps(200)
     second = processes(*command, "--name", "n1")
-    second.wait_for(r"env_steps [6-9]\d ")
+    second.wait_for_env_steps(60)
     for node in (first, second):
         node.send(signal.SIGTERM)
     assert (first.end(), second.end()) == (ExitCode.STOPPED,) * 2

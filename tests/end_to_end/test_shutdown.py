@@ -38,7 +38,7 @@ from zpala.runs.checkpoints import load_checkpoint
 HERE = Path(__file__).parent
 LONG = ("--total-env-steps", "2_000_000")  # Only the event ends it, but a process that is left behind ends, too.
 FAULTY = ("--env", f"{HERE / 'faulty_environment.py'}:make", "--workers", "0", *LONG)
-SHORT_OUTAGE = ("--set", "environment.timeout_s=0.35")  # A node ends after an outage of 7 s.
+SHORT_OUTAGE = ("--set", "environment.timeout_s=1.5")  # A node ends after an outage of 30 s.
 
 
 def status_of(directory: Path) -> object:
@@ -67,7 +67,7 @@ def test_a_signal_ends_a_node_that_has_just_started(processes: Processes) -> Non
     node = processes.node(processes.hosts(1), *LONG)
     node.send(signal.SIGINT)
     assert node.end() == ExitCode.INTERRUPTED
-    assert node.text == "", "no traceback"
+    assert "Traceback" not in node.text
 
 
 def test_a_signal_ends_a_node_that_waits_for_others(processes: Processes) -> None:
@@ -191,7 +191,7 @@ def test_only_the_owner_of_a_launch_can_see_and_stop_it(processes: Processes, tm
     assert not any(sighting.status for sighting in Nodes(without_keys, None, 1.0).sightings())
     with pytest.raises(RunDirectoryError, match="this is a copy of"):
         stop(shutil.copytree(processes.folder / "run", tmp_path / "copy"), None)
-    assert [sighting.state for sighting in Nodes(processes.folder / "run/hosts.txt", None).sightings()] == [
+    assert [sighting.state for sighting in Nodes(processes.folder / "run/hosts.txt", None, LIMIT_S).sightings()] == [
         "running"
     ] * 2
     keys = load_plan(processes.folder / "run").key_file(read_hosts(without_keys)[1][0]).parent

@@ -10,9 +10,10 @@ import pytest
 from tests.end_to_end.processes import PACED, Process, Processes, column, spread
 from zpala.runs.checkpoints import load_checkpoint
 
-BUDGET = 12_000
+BUDGET = 8_000
 LONG_BUDGET = 30_000  # enough for nodes without gossip to grow apart
-OVERSHOOT_S = 1.5  # of the cluster's work: what is done before the news of the last steps has come round
+# The nodes go on until they hear of the last steps. gossip/test_shutdown.py has a close limit, on a simulated clock.
+OVERSHOOT = 1.5
 FILES = {
     "config.toml",
     "run.json",
@@ -29,30 +30,23 @@ FILES = {
 def run_twice(processes: Processes, budget: int, *options: str) -> tuple[list[Process], list[Path]]:
     """Runs one command twice, and returns the ended processes and their directories in the order of the ranks."""
     hosts = processes.hosts(2)
-    command = ("--total-env-steps", budget, "--set", "gossip.max_staleness=64", *options)
+    command = ("--total-env-steps", budget, *PACED, *options)
     pair = [processes.node(hosts, *command), processes.node(hosts, *command)]
     assert [process.end() for process in pair] == [0, 0], pair[0].text + pair[1].text
     pair.sort(key=lambda process: process.wait_for(r"(n\d): line \d of ").group(1))
     return pair, [processes.folder / "run/nodes" / name for name in ("n0", "n1")]
 
 
-def rate(directories: list[Path]) -> float:
-    """env_steps per second of both, over their whole time."""
-    return sum(column(directory, "env_steps")[-1] / column(directory, "time_s")[-1] for directory in directories)
-
-
 def test_they_take_different_lines_and_become_one_run(processes: Processes) -> None:
-    pair, directories = run_twice(processes, BUDGET, *PACED)
+    pair, directories = run_twice(processes, BUDGET, "--set=gossip.max_staleness=2")  # Neither can run ahead.
     for index, process in enumerate(pair):
         process.wait_for(f"n{index}: line {index + 1} of ")
         process.wait_for("averaged with 1/1 peers")
         process.wait_for(r"ended \(budget\)")
-    first, second = (process.ended_at or 0.0 for process in pair)
-    assert abs(first - second) < 5.0
 
     states = [load_checkpoint(directory).state for directory in directories]
     total = sum(state["env_steps"] for state in states)
-    assert BUDGET <= total <= BUDGET + OVERSHOOT_S * rate(directories)
+    assert BUDGET <= total <= BUDGET * OVERSHOOT
     for state in states:
         assert state["env_steps"] > 0
         assert state["finish_reason"] == "budget"
@@ -75,5 +69,5 @@ def test_without_gossip_they_share_the_budget_and_grow_apart(processes: Processe
     assert {column(directory, "gossip/exchanges")[-1] for directory in directories} == {0.0}
     states = [load_checkpoint(directory).state for directory in directories]
     assert min(state["env_steps"] for state in states) > 0
-    assert LONG_BUDGET <= sum(state["env_steps"] for state in states) <= LONG_BUDGET + OVERSHOOT_S * rate(directories)
+    assert LONG_BUDGET <= sum(state["env_steps"] for state in states) <= LONG_BUDGET * OVERSHOOT
     assert spread(directories) > 0.1

@@ -20,6 +20,7 @@ from tests.faults import namespaces
 from tests.faults.namespaces import Host, run
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
+from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.keys import secret_keys
 
@@ -199,7 +200,17 @@ def test_ray_starts_a_node_elsewhere_when_its_machine_fails(
     try:
         machines = [cluster.add_node(num_cpus=2, node_ip_address=f"127.0.0.{number}", **memory) for number in (2, 3, 4)]
         slow = ("--env", CARTPOLE, "--env-arg", "step_s=0.03")  # the run must outlast the move
-        arguments = ("--nodes", 3, "--run-dir", tmp_path / "run", "--port", 21_000, "--target-return", 475, *slow)
+        arguments = (
+            "--nodes",
+            3,
+            "--run-dir",
+            tmp_path / "run",
+            "--port",
+            free_ports(1)[0],
+            "--target-return",
+            475,
+            *slow,
+        )
         driver = processes(
             EXAMPLES / "ray_cluster.py",
             EXAMPLES / "cartpole.toml",
