@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from tests.waiting import wait_until
+from tests.waiting import LIMIT_S, wait_until
 from zpala.gossip.messages import EndReason
 from zpala.node.console import Console
 from zpala.runs.directory import NodeDirectory, create_node_directory
@@ -124,7 +124,7 @@ def follow_plan(plan: int | str, directory: NodeDirectory, metrics: MetricsLog) 
             if other == "obey":
                 (run.parent / "ready").read_text()
             signal_launch(signal.SIGHUP)
-            told = signal.sigtimedwait({signal.SIGINT, signal.SIGTERM}, 30.0 if other == "obey" else 1.0)
+            told = signal.sigtimedwait({signal.SIGINT, signal.SIGTERM}, LIMIT_S if other == "obey" else 1.0)
             if told:
                 return 128 + told.si_signo
             directory.record(reason=EndReason.BUDGET)

@@ -17,6 +17,7 @@ import pytest
 from tests.cluster import fake_node
 from tests.node.test_resume import launch_command, start_run
 from tests.runs.test_record import untrained
+from tests.waiting import LIMIT_S
 from zpala.cluster import children, limits, loop, reconciler
 from zpala.cluster import launch as launching
 from zpala.cluster.launch import choose_nodes, launch
@@ -32,6 +33,7 @@ from zpala.runs.directory import Resume, lock
 @pytest.fixture(autouse=True)
 def _fake_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(children, "_run_node", fake_node.main)
+    monkeypatch.setattr("zpala.cluster.watch.SAME_SIGNAL_S", LIMIT_S)  # A busy machine delays the echo of Ctrl-C.
 
 
 def configure(tmp_path: Path, **plan: int | str) -> Config:

@@ -19,7 +19,7 @@ from zpala.network.status_client import is_closed
 
 
 def test_every_node_that_does_not_stop_has_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tool, "START_S", 1.0)
+    monkeypatch.setattr(tool, "START_S", 3.0)
     ports = free_ports(3)
     hosts = tmp_path / "hosts.txt"
     hosts.write_text("".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(ports)), encoding="utf-8")

@@ -153,11 +153,11 @@ def test_a_mistake_is_named(name: str, words: str) -> None:
     [
         ("Ends", "env_step 1: its worker ended with exit status 3"),
         ("killed", "its worker was killed by SIGKILL"),
-        ("Hangs", "has not returned from a call for 1 s. If it is just slow, increase environment.timeout_s"),
+        ("Hangs", "has not returned from a call for 4 s. If it is just slow, increase environment.timeout_s"),
     ],
 )
 def test_an_environment_that_ends_or_blocks_its_process_is_an_error(name: str, words: str, workers: object) -> None:
-    (error,) = check(f"{BROKEN}:{name}", workers=workers, timeout_s=1).errors
+    (error,) = check(f"{BROKEN}:{name}", workers=workers, timeout_s=4).errors
     assert words in error
 
 

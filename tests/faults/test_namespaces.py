@@ -10,7 +10,7 @@ import pytest
 
 from tests.faults import namespaces
 from tests.faults.namespaces import Cable
-from tests.waiting import LIMIT_S
+from tests.waiting import LIMIT_S, wait_until
 
 PORT = 5671
 OBSTACLE = namespaces.obstacle("tc", "ss")
@@ -111,7 +111,7 @@ def test_a_limited_host_sends_no_faster(cable: Cable, connection: tuple[socket.s
     with cable.limited(cable.hosts[0], 1_000_000):
         slow = seconds()
     assert slow >= 8 * (nbytes - 8192) / 1e6, "100 kB less the bucket's content at 1 Mbit/s"
-    assert seconds() < slow / 2
+    wait_until(lambda: seconds() < slow / 2)
 
 
 def test_a_connection_is_reset_on_both_sides(cable: Cable, connection: tuple[socket.socket, socket.socket]) -> None:

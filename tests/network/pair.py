@@ -165,7 +165,7 @@ class Pair:
             self.supervisor.raise_if_failed()
             for learner in self.learners:
                 learner.turn()
-            time.sleep(0.0005)
+            time.sleep(0.002)
 
     def metric(self, name: str) -> list[float]:
         """A counter of both protocols; seen from here it may be a moment old."""

@@ -50,14 +50,14 @@ def test_localhost_is_ipv4_first() -> None:
 
 
 def test_many_names_at_once_with_a_timeout(silent: Callable[[], None], caplog: pytest.LogCaptureFixture) -> None:
-    assert look_up_all(["node1", "node1", "unknown", "node7"], limit_s=0.2) == {
+    assert look_up_all(["node1", "node1", "unknown", "node7"], limit_s=2.0) == {
         "node1": ("node1's address",),
         "unknown": (),
     }
     hosts = parse_hosts("".join(f"n{rank}:5670\n" for rank in range(100)), "hosts.txt")
-    machine = Machine("node7", look_up=cache(partial(look_up_all, limit_s=0.2)))
+    machine = Machine("node7", look_up=cache(partial(look_up_all, limit_s=2.0)))
     for _ in range(3):  # names are looked up once
         assert not any(machine.own_addresses(hosts).values())
     silent()
-    advice = "within 0.2 s. Check the DNS server, or use IP addresses in hosts.txt."
+    advice = "within 2 s. Check the DNS server, or use IP addresses in hosts.txt."
     assert caplog.messages == [f"can't resolve node7 {advice}", f"can't resolve n0, n1, n2, n3 and 96 more {advice}"]

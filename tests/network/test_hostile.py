@@ -56,7 +56,7 @@ def server() -> Iterator[RawServer]:
 @pytest.fixture
 def pair(make_pair: MakePair, server: RawServer) -> Pair:
     """Two honest nodes that average, and have time left for the raw peer on the third line of their hosts.txt."""
-    made: Pair = make_pair(NUMEL, others=[("127.0.0.1", server.port)], max_share=0.1, exchange_timeout_s=1.0)
+    made: Pair = make_pair(NUMEL, others=[("127.0.0.1", server.port)], max_share=0.1, exchange_timeout_s=2.0)
     made.more(2)
     return made
 

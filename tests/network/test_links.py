@@ -155,11 +155,8 @@ def test_an_oversize_frame_ends_a_session_for_ever_and_a_redial_brings_it_back(
     link = receive(router[0])[0]
     router[0].send_multipart([link, b"x" * (PAYLOAD_BYTES + DOWN_HEADER_MAX + sockets.CURVE_OVERHEAD_BYTES + 1)])
     maintain_until(links, lambda: not links.send(0, b"into the void", 1.0, keep=False), 1.0)
-    while router[0].poll(100):
-        router[0].recv_multipart()
     assert links.send(0, b"hello again", 2.0, keep=True)
-    maintain_until(links, lambda: router[0].poll(0), 1.0 + REDIAL_S)
-    assert receive(router[0])[1] == b"hello again"
+    maintain_until(links, lambda: router[0].poll(0) and receive(router[0])[1] == b"hello again", 1.0 + REDIAL_S)
 
 
 def test_an_unknown_name_is_logged_once_and_looked_up_again(

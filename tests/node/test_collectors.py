@@ -165,6 +165,11 @@ def test_every_step_is_in_one_rollout_with_its_action_and_results(
     splits = 0
     with running(collector) as envs:
         for rollout in rollouts(collector, 30):
+            # On a busy machine, its sleep alone would not make the last environment much slower than the first.
+            if 4 * len(envs[3].actions) > len(envs[0].actions):
+                envs[3].running.clear()
+            else:
+                envs[3].running.set()
             assert rollout.valid.all()
             splits += rollout.split.sum()
             for (t, n), number, step in steps_of(rollout):

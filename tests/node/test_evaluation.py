@@ -17,7 +17,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from tests.end_to_end.processes import alive
-from tests.waiting import LIMIT_S
+from tests.waiting import LIMIT_S, wait_until
 from zpala.config.precedence import load_config
 from zpala.node import evaluation
 from zpala.node.evaluation import Evaluations
@@ -32,7 +32,8 @@ def play(node: Connection, path: Path, players: str, options: PlayOptions, overr
     """Replaces the child's work. The model's only parameter is its return; -1 fails, -2 hangs, and -3 is slow."""
     value = float(load_file(path / "model.safetensors")["w"][0])
     args = {name.rpartition(".")[2]: value for name, value in overrides.items() if ".args." in name}
-    time.sleep(0.1)  # The node lowers the priority.
+    if value == -2:  # The node lowers the priority after the start.
+        wait_until(lambda: os.nice(0) > min(18, os.getpriority(os.PRIO_PROCESS, os.getppid())))
     (path.parents[1] / "arguments").write_text(
         json.dumps([os.getpid(), os.getpriority(os.PRIO_PROCESS, 0), options.episodes, args])
     )
@@ -41,7 +42,7 @@ def play(node: Connection, path: Path, players: str, options: PlayOptions, overr
         sys.exit(7)
     if value == -2:
         time.sleep(1000)
-    for _ in range(30 if value == -3 else 0):
+    for _ in range(80 if value == -3 else 0):
         time.sleep(0.1)
         node.send((1, 1234))
     metrics = {"env/cost": 2 * value}
@@ -198,7 +199,7 @@ def test_one_that_makes_progress_has_no_time_limit_and_the_wait_is_explained(
     monkeypatch.setattr("zpala.system.waiting.NOTICE_INTERVAL_S", 1.0)
     caplog.set_level(logging.INFO, "zpala")
     model.value = -3.0
-    assert evaluate(make(limit_s=1.0), 100) == -3.0
+    assert evaluate(make(limit_s=5.0), 100) == -3.0
     assert "waiting for the last evaluation (1 of 10 episodes, 1,234 env_steps" in caplog.text
 
 

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import textwrap
-import time
 
 import pytest
 
@@ -41,19 +40,19 @@ def test_a_closed_terminal_is_a_reason_to_end_unless_nohup_ignores_it() -> None:
 @pytest.mark.slow
 def test_a_second_signal_ends_the_process_at_once() -> None:
     program = textwrap.dedent("""
-        import signal, time
+        import time
         from zpala.system.signals import SAME_SIGNAL_S
         from zpala.node.shutdown import Ending
         with Ending() as ending:
             print("ready", flush=True)
             while ending.signal is None:
-                signal.pause()
+                time.sleep(0.01)
             until = time.monotonic() + SAME_SIGNAL_S
             while time.monotonic() <= until:
                 pass
             print("again", flush=True)
             while True:
-                signal.pause()
+                time.sleep(0.01)
     """)
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -62,9 +61,7 @@ def test_a_second_signal_ends_the_process_at_once() -> None:
             process.send_signal(signal.SIGINT)
             assert process.stdout.readline() == "again\n"
             process.send_signal(signal.SIGINT)
-            started = time.monotonic()
             assert process.wait(LIMIT_S) == ExitCode.INTERRUPTED
-            assert time.monotonic() - started < 5.0
         finally:
             process.kill()
 

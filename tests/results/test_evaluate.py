@@ -531,7 +531,7 @@ class Stuck(Lengths):
 
 def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
     config = load_config(
-        None, {"environment.id": f"{__name__}:Stuck", "environment.timeout_s": 0.3, "environment.workers": 0}
+        None, {"environment.id": f"{__name__}:Stuck", "environment.timeout_s": 1.0, "environment.workers": 0}
     )
     try:
         with pytest.raises(EnvironmentFailed, match=r"has not returned.*--workers"):

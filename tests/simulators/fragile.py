@@ -89,6 +89,7 @@ class Fragile(gymnasium.Env[np.ndarray, np.int64]):
             case "exit":
                 os._exit(3)
             case "hang":
+                self._note("hangs", self._generation)
                 RELEASE.wait(1000)
             case "slow":
                 time.sleep(SLOW_S)

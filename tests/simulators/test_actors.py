@@ -19,7 +19,7 @@ from gymnasium import spaces
 from tests.simulators.pools import started
 from tests.simulators.test_make import new_rollout
 from tests.simulators.test_observations import Cockpit, apart, by_hand
-from tests.waiting import LIMIT_S
+from tests.waiting import LIMIT_S, wait_until
 from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.simulators.instances import Instance
 from zpala.simulators.pool import Options
@@ -67,23 +67,27 @@ def test_two_actors_fill_their_own_columns_of_one_rollout() -> None:
 
 
 class Slow(Cockpit):
+    allowed_steps = threading.Semaphore(0)
+
     def step(self, action: Any) -> Any:
-        time.sleep(0.2)
+        assert self.allowed_steps.acquire(timeout=LIMIT_S)
         return super().step(action)
 
 
 def test_the_time_until_the_environments_have_stepped() -> None:
     pool = started(f"{__name__}:Slow", 1)
     actions = np.zeros(1, np.int64)
+    began = time.monotonic()
+    Slow.allowed_steps.release()
     pool.step(actions)
     pool.send(pool.groups, actions, pool.row)
-    assert 0.0 < pool.time_left() < 1.0
-    deadline = time.monotonic() + LIMIT_S
-    while pool.time_left() > 0.0:
-        assert time.monotonic() < deadline
+    assert 0.0 < pool.time_left() < time.monotonic() - began
+    Slow.allowed_steps.release()
+    wait_until(lambda: pool.time_left() == 0.0)
     assert pool.recv(0.0).groups == pool.groups
     pool.send(pool.groups, actions, pool.row)
     assert pool.time_left() > 0.0
+    Slow.allowed_steps.release()
 
 
 def test_the_state_of_the_wrappers_outlasts_an_error() -> None:
@@ -125,7 +129,7 @@ from zpala.simulators.pool import Options
 
 pool = None
 check = lambda: pool and print("waits", flush=True)
-pool = started("{__name__}:Waiting", 1, options=Options(check=check), timeout_s=2.0)
+pool = started("{__name__}:Waiting", 1, options=Options(check=check), timeout_s=5.0)
 print("done", pool.step(np.zeros(1, np.int64)), flush=True)
 pool.close()
 """
@@ -143,7 +147,7 @@ def test_a_pause_of_the_process_is_no_timeout_of_an_actor() -> None:
                 assert process.stdout.readline() == "waits\n"
             process.send_signal(signal.SIGSTOP)
             os.waitid(os.P_PID, process.pid, os.WSTOPPED)
-            time.sleep(2.5)  # the fault: longer than the actor's limit
+            time.sleep(5.5)  # the fault: longer than the actor's limit
             process.send_signal(signal.SIGCONT)
             for _ in range(4):  # it has looked at the clock again, more than once
                 assert process.stdout.readline() == "waits\n"

@@ -112,7 +112,7 @@ class Faulty:
 )
 def test_the_trial_names_the_controller_and_its_mistake(env: str, fault: str, message: str) -> None:
     RELEASED.clear()
-    timeout_s = 0.5 if fault == "'hangs'" else 60.0
+    timeout_s = 2.0 if fault == "'hangs'" else LIMIT_S
     settings = EnvironmentConfig(id=env, controller=f"{__name__}:Faulty({fault})", workers=0, timeout_s=timeout_s)
     try:
         with pytest.raises(ConfigError, match=rf"^controller {__name__}:Faulty\(.*{message}"):

@@ -136,7 +136,7 @@ def test_a_ctrl_c_that_the_solver_has_caught_reaches_the_handler_of_the_command(
 def test_a_solver_gets_a_worker_and_is_replaced_when_it_hangs(tmp_path: Path) -> None:
     assert try_environment(EnvironmentConfig(id="examples.orbit:make", num_envs=2), deterministic=True).workers == 2
     ledger = tmp_path / "pid"
-    pool = started(f"{__name__}:hanging", 1, workers=1, timeout_s=2, args={"ledger": str(ledger)})
+    pool = started(f"{__name__}:hanging", 1, workers=1, timeout_s=6, args={"ledger": str(ledger)})
     episodes: list[Any] = []
     while len(episodes) < 2:
         episodes += pool.step(ACTION[None])

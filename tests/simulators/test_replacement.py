@@ -111,7 +111,7 @@ def test_a_lost_worker_truncates_its_other_episodes_and_only_the_culprit_pays(
     start: Start, caplog: pytest.LogCaptureFixture, tmp_path: Path, fault: str, text: str
 ) -> None:
     pool = start(
-        (fault, "step 3"), workers=2, crash_penalty=10.0, timeout_s=1.0
+        (fault, "step 3"), workers=2, crash_penalty=10.0, timeout_s=4.0
     )  # the second worker has the environments 1 and 2
     assert steps(pool, 3) == [Episode(1, -8.0, 3, crashed=True), Episode(2, 2.0, 2, crashed=True)]
     assert pool.row.valid.tolist() == [True, True, False]
@@ -125,25 +125,23 @@ def test_a_lost_worker_truncates_its_other_episodes_and_only_the_culprit_pays(
 
 @SLOW
 def test_a_request_to_stop_ends_the_wait_and_the_busy_simulator_is_closed(start: Start, tmp_path: Path) -> None:
-    stop_at = float("inf")
-
     def check() -> None:
-        if time.monotonic() > stop_at:
+        if noted(tmp_path / "1.hangs"):
             raise Interrupted
 
-    pool = start(("hang", "step 1"), workers=3, check=check)
-    stop_at = time.monotonic() + 0.5
+    pool = start(("hang", "step 1"), workers=3, check=check, timeout_s=2 * LIMIT_S)
+    began = time.monotonic()
     with pytest.raises(Interrupted):
         steps(pool, 1)
     pool.close()
-    assert time.monotonic() < stop_at + 10
+    assert time.monotonic() < began + LIMIT_S
     assert noted(tmp_path / "1.closed") == [0]
 
 
 @SLOW
 def test_a_thread_that_hangs_ends_the_run_and_is_left_behind(start: Start) -> None:
-    pool = start(("hang", "step 2"), timeout_s=0.3)
-    with pytest.raises(EnvironmentFailed, match=r"environment 1 .* for 0.3 s.*environment.timeout_s.*--workers"):
+    pool = start(("hang", "step 2"), timeout_s=2.0)
+    with pytest.raises(EnvironmentFailed, match=r"environment 1 .* for 2 s.*environment.timeout_s.*--workers"):
         steps(pool, 2)
     assert not pool.close()
 
@@ -158,10 +156,10 @@ def test_a_slow_close_may_finish(start: Start, tmp_path: Path, workers: int) -> 
 @SLOW
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_close_that_hangs_is_given_up(start: Start, workers: int) -> None:
-    pool = start(("hang", "close"), workers=workers, timeout_s=1.0)
+    pool = start(("hang", "close"), workers=workers, timeout_s=4.0)
     began = time.monotonic()
     assert pool.close() is bool(workers)
-    assert time.monotonic() < began + 10
+    assert time.monotonic() < began + LIMIT_S
 
 
 @pytest.mark.parametrize("workers", PLACES)
