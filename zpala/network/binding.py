@@ -290,7 +290,7 @@ def listen_anywhere(listen: str | None) -> tuple[socket.socket, list[str]]:
 def free_ports(count: int) -> list[int]:
     """Returns ``count`` different TCP ports of 127.0.0.1 that are free now."""
     ports: list[int] = []
-    for port in random.SystemRandom().sample(PORTS, len(PORTS)):
+    for port in random.Random().sample(PORTS, len(PORTS)):
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))

@@ -9,6 +9,7 @@ that a constructor adds to ``sys.path``.
 from __future__ import annotations
 
 import ast
+import functools
 import hashlib
 import importlib.util
 import os
@@ -90,11 +91,7 @@ def _named(reference: Reference) -> Iterator[_Source]:
 
 
 def _imported_by(source: _Source) -> Iterator[_Source]:
-    try:
-        tree = ast.parse(source_bytes(source.path))
-    except (SyntaxError, ValueError):  # it can't be imported either
-        return
-    for module in _imports(tree):
+    for module in _imported_modules(source_bytes(source.path)):
         relative = module.lstrip(".")
         level = len(module) - len(relative)
         if level == 0:
@@ -103,6 +100,15 @@ def _imported_by(source: _Source) -> Iterator[_Source]:
             folder = str(source.path.parents[level - 1])
             package = source.name.parents[level - 1]
             yield from _files_along(relative.split("."), [folder], package, source.folders)
+
+
+@functools.lru_cache(maxsize=1024)  # A command asks for the same files several times.
+def _imported_modules(code: bytes) -> tuple[str, ...]:
+    try:
+        tree = ast.parse(code)
+    except (SyntaxError, ValueError):  # it can't be imported either
+        return ()
+    return tuple(_imports(tree))
 
 
 def _imports(tree: ast.AST) -> Iterator[str]:
