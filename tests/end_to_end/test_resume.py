@@ -157,7 +157,7 @@ def test_zpala_stop_ends_all_nodes_with_checkpoints_and_the_same_commands_contin
         node.wait_for("continuing the run in runs/")
         node.wait_for(r"resuming from runs/.*/final: [1-9]")
         node.wait_for("averaged with 1/1 peers")
-    assert len(list(processes.folder.glob("runs/CartPole*"))) == 1
+    assert len(list(processes.folder.glob("runs/*__*"))) == 1
 
 
 def test_resume_without_a_directory(processes: Processes) -> None:
