@@ -9,22 +9,23 @@ NODES ?= 4
 RUN_OPTIONS ?=
 NEWEST_PYTHON ?= python3.14
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
-# Three workers on two cores, since some tests wait for real processes. A file stays whole in one of them.
+# A file stays whole in one worker.
 # Containers often forbid compiled files: each of the many processes would compile zpala again.
-PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder
+PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 
 .PHONY: demo test test-all release-check lint format docs bench clean
 
 demo: $(STAMP)
 	$(BIN)/zpala launch examples/cartpole.toml -n $(NODES) --target-return 475 $(RUN_OPTIONS)
 
-# Everything that is quick in one process, and some stories with real nodes.
+# The unit tests, and one story with real nodes for each main path.
 test: $(CHECKS)
-	$(PYTEST) -m 'not slow'
+	$(PYTEST) -n 2 -m 'not slow'
 
 # Also the other tests with processes, the examples, learning, the simulator's mutants, and the wheel.
+# Three workers on two cores, since many of these tests wait for real processes.
 test-all: test
-	$(PYTEST) -m slow
+	$(PYTEST) -n 3 -m slow
 	$(BIN)/python -m tests.release.wheel
 
 # The wheel with the lowest versions that pyproject.toml allows, and with the newest Python. This downloads PyTorch twice.

@@ -27,6 +27,11 @@ FIRST_FOLDERS = (
 )  # their files take longest: at the end, one worker would be left alone with one
 
 
+def pytest_sessionstart() -> None:
+    """With Python's threshold of 700 new objects, the garbage collector takes seconds of every worker."""
+    gc.set_threshold(50_000)
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: item.path.parent.name not in FIRST_FOLDERS)
     if torch.cuda.is_available():

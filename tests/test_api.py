@@ -58,7 +58,6 @@ class Match(gymnasium.Env):
 """
 
 
-@pytest.mark.slow
 def test_a_script_trains_and_uses_the_policy(tmp_path: Path) -> None:
     file = tmp_path / "match.py"
     file.write_text(MATCH, encoding="utf-8")

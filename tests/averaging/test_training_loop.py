@@ -49,6 +49,7 @@ class Model(nn.Module):
         return result
 
 
+@pytest.mark.slow
 def test_processes_learn_what_only_others_have_seen(tmp_path: Path) -> None:
     """Process 0 has data about the first weight only, process 1 about the second. Process 2 has none, and joins late.
 

@@ -88,6 +88,7 @@ def test_status_without_hosts_checks_this_machine(run: Run, tmp_path: Path, monk
     assert "runs/latest" in run("status", "--watch")[2]
 
 
+@pytest.mark.slow
 def test_the_module_is_the_command() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "zpala", "plot", "absent"], capture_output=True, text=True, timeout=LIMIT_S, check=False

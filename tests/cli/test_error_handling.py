@@ -10,6 +10,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from tests.cases import slow_except
 from tests.cli.helpers import Run
 from zpala.cli.error_handling import Command
 from zpala.errors import ExitCode
@@ -61,7 +62,10 @@ WRONG_INPUT = {
 }
 
 
-@pytest.mark.parametrize("command", WRONG_INPUT)
+# An environment of the user is tried in a worker process.
+@pytest.mark.parametrize(
+    "command", slow_except(WRONG_INPUT, *(command for command in WRONG_INPUT if SPACES not in command))
+)
 def test_wrong_input_is_one_paragraph_and_exit_2(
     run: Run, command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,12 @@ MUTANTS = {
 }
 
 
+@pytest.mark.parametrize("seed", range(10))
+def test_the_guarantees_hold(seed: int) -> None:
+    simulate(seed)
+
+
+@pytest.mark.slow
 def test_the_guarantees_hold_under_all_faults() -> None:
     counts = sum(map(simulate, range(60)), Counter[str]())
     assert all(counts[event] for event in {*FAULTS, "restart", "copy cut off", "exit status 0"})

@@ -18,6 +18,7 @@ from zpala.network.discovery import read_hosts
 from zpala.network.status_client import is_closed
 
 
+@pytest.mark.slow
 def test_every_node_that_does_not_stop_has_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tool, "START_S", 3.0)
     ports = free_ports(3)

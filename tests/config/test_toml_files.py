@@ -49,6 +49,7 @@ def test_what_is_written_loads_to_the_same_configuration(tmp_path: Path, preset:
     assert load_config(path, {}) == config
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None, derandomize=True, database=None)
 @given(st.dictionaries(st.sampled_from("abc"), values(st.text(), st.dates())))
 def test_arguments_survive_the_run_file_that_nodes_read(args: dict[str, object]) -> None:

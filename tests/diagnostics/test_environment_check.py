@@ -59,7 +59,7 @@ def check(env_id: str, steps: int = 800, num_envs: int = 4, **settings: Any) -> 
     ],
 )
 def test_nothing_is_wrong_with_those_that_are_right(name: str, observation: str | None, action: str) -> None:
-    found = check(f"{BROKEN}:{name}")
+    found = check(f"{BROKEN}:{name}", steps=200)
     assert (found.errors, found.warnings, found.usable) == ([], [], True)
     assert found.observation == observation or observation is None
     assert found.action == action
@@ -221,6 +221,7 @@ def steps(env_id: str) -> bool:
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -86,6 +86,7 @@ def test_one_paragraph_an_exit_status_and_nothing_else(processes: Processes, cas
     assert contents(folder) == before, "nothing made, nothing changed"
 
 
+@pytest.mark.slow
 def test_two_networks_meet_at_the_start(processes: Processes) -> None:
     hosts = processes.hosts(2)
     narrow = processes.node(hosts, "--name", "n0")

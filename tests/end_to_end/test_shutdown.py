@@ -49,6 +49,7 @@ def status_of(directory: Path) -> object:
 # ---- signals to one node
 
 
+@pytest.mark.slow
 def test_a_signal_ends_a_node_in_order(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *LONG)
     node.wait_for(AFTER_AN_UPDATE)
@@ -92,6 +93,7 @@ def test_a_signal_ends_a_node_whose_environment_hangs(processes: Processes) -> N
 # ---- failures inside one node
 
 
+@pytest.mark.slow
 def test_a_run_that_cannot_write_its_final_model_does_not_end_as_a_success(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *FAULTY, "--total-env-steps", 1000, "--env-arg", "fault=disk")
     node.wait_for("can't write a checkpoint .*there is no checkpoint yet")
@@ -111,6 +113,7 @@ def test_a_loss_that_is_not_finite_ends_the_node_and_leaves_the_batch(processes:
     assert all(np.isfinite(array).all() for array in load_checkpoint(directory, complete=True).model.values())
 
 
+@pytest.mark.slow
 def test_an_exception_in_the_learner_ends_the_node_with_its_traceback(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *LONG, "--algorithm", f"{HERE / 'broken_learner.py'}:BrokenLearner")
     assert node.end() == ExitCode.UNEXPECTED
@@ -164,9 +167,9 @@ def launch(processes: Processes) -> tuple[Process, list[int]]:
     return process, pids
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("number", "status"), [(signal.SIGINT, ExitCode.INTERRUPTED), (signal.SIGTERM, ExitCode.STOPPED)]
+    ("number", "status"),
+    [(signal.SIGINT, ExitCode.INTERRUPTED), pytest.param(signal.SIGTERM, ExitCode.STOPPED, marks=pytest.mark.slow)],
 )
 def test_a_signal_to_launch_ends_all_in_order(processes: Processes, number: signal.Signals, status: ExitCode) -> None:
     process, pids = launch(processes)

@@ -192,6 +192,7 @@ def test_a_network_of_ones_own_learns_resumes_and_is_evaluated_from_anywhere(
     assert evaluate_runs([run], PlayOptions(8)).scores[-1].mean > 44.0, "a random policy gets 22"
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The old environment creation API:DeprecationWarning")
 def test_pettingzoos_games_have_action_masks() -> None:
     pytest.importorskip("pettingzoo")

@@ -236,6 +236,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @FUZZ
 @given(st.sampled_from(SAMPLES), st.data())
 def test_good_messages_with_some_fields_replaced(message: m.Message, data: st.DataObject) -> None:

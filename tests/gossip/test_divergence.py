@@ -49,6 +49,7 @@ def progress(cluster: VirtualCluster, seconds: float) -> list[int]:
     return [node.learner.updates - before[node.rank] for node in cluster.live()]
 
 
+@pytest.mark.slow
 def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_learns() -> None:
     cluster = apart(1, periods=[0.04, 0.04, 0.06, 0.06])
     ahead = cluster.nodes[0].learner.vector.copy()
@@ -244,6 +245,7 @@ def test_the_run_may_end_while_a_state_is_adopted() -> None:
     assert [other.fatal for other in cluster.nodes] == [None, None]
 
 
+@pytest.mark.slow
 def test_after_the_heal_the_run_ends_as_any_other() -> None:
     cluster = apart(9, periods=0.1)
     cluster.network.heal()

@@ -193,7 +193,12 @@ def test_a_short_pause_does_not_shorten_the_wait_for_the_confirmation() -> None:
 
 @pytest.mark.parametrize(
     ("size", "reset", "latency_s"),
-    [(2, 0.0, (0.0, 0.05)), (5, 0.0, (0.0, 0.3)), (5, 0.02, (0.0002, 0.03)), (6, 0.1, (0.0, 0.1))],
+    [
+        (2, 0.0, (0.0, 0.05)),
+        pytest.param(5, 0.0, (0.0, 0.3), marks=pytest.mark.slow),
+        (5, 0.02, (0.0002, 0.03)),
+        pytest.param(6, 0.1, (0.0, 0.1), marks=pytest.mark.slow),
+    ],
 )
 def test_the_sum_is_conserved_but_for_halves_that_are_counted(
     size: int, reset: float, latency_s: tuple[float, float]
@@ -220,6 +225,7 @@ def test_offers_in_a_circle_do_not_lock() -> None:
     finish(cluster)
 
 
+@pytest.mark.slow
 def test_every_neighbour_is_chosen_about_as_often() -> None:
     cluster = started(VirtualCluster(5, 1, periods=0.05))
     cluster.run(20.0)
@@ -239,9 +245,9 @@ def flip(content: Any) -> None:
 @pytest.mark.parametrize(
     ("harm", "counter"),
     [
-        (flip, "rejected_checksum"),
+        pytest.param(flip, "rejected_checksum", marks=pytest.mark.slow),
         (lambda content: content.fill(np.nan), "rejected_nonfinite"),
-        (lambda content: content.__imul__(1000.0), "rejected_norm"),
+        pytest.param(lambda content: content.__imul__(1000.0), "rejected_norm", marks=pytest.mark.slow),
     ],
 )
 def test_bad_parameters_are_rejected_change_no_node_and_are_logged(harm: Callable[[Any], None], counter: str) -> None:

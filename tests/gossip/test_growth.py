@@ -88,7 +88,7 @@ def shown_unknown(node: SimulatedNode) -> bool:
     return node.learner.view.unknown
 
 
-@pytest.mark.parametrize("order", ["first", "last"])
+@pytest.mark.parametrize("order", ["first", pytest.param("last", marks=pytest.mark.slow)])
 def test_new_lines_come_in_while_the_copies_change_one_after_the_other(order: str) -> None:
     cluster = running(3, 1)
     run_id = cluster.nodes[0].protocol.run_id
@@ -130,6 +130,7 @@ def test_new_lines_come_in_while_the_copies_change_one_after_the_other(order: st
     assert cluster.problems() == []
 
 
+@pytest.mark.slow
 def test_totals_and_staleness_limits_continue() -> None:
     cluster = running(2, settings=GossipSettings(max_staleness=8), budget=80 * 1500)
     (rank,) = cluster.append()
@@ -146,6 +147,7 @@ def test_totals_and_staleness_limits_continue() -> None:
     assert cluster.problems() == []
 
 
+@pytest.mark.slow
 def test_a_crash_in_between_and_a_restart_with_either_copy() -> None:
     """One node dies with the old copy and comes back with the new one, another the other way round."""
     cluster = running(4, 1)
@@ -172,6 +174,7 @@ def test_a_crash_in_between_and_a_restart_with_either_copy() -> None:
     assert cluster.problems() == []
 
 
+@pytest.mark.slow
 def test_new_lines_never_remove_an_edge() -> None:
     """A ring of four grows to five. Nodes 3 and 0 keep averaging, also after a restart with the new list."""
     cluster = running(4, graph=ring)
@@ -188,6 +191,7 @@ def test_new_lines_never_remove_an_edge() -> None:
     assert cluster.problems() == []
 
 
+@pytest.mark.slow
 def test_a_new_node_that_no_peer_knows_waits_beyond_all_timeouts_and_starts_no_run() -> None:
     cluster = running(2, settings=GossipSettings(start_timeout_s=5.0, wait_for=1))
     (rank,) = cluster.append()

@@ -212,6 +212,7 @@ def test_no_peer_writes_into_the_log_or_the_round_of_this_node() -> None:
     assert [entry.round for entry in node.state.rounds.values()] == [Round(OWN_NUMBER)]
 
 
+@pytest.mark.slow
 def test_invented_logs_of_the_greatest_length_are_limited_and_fit_into_messages() -> None:
     node = Node(0, [1])
     invented = [LogId(1, number) for number in range(5 * LOGS_MAX)]

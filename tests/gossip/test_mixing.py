@@ -161,6 +161,7 @@ def test_refusal(own_norm: float, peer_norm: float, distance: float, verdict: st
     assert refusal(own_norm**2, peer_norm**2, distance) == verdict
 
 
+@pytest.mark.slow
 def test_no_blas_thread_is_woken() -> None:
     """Measures the CPU time of all other threads in a new process. Only a matrix product may use any."""
     program = textwrap.dedent("""

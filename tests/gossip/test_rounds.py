@@ -52,8 +52,10 @@ def last_batches(learner: RoundLearner, count: int) -> list[set[int]]:
     return [set(batch) for batch in learner.batches[-count:]]
 
 
-@pytest.mark.parametrize("topology", [None, ring(5)], ids=["full", "ring"])
-@pytest.mark.parametrize("slowdowns", [[1] * 5, [1, 1, 2, 2, 3]], ids=["equal", "unequal"])
+@pytest.mark.parametrize("topology", [pytest.param(None, marks=pytest.mark.slow), ring(5)], ids=["full", "ring"])
+@pytest.mark.parametrize(
+    "slowdowns", [pytest.param([1] * 5, marks=pytest.mark.slow), [1, 1, 2, 2, 3]], ids=["equal", "unequal"]
+)
 def test_every_node_learns_from_every_step_in_equal_batches(topology: Topology | None, slowdowns: list[int]) -> None:
     cluster = running([PERIOD_S * slowdown for slowdown in slowdowns], topology)
     began, made = cluster.now, set(range(len(cluster.steps.records)))
@@ -89,7 +91,7 @@ def test_a_slow_node_brings_fewer_steps_instead_of_holding_the_others() -> None:
     assert 0 < slow < 0.3 * fast[0]
 
 
-@pytest.mark.parametrize("topology", [None, ring(4)], ids=["full", "ring"])
+@pytest.mark.parametrize("topology", [None, pytest.param(ring(4), marks=pytest.mark.slow)], ids=["full", "ring"])
 def test_a_learner_that_hangs_costs_one_wait_and_then_copies_a_state(topology: Topology | None) -> None:
     cluster = running([PERIOD_S] * 4, topology)
     *healthy, hanging = cluster.round_learners()

@@ -42,6 +42,7 @@ def test_all_end_close_together(topology: Topology) -> None:
     assert cluster.problems() == []
 
 
+@pytest.mark.slow
 def test_the_last_view_has_all_exchanges_and_the_peers_that_left_first() -> None:
     for seed in range(25):
         cluster = VirtualCluster(4, seed, budget=4 * PER_UPDATE, periods=0.05)
@@ -159,6 +160,7 @@ def test_the_target_does_not_wait_for_the_episodes_of_a_restarted_node() -> None
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+@pytest.mark.slow
 def test_the_old_episodes_of_a_slow_node_do_not_delay_the_target() -> None:
     cluster = VirtualCluster(4, 5, periods=[0.05, 0.05, 0.05, 0.5], target_return=475.0)
     assert cluster.run(20.0, cluster.all_started)
@@ -170,6 +172,7 @@ def test_the_old_episodes_of_a_slow_node_do_not_delay_the_target() -> None:
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+@pytest.mark.slow
 def test_the_survivors_of_a_crash_do_not_report_their_old_episodes() -> None:
     cluster = VirtualCluster(8, 5, periods=0.2)
     assert cluster.run(20.0, cluster.all_started)
@@ -193,6 +196,7 @@ def test_the_target_waits_for_the_first_episodes_of_every_node_but_not_for_ever(
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+@pytest.mark.slow
 def test_a_neighbour_that_never_finishes_is_waited_for_no_longer_than_the_limit() -> None:
     cluster = VirtualCluster(3, 6, periods=0.05, budget=3 * 60 * PER_UPDATE)
     assert cluster.run(20.0, cluster.all_started)
@@ -204,6 +208,7 @@ def test_a_neighbour_that_never_finishes_is_waited_for_no_longer_than_the_limit(
     assert cluster.now - finished < DRAIN_S + 2.0
 
 
+@pytest.mark.slow
 def test_a_peer_that_dies_during_the_drain_is_not_waited_for() -> None:
     cluster = VirtualCluster(3, 7, periods=0.05, budget=3 * 60 * PER_UPDATE)
     assert cluster.run(60.0, lambda: cluster.nodes[0].protocol.phase == "finished")

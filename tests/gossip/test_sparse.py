@@ -61,6 +61,7 @@ def test_the_target_is_that_of_all_nodes_and_not_of_the_luckiest_neighbours(targ
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+@pytest.mark.slow
 def test_a_dead_node_is_no_longer_counted_and_one_that_leaves_at_once() -> None:
     cluster = VirtualCluster(SIZE, 1, topology=ring(SIZE), periods=PERIOD_S)
     assert cluster.run(10.0, cluster.all_started)

@@ -113,8 +113,10 @@ def waited_share(cluster: VirtualCluster, rank: int, seconds: float) -> float:
     ("periods", "allowed"),
     [
         ([0.05, 0.05], 0.0),
-        ([0.04, 0.05, 0.05, 0.06], 0.0),
-        ([0.03, 0.03, 0.03, 0.3], 0.0),  # one 10 x slower holds nobody while others have news
+        pytest.param([0.04, 0.05, 0.05, 0.06], 0.0, marks=pytest.mark.slow),
+        pytest.param(
+            [0.03, 0.03, 0.03, 0.3], 0.0, marks=pytest.mark.slow
+        ),  # one 10 x slower holds nobody while others have news
         ([0.03, 0.3], 0.02),  # alone with one 10 x slower, max_staleness 16
     ],
 )
@@ -128,6 +130,7 @@ def test_healthy_learners_hardly_wait(periods: list[float], allowed: float) -> N
         assert node.learner.updates > 0.9 * seconds / node.learner.period_s
 
 
+@pytest.mark.slow
 def test_four_busy_nodes_on_one_slow_machine_hardly_wait() -> None:
     # an exchange takes as long as an update
     cluster = run(VirtualCluster(4, 4, periods=0.03, latency_s=(0.003, 0.02)), 15.0)
@@ -204,6 +207,7 @@ def test_alone_in_the_list_runs_free() -> None:
     assert cluster.nodes[0].learner.updates > 90
 
 
+@pytest.mark.slow
 def test_a_peer_whose_exchanges_never_end_in_time_is_not_waited_for() -> None:
     cluster = run(VirtualCluster(2, 8, periods=0.05), 3.0)
     exchanges = cluster.counter("applied")

@@ -111,7 +111,9 @@ def test_an_exchange_with_a_raw_peer_adds_half_of_the_difference(
 
 
 @pytest.mark.parametrize("ending", ["killed", "paused"])
-@pytest.mark.parametrize("step", ["offer", "offered", "data"])
+@pytest.mark.parametrize(
+    "step", [pytest.param("offer", marks=pytest.mark.slow), pytest.param("offered", marks=pytest.mark.slow), "data"]
+)
 def test_a_peer_that_goes_in_the_middle_changes_no_node(pair: Pair, server: RawServer, step: str, ending: str) -> None:
     """After its OFFER, after the node's, or after its DATA in answer to that.
 

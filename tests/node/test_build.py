@@ -191,9 +191,14 @@ def test_a_frozen_layer_stays_when_its_optimiser_still_has_momentum() -> None:
     ("name", "settings", "freeze"),
     [
         *((name, {}, ["trunk", "*.bias"]) for name in sorted(ALGORITHMS)),
-        ("a2c", {"network.lstm_size": 8}, ["trunk", "core"]),
-        ("a2c", {"environment.id": "ALE/Breakout-v5", "environment.num_envs": 2}, ["trunk.convolution?", "value"]),
-        ("sac", {}, ["critics", "log_temperature"]),
+        pytest.param("a2c", {"network.lstm_size": 8}, ["trunk", "core"], marks=pytest.mark.slow),
+        pytest.param(
+            "a2c",
+            {"environment.id": "ALE/Breakout-v5", "environment.num_envs": 2},
+            ["trunk.convolution?", "value"],
+            marks=pytest.mark.slow,
+        ),
+        pytest.param("sac", {}, ["critics", "log_temperature"], marks=pytest.mark.slow),
         ("ppo", {"network.normalize_observations": True}, ["inputs.normalizer", "policy"]),
     ],
 )

@@ -155,7 +155,14 @@ def check_step(rollout: Rollout, t: int, n: int, env: Numbered, step: int) -> No
     assert terminates(step) or following.tolist() == observation_after(env.number, step).tolist()
 
 
-@pytest.mark.parametrize(("algorithm", "segment_steps"), [("ppo", 2), ("a2c", 4), ("a2c", NUM_STEPS)])
+@pytest.mark.parametrize(
+    ("algorithm", "segment_steps"),
+    [
+        ("ppo", 2),
+        pytest.param("a2c", 4, marks=pytest.mark.slow),
+        pytest.param("a2c", NUM_STEPS, marks=pytest.mark.slow),
+    ],
+)
 def test_every_step_is_in_one_rollout_with_its_action_and_results(
     monkeypatch: pytest.MonkeyPatch, algorithm: str, segment_steps: int
 ) -> None:
@@ -268,7 +275,7 @@ def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> 
     assert shortened <= {min(sampled)}, "only in the oldest rollout, of which the buffer has dropped a part"
 
 
-@pytest.mark.parametrize("workers", [0, 4])
+@pytest.mark.parametrize("workers", [pytest.param(0, marks=pytest.mark.slow), 4])
 def test_the_replay_buffer_has_every_step_with_its_whole_n_step_target(workers: int) -> None:
     collector = collector_for("dqn", environment__workers=workers)
     replay = collector.algorithm.replay  # type: ignore[attr-defined]

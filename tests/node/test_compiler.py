@@ -21,6 +21,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from tests.cases import slow_except
 from tests.rl.learning.test_cuda_graphs import BOX, CASES, CPU, Case, agent_of, learn
 from tests.rl.rollouts import spec
 from tests.waiting import LIMIT_S
@@ -70,7 +71,7 @@ class Replaying(Executor):
     learn = act
 
 
-@pytest.mark.parametrize("name", [*ALGORITHMS, *FURTHER])
+@pytest.mark.parametrize("name", slow_except([*ALGORITHMS, *FURTHER], "ppo discrete", "sac"))
 @pytest.mark.parametrize("frozen", [[], ["trunk"]])
 def test_a_trace_follows_parameters_schedules_and_targets_through_several_updates(name: str, frozen: list[str]) -> None:
     case = {**ALGORITHMS, **FURTHER}[name]

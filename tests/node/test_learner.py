@@ -163,6 +163,7 @@ def test_adopted_is_called_once_for_copied_parameters_and_never_for_averaging(
     assert np.array_equal(second.calls[0].parameters, first.initial)
 
 
+@pytest.mark.slow
 def test_a_late_node_adopts_the_state_before_its_first_rollout(
     make: Callable[..., list[Node]], pool: ThreadPoolExecutor
 ) -> None:
@@ -188,6 +189,7 @@ def test_a_late_node_adopts_the_state_before_its_first_rollout(
     assert adopted_from, "what it was told of are the other's parameters, whole"
 
 
+@pytest.mark.slow
 def test_a_diverged_node_adopts_another_state(make: Callable[..., list[Node]], pool: ThreadPoolExecutor) -> None:
     nodes = make(gossip__max_staleness=4)
     nodes[1].turned_at = 40

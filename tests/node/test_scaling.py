@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import pytest
 
 from tests.simulators.pools import environment_spec
 from zpala.config.precedence import load_config
 from zpala.node.scaling import own_environments
+
+spec_of = cache(environment_spec)  # Loading a game takes much longer than a case.
 
 
 @pytest.mark.parametrize(
@@ -27,4 +31,4 @@ def test_four_nodes_divide_only_environments_that_take_turns(
     env: str, settings: dict[str, object], cores: int, expected: int
 ) -> None:
     config = load_config(None, {"environment.num_envs": 16, "environment.workers": 0, **settings})
-    assert own_environments(config, environment_spec(env), 4, cores) == expected
+    assert own_environments(config, spec_of(env), 4, cores) == expected

@@ -96,6 +96,7 @@ def test_a_noisy_controller_differs_from_itself_in_a_twentieth_of_the_trials(tmp
     assert false_verdicts(3) <= 54
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "last_names"),
     [

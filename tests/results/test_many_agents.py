@@ -31,6 +31,7 @@ def test_an_evaluation_counts_episodes_of_simulations(tmp_path: Path) -> None:
     assert score.mean == pytest.approx(RETURN)
 
 
+@pytest.mark.slow
 def test_every_agent_has_its_own_memory(tmp_path: Path) -> None:
     settings = {"environment.args": {"continuous_actions": True}, "network.lstm_size": 8}
     policy = zpala.load_policy(untrained(tmp_path, "mpe2.simple_spread_v4:parallel_env", settings))

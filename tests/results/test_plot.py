@@ -252,6 +252,7 @@ def test_points_that_zpala_did_not_write(text: str, message: str, tmp_path: Path
     assert str(path) in str(raised.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".png", ".svg"])
 def test_the_same_run_gives_the_same_bytes(run: Path, tmp_path: Path, suffix: str) -> None:
     written = []

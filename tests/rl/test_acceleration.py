@@ -17,8 +17,10 @@ GRAPHS = ["a2c images", "a2c squashed", "a2c lstm", "ppo", "ppo lstm", "nstep_q"
 @pytest.mark.parametrize(
     ("acceleration", "case"),
     [
-        *(("activations", case) for case in ("a2c images", "a2c resnet", "nstep_q images")),
-        *(("graphs", case) for case in GRAPHS),
+        ("activations", "a2c images"),
+        ("graphs", "ppo"),
+        *(pytest.param("activations", case, marks=pytest.mark.slow) for case in ("a2c resnet", "nstep_q images")),
+        *(pytest.param("graphs", case, marks=pytest.mark.slow) for case in GRAPHS if case != "ppo"),
     ],
 )
 def test_an_acceleration_changes_nothing_but_the_rounding(

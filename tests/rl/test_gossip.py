@@ -133,6 +133,7 @@ CASES["ppo, statistics of observations"] = ("ppo", {"network.normalize_observati
 CASES["a2c, memory"] = ("a2c", {"network.lstm_size": 8})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_the_mean_moves_by_what_the_learners_did_and_nothing_local_moves(case: str) -> None:
     name, overrides = CASES[case]

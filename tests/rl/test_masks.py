@@ -83,9 +83,9 @@ def agent_for(name: str, given: EnvironmentSpec, **network: Any) -> Algorithm:
     ("name", "args"),
     [
         (GAME, {}),
-        (GAME, {"masks": "method"}),
-        (f"{__name__}:make_vectors", {"mode": "SameStep"}),
-        (f"{__name__}:make_vectors", {"mode": "NextStep"}),
+        pytest.param(GAME, {"masks": "method"}, marks=pytest.mark.slow),
+        pytest.param(f"{__name__}:make_vectors", {"mode": "SameStep"}, marks=pytest.mark.slow),
+        pytest.param(f"{__name__}:make_vectors", {"mode": "NextStep"}, marks=pytest.mark.slow),
     ],
     ids=["info", "method", "vector_same_step", "vector_next_step"],
 )
@@ -117,11 +117,13 @@ def test_every_observation_has_its_own_mask(name: str, args: dict[str, Any]) -> 
     ("name", "network"),
     [
         *((name, {}) for name in ALGORITHMS if name != "sac"),
-        ("ppo", {"lstm_size": 8}),
-        ("a2c", {"normalize_observations": True}),
+        pytest.param("ppo", {"lstm_size": 8}, marks=pytest.mark.slow),
+        pytest.param("a2c", {"normalize_observations": True}, marks=pytest.mark.slow),
     ],
 )
-@pytest.mark.parametrize("game", [GAME, f"{__name__}:make_locks"], ids=["discrete", "multi_discrete"])
+@pytest.mark.parametrize(
+    "game", [GAME, pytest.param(f"{__name__}:make_locks", marks=pytest.mark.slow)], ids=["discrete", "multi_discrete"]
+)
 def test_algorithms_take_only_legal_actions(name: str, network: dict[str, Any], game: str) -> None:
     """Environments raise at illegal ones: while learning, and in evaluation by chance and by the best."""
     given = environment_spec(game)

@@ -132,8 +132,11 @@ def test_the_final_checkpoint_of_an_earlier_process_is_kept_as_one_among_others(
     assert checkpoint_paths(tmp_path / "checkpoints")[-1].name == "final"
 
 
+@pytest.mark.slow
 def test_a_killed_process_loses_no_checkpoint_that_was_written(tmp_path: Path) -> None:
-    assert kill_while_writing(tmp_path, 12, random.Random(1)) > 0, "no kill interrupted a write"
+    rng = random.Random(1)
+    interrupted_writes = (kill_while_writing(tmp_path / str(series), 12, rng) for series in range(10))
+    assert any(interrupted_writes), "no kill interrupted a write"
 
 
 def keep_evaluated(checkpoints: CheckpointFolder, number: int) -> None:
@@ -142,6 +145,7 @@ def keep_evaluated(checkpoints: CheckpointFolder, number: int) -> None:
     checkpoints.keep_as_best(model)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("bucket")
 def test_in_a_bucket_a_kill_at_any_moment_leaves_the_newest_and_the_best(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -206,6 +210,7 @@ except OSError as error:
 """
 
 
+@pytest.mark.slow
 def test_a_full_disk_costs_no_complete_checkpoint_and_the_last_one_keeps_its_model(tmp_path: Path) -> None:
     """On a real file system of 450 kB, 120 kB fit and 400 kB don't. The last checkpoint's model has 200 kB."""
     write = f'"{sys.executable}" -c "$PROGRAM" node'

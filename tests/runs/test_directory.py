@@ -123,6 +123,7 @@ def test_the_environment_is_not_recorded_as_a_whole(tmp_path: Path, monkeypatch:
     assert json.loads(text)["variables"]["SLURM_JOB_ID"] == "17"
 
 
+@pytest.mark.slow
 def test_a_resumed_node_continues_in_its_directory_and_lists_its_earlier_processes(tmp_path: Path) -> None:
     create(tmp_path / "run", config="first").finish(75)
     with pytest.raises(RunDirectoryError, match="still running"):  # this process holds it

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from importlib.util import find_spec
 from pathlib import Path
 from threading import Thread
 
@@ -21,7 +22,7 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.node.start import check_wandb
 
-pytest.importorskip("wandb")
+pytestmark = pytest.mark.skipif(find_spec("wandb") is None, reason="needs the extra wandb")
 
 NODE = """
 import json, sys, time

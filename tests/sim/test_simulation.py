@@ -27,6 +27,7 @@ def test_a_seed_is_played_in_the_same_way_twice_and_another_is_not() -> None:
     assert first.record() != other.record()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_a_class_of_faults_alone(name: str) -> None:
     effect = {
@@ -49,6 +50,7 @@ def test_a_class_of_faults_alone(name: str) -> None:
     pytest.fail(f"{name} has not happened, or had no effect")
 
 
+@pytest.mark.slow
 def test_all_classes_together() -> None:
     happened = Counter[str]()
     for seed in range(200, 210):

@@ -53,7 +53,7 @@ def emulate(game: str, actions: list[int], life_loss: bool, limit: int | None) -
 @pytest.mark.parametrize(
     ("game", "length", "life_loss", "limit"),
     [
-        ("breakout", 400, True, None),
+        pytest.param("breakout", 400, True, None, marks=pytest.mark.slow),
         ("pong", 150, True, 120),  # It has no lives, and negative rewards.
         pytest.param("breakout", 400, False, None, marks=pytest.mark.slow),
         pytest.param("qbert", 800, True, None, marks=pytest.mark.slow),  # Its rewards are above 1.

@@ -190,12 +190,7 @@ def planned(faults: Mapping[Point, Fault]) -> Callable[[Point, float], Fault | N
 
 
 def enumerated_cases() -> Iterator[Any]:
-    quick = {
-        ("shared workers", None, lock_step),
-        ("a worker each", PENALTY, own_pace),
-        ("next-step vector", PENALTY, lock_step),
-        ("agents in one thread", None, lock_step),
-    }
+    quick = {("a worker each", PENALTY, own_pace)}
     for name, layout in LAYOUTS.items():
         for penalty in (None, PENALTY):
             for pace in (lock_step, own_pace) if layout.workers else (lock_step,):  # One group has only one pace.
@@ -240,7 +235,7 @@ def test_a_fault_at_every_point(
 
 
 @pytest.mark.usefixtures("_quiet")
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 16), marks=pytest.mark.slow)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 16), marks=pytest.mark.slow)], ids=["few", "many"])
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_many_random_faults_and_slow_calls(make_pool: MakePool, layout: Layout, seeds: range) -> None:
     def run(seed: int) -> None:
@@ -324,7 +319,7 @@ def test_the_others_go_on_while_one_is_down(make_pool: MakePool, workers: int) -
     assert len(times_of(world, Call.CREATE, 1)) > 32  # It is still being tried.
 
 
-@pytest.mark.parametrize("penalty", [None, PENALTY])
+@pytest.mark.parametrize("penalty", [pytest.param(None, marks=pytest.mark.slow), PENALTY])
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_an_absent_server_costs_only_its_absence(make_pool: MakePool, layout: Layout, penalty: float | None) -> None:
     world = World(away(3.0, 63.0), instant_but_steps, penalty)

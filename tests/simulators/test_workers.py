@@ -43,6 +43,7 @@ def test_workers_change_nothing() -> None:
     assert any(b"Episode" in text for text in alone)
 
 
+@pytest.mark.slow
 def test_global_generators_differ_between_workers() -> None:
     first = started(f"{__name__}:Careless", 2, options=Options(deterministic=True), workers=2).row.next_observation
     assert (first[0] != first[1]).all()
@@ -64,6 +65,7 @@ class Complaining(Walk):
         return super().look()
 
 
+@pytest.mark.slow
 def test_a_warning_is_logged_once_for_all_workers(
     caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:

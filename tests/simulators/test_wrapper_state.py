@@ -15,6 +15,7 @@ from gymnasium.vector import SyncVectorEnv, VectorEnv
 from gymnasium.wrappers import NormalizeObservation, NormalizeReward
 from gymnasium.wrappers.vector import NormalizeReward as NormalizeRewards
 
+from tests.cases import slow_except
 from tests.simulators.pools import environment_spec, started
 from zpala.errors import UnsupportedEnvironment
 from zpala.simulators.pool import Options, Pool
@@ -102,7 +103,7 @@ MAKING: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("making", MAKING.values(), ids=MAKING)
+@pytest.mark.parametrize("making", slow_except(MAKING.values(), MAKING["by name"], MAKING["own"]), ids=MAKING)
 def test_new_environments_continue_with_what_earlier_ones_have_learned(making: dict[str, Any]) -> None:
     def made(states: Any, frozen: bool = False, num_envs: int = 3) -> Pool:
         return started(num_envs=num_envs, options=Options(states=states, frozen=frozen, deterministic=True), **making)

@@ -101,6 +101,7 @@ def test_a_worker_of_a_pool_starts_children() -> None:
         assert pool.apply_async(child_functions.status_of_a_child).get(LIMIT_S) == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("temporary_folder", "start_method"), [("x" * 100, "forkserver"), ("missing", "spawn")], ids=["long", "missing"]
 )

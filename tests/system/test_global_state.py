@@ -16,6 +16,7 @@ import pytest
 import torch
 from gymnasium import spaces
 
+from tests.cases import slow_except
 from tests.rl.rollouts import act_everywhere, fill_with_noise, network_of, optimizer_of, spec
 from tests.simulators.pools import started
 from zpala.rl.action_spaces import Box
@@ -54,7 +55,7 @@ def learnt(name: str, given: EnvironmentSpec, network: dict[str, Any]) -> torch.
     return flat.parameters.clone()
 
 
-@pytest.mark.parametrize("name", sorted(ALGORITHMS))
+@pytest.mark.parametrize("name", slow_except(sorted(ALGORITHMS), "ppo"))
 @pytest.mark.parametrize("network", [{"normalize_observations": True}, {"lstm_size": 8}], ids=["normalized", "lstm"])
 def test_the_default_dtype_changes_no_bit(name: str, network: dict[str, Any], request: pytest.FixtureRequest) -> None:
     if "lstm_size" in network and ALGORITHMS[name].HEADS == "action_values":

@@ -44,6 +44,12 @@ MUTANTS = {
 }
 
 
+@pytest.mark.parametrize("seed", range(8))
+def test_the_guarantees_hold(seed: int) -> None:
+    simulate(seed)
+
+
+@pytest.mark.slow
 def test_the_guarantees_hold_under_all_faults() -> None:
     counts = sum(map(simulate, range(40)), Counter[str]())
     assert all(counts[event] for event in (*FAULTS, "launch", "failed launch", "state unknown", "stop without Slurm"))

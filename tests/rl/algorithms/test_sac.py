@@ -94,7 +94,7 @@ def slow_values(network: TwinCritics, observation: Tensor, action: Tensor, dropo
 
 
 @pytest.mark.parametrize("variant", ["sac", "droq", "droq, critics only"])
-@pytest.mark.parametrize("name", ["mlp", f"{__name__}:Own"])
+@pytest.mark.parametrize("name", ["mlp", pytest.param(f"{__name__}:Own", marks=pytest.mark.slow)])
 def test_the_gradient_is_that_of_a_slow_reference(name: str, variant: str) -> None:
     """Every loss with a network of its own, transition by transition; each loss moves its own parameters only."""
     agent = agent_of(name=name, droq=variant != "sac")

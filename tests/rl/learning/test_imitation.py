@@ -95,8 +95,18 @@ def upright(observation: Any) -> int:
 @pytest.mark.parametrize(
     ("env", "controller", "settings"),
     [
-        ("tests.simulators.tank:Tank", "tests.simulators.tank:steady", {"name": "sac", "train_frequency": 2.0}),
-        ("tests.simulators.tank:Tank", "tests.simulators.tank:steady", {"name": "ppo", "epochs": 20}),
+        pytest.param(
+            "tests.simulators.tank:Tank",
+            "tests.simulators.tank:steady",
+            {"name": "sac", "train_frequency": 2.0},
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            "tests.simulators.tank:Tank",
+            "tests.simulators.tank:steady",
+            {"name": "ppo", "epochs": 20},
+            marks=pytest.mark.slow,
+        ),
         ("CartPole-v1", f"{__name__}:upright", {"name": "a2c", "num_steps": 1}),
     ],
 )
@@ -114,6 +124,7 @@ def test_the_opening_fits_the_policy_to_the_controller(env: str, controller: str
     assert np.mean(errors[-100:]) < 0.3 * (0.5 if env == "CartPole-v1" else 0.125), "those of the best constant"
 
 
+@pytest.mark.slow
 def test_the_critics_wait_for_steps_that_the_controller_did_not_play() -> None:
     settings = {"name": "sac", "train_frequency": 16.0, "learning_starts": 800}
     algorithm, collector = started_from("tests.simulators.tank:Tank", "tests.simulators.tank:steady", settings)

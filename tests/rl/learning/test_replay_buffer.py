@@ -15,6 +15,7 @@ import torch
 from gymnasium.vector import AutoresetMode
 from numpy.typing import NDArray
 
+from tests.cases import slow_except
 from tests.rl.learning.test_sum_tree import chi_square_limit
 from tests.rl.recorded import Told, digest, recorded, spec_of
 from tests.rl.rollouts import spec
@@ -93,7 +94,11 @@ def expected(stories: list[list[Told]], valid: NDArray[np.bool_], rows: int) -> 
 
 @pytest.mark.parametrize(
     ("mode", "size", "priority_alpha"),
-    [(MODES[0], 0, 0.6), (MODES[1], 3, 0.6), (MODES[1], 4, 0.0)],
+    [
+        pytest.param(MODES[0], 0, 0.6, marks=pytest.mark.slow),
+        (MODES[1], 3, 0.6),
+        pytest.param(MODES[1], 4, 0.0, marks=pytest.mark.slow),
+    ],
     ids=["vectors", "pictures of 9 bytes", "pictures of 16 bytes"],
 )
 def test_it_returns_exactly_the_transitions_of_a_scripted_environment(
@@ -163,7 +168,9 @@ def summed(story: list[Told], games: list[Game], kept: int, n_steps: int) -> lis
 
 
 @pytest.mark.parametrize(
-    ("mode", "size", "priority_alpha"), [(MODES[0], 4, 0.6), (MODES[1], 0, 0.0)], ids=["pictures", "vectors"]
+    ("mode", "size", "priority_alpha"),
+    [pytest.param(MODES[0], 4, 0.6, marks=pytest.mark.slow), (MODES[1], 0, 0.0)],
+    ids=["pictures", "vectors"],
 )
 def test_transitions_of_several_steps_are_those_of_the_script(
     mode: AutoresetMode, size: int, priority_alpha: float
@@ -239,8 +246,8 @@ def test_what_is_behind_the_end_of_a_transition_does_not_touch_it() -> None:
 
 
 @pytest.mark.parametrize(("capacity", "num_envs"), [(39, 3), (200, 1), (20, 5)])
-@pytest.mark.parametrize("steps", [7, 30], ids=["partly filled", "wrapped"])
-@pytest.mark.parametrize("priority_alpha", [0.0, 0.6])
+@pytest.mark.parametrize("steps", [pytest.param(7, marks=pytest.mark.slow), 30], ids=["partly filled", "wrapped"])
+@pytest.mark.parametrize("priority_alpha", [pytest.param(0.0, marks=pytest.mark.slow), 0.6])
 def test_a_saved_buffer_keeps_its_transitions_in_any_layout(
     capacity: int, num_envs: int, steps: int, priority_alpha: float
 ) -> None:
@@ -280,6 +287,7 @@ def test_a_uniform_draw_is_uniform_over_the_steps_that_are_not_masked() -> None:
     assert ((counts - mean) ** 2 / mean).sum() < chi_square_limit(len(replay))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("game", "limit", "life_loss", "least"),
     [("pong", 25, False, {"truncated": 6}), ("breakout", 60, True, {"terminated": 4, "truncated": 4})],
@@ -324,6 +332,7 @@ def test_atari_is_returned_as_if_every_observation_were_stored_whole(
     assert all(ends[name] >= count for name, count in least.items()), ends
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("priority_alpha", [1.0])
 def test_games_so_short_that_frames_run_out_of_room_cost_the_oldest_steps_only(priority_alpha: float) -> None:
     """Every game is one step, and has eight frames that are like no other's. The last rollout alone is too long.
@@ -347,6 +356,7 @@ def test_games_so_short_that_frames_run_out_of_room_cost_the_oldest_steps_only(p
     assert all(780 < size < 850 for size in held[4:]), held
 
 
+@pytest.mark.slow
 def test_very_little_memory_holds_at_least_the_newest_row() -> None:
     environments, stories = recorded([[Game(1, False, True)]] * 2, AutoresetMode.SAME_STEP, 84, noise_only=True)
     player, replay, generator = (
@@ -438,7 +448,7 @@ class Reference:
         return np.asarray(raw / raw.max())
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", slow_except(MODES, MODES[0]))
 def test_priorities_and_weights_are_those_of_the_formulas(mode: AutoresetMode) -> None:
     environments, _ = recorded(scripts(3, seed=4), mode)
     player, replay, reference = (

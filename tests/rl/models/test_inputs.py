@@ -125,6 +125,7 @@ def test_nodes_that_average_know_the_statistics_of_all() -> None:
         np.testing.assert_allclose(found[:, :4], standardised(x, everything)[:, :4], atol=0.06)
 
 
+@pytest.mark.slow
 def test_one_observation_at_a_time_counts_as_much_as_many() -> None:
     """After a million observations, too, where one adds less to a sum of float32 than that resolves."""
     normalizer = Normalizer(1)

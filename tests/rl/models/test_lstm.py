@@ -136,7 +136,7 @@ def test_a_new_game_forgets() -> None:
 
 @pytest.mark.parametrize("mode", ["SameStep", "NextStep"])
 @pytest.mark.parametrize("separate", [False, True])
-@pytest.mark.parametrize("groups", [1, 2])
+@pytest.mark.parametrize("groups", [pytest.param(1, marks=pytest.mark.slow), 2])
 def test_a_rollout_equals_playing_every_game_step_by_step(mode: str, separate: bool, groups: int) -> None:
     """Acting and the update both see the state that begins at 0 with every episode."""
     environments = scripted(mode)

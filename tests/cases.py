@@ -1,0 +1,13 @@
+"""Divides the cases of a parametrised test between ``make test`` and ``make test-all``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import pytest
+
+
+def slow_except(cases: Collection[object], *quick: object) -> list[object]:
+    """Returns the values of one parameter, all with the mark slow but the ``quick`` ones."""
+    assert all(case in cases for case in quick)
+    return [pytest.param(case, marks=() if case in quick else pytest.mark.slow) for case in cases]
