@@ -8,7 +8,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-LIMIT_S = 300.0  # It only catches a hang. On a busy machine, a process may get a tenth of a core.
+LIMIT_S = 600.0  # It only catches a hang. On a busy machine, a process may get a tenth of a core.
 
 
 def wait_until(condition: Callable[[], T | None], limit_s: float = LIMIT_S) -> T:

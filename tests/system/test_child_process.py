@@ -120,7 +120,7 @@ tempfile.tempdir = {str(tmp_path / temporary_folder)!r}
 ChildProcess(describe_process, stdout=subprocess.DEVNULL).close()
 start_method = start_fork_server()
 child = ChildProcess(describe_process, start_method=start_method, stdout=subprocess.DEVNULL)
-print(start_method, child.wait(300))
+print(start_method, child.wait({LIMIT_S}))
 multiprocessing.set_start_method("fork")
 """)
     ended = subprocess.run(
