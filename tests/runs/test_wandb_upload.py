@@ -47,7 +47,7 @@ end_process(75)
 
 def history(file: Path) -> list[dict[str, float]]:
     """The rows in an offline file of W&B: seven bytes, then records in the format of LevelDB's log."""
-    from wandb.proto.wandb_internal_pb2 import Record
+    messages = pytest.importorskip("wandb.proto.wandb_internal_pb2")  # This ignores the warnings of the import.
 
     data, place, content, rows = file.read_bytes(), 7, b"", []
     while place + 7 <= len(data):
@@ -58,7 +58,7 @@ def history(file: Path) -> list[dict[str, float]]:
         content += data[place + 7 : place + 7 + length]
         place += 7 + length
         if kind in (1, 4):  # the whole record, or its last part
-            record = Record.FromString(content)
+            record = messages.Record.FromString(content)
             content = b""
             if record.HasField("history"):
                 rows.append(
