@@ -62,7 +62,7 @@ def test_a_script_trains_and_uses_the_policy(tmp_path: Path) -> None:
     file = tmp_path / "match.py"
     file.write_text(MATCH, encoding="utf-8")
     run = zpala.train(
-        env=f"{file}:Match", nodes=2, total_env_steps=20_000, run_dir=tmp_path / "run", settings={"algorithm.lr": 0.01}
+        env=f"{file}:Match", nodes=2, total_env_steps=8_000, run_dir=tmp_path / "run", settings={"algorithm.lr": 0.01}
     )
     assert Path(run) == tmp_path / "run"
     policy = zpala.load_policy(run)

@@ -67,12 +67,14 @@ def test_nodes_that_finish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     assert load_config(tmp_path / "run/config.toml", {}).run.total_env_steps == 2000
 
 
+@pytest.mark.slow
 def test_verbose_shows_the_log_lines_of_the_nodes(tmp_path: Path) -> None:
     _, text = start(configure(tmp_path, n0=0, n1=0), verbose=True)
     assert text.count("] n0 builds\n") == 1
     assert text.count("] n0 is here\n") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", ["fail", "full"])
 def test_an_error_is_shown_once_even_if_the_log_file_cannot_be_written(tmp_path: Path, plan: str) -> None:
     _, text = start(configure(tmp_path, n0="early", n1=plan))
@@ -81,6 +83,7 @@ def test_an_error_is_shown_once_even_if_the_log_file_cannot_be_written(tmp_path:
     assert "builds" not in text, "INFO lines are shown on request"
 
 
+@pytest.mark.slow
 def test_the_files_of_an_earlier_process_are_not_taken_for_those_of_a_resumed_node(tmp_path: Path) -> None:
     start(configure(tmp_path, n0=0, n1="fail"))
     _, text = start(configure(tmp_path, n0="exit early", n1="stopped"), resume=True)
@@ -108,6 +111,7 @@ def test_nodes_that_never_met_do_not_report_success(tmp_path: Path, monkeypatch:
     assert re.fullmatch(r"never reached n0 \(127.0.0.1:\d+\), n1 \(127.0.0.1:\d+\)", text.splitlines()[-1])
 
 
+@pytest.mark.slow
 def test_nodes_that_are_stopped_over_the_network_have_not_failed(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0="stopped", n1="stopped"))
     assert status == ExitCode.STOPPED
@@ -115,6 +119,7 @@ def test_nodes_that_are_stopped_over_the_network_have_not_failed(tmp_path: Path)
     assert "exit status" not in text
 
 
+@pytest.mark.slow
 def test_a_child_that_ends_early_with_status_0_has_failed(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0=0, n1="exit"))
     assert status == ExitCode.UNEXPECTED
@@ -190,6 +195,7 @@ def test_a_run_that_another_launch_has_just_taken_is_left_to_it(
         assert other != stopped
 
 
+@pytest.mark.slow
 def test_a_child_that_does_not_leave_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CHECKPOINT_S", 0.25)
     config = configure(tmp_path, n0="interrupt", n1="deaf")
@@ -200,6 +206,7 @@ def test_a_child_that_does_not_leave_is_killed(tmp_path: Path, monkeypatch: pyte
     assert "exit status" not in text, "it blames something else"
 
 
+@pytest.mark.slow
 def test_nohup_is_respected(tmp_path: Path) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
@@ -209,6 +216,7 @@ def test_nohup_is_respected(tmp_path: Path) -> None:
     assert status == 0
 
 
+@pytest.mark.slow
 def test_without_nohup_a_closed_terminal_ends_all(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0="hangup", n1="obey"))
     assert status == ExitCode.HANGUP
@@ -216,6 +224,7 @@ def test_without_nohup_a_closed_terminal_ends_all(tmp_path: Path) -> None:
     assert "exit status 143" in text
 
 
+@pytest.mark.slow
 def test_a_reader_that_has_gone_ends_nothing(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)

@@ -197,6 +197,7 @@ def test_a_warning_of_the_environment_is_printed_once() -> None:
     assert ended.stdout.splitlines()[-1] == "usable       yes"
 
 
+@pytest.mark.slow
 def test_it_says_that_it_has_seen_no_end_unless_it_waits_for_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(environment_check, "LIMIT_S", 0.0)
     monkeypatch.setattr(environment_check, "EPISODE_STEPS", 300)
@@ -276,6 +277,7 @@ def test_unsupported_spaces_are_rejected_with_the_reason(env_id: str, words: str
     assert words in "\n".join(found.errors)
 
 
+@pytest.mark.slow
 def test_the_wrappers_that_help_are_shown_and_do() -> None:
     found = check("tests.diagnostics.broken_environments:Captioned")
     assert not found.usable
@@ -306,6 +308,7 @@ def test_a_constructor_that_ends_the_process_is_an_error_with_workers_too() -> N
     assert "SystemExit: no licence" in "\n".join(check(f"{BROKEN}:unlicensed", workers=2).errors)
 
 
+@pytest.mark.slow
 def test_an_episode_with_a_registered_limit_may_be_longer_than_the_check() -> None:
     found = check("MountainCar-v0", steps=400)
     assert (found.episodes, found.warnings) == (0, [])

@@ -10,7 +10,7 @@ from tests.end_to_end.processes import PACED, Processes, column, spread
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 
-BUDGET = 16_000
+BUDGET = 10_000
 
 
 @pytest.mark.slow

@@ -71,6 +71,7 @@ def test_a_signal_ends_a_node_that_has_just_started(processes: Processes) -> Non
     assert "Traceback" not in node.text
 
 
+@pytest.mark.slow
 def test_a_signal_ends_a_node_that_waits_for_others(processes: Processes) -> None:
     node = processes.node(processes.hosts(2), *LONG)
     node.wait_for("n0: line 1 of")

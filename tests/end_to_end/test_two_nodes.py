@@ -7,13 +7,16 @@ from pathlib import Path
 
 import pytest
 
+from tests.benchmarks.slow_environments import CARTPOLE
 from tests.end_to_end.processes import PACED, Process, Processes, column, spread
 from zpala.runs.checkpoints import load_checkpoint
 
-BUDGET = 8_000
+BUDGET = 4_000
 LONG_BUDGET = 30_000  # enough for nodes without gossip to grow apart
 # The nodes go on until they hear of the last steps. gossip/test_shutdown.py has a close limit, on a simulated clock.
 OVERSHOOT = 1.5
+# The run lasts for several heartbeats on any machine, and neither node can run ahead.
+IN_STEP = ("--env", CARTPOLE, "--env-arg", "step_s=0.006", "--set", "gossip.max_staleness=2")
 FILES = {
     "config.toml",
     "run.json",
@@ -30,7 +33,7 @@ FILES = {
 def run_twice(processes: Processes, budget: int, *options: str) -> tuple[list[Process], list[Path]]:
     """Runs one command twice, and returns the ended processes and their directories in the order of the ranks."""
     hosts = processes.hosts(2)
-    command = ("--total-env-steps", budget, *PACED, *options)
+    command = ("--total-env-steps", budget, *options)
     pair = [processes.node(hosts, *command), processes.node(hosts, *command)]
     assert [process.end() for process in pair] == [0, 0], pair[0].text + pair[1].text
     pair.sort(key=lambda process: process.wait_for(r"(n\d): line \d of ").group(1))
@@ -38,7 +41,7 @@ def run_twice(processes: Processes, budget: int, *options: str) -> tuple[list[Pr
 
 
 def test_they_take_different_lines_and_become_one_run(processes: Processes) -> None:
-    pair, directories = run_twice(processes, BUDGET, "--set=gossip.max_staleness=2")  # Neither can run ahead.
+    pair, directories = run_twice(processes, BUDGET, *IN_STEP)
     for index, process in enumerate(pair):
         process.wait_for(f"n{index}: line {index + 1} of ")
         process.wait_for("averaged with 1/1 peers")
@@ -65,7 +68,7 @@ def test_they_take_different_lines_and_become_one_run(processes: Processes) -> N
 
 @pytest.mark.slow
 def test_without_gossip_they_share_the_budget_and_grow_apart(processes: Processes) -> None:
-    _, directories = run_twice(processes, LONG_BUDGET, "--set=gossip.enabled=false")
+    _, directories = run_twice(processes, LONG_BUDGET, *PACED, "--set=gossip.enabled=false")
     assert {column(directory, "gossip/exchanges")[-1] for directory in directories} == {0.0}
     states = [load_checkpoint(directory).state for directory in directories]
     assert min(state["env_steps"] for state in states) > 0

@@ -183,6 +183,7 @@ def test_a_new_run_counts_from_zero_and_a_resumed_one_continues() -> None:
     assert (node.total, node.counts()) == (0, ())
 
 
+@pytest.mark.slow
 def test_one_live_node_is_the_first_also_where_not_all_are_neighbours() -> None:
     cluster = VirtualCluster(6, 1, topology=ring(6), periods=0.05)
     assert cluster.run(20.0, cluster.all_started)

@@ -56,6 +56,7 @@ def test_the_checkpoint_with_the_most_updates_gives_the_parameters_and_the_count
     assert not cluster.problems()
 
 
+@pytest.mark.slow
 def test_a_resumed_node_joins_its_own_run_and_no_other() -> None:
     """Joining another run would replace hours of learning by whatever that one has."""
     for run_id, fatal in ((RUN_ID, None), (b"another.", ExitCode.NETWORK)):
@@ -97,6 +98,7 @@ class Anew(Protocol):
         super().__init__(history=History(starts_anew=True), **arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [full, ring])
 def test_a_node_that_starts_anew_joins_late_but_never_rejoins_its_old_run(topology: Callable[[int], Topology]) -> None:
     late = [0.0, 0.0, 0.0, 5.0]

@@ -68,6 +68,7 @@ def test_every_node_learns_from_every_step_in_equal_batches(topology: Topology |
         assert learner.timeouts == 0
 
 
+@pytest.mark.slow
 def test_a_step_is_sent_to_each_node_once_and_nodes_average_twice_per_update() -> None:
     cluster = running([PERIOD_S] * 4)
     sent_steps = []
@@ -84,6 +85,7 @@ def test_a_step_is_sent_to_each_node_once_and_nodes_average_twice_per_update() -
     assert (cluster.network.sent - sent)[Data.__name__] == pytest.approx(4 * 2 * rounds, abs=4 * 2)
 
 
+@pytest.mark.slow
 def test_a_slow_node_brings_fewer_steps_instead_of_holding_the_others() -> None:
     equal = made_within(running([PERIOD_S] * 3), 10.0)
     *fast, slow = made_within(running([PERIOD_S] * 2 + [4 * PERIOD_S]), 10.0)
@@ -132,6 +134,7 @@ def test_damaged_steps_are_fetched_from_another_node() -> None:
     assert made <= cluster.steps.logs[cluster.nodes[1].process]
 
 
+@pytest.mark.slow
 def test_after_a_partition_the_model_with_more_env_steps_is_copied_not_that_with_more_rounds() -> None:
     cluster = running([PERIOD_S, PERIOD_S, 0.7 * PERIOD_S], is_off_policy=True, is_crowded=True)
     first, _, lone = cluster.round_learners()
@@ -147,6 +150,7 @@ def test_after_a_partition_the_model_with_more_env_steps_is_copied_not_that_with
     assert all(lineage <= learner.lineage for learner in cluster.round_learners())
 
 
+@pytest.mark.slow
 def test_after_a_partition_the_nodes_return_to_equal_batches() -> None:
     cluster = running([PERIOD_S] * 3, columns=[4] * 3)
     first, _, lone = cluster.round_learners()

@@ -26,7 +26,14 @@ def star(size: int) -> Topology:
 
 
 @pytest.mark.parametrize(
-    "topology", [full(2), full(5), ring(6), star(5)], ids=lambda topology: f"{topology.name}{topology.size}"
+    "topology",
+    [
+        full(2),
+        pytest.param(full(5), marks=pytest.mark.slow),
+        pytest.param(ring(6), marks=pytest.mark.slow),
+        pytest.param(star(5), marks=pytest.mark.slow),
+    ],
+    ids=lambda topology: f"{topology.name}{topology.size}",
 )
 def test_all_end_close_together(topology: Topology) -> None:
     size = topology.size
@@ -54,6 +61,7 @@ def test_the_last_view_has_all_exchanges_and_the_peers_that_left_first() -> None
             assert view.exchanges == node.protocol.metrics()["applied"]
 
 
+@pytest.mark.slow
 def test_without_the_drain_they_would_not_be_close(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zpala.gossip.shutdown.DRAIN_S", 0.0)
     cluster = VirtualCluster(5, 0, budget=5 * 60 * PER_UPDATE, periods=0.05, drift=0.02)
@@ -74,6 +82,7 @@ def test_the_sum_is_conserved_to_the_very_end() -> None:
     ] * 4  # the learner's and the shadow's
 
 
+@pytest.mark.slow
 def test_resets_during_the_drain() -> None:
     cluster = VirtualCluster(5, 1, budget=5 * 60 * PER_UPDATE, periods=0.05, drift=0.02, reset=0.01)
     drained(cluster)
@@ -148,6 +157,7 @@ def test_targets_are_means_of_the_episodes_of_all_nodes_that_have_the_metric() -
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+@pytest.mark.slow
 def test_the_target_does_not_wait_for_the_episodes_of_a_restarted_node() -> None:
     cluster = VirtualCluster(4, 5, periods=0.05, target_return=475.0)
     cluster.nodes[0].episodes = 3
@@ -186,6 +196,7 @@ def test_the_survivors_of_a_crash_do_not_report_their_old_episodes() -> None:
     assert max(shares) <= 2 * 15 + 1
 
 
+@pytest.mark.slow
 def test_the_target_waits_for_the_first_episodes_of_every_node_but_not_for_ever() -> None:
     cluster = VirtualCluster(2, 5, periods=0.2, target_return=475.0)
     cluster.nodes[0].return_mean = 500.0

@@ -41,6 +41,7 @@ def test_all_start_at_once_know_the_totals_and_end_with_the_budget() -> None:
     assert cluster.problems() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["return", "metric"])
 def test_the_target_is_that_of_all_nodes_and_not_of_the_luckiest_neighbours(target: str) -> None:
     goal: dict[str, Any] = {"target_return": 0.9} if target == "return" else {"targets": [0.9]}

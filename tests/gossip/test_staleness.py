@@ -138,6 +138,7 @@ def test_four_busy_nodes_on_one_slow_machine_hardly_wait() -> None:
     assert max(waited_share(cluster, rank, 15.0) for rank in range(4)) < 0.05
 
 
+@pytest.mark.slow
 def test_a_limit_of_one_update_still_moves() -> None:
     settings = GossipSettings(max_staleness=1)
     cluster = run(VirtualCluster(4, 5, settings=settings, periods=0.03, topology=ring(4)), 1.0)
@@ -159,7 +160,7 @@ def test_one_far_slower_peer_alone_paces_the_fast_one() -> None:
     assert fast.learner.longest_wait_s < 1.5
 
 
-@pytest.mark.parametrize("size", [2, 4])
+@pytest.mark.parametrize("size", [2, pytest.param(4, marks=pytest.mark.slow)])
 def test_a_dead_peer_releases_the_others(size: int) -> None:
     cluster = run(VirtualCluster(size, 7, periods=0.05), 3.0)
     cluster.kill(size - 1)
@@ -189,6 +190,7 @@ def test_a_hung_learner_releases_the_others() -> None:
     assert cluster.forced == []
 
 
+@pytest.mark.slow
 def test_a_peer_that_answers_busy_for_ever_is_waited_for_no_longer_than_the_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -222,6 +222,7 @@ def test_a_lone_straggler_of_another_run_stops_and_names_both() -> None:
     assert [node.learner.state for node in cluster.nodes[:3]] == ["learning"] * 3
 
 
+@pytest.mark.slow
 def test_two_runs_of_several_nodes_reject_each_other_and_continue() -> None:
     cluster = two_runs(2, 2)
     assert [node.fatal for node in cluster.nodes] == [None] * 4
@@ -256,6 +257,7 @@ def test_without_gossip_nodes_form_the_run_and_never_average() -> None:
     assert sum(node.learner.updates for node in cluster.nodes) * 80 < cluster.budget * 1.3
 
 
+@pytest.mark.slow
 def test_all_nodes_get_the_first_state_although_the_run_begins_before_their_last_connection() -> None:
     states: list[StateData] = []
     late_handshakes: list[Hello | Welcome] = []

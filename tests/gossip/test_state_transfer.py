@@ -68,6 +68,7 @@ def test_a_late_node_waits_for_the_end_of_a_long_update() -> None:
     assert joined(cluster, 1, within_s=JOIN_MARGIN_S) > 140.0
 
 
+@pytest.mark.slow
 def test_a_late_node_averages_soon_and_delays_no_other() -> None:
     cluster = running(3, late=1)
     joined(cluster, 3)
@@ -210,6 +211,7 @@ def test_a_state_of_another_run_is_rejected() -> None:
     assert cluster.nodes[1].protocol.metrics()["adoption_rejected"] >= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reset", [0.02, 0.1])
 def test_resets_only_delay_it(reset: float) -> None:
     cluster = running(3, late=1, seed=1, settings=GossipSettings(wait_for=3))
@@ -220,6 +222,7 @@ def test_resets_only_delay_it(reset: float) -> None:
     assert late.protocol.metrics()["adoption_rejected"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", [0, 1])
 def test_a_part_that_is_lost_with_its_connection_is_fetched_again_from_the_same_donor(part: int) -> None:
     cluster = running(3, late=1)

@@ -10,7 +10,7 @@ import pytest
 from tests.network.pair import Pair
 
 
-@pytest.mark.parametrize("numel", [1_008, 1_700_000], ids=["4 kB", "6.8 MB"])
+@pytest.mark.parametrize("numel", [1_008, pytest.param(1_700_000, marks=pytest.mark.slow)], ids=["4 kB", "6.8 MB"])
 def test_two_nodes_average_to_their_mean(make_pair: Callable[..., Pair], numel: int) -> None:
     pair = make_pair(numel)
     before = pair.total()

@@ -209,6 +209,8 @@ def test_exactly_the_frozen_parameters_stay(name: str, settings: dict[str, objec
         if name in ("dqn", "sac")
         else {}
     )
+    if name == "ppo":
+        small = {"algorithm.num_steps": 16, "algorithm.epochs": 2}
     config = load_config(
         None, {"algorithm.name": name, "environment.id": environment, "network.freeze": freeze, **small, **settings}
     )

@@ -209,6 +209,7 @@ def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() ->
         assert any(all(env.level == 3 for env in envs) for _ in rollouts(collector, 500))
 
 
+@pytest.mark.slow
 def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
     collector = collector_for("ppo", network__lstm_size=8)
     agent = collector.algorithm
@@ -245,6 +246,7 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
     assert splits > 0
 
 
+@pytest.mark.slow
 def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> None:
     """Images take this way, because their replay buffer is filled from rollouts."""
     collector = collector_for("dqn")

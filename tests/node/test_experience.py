@@ -57,6 +57,7 @@ def test_each_node_learns_from_its_own_steps(
     assert (warning in caplog.text) if warning else not caplog.text
 
 
+@pytest.mark.slow
 def test_a_batch_of_images_is_exchanged_only_on_request(caplog: pytest.LogCaptureFixture) -> None:
     assert not log_for({}, "ALE/Pong-v5").is_shared
     assert "needs more env_steps: a batch has 231 MB" in caplog.text  # 16 x 256 steps with 2 x 4 x 84 x 84 bytes

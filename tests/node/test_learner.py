@@ -219,6 +219,7 @@ def test_a_diverged_node_adopts_another_state(make: Callable[..., list[Node]], p
     assert all(far > 1.0 or far < 0.5 for far in turned), "an average of the two"
 
 
+@pytest.mark.slow
 def test_a_node_that_averages_makes_longer_steps_by_default(
     make: Callable[..., list[Node]], pool: ThreadPoolExecutor
 ) -> None:

@@ -149,6 +149,7 @@ def test_the_hosts_files_parse() -> None:
     assert keyed.keyed
 
 
+@pytest.mark.slow
 def test_the_networks_have_the_sizes_that_are_given() -> None:
     rows = dict(
         re.findall(r"^\| `(\w+_\w+)` \| .* \| (\d[\d,]{4,}) \|$", MANUAL["reference/networks.md"], re.MULTILINE)

@@ -209,6 +209,7 @@ def test_weights_of_an_earlier_zpala_can_be_read(run: Path) -> None:
         weights(run / "absent")
 
 
+@pytest.mark.slow
 def test_a_node_that_was_killed_long_before_the_others_ended_is_not_in_the_average(tmp_path: Path) -> None:
     """Progress decides, by the cluster's env_steps. The clocks of the machines differ by hours."""
     config = configure()
@@ -222,6 +223,7 @@ def test_a_node_that_was_killed_long_before_the_others_ended_is_not_in_the_avera
     assert [score.node for score in evaluated([tmp_path], episodes=1, node="n2").scores] == ["n2"]
 
 
+@pytest.mark.slow
 def test_a_node_that_was_killed_before_the_others_finished_is_not_in_the_average(run: Path) -> None:
     config = configure()
     save(run, "n2", config, parameters_of(config, 2), finish_reason="budget", cluster_env_steps=100)
@@ -274,6 +276,7 @@ def test_a_node_of_another_run_is_not_in_the_average(tmp_path: Path) -> None:
     assert "n1" in reason
 
 
+@pytest.mark.slow
 def test_runs_given_twice_count_once_and_different_runs_are_refused(run: Path) -> None:
     (run.parent / "latest").symlink_to(run)
     assert len(evaluated([run, run.parent / "latest"], episodes=1).scores) == 3
@@ -302,6 +305,7 @@ def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> 
         evaluated([tmp_path / "other"], episodes=1)
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_games_and_another_one_others(run: Path) -> None:
     first, again, other = (evaluated([run], episodes=6, node="n0", seed=seed) for seed in (1, 1, 2))
     assert first == again
@@ -544,8 +548,8 @@ def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
     ("space", "action", "expected", "refused"),
     [
         ("box", 0.5, 1.0, [9, "off"]),
-        ("box", [0.5], 1.0, []),
-        ("box", [2, -0.5], 1.5, [[0, 0, 0]]),
+        pytest.param("box", [0.5], 1.0, [], marks=pytest.mark.slow),
+        pytest.param("box", [2, -0.5], 1.5, [[0, 0, 0]], marks=pytest.mark.slow),
         ("discrete", 4, 4.0, [9, 2.5]),
     ],
 )

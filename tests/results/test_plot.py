@@ -105,6 +105,7 @@ def test_the_interquartile_mean_and_its_interval() -> None:
     assert len(iqm_curve([(x, x), (x + 11, x)])[0]) == 0
 
 
+@pytest.mark.slow
 def test_seeds_are_one_line(tmp_path: Path) -> None:
     runs = [
         make_run(
@@ -219,6 +220,7 @@ def test_a_long_run_keeps_every_evaluation(tmp_path: Path) -> None:
         assert dict(zip(steps, returns, strict=True)) == evaluations
 
 
+@pytest.mark.slow
 def test_points_stand_for_their_runs_in_a_later_picture(run: Path, tmp_path: Path) -> None:
     rows = rows_of([100] * 6)
     drained = make_run(tmp_path / "alone", {"n0": [*rows, {**rows[-1], "time_s": 90.0, "phase": "finished"}]})

@@ -101,7 +101,7 @@ def test_grey_and_transparent_frames_are_recorded(
     shape: tuple[int, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Draws, "frame", np.full(shape, 200, np.uint8))
-    record_video(untrained(tmp_path, f"{__name__}:Draws"), tmp_path / "video.gif")
+    record_video(untrained(tmp_path, f"{__name__}:Draws"), tmp_path / "video.gif", seconds=0.1)
     assert (imageio.imread(tmp_path / "video.gif")[0, 0, 0] == 200).all()
 
 
@@ -114,6 +114,7 @@ def test_other_frames_get_an_error_that_names_the_format(
         record_video(untrained(tmp_path, f"{__name__}:Draws"), tmp_path / "video.gif")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("env_id", ["CartPole-v1", "tests.results.test_evaluate:only_twenty"])
 def test_a_vector_environment_is_recorded(env_id: str, tmp_path: Path) -> None:
     config = configure(env_id).with_num_envs(20)

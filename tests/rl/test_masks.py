@@ -116,7 +116,9 @@ def test_every_observation_has_its_own_mask(name: str, args: dict[str, Any]) -> 
 @pytest.mark.parametrize(
     ("name", "network"),
     [
-        *((name, {}) for name in ALGORITHMS if name != "sac"),
+        ("ppo", {}),
+        ("dqn", {}),
+        *(pytest.param(name, {}, marks=pytest.mark.slow) for name in ALGORITHMS if name not in ("ppo", "dqn", "sac")),
         pytest.param("ppo", {"lstm_size": 8}, marks=pytest.mark.slow),
         pytest.param("a2c", {"normalize_observations": True}, marks=pytest.mark.slow),
     ],

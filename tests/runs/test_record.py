@@ -170,8 +170,12 @@ def test_renamed_keys_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     ("parts", "wrappers", "named"),
     [
         ([("agent", NUMBER), ("goal", Discrete(2, start=1))], [], "goal"),
-        ([("agent", Box(0.0, 5.0, (1,), np.float32)), ("goal", Discrete(2))], [], "agent"),
-        ([("goal", Discrete(2)), ("agent", NUMBER)], ["FlattenObservation"], "(goal, agent)"),
+        pytest.param(
+            [("agent", Box(0.0, 5.0, (1,), np.float32)), ("goal", Discrete(2))], [], "agent", marks=pytest.mark.slow
+        ),
+        pytest.param(
+            [("goal", Discrete(2)), ("agent", NUMBER)], ["FlattenObservation"], "(goal, agent)", marks=pytest.mark.slow
+        ),
     ],
 )
 def test_other_spaces_are_reported(

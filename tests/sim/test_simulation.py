@@ -72,6 +72,7 @@ def test_logs_survive_kills_partitions_late_joins_and_slow_learners() -> None:
         assert happened[name], name
 
 
+@pytest.mark.slow
 def test_without_faults_no_node_is_suspected() -> None:
     outcome = simulate(Scenario(seed=7, seconds=60.0, sizes=(4, 4), faults=(), topology="full"))
     assert outcome.violations == []

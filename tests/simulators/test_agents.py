@@ -152,6 +152,7 @@ def test_mistakes_are_named(fault: str, text: str) -> None:
         play(20, env_id=f"{MODULE}:faulty", args={"fault": fault})
 
 
+@pytest.mark.slow
 def test_the_advised_padding_works() -> None:
     wrappers = ["supersuit:pad_observations_v0", "supersuit:pad_action_space_v0"]
     _, episodes = play(25, env_id="mpe2.simple_speaker_listener_v4:parallel_env", wrappers=wrappers)

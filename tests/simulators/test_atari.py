@@ -110,6 +110,7 @@ def test_the_emulators_own_limit_hands_out_the_final_observation(monkeypatch: py
     assert [episode.length for episode in ended[t]] == [t + 1]
 
 
+@pytest.mark.slow
 def test_nodes_agree_on_a_game_by_its_settings_and_not_by_its_name() -> None:
     spec = environment_spec("pong")
     assert (spec.observation_shape, spec.observation_dtype) == ((4, 84, 84), np.dtype(np.uint8))

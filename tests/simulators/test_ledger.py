@@ -190,14 +190,13 @@ def planned(faults: Mapping[Point, Fault]) -> Callable[[Point, float], Fault | N
 
 
 def enumerated_cases() -> Iterator[Any]:
-    quick = {("a worker each", PENALTY, own_pace)}
     for name, layout in LAYOUTS.items():
         for penalty in (None, PENALTY):
             for pace in (lock_step, own_pace) if layout.workers else (lock_step,):  # One group has only one pace.
-                marks = () if (name, penalty, pace) in quick else pytest.mark.slow
-                yield pytest.param(layout, penalty, pace, marks=marks, id=f"{name}-{penalty}-{pace.__name__}")
+                yield pytest.param(layout, penalty, pace, id=f"{name}-{penalty}-{pace.__name__}")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_quiet")
 @pytest.mark.parametrize(("layout", "penalty", "pace"), list(enumerated_cases()))
 def test_a_fault_at_every_point(

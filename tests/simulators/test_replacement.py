@@ -212,7 +212,10 @@ def text_rewards(env: Any) -> Any:
     return TransformReward(env, lambda reward: "much")  # type: ignore[arg-type,return-value]
 
 
-@pytest.mark.parametrize(("step", "penalty"), [(1, None), (50, None), (2, 1.0)])
+@pytest.mark.parametrize(
+    ("step", "penalty"),
+    [(1, None), pytest.param(50, None, marks=pytest.mark.slow), pytest.param(2, 1.0, marks=pytest.mark.slow)],
+)
 def test_a_bug_ends_the_run_with_its_traceback(start: Start, step: int, penalty: float | None) -> None:
     pool = start(name="Buggy", args={"step": step}, crash_penalty=penalty)
     with pytest.raises(EnvironmentFailed, match="KeyError: 'a bug'") as caught:

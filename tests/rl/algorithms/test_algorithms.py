@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from tests.cases import slow_except
 from tests.rl.rollouts import (
     first_rollout,
     network_of,
@@ -148,7 +149,7 @@ def test_reset_steps_teach_nothing(name: str) -> None:
     assert torch.equal(parameters[0], parameters[1])
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", slow_except(NAMES, "ppo", "dqn"))
 def test_a_resumed_algorithm_continues_exactly(name: str) -> None:
     """With running statistics of observations, a target network, and a replay buffer in the checkpoint."""
     early_target = {"algorithm.target_update_steps": 2} if name in ("nstep_q", "dqn") else {}

@@ -95,6 +95,7 @@ def test_sensors_that_vary_by_a_fraction_of_their_value_are_seen() -> None:
     ).mean() > 1.0  # its squares exceed float32, but the sign remains
 
 
+@pytest.mark.slow
 def test_nodes_that_average_know_the_statistics_of_all() -> None:
     """Five nodes whose sensors differ by up to four deviations, which average in pairs while they learn."""
     nodes = []

@@ -234,6 +234,7 @@ def test_the_impala_network_computes_what_the_paper_draws() -> None:
     torch.testing.assert_close(network.trunk(pictures(2)), features, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_impala_weights_are_orthogonal_and_its_first_values_small() -> None:
     network = named("impala_resnet", IMAGES)
     assert isinstance(network.trunk, ImpalaResNet)
