@@ -19,7 +19,7 @@ from typing import Final
 
 from tests.faults import namespaces
 from tests.faults.namespaces import Host, run
-from tests.waiting import wait_until
+from tests.waiting import LIMIT_S, wait_until
 
 PORT: Final = 5670
 SSHD: Final = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin") or "sshd"
@@ -80,7 +80,7 @@ class Computer(Host):
 
         wait_until(have_ended)
         if self._sshd is not None:
-            self._sshd.wait(namespaces.LIMIT_S)
+            self._sshd.wait(LIMIT_S)
 
     @contextlib.contextmanager
     def unplugged(self) -> Iterator[None]:
