@@ -31,10 +31,12 @@ def test_help_loads_no_library_that_takes_long_to_import() -> None:
     assert not modules & {"torch", "zmq", "gymnasium", "ale_py"}
 
 
+@pytest.mark.slow
 def test_launch_can_start_the_fork_server_before_it_imports_pytorch() -> None:
     assert "torch" not in modules_loaded_by("import zpala.cli.commands, zpala.cluster.preload")
 
 
+@pytest.mark.slow
 def test_status_and_stop_answer_without_pytorch() -> None:
     assert "torch" not in modules_loaded_by(
         "import zpala.cluster.status, zpala.cluster.stop, zpala.cluster.remote.helper"

@@ -126,6 +126,7 @@ def test_a_child_that_ends_early_with_status_0_has_failed(tmp_path: Path) -> Non
     assert 0 <= text.find("[n1] no licence\n") < text.find("[n1] ended before the run was finished"), text
 
 
+@pytest.mark.slow
 def test_a_child_that_cannot_start_ends_the_others(tmp_path: Path) -> None:
     status, text = start(configure(tmp_path, n0="wait", n1=3))
     assert status == 3
@@ -232,6 +233,7 @@ def test_a_reader_that_has_gone_ends_nothing(tmp_path: Path) -> None:
         assert launch(configure(tmp_path, n0=0, n1=0), nodes=2).status == 0
 
 
+@pytest.mark.slow
 def test_a_run_directory_in_use_is_rejected_before_anything_starts(tmp_path: Path) -> None:
     config = configure(tmp_path, n0=0, n1=0)
     start(config)

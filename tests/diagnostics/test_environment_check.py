@@ -328,6 +328,7 @@ def test_native_vector_environments(env_id: str, observation: str) -> None:
     assert (found.errors, found.warnings, found.observation, found.length_max) == ([], [], observation, 20)
 
 
+@pytest.mark.slow
 def test_the_document_says_what_the_lines_say() -> None:
     found = check("MountainCar-v0")
     document = json.loads(found.json())

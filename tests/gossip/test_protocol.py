@@ -555,6 +555,7 @@ def test_gossip_takes_no_more_than_its_share() -> None:
     assert spent_s == pytest.approx(share * (20.0 + BURST_S), rel=0.01)
 
 
+@pytest.mark.slow
 def test_the_views_numbers_add_up() -> None:
     cluster = VirtualCluster(4, 1, periods=0.05)
     assert cluster.run(20.0, cluster.all_started)

@@ -93,7 +93,8 @@ def test_a_slow_node_brings_fewer_steps_instead_of_holding_the_others() -> None:
     assert 0 < slow < 0.3 * fast[0]
 
 
-@pytest.mark.parametrize("topology", [None, pytest.param(ring(4), marks=pytest.mark.slow)], ids=["full", "ring"])
+@pytest.mark.slow
+@pytest.mark.parametrize("topology", [None, ring(4)], ids=["full", "ring"])
 def test_a_learner_that_hangs_costs_one_wait_and_then_copies_a_state(topology: Topology | None) -> None:
     cluster = running([PERIOD_S] * 4, topology)
     *healthy, hanging = cluster.round_learners()
@@ -162,6 +163,7 @@ def test_after_a_partition_the_nodes_return_to_equal_batches() -> None:
     assert last_batches(lone, 2)[0] in last_batches(first, 3)
 
 
+@pytest.mark.slow
 @both_modes
 def test_a_slow_learner_keeps_simulating_and_copies_its_peer_until_that_dies(is_off_policy: bool) -> None:
     cluster = running([PERIOD_S] * 2, is_off_policy=is_off_policy)

@@ -212,6 +212,7 @@ def test_a_young_run_does_not_join_one_that_began_long_ago(older_s: int, joins: 
     assert (protocol.run_id == other) is joins
 
 
+@pytest.mark.slow
 def test_a_lone_straggler_of_another_run_stops_and_names_both() -> None:
     cluster = two_runs(3, 1)
     straggler = cluster.nodes[3].fatal

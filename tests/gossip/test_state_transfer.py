@@ -81,6 +81,7 @@ def test_a_late_node_averages_soon_and_delays_no_other() -> None:
     assert cluster.problems() == []
 
 
+@pytest.mark.slow
 def test_a_restarted_node_is_taken_in_at_once_and_its_past_is_fenced() -> None:
     cluster = running(4)
     cluster.kill(2)

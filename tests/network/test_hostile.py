@@ -209,6 +209,7 @@ def impersonates(body: bytes) -> bool:
     return isinstance(message, m.Hello) and message.rank != RAW and message.incarnation > 10**17
 
 
+@pytest.mark.slow
 def test_damaged_frames_are_rejected_and_counted(pair: Pair) -> None:
     bad = 0
     source = random.Random(1)

@@ -73,6 +73,7 @@ def test_settings_that_depend_on_environment_and_network(tmp_path: Path, caplog:
     assert warned_of(settings, tmp_path, caplog, images=False) == [sticky, "network.initial_weights"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("images", [False, True])
 def test_presets_and_defaults_cause_no_warning(images: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     assert warned_of({"algorithm.name": "sac"}, tmp_path, caplog, images=images) == []

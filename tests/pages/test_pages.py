@@ -99,6 +99,7 @@ def test_the_reference_has_every_public_name() -> None:
     assert sorted([*names, "__version__"]) == sorted(zpala.__all__)
 
 
+@pytest.mark.slow
 def test_the_messages_of_troubleshooting_are_those_of_the_code() -> None:
     messages = re.findall(r"^> `(.+)`$", MANUAL["troubleshooting.md"], re.MULTILINE)
     parts = [part.strip() for message in messages for part in message.split("…")]

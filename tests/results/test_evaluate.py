@@ -155,6 +155,7 @@ def test_every_node_and_the_mean_play(run: Path) -> None:
     assert evaluation.scores[2].distance == 0
 
 
+@pytest.mark.slow
 def test_a_node_that_was_killed_costs_only_its_own_games(run: Path) -> None:
     config = configure()
     killed = create_node_directory(run, "gpu1:5670", config_toml=config.to_toml(), hosts_text="")
@@ -288,6 +289,7 @@ def test_runs_given_twice_count_once_and_different_runs_are_refused(run: Path) -
         evaluated([run, run.parent / "third"], episodes=1)
 
 
+@pytest.mark.slow
 def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> None:
     parameters: dict[str, NDArray[np.float32]] = {}
     for separate in (False, True):
@@ -487,6 +489,7 @@ def test_no_other_checkpoint_stands_in_for_the_best_model(run: Path) -> None:
         load_trained(run / "best")
 
 
+@pytest.mark.slow
 def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

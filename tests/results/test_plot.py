@@ -333,6 +333,7 @@ def test_without_matplotlib_the_table_still_comes(run: Path, tmp_path: Path, mon
     assert not list(tmp_path.glob("curves.*"))
 
 
+@pytest.mark.slow
 def test_the_command(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -50,6 +50,7 @@ def test_a_video_has_a_frame_for_every_step_of_its_episodes(tmp_path: Path) -> N
     assert (frames[0] != frames[len(frames) // 2]).any()
 
 
+@pytest.mark.slow
 def test_a_video_can_have_other_arguments_than_training(tmp_path: Path) -> None:
     run = untrained(tmp_path, f"{__name__}:with_any_arguments")
     assert (

@@ -302,6 +302,7 @@ def test_pauses_grow_up_to_a_limit(make_pool: MakePool) -> None:
     assert pauses == pytest.approx(expected, abs=1.01 * POLL_INTERVAL_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "workers", [0, pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow)]
 )
@@ -318,7 +319,8 @@ def test_the_others_go_on_while_one_is_down(make_pool: MakePool, workers: int) -
     assert len(times_of(world, Call.CREATE, 1)) > 32  # It is still being tried.
 
 
-@pytest.mark.parametrize("penalty", [pytest.param(None, marks=pytest.mark.slow), PENALTY])
+@pytest.mark.slow
+@pytest.mark.parametrize("penalty", [None, PENALTY])
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_an_absent_server_costs_only_its_absence(make_pool: MakePool, layout: Layout, penalty: float | None) -> None:
     world = World(away(3.0, 63.0), instant_but_steps, penalty)

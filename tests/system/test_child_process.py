@@ -96,6 +96,7 @@ def test_a_child_can_load_the_objects_that_its_parent_has_stored() -> None:
         assert receive(child) == 42
 
 
+@pytest.mark.slow
 def test_a_worker_of_a_pool_starts_children() -> None:
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         assert pool.apply_async(child_functions.status_of_a_child).get(LIMIT_S) == 7

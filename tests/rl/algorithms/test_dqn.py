@@ -204,6 +204,7 @@ def test_steps_run_while_environments_step_and_more_of_them_if_there_is_time() -
     assert steps_of(0.0, 24) == (6, 0)  # the extra steps before don't replace later ones
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("time_left", "lines"), [(0.0, 1), (1e9, 0), (None, 0)], ids=["no spare time", "enough", "deterministic"]
 )
