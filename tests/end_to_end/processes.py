@@ -167,11 +167,11 @@ class Processes:
             process.close()
 
 
-def stdout_of(*arguments: object, cwd: Path) -> str:
-    """What ``zpala`` with ``arguments`` writes to stdout. It must end with status 0."""
+def stdout_of(*arguments: object, cwd: Path, limit_s: float = LIMIT_S) -> str:
+    """What ``zpala`` with ``arguments`` writes to stdout. It must end with status 0 within ``limit_s`` seconds."""
     with TemporaryFile() as stdout, TemporaryFile() as stderr:
         with start((*ZPALA, *map(str, arguments)), stdout.fileno(), stderr.fileno(), cwd, {}) as process:
-            status = process.wait(LIMIT_S)
+            status = process.wait(limit_s)
         out, error = (os.pread(file.fileno(), 1 << 24, 0).decode() for file in (stdout, stderr))
     assert status == 0, out + error
     return out
