@@ -16,11 +16,11 @@ from zmq.utils import garbage
 
 from tests.end_to_end.processes import Processes
 from tests.simulators.pools import OPEN_POOLS
+from tests.waiting import LIMIT_S
 from zpala.system.device_choice import try_device
 from zpala.system.threads import Supervisor
 
 PROGRESS_BAR = "tqdm_monitor"  # a thread that PyTorch's exporter starts once
-LEAVE_LIMIT_S = 5.0
 FIRST_FOLDERS = (
     "end_to_end",
     "examples",
@@ -34,6 +34,11 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["CUDA_VISIBLE_DEVICES"] = ""  # Child processes inherit it.
     elif problem := try_device(torch.device("cuda")):
         raise pytest.UsageError(f"these tests need a GPU, but {problem}. 'make test-all' tests a pretended one.")
+
+
+def pytest_sessionstart() -> None:
+    """With Python's threshold of 700 new objects, the garbage collector takes seconds of every worker."""
+    gc.set_threshold(50_000)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -93,7 +98,7 @@ def _no_thread_left() -> Iterator[None]:
         OPEN_POOLS.pop().close()
     new = [thread for thread in threading.enumerate() if thread not in before and thread.name != PROGRESS_BAR]
     for thread in new:
-        thread.join(LEAVE_LIMIT_S)
+        thread.join(LIMIT_S)
     left = [thread.name for thread in new if thread.is_alive()]
     assert not left, f"threads left behind: {left}"
 

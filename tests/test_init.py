@@ -8,12 +8,13 @@ import sys
 import pytest
 
 import zpala
+from tests.waiting import LIMIT_S
 
 
 def modules_loaded_by(code: str) -> set[str]:
     """Runs ``code`` in a new interpreter and returns the names of the modules that it has imported."""
     program = f"import sys\ntry:\n    {code}\nfinally:\n    print(*sys.modules, file=sys.stderr)"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=50, check=False)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=LIMIT_S, check=False)
     assert done.returncode == 0, done.stderr
     return set(done.stderr.split())
 
@@ -30,10 +31,12 @@ def test_help_loads_no_library_that_takes_long_to_import() -> None:
     assert not modules & {"torch", "zmq", "gymnasium", "ale_py"}
 
 
+@pytest.mark.slow
 def test_launch_can_start_the_fork_server_before_it_imports_pytorch() -> None:
     assert "torch" not in modules_loaded_by("import zpala.cli.commands, zpala.cluster.preload")
 
 
+@pytest.mark.slow
 def test_status_and_stop_answer_without_pytorch() -> None:
     assert "torch" not in modules_loaded_by(
         "import zpala.cluster.status, zpala.cluster.stop, zpala.cluster.remote.helper"

@@ -79,13 +79,18 @@ MUTANTS = {
 }
 
 
+@pytest.mark.parametrize("seed", range(10))
+def test_the_guarantees_hold(seed: int) -> None:
+    simulate(seed)
+
+
+@pytest.mark.slow
 def test_the_guarantees_hold_under_all_faults() -> None:
     counts = sum(map(simulate, range(60)), Counter[str]())
     assert all(counts[event] for event in {*FAULTS, "restart", "copy cut off", "exit status 0"})
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_simulator_catches_a_mutant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     source = Path(reconciler.__file__).read_text(encoding="utf-8")

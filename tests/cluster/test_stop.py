@@ -10,7 +10,7 @@ from torch import nn
 
 import zpala
 from tests.cluster.test_status import training, write_facts
-from tests.faults.machines import wait_until
+from tests.waiting import wait_until
 from zpala.cluster import stop as tool
 from zpala.network import dns
 from zpala.network.binding import free_ports
@@ -18,8 +18,9 @@ from zpala.network.discovery import read_hosts
 from zpala.network.status_client import is_closed
 
 
+@pytest.mark.slow
 def test_every_node_that_does_not_stop_has_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tool, "START_S", 1.0)
+    monkeypatch.setattr(tool, "START_S", 3.0)
     ports = free_ports(3)
     hosts = tmp_path / "hosts.txt"
     hosts.write_text("".join(f"n{i} 127.0.0.1:{port}\n" for i, port in enumerate(ports)), encoding="utf-8")

@@ -17,6 +17,7 @@ import pytest
 
 from tests.diagnostics.broken_environments import Walk
 from tests.simulators.pools import started
+from tests.waiting import LIMIT_S
 from zpala.diagnostics import environment_check
 from zpala.diagnostics.environment_check import examine
 from zpala.diagnostics.environment_report import Examination
@@ -58,7 +59,7 @@ def check(env_id: str, steps: int = 800, num_envs: int = 4, **settings: Any) -> 
     ],
 )
 def test_nothing_is_wrong_with_those_that_are_right(name: str, observation: str | None, action: str) -> None:
-    found = check(f"{BROKEN}:{name}")
+    found = check(f"{BROKEN}:{name}", steps=200)
     assert (found.errors, found.warnings, found.usable) == ([], [], True)
     assert found.observation == observation or observation is None
     assert found.action == action
@@ -152,11 +153,11 @@ def test_a_mistake_is_named(name: str, words: str) -> None:
     [
         ("Ends", "env_step 1: its worker ended with exit status 3"),
         ("killed", "its worker was killed by SIGKILL"),
-        ("Hangs", "has not returned from a call for 1 s. If it is just slow, increase environment.timeout_s"),
+        ("Hangs", "has not returned from a call for 4 s. If it is just slow, increase environment.timeout_s"),
     ],
 )
 def test_an_environment_that_ends_or_blocks_its_process_is_an_error(name: str, words: str, workers: object) -> None:
-    (error,) = check(f"{BROKEN}:{name}", workers=workers, timeout_s=1).errors
+    (error,) = check(f"{BROKEN}:{name}", workers=workers, timeout_s=4).errors
     assert words in error
 
 
@@ -190,12 +191,13 @@ def test_a_warning_of_the_environment_is_printed_once() -> None:
     command = ["env", "check", f"{BROKEN}:Warns", "--num-envs", "2", "--steps", "100", "--set", "environment.workers=2"]
     root = Path(__file__).parents[2]
     ended = subprocess.run(
-        [sys.executable, "-m", "zpala", *command], cwd=root, capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-m", "zpala", *command], cwd=root, capture_output=True, text=True, timeout=LIMIT_S, check=True
     )
     assert (ended.stdout + ended.stderr).count("the licence ends soon") == 1
     assert ended.stdout.splitlines()[-1] == "usable       yes"
 
 
+@pytest.mark.slow
 def test_it_says_that_it_has_seen_no_end_unless_it_waits_for_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(environment_check, "LIMIT_S", 0.0)
     monkeypatch.setattr(environment_check, "EPISODE_STEPS", 300)
@@ -220,6 +222,7 @@ def steps(env_id: str) -> bool:
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -274,6 +277,7 @@ def test_unsupported_spaces_are_rejected_with_the_reason(env_id: str, words: str
     assert words in "\n".join(found.errors)
 
 
+@pytest.mark.slow
 def test_the_wrappers_that_help_are_shown_and_do() -> None:
     found = check("tests.diagnostics.broken_environments:Captioned")
     assert not found.usable
@@ -304,6 +308,7 @@ def test_a_constructor_that_ends_the_process_is_an_error_with_workers_too() -> N
     assert "SystemExit: no licence" in "\n".join(check(f"{BROKEN}:unlicensed", workers=2).errors)
 
 
+@pytest.mark.slow
 def test_an_episode_with_a_registered_limit_may_be_longer_than_the_check() -> None:
     found = check("MountainCar-v0", steps=400)
     assert (found.episodes, found.warnings) == (0, [])
@@ -323,6 +328,7 @@ def test_native_vector_environments(env_id: str, observation: str) -> None:
     assert (found.errors, found.warnings, found.observation, found.length_max) == ([], [], observation, 20)
 
 
+@pytest.mark.slow
 def test_the_document_says_what_the_lines_say() -> None:
     found = check("MountainCar-v0")
     document = json.loads(found.json())

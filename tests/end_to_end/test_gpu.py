@@ -13,14 +13,14 @@ import pytest
 import zpala
 from tests.end_to_end.processes import ZPALA, Process, Processes, vector
 from tests.simulators import tank
+from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
 
-HANG_S = 900.0
 PRETENDED = (sys.executable, "-m", "tests.end_to_end.pretended_node")
 TANK = "--env tank.py:Tank --set network.hidden_sizes=[16]"
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * HANG_S)]
+pytestmark = pytest.mark.slow
 
 
 @dataclass
@@ -33,7 +33,7 @@ class Gpu:
     def train(self, hosts: Path, options: str, *, replays: bool = True) -> Process:
         """Runs a node to its end, and checks that it has used the GPU."""
         node = self.processes("node", "--peers", hosts, *options.split(), command=self.command)
-        assert node.end(HANG_S) == ExitCode.FINISHED, node.text
+        assert node.end() == ExitCode.FINISHED, node.text
         assert ", cuda:0, " in node.text
         assert "without a CUDA graph" not in node.text
         if self.command == PRETENDED:
@@ -74,11 +74,11 @@ def test_a2c_plays_atari_with_two_actors_and_averages_with_a_peer_on_the_cpu(gpu
     hosts = processes.hosts(2)
     options = (
         "--preset pala --set node.num_envs=2 --set algorithm.num_steps=3 --callback until.py:Stop --run-dir run "
-        f"--set run.log_interval_s=0.1 --set gossip.start_timeout_s={HANG_S} --set gossip.max_staleness=2"
+        f"--set run.log_interval_s=0.1 --set gossip.start_timeout_s={LIMIT_S} --set gossip.max_staleness=2"
     )
     peer = processes("node", "--peers", hosts, *options.split(), "--name", "n1", "--device", "cpu", "--lr", 1e-30)
     node = gpu.train(hosts, f"{options} --name n0")
-    assert peer.end(HANG_S) == ExitCode.FINISHED, peer.text
+    assert peer.end() == ExitCode.FINISHED, peer.text
     assert "actors: 2" in node.text
     assert "actors: 1" in peer.text
     model = load_checkpoint(processes.folder / "run/nodes/n1").model
@@ -132,4 +132,4 @@ def test_simulators_without_workers_step_in_one_thread(gpu: Gpu, processes: Proc
 
 def test_the_node_of_any_other_test_sees_no_gpu_and_says_so(processes: Processes) -> None:
     node = processes.node(processes.hosts(1))
-    node.wait_for("training on the CPU, because PyTorch (finds 0 CUDA|.* without CUDA)", HANG_S)
+    node.wait_for("training on the CPU, because PyTorch (finds 0 CUDA|.* without CUDA)")

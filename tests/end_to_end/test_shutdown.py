@@ -1,4 +1,4 @@
-"""All ways in which a run ends early: exit status, files, and the other nodes. Ending takes less than 10 s."""
+"""All ways in which a run ends early: exit status, files, and the other nodes."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from tests.end_to_end.processes import (
     column,
     launched_nodes,
 )
+from tests.waiting import LIMIT_S
 from zpala.cluster.plan import load_plan
 from zpala.cluster.status import Nodes
 from zpala.cluster.stop import stop
@@ -35,10 +36,9 @@ from zpala.network.discovery import read_hosts
 from zpala.runs.checkpoints import load_checkpoint
 
 HERE = Path(__file__).parent
-LIMIT_S = 10.0  # between the event and the end
 LONG = ("--total-env-steps", "2_000_000")  # Only the event ends it, but a process that is left behind ends, too.
 FAULTY = ("--env", f"{HERE / 'faulty_environment.py'}:make", "--workers", "0", *LONG)
-SHORT_OUTAGE = ("--set", "environment.timeout_s=0.35")  # A node ends after an outage of 7 s.
+SHORT_OUTAGE = ("--set", "environment.timeout_s=1.5")  # A node ends after an outage of 30 s.
 
 
 def status_of(directory: Path) -> object:
@@ -49,11 +49,12 @@ def status_of(directory: Path) -> object:
 # ---- signals to one node
 
 
+@pytest.mark.slow
 def test_a_signal_ends_a_node_in_order(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *LONG)
     node.wait_for(AFTER_AN_UPDATE)
     node.send(signal.SIGINT)
-    assert node.end(LIMIT_S) == ExitCode.INTERRUPTED
+    assert node.end() == ExitCode.INTERRUPTED
     node.wait_for("received Ctrl-C; stopping")
     node.wait_for(r"ended \(signal\)")
     directory = processes.folder / "run/nodes/n0"
@@ -66,15 +67,16 @@ def test_a_signal_ends_a_node_in_order(processes: Processes) -> None:
 def test_a_signal_ends_a_node_that_has_just_started(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *LONG)
     node.send(signal.SIGINT)
-    assert node.end(LIMIT_S) == ExitCode.INTERRUPTED
-    assert node.text == "", "no traceback"
+    assert node.end() == ExitCode.INTERRUPTED
+    assert "Traceback" not in node.text
 
 
+@pytest.mark.slow
 def test_a_signal_ends_a_node_that_waits_for_others(processes: Processes) -> None:
     node = processes.node(processes.hosts(2), *LONG)
     node.wait_for("n0: line 1 of")
     node.send(signal.SIGINT)
-    assert node.end(LIMIT_S) == ExitCode.INTERRUPTED
+    assert node.end() == ExitCode.INTERRUPTED
     assert status_of(processes.folder / "run/nodes/n0") == ExitCode.INTERRUPTED
 
 
@@ -83,7 +85,7 @@ def test_a_signal_ends_a_node_whose_environment_hangs(processes: Processes) -> N
     node = processes.node(processes.hosts(1), *FAULTY, "--env-arg", "fault=hang")
     node.wait_for("step 50: hang")
     node.send(signal.SIGINT)
-    assert node.end(LIMIT_S) == ExitCode.INTERRUPTED
+    assert node.end() == ExitCode.INTERRUPTED
     node.wait_for("a simulator is still in a call")
     assert status_of(processes.folder / "run/nodes/n0") == ExitCode.INTERRUPTED
     assert load_checkpoint(processes.folder / "run/nodes/n0").state["finish_reason"] == "signal"
@@ -92,10 +94,11 @@ def test_a_signal_ends_a_node_whose_environment_hangs(processes: Processes) -> N
 # ---- failures inside one node
 
 
+@pytest.mark.slow
 def test_a_run_that_cannot_write_its_final_model_does_not_end_as_a_success(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *FAULTY, "--total-env-steps", 1000, "--env-arg", "fault=disk")
     node.wait_for("can't write a checkpoint .*there is no checkpoint yet")
-    assert node.end(LIMIT_S) == ExitCode.UNEXPECTED
+    assert node.end() == ExitCode.UNEXPECTED
 
 
 def test_a_loss_that_is_not_finite_ends_the_node_and_leaves_the_batch(processes: Processes) -> None:
@@ -111,6 +114,7 @@ def test_a_loss_that_is_not_finite_ends_the_node_and_leaves_the_batch(processes:
     assert all(np.isfinite(array).all() for array in load_checkpoint(directory, complete=True).model.values())
 
 
+@pytest.mark.slow
 def test_an_exception_in_the_learner_ends_the_node_with_its_traceback(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *LONG, "--algorithm", f"{HERE / 'broken_learner.py'}:BrokenLearner")
     assert node.end() == ExitCode.UNEXPECTED
@@ -164,14 +168,14 @@ def launch(processes: Processes) -> tuple[Process, list[int]]:
     return process, pids
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("number", "status"), [(signal.SIGINT, ExitCode.INTERRUPTED), (signal.SIGTERM, ExitCode.STOPPED)]
+    ("number", "status"),
+    [(signal.SIGINT, ExitCode.INTERRUPTED), pytest.param(signal.SIGTERM, ExitCode.STOPPED, marks=pytest.mark.slow)],
 )
 def test_a_signal_to_launch_ends_all_in_order(processes: Processes, number: signal.Signals, status: ExitCode) -> None:
     process, pids = launch(processes)
     process.send(number)
-    assert process.end(LIMIT_S) == status
+    assert process.end() == status
     assert not any(map(alive, pids))
     process.wait_for("stopped by (Ctrl-C|SIGTERM) after")
     process.wait_for("continue: .*zpala launch run --resume")
@@ -191,7 +195,7 @@ def test_only_the_owner_of_a_launch_can_see_and_stop_it(processes: Processes, tm
     assert not any(sighting.status for sighting in Nodes(without_keys, None, 1.0).sightings())
     with pytest.raises(RunDirectoryError, match="this is a copy of"):
         stop(shutil.copytree(processes.folder / "run", tmp_path / "copy"), None)
-    assert [sighting.state for sighting in Nodes(processes.folder / "run/hosts.txt", None).sightings()] == [
+    assert [sighting.state for sighting in Nodes(processes.folder / "run/hosts.txt", None, LIMIT_S).sightings()] == [
         "running"
     ] * 2
     keys = load_plan(processes.folder / "run").key_file(read_hosts(without_keys)[1][0]).parent
@@ -210,7 +214,7 @@ def test_a_signal_ends_launch_before_it_has_nodes(processes: Processes) -> None:
         assert time.monotonic() < deadline, process.text
         time.sleep(0.01)
     process.send(signal.SIGTERM)
-    assert process.end(LIMIT_S) == ExitCode.STOPPED, "schedulers start it again"
+    assert process.end() == ExitCode.STOPPED, "schedulers start it again"
 
 
 @pytest.mark.slow

@@ -52,8 +52,10 @@ def last_batches(learner: RoundLearner, count: int) -> list[set[int]]:
     return [set(batch) for batch in learner.batches[-count:]]
 
 
-@pytest.mark.parametrize("topology", [None, ring(5)], ids=["full", "ring"])
-@pytest.mark.parametrize("slowdowns", [[1] * 5, [1, 1, 2, 2, 3]], ids=["equal", "unequal"])
+@pytest.mark.parametrize("topology", [pytest.param(None, marks=pytest.mark.slow), ring(5)], ids=["full", "ring"])
+@pytest.mark.parametrize(
+    "slowdowns", [pytest.param([1] * 5, marks=pytest.mark.slow), [1, 1, 2, 2, 3]], ids=["equal", "unequal"]
+)
 def test_every_node_learns_from_every_step_in_equal_batches(topology: Topology | None, slowdowns: list[int]) -> None:
     cluster = running([PERIOD_S * slowdown for slowdown in slowdowns], topology)
     began, made = cluster.now, set(range(len(cluster.steps.records)))
@@ -66,6 +68,7 @@ def test_every_node_learns_from_every_step_in_equal_batches(topology: Topology |
         assert learner.timeouts == 0
 
 
+@pytest.mark.slow
 def test_a_step_is_sent_to_each_node_once_and_nodes_average_twice_per_update() -> None:
     cluster = running([PERIOD_S] * 4)
     sent_steps = []
@@ -82,6 +85,7 @@ def test_a_step_is_sent_to_each_node_once_and_nodes_average_twice_per_update() -
     assert (cluster.network.sent - sent)[Data.__name__] == pytest.approx(4 * 2 * rounds, abs=4 * 2)
 
 
+@pytest.mark.slow
 def test_a_slow_node_brings_fewer_steps_instead_of_holding_the_others() -> None:
     equal = made_within(running([PERIOD_S] * 3), 10.0)
     *fast, slow = made_within(running([PERIOD_S] * 2 + [4 * PERIOD_S]), 10.0)
@@ -89,6 +93,7 @@ def test_a_slow_node_brings_fewer_steps_instead_of_holding_the_others() -> None:
     assert 0 < slow < 0.3 * fast[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [None, ring(4)], ids=["full", "ring"])
 def test_a_learner_that_hangs_costs_one_wait_and_then_copies_a_state(topology: Topology | None) -> None:
     cluster = running([PERIOD_S] * 4, topology)
@@ -130,6 +135,7 @@ def test_damaged_steps_are_fetched_from_another_node() -> None:
     assert made <= cluster.steps.logs[cluster.nodes[1].process]
 
 
+@pytest.mark.slow
 def test_after_a_partition_the_model_with_more_env_steps_is_copied_not_that_with_more_rounds() -> None:
     cluster = running([PERIOD_S, PERIOD_S, 0.7 * PERIOD_S], is_off_policy=True, is_crowded=True)
     first, _, lone = cluster.round_learners()
@@ -145,6 +151,7 @@ def test_after_a_partition_the_model_with_more_env_steps_is_copied_not_that_with
     assert all(lineage <= learner.lineage for learner in cluster.round_learners())
 
 
+@pytest.mark.slow
 def test_after_a_partition_the_nodes_return_to_equal_batches() -> None:
     cluster = running([PERIOD_S] * 3, columns=[4] * 3)
     first, _, lone = cluster.round_learners()
@@ -156,6 +163,7 @@ def test_after_a_partition_the_nodes_return_to_equal_batches() -> None:
     assert last_batches(lone, 2)[0] in last_batches(first, 3)
 
 
+@pytest.mark.slow
 @both_modes
 def test_a_slow_learner_keeps_simulating_and_copies_its_peer_until_that_dies(is_off_policy: bool) -> None:
     cluster = running([PERIOD_S] * 2, is_off_policy=is_off_policy)

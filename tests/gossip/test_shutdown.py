@@ -26,7 +26,14 @@ def star(size: int) -> Topology:
 
 
 @pytest.mark.parametrize(
-    "topology", [full(2), full(5), ring(6), star(5)], ids=lambda topology: f"{topology.name}{topology.size}"
+    "topology",
+    [
+        full(2),
+        pytest.param(full(5), marks=pytest.mark.slow),
+        pytest.param(ring(6), marks=pytest.mark.slow),
+        pytest.param(star(5), marks=pytest.mark.slow),
+    ],
+    ids=lambda topology: f"{topology.name}{topology.size}",
 )
 def test_all_end_close_together(topology: Topology) -> None:
     size = topology.size
@@ -42,6 +49,7 @@ def test_all_end_close_together(topology: Topology) -> None:
     assert cluster.problems() == []
 
 
+@pytest.mark.slow
 def test_the_last_view_has_all_exchanges_and_the_peers_that_left_first() -> None:
     for seed in range(25):
         cluster = VirtualCluster(4, seed, budget=4 * PER_UPDATE, periods=0.05)
@@ -53,6 +61,7 @@ def test_the_last_view_has_all_exchanges_and_the_peers_that_left_first() -> None
             assert view.exchanges == node.protocol.metrics()["applied"]
 
 
+@pytest.mark.slow
 def test_without_the_drain_they_would_not_be_close(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zpala.gossip.shutdown.DRAIN_S", 0.0)
     cluster = VirtualCluster(5, 0, budget=5 * 60 * PER_UPDATE, periods=0.05, drift=0.02)
@@ -73,6 +82,7 @@ def test_the_sum_is_conserved_to_the_very_end() -> None:
     ] * 4  # the learner's and the shadow's
 
 
+@pytest.mark.slow
 def test_resets_during_the_drain() -> None:
     cluster = VirtualCluster(5, 1, budget=5 * 60 * PER_UPDATE, periods=0.05, drift=0.02, reset=0.01)
     drained(cluster)
@@ -147,6 +157,7 @@ def test_targets_are_means_of_the_episodes_of_all_nodes_that_have_the_metric() -
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+@pytest.mark.slow
 def test_the_target_does_not_wait_for_the_episodes_of_a_restarted_node() -> None:
     cluster = VirtualCluster(4, 5, periods=0.05, target_return=475.0)
     cluster.nodes[0].episodes = 3
@@ -159,6 +170,7 @@ def test_the_target_does_not_wait_for_the_episodes_of_a_restarted_node() -> None
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+@pytest.mark.slow
 def test_the_old_episodes_of_a_slow_node_do_not_delay_the_target() -> None:
     cluster = VirtualCluster(4, 5, periods=[0.05, 0.05, 0.05, 0.5], target_return=475.0)
     assert cluster.run(20.0, cluster.all_started)
@@ -170,6 +182,7 @@ def test_the_old_episodes_of_a_slow_node_do_not_delay_the_target() -> None:
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+@pytest.mark.slow
 def test_the_survivors_of_a_crash_do_not_report_their_old_episodes() -> None:
     cluster = VirtualCluster(8, 5, periods=0.2)
     assert cluster.run(20.0, cluster.all_started)
@@ -183,6 +196,7 @@ def test_the_survivors_of_a_crash_do_not_report_their_old_episodes() -> None:
     assert max(shares) <= 2 * 15 + 1
 
 
+@pytest.mark.slow
 def test_the_target_waits_for_the_first_episodes_of_every_node_but_not_for_ever() -> None:
     cluster = VirtualCluster(2, 5, periods=0.2, target_return=475.0)
     cluster.nodes[0].return_mean = 500.0
@@ -193,6 +207,7 @@ def test_the_target_waits_for_the_first_episodes_of_every_node_but_not_for_ever(
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+@pytest.mark.slow
 def test_a_neighbour_that_never_finishes_is_waited_for_no_longer_than_the_limit() -> None:
     cluster = VirtualCluster(3, 6, periods=0.05, budget=3 * 60 * PER_UPDATE)
     assert cluster.run(20.0, cluster.all_started)
@@ -204,6 +219,7 @@ def test_a_neighbour_that_never_finishes_is_waited_for_no_longer_than_the_limit(
     assert cluster.now - finished < DRAIN_S + 2.0
 
 
+@pytest.mark.slow
 def test_a_peer_that_dies_during_the_drain_is_not_waited_for() -> None:
     cluster = VirtualCluster(3, 7, periods=0.05, budget=3 * 60 * PER_UPDATE)
     assert cluster.run(60.0, lambda: cluster.nodes[0].protocol.phase == "finished")

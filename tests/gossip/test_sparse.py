@@ -41,6 +41,7 @@ def test_all_start_at_once_know_the_totals_and_end_with_the_budget() -> None:
     assert cluster.problems() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["return", "metric"])
 def test_the_target_is_that_of_all_nodes_and_not_of_the_luckiest_neighbours(target: str) -> None:
     goal: dict[str, Any] = {"target_return": 0.9} if target == "return" else {"targets": [0.9]}
@@ -61,6 +62,7 @@ def test_the_target_is_that_of_all_nodes_and_not_of_the_luckiest_neighbours(targ
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+@pytest.mark.slow
 def test_a_dead_node_is_no_longer_counted_and_one_that_leaves_at_once() -> None:
     cluster = VirtualCluster(SIZE, 1, topology=ring(SIZE), periods=PERIOD_S)
     assert cluster.run(10.0, cluster.all_started)

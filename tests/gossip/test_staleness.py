@@ -113,8 +113,10 @@ def waited_share(cluster: VirtualCluster, rank: int, seconds: float) -> float:
     ("periods", "allowed"),
     [
         ([0.05, 0.05], 0.0),
-        ([0.04, 0.05, 0.05, 0.06], 0.0),
-        ([0.03, 0.03, 0.03, 0.3], 0.0),  # one 10 x slower holds nobody while others have news
+        pytest.param([0.04, 0.05, 0.05, 0.06], 0.0, marks=pytest.mark.slow),
+        pytest.param(
+            [0.03, 0.03, 0.03, 0.3], 0.0, marks=pytest.mark.slow
+        ),  # one 10 x slower holds nobody while others have news
         ([0.03, 0.3], 0.02),  # alone with one 10 x slower, max_staleness 16
     ],
 )
@@ -128,6 +130,7 @@ def test_healthy_learners_hardly_wait(periods: list[float], allowed: float) -> N
         assert node.learner.updates > 0.9 * seconds / node.learner.period_s
 
 
+@pytest.mark.slow
 def test_four_busy_nodes_on_one_slow_machine_hardly_wait() -> None:
     # an exchange takes as long as an update
     cluster = run(VirtualCluster(4, 4, periods=0.03, latency_s=(0.003, 0.02)), 15.0)
@@ -135,6 +138,7 @@ def test_four_busy_nodes_on_one_slow_machine_hardly_wait() -> None:
     assert max(waited_share(cluster, rank, 15.0) for rank in range(4)) < 0.05
 
 
+@pytest.mark.slow
 def test_a_limit_of_one_update_still_moves() -> None:
     settings = GossipSettings(max_staleness=1)
     cluster = run(VirtualCluster(4, 5, settings=settings, periods=0.03, topology=ring(4)), 1.0)
@@ -156,7 +160,7 @@ def test_one_far_slower_peer_alone_paces_the_fast_one() -> None:
     assert fast.learner.longest_wait_s < 1.5
 
 
-@pytest.mark.parametrize("size", [2, 4])
+@pytest.mark.parametrize("size", [2, pytest.param(4, marks=pytest.mark.slow)])
 def test_a_dead_peer_releases_the_others(size: int) -> None:
     cluster = run(VirtualCluster(size, 7, periods=0.05), 3.0)
     cluster.kill(size - 1)
@@ -186,6 +190,7 @@ def test_a_hung_learner_releases_the_others() -> None:
     assert cluster.forced == []
 
 
+@pytest.mark.slow
 def test_a_peer_that_answers_busy_for_ever_is_waited_for_no_longer_than_the_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -204,6 +209,7 @@ def test_alone_in_the_list_runs_free() -> None:
     assert cluster.nodes[0].learner.updates > 90
 
 
+@pytest.mark.slow
 def test_a_peer_whose_exchanges_never_end_in_time_is_not_waited_for() -> None:
     cluster = run(VirtualCluster(2, 8, periods=0.05), 3.0)
     exchanges = cluster.counter("applied")

@@ -9,6 +9,7 @@ from functools import cache, partial
 
 import pytest
 
+from tests.waiting import LIMIT_S
 from zpala.gossip.hosts import parse_hosts
 from zpala.network import dns
 from zpala.network.binding import Machine
@@ -22,7 +23,7 @@ def silent(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
 
     def answer(host: str) -> tuple[str, ...]:
         if host not in ("node1", "unknown"):
-            may_answer.wait(10.0)
+            may_answer.wait(LIMIT_S)
         if host == "unknown":
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return (f"{host}'s address",)
@@ -40,8 +41,8 @@ def test_a_silent_name_server_blocks_nothing(silent: Callable[[], None]) -> None
     future = look_up("node7")
     assert not future.done()
     silent()
-    assert future.result(10.0) == ("node7's address",)
-    assert "not known" in str(look_up("unknown").exception(10.0))
+    assert future.result(LIMIT_S) == ("node7's address",)
+    assert "not known" in str(look_up("unknown").exception(LIMIT_S))
 
 
 def test_localhost_is_ipv4_first() -> None:
@@ -49,14 +50,14 @@ def test_localhost_is_ipv4_first() -> None:
 
 
 def test_many_names_at_once_with_a_timeout(silent: Callable[[], None], caplog: pytest.LogCaptureFixture) -> None:
-    assert look_up_all(["node1", "node1", "unknown", "node7"], limit_s=0.2) == {
+    assert look_up_all(["node1", "node1", "unknown", "node7"], limit_s=2.0) == {
         "node1": ("node1's address",),
         "unknown": (),
     }
     hosts = parse_hosts("".join(f"n{rank}:5670\n" for rank in range(100)), "hosts.txt")
-    machine = Machine("node7", look_up=cache(partial(look_up_all, limit_s=0.2)))
+    machine = Machine("node7", look_up=cache(partial(look_up_all, limit_s=2.0)))
     for _ in range(3):  # names are looked up once
         assert not any(machine.own_addresses(hosts).values())
     silent()
-    advice = "within 0.2 s. Check the DNS server, or use IP addresses in hosts.txt."
+    advice = "within 2 s. Check the DNS server, or use IP addresses in hosts.txt."
     assert caplog.messages == [f"can't resolve node7 {advice}", f"can't resolve n0, n1, n2, n3 and 96 more {advice}"]

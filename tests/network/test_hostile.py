@@ -21,7 +21,6 @@ from tests.faults.raw_zmtp import RawClient, RawServer, mutation
 from tests.faults.zmtp_frames import MORE, frame, greeting, ready
 from tests.network.pair import Pair
 from tests.network.raw_peer import (
-    LIMIT_S,
     NUMEL,
     RAW,
     be_offered,
@@ -32,6 +31,7 @@ from tests.network.raw_peer import (
     raw_node,
     send_data,
 )
+from tests.waiting import LIMIT_S
 from zpala.gossip import codec
 from zpala.gossip import messages as m
 from zpala.network.sockets import CURVE_OVERHEAD_BYTES
@@ -56,7 +56,7 @@ def server() -> Iterator[RawServer]:
 @pytest.fixture
 def pair(make_pair: MakePair, server: RawServer) -> Pair:
     """Two honest nodes that average, and have time left for the raw peer on the third line of their hosts.txt."""
-    made: Pair = make_pair(NUMEL, others=[("127.0.0.1", server.port)], max_share=0.1, exchange_timeout_s=1.0)
+    made: Pair = make_pair(NUMEL, others=[("127.0.0.1", server.port)], max_share=0.1, exchange_timeout_s=2.0)
     made.more(2)
     return made
 
@@ -111,7 +111,9 @@ def test_an_exchange_with_a_raw_peer_adds_half_of_the_difference(
 
 
 @pytest.mark.parametrize("ending", ["killed", "paused"])
-@pytest.mark.parametrize("step", ["offer", "offered", "data"])
+@pytest.mark.parametrize(
+    "step", [pytest.param("offer", marks=pytest.mark.slow), pytest.param("offered", marks=pytest.mark.slow), "data"]
+)
 def test_a_peer_that_goes_in_the_middle_changes_no_node(pair: Pair, server: RawServer, step: str, ending: str) -> None:
     """After its OFFER, after the node's, or after its DATA in answer to that.
 
@@ -207,6 +209,7 @@ def impersonates(body: bytes) -> bool:
     return isinstance(message, m.Hello) and message.rank != RAW and message.incarnation > 10**17
 
 
+@pytest.mark.slow
 def test_damaged_frames_are_rejected_and_counted(pair: Pair) -> None:
     bad = 0
     source = random.Random(1)
@@ -232,7 +235,7 @@ def test_damaged_frames_are_rejected_and_counted(pair: Pair) -> None:
                 is_served(client, 3 + batch % 250)
 
     before = descriptors()
-    meanwhile(pair, attack, max(55.0, FRAMES / 500))
+    meanwhile(pair, attack, max(LIMIT_S, FRAMES / 500))
     assert bad > FRAMES / 4
     pair.run_until(lambda: pair.metric("bad_frames") == [bad, 0])
     pair.run_until(lambda: descriptors() <= before)
@@ -363,6 +366,6 @@ def test_a_connection_that_goes_within_a_flood_does_not_end_the_process() -> Non
     It learns so at the hundredth frame. After 32 messages the connection is closed, and made anew later.
     """
     node = subprocess.run(
-        [sys.executable, "-c", FLOODS_THAT_END], capture_output=True, text=True, timeout=60.0, check=False
+        [sys.executable, "-c", FLOODS_THAT_END], capture_output=True, text=True, timeout=LIMIT_S, check=False
     )
     assert (node.stdout, node.returncode) == ("alive\n", 0), node.stderr

@@ -14,6 +14,7 @@ import pytest
 import torch
 
 from tests.simulators.pools import environment_spec, started
+from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.experience import rounds
 from zpala.experience.rounds import Decision
@@ -65,7 +66,7 @@ class Numbered(gymnasium.Env[Any, Any]):
         return observation_at(self.number, len(self.actions)), {}
 
     def step(self, action: Any) -> Any:
-        assert self.running.wait(30)
+        assert self.running.wait(LIMIT_S)
         time.sleep(self.np_random.exponential(STEP_S[self.number]))
         step = len(self.actions)
         self.actions.append(int(action))
@@ -154,7 +155,14 @@ def check_step(rollout: Rollout, t: int, n: int, env: Numbered, step: int) -> No
     assert terminates(step) or following.tolist() == observation_after(env.number, step).tolist()
 
 
-@pytest.mark.parametrize(("algorithm", "segment_steps"), [("ppo", 2), ("a2c", 4), ("a2c", NUM_STEPS)])
+@pytest.mark.parametrize(
+    ("algorithm", "segment_steps"),
+    [
+        ("ppo", 2),
+        pytest.param("a2c", 4, marks=pytest.mark.slow),
+        pytest.param("a2c", NUM_STEPS, marks=pytest.mark.slow),
+    ],
+)
 def test_every_step_is_in_one_rollout_with_its_action_and_results(
     monkeypatch: pytest.MonkeyPatch, algorithm: str, segment_steps: int
 ) -> None:
@@ -164,6 +172,11 @@ def test_every_step_is_in_one_rollout_with_its_action_and_results(
     splits = 0
     with running(collector) as envs:
         for rollout in rollouts(collector, 30):
+            # On a busy machine, its sleep alone would not make the last environment much slower than the first.
+            if 4 * len(envs[3].actions) > len(envs[0].actions):
+                envs[3].running.clear()
+            else:
+                envs[3].running.set()
             assert rollout.valid.all()
             splits += rollout.split.sum()
             for (t, n), number, step in steps_of(rollout):
@@ -196,6 +209,7 @@ def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() ->
         assert any(all(env.level == 3 for env in envs) for _ in rollouts(collector, 500))
 
 
+@pytest.mark.slow
 def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
     collector = collector_for("ppo", network__lstm_size=8)
     agent = collector.algorithm
@@ -232,6 +246,7 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
     assert splits > 0
 
 
+@pytest.mark.slow
 def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> None:
     """Images take this way, because their replay buffer is filled from rollouts."""
     collector = collector_for("dqn")
@@ -262,7 +277,7 @@ def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> 
     assert shortened <= {min(sampled)}, "only in the oldest rollout, of which the buffer has dropped a part"
 
 
-@pytest.mark.parametrize("workers", [0, 4])
+@pytest.mark.parametrize("workers", [pytest.param(0, marks=pytest.mark.slow), 4])
 def test_the_replay_buffer_has_every_step_with_its_whole_n_step_target(workers: int) -> None:
     collector = collector_for("dqn", environment__workers=workers)
     replay = collector.algorithm.replay  # type: ignore[attr-defined]

@@ -14,6 +14,7 @@ import torch
 
 from tests.node.recording import Call, Recorder
 from tests.simulators.pools import specification, started
+from tests.waiting import LIMIT_S
 from zpala.averaging.connection import Connection
 from zpala.averaging.model import LiveModel
 from zpala.averaging.threads import ProcessControl
@@ -33,7 +34,6 @@ from zpala.rl.seeding import environment_seeds
 from zpala.simulators.pool import Options
 from zpala.system.threads import Supervisor
 
-LIMIT_S = 40.0
 SMALL: dict[str, object] = {
     "algorithm.name": "tests.node.recording:Recorder",
     "environment.id": "tests.rl.scripted:GuessEnv",
@@ -104,7 +104,7 @@ class Node:
         learner = Learner(self.config, collector, connection, len(self.hosts), self.folder, report_work)
         try:
             with connection as self.port:
-                self.port.join(30.0)
+                self.port.join(LIMIT_S)
                 with pytest.raises(Interrupted):
                     learner.train(updated=lambda: False)
         finally:
@@ -163,6 +163,7 @@ def test_adopted_is_called_once_for_copied_parameters_and_never_for_averaging(
     assert np.array_equal(second.calls[0].parameters, first.initial)
 
 
+@pytest.mark.slow
 def test_a_late_node_adopts_the_state_before_its_first_rollout(
     make: Callable[..., list[Node]], pool: ThreadPoolExecutor
 ) -> None:
@@ -188,6 +189,7 @@ def test_a_late_node_adopts_the_state_before_its_first_rollout(
     assert adopted_from, "what it was told of are the other's parameters, whole"
 
 
+@pytest.mark.slow
 def test_a_diverged_node_adopts_another_state(make: Callable[..., list[Node]], pool: ThreadPoolExecutor) -> None:
     nodes = make(gossip__max_staleness=4)
     nodes[1].turned_at = 40
@@ -217,6 +219,7 @@ def test_a_diverged_node_adopts_another_state(make: Callable[..., list[Node]], p
     assert all(far > 1.0 or far < 0.5 for far in turned), "an average of the two"
 
 
+@pytest.mark.slow
 def test_a_node_that_averages_makes_longer_steps_by_default(
     make: Callable[..., list[Node]], pool: ThreadPoolExecutor
 ) -> None:

@@ -99,6 +99,7 @@ def test_the_reference_has_every_public_name() -> None:
     assert sorted([*names, "__version__"]) == sorted(zpala.__all__)
 
 
+@pytest.mark.slow
 def test_the_messages_of_troubleshooting_are_those_of_the_code() -> None:
     messages = re.findall(r"^> `(.+)`$", MANUAL["troubleshooting.md"], re.MULTILINE)
     parts = [part.strip() for message in messages for part in message.split("…")]
@@ -149,6 +150,7 @@ def test_the_hosts_files_parse() -> None:
     assert keyed.keyed
 
 
+@pytest.mark.slow
 def test_the_networks_have_the_sizes_that_are_given() -> None:
     rows = dict(
         re.findall(r"^\| `(\w+_\w+)` \| .* \| (\d[\d,]{4,}) \|$", MANUAL["reference/networks.md"], re.MULTILINE)

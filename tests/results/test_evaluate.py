@@ -20,6 +20,7 @@ from typer.testing import CliRunner
 
 from tests.rl.rollouts import network_of
 from tests.runs.evaluations import evaluation_json
+from tests.waiting import LIMIT_S
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -154,6 +155,7 @@ def test_every_node_and_the_mean_play(run: Path) -> None:
     assert evaluation.scores[2].distance == 0
 
 
+@pytest.mark.slow
 def test_a_node_that_was_killed_costs_only_its_own_games(run: Path) -> None:
     config = configure()
     killed = create_node_directory(run, "gpu1:5670", config_toml=config.to_toml(), hosts_text="")
@@ -208,6 +210,7 @@ def test_weights_of_an_earlier_zpala_can_be_read(run: Path) -> None:
         weights(run / "absent")
 
 
+@pytest.mark.slow
 def test_a_node_that_was_killed_long_before_the_others_ended_is_not_in_the_average(tmp_path: Path) -> None:
     """Progress decides, by the cluster's env_steps. The clocks of the machines differ by hours."""
     config = configure()
@@ -221,6 +224,7 @@ def test_a_node_that_was_killed_long_before_the_others_ended_is_not_in_the_avera
     assert [score.node for score in evaluated([tmp_path], episodes=1, node="n2").scores] == ["n2"]
 
 
+@pytest.mark.slow
 def test_a_node_that_was_killed_before_the_others_finished_is_not_in_the_average(run: Path) -> None:
     config = configure()
     save(run, "n2", config, parameters_of(config, 2), finish_reason="budget", cluster_env_steps=100)
@@ -273,6 +277,7 @@ def test_a_node_of_another_run_is_not_in_the_average(tmp_path: Path) -> None:
     assert "n1" in reason
 
 
+@pytest.mark.slow
 def test_runs_given_twice_count_once_and_different_runs_are_refused(run: Path) -> None:
     (run.parent / "latest").symlink_to(run)
     assert len(evaluated([run, run.parent / "latest"], episodes=1).scores) == 3
@@ -284,6 +289,7 @@ def test_runs_given_twice_count_once_and_different_runs_are_refused(run: Path) -
         evaluated([run, run.parent / "third"], episodes=1)
 
 
+@pytest.mark.slow
 def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> None:
     parameters: dict[str, NDArray[np.float32]] = {}
     for separate in (False, True):
@@ -301,6 +307,7 @@ def test_a_network_with_or_without_a_critic_of_its_own_plays(tmp_path: Path) -> 
         evaluated([tmp_path / "other"], episodes=1)
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_games_and_another_one_others(run: Path) -> None:
     first, again, other = (evaluated([run], episodes=6, node="n0", seed=seed) for seed in (1, 1, 2))
     assert first == again
@@ -482,6 +489,7 @@ def test_no_other_checkpoint_stands_in_for_the_best_model(run: Path) -> None:
         load_trained(run / "best")
 
 
+@pytest.mark.slow
 def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -524,13 +532,13 @@ class Stuck(Lengths):
     released = threading.Event()
 
     def step(self, action: np.int64) -> tuple[NDArray[np.float32], float, bool, bool, dict[str, Any]]:
-        self.released.wait(60.0)
+        self.released.wait(LIMIT_S)
         return super().step(action)
 
 
 def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
     config = load_config(
-        None, {"environment.id": f"{__name__}:Stuck", "environment.timeout_s": 0.3, "environment.workers": 0}
+        None, {"environment.id": f"{__name__}:Stuck", "environment.timeout_s": 1.0, "environment.workers": 0}
     )
     try:
         with pytest.raises(EnvironmentFailed, match=r"has not returned.*--workers"):
@@ -543,8 +551,8 @@ def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
     ("space", "action", "expected", "refused"),
     [
         ("box", 0.5, 1.0, [9, "off"]),
-        ("box", [0.5], 1.0, []),
-        ("box", [2, -0.5], 1.5, [[0, 0, 0]]),
+        pytest.param("box", [0.5], 1.0, [], marks=pytest.mark.slow),
+        pytest.param("box", [2, -0.5], 1.5, [[0, 0, 0]], marks=pytest.mark.slow),
         ("discrete", 4, 4.0, [9, 2.5]),
     ],
 )

@@ -105,6 +105,7 @@ def test_the_interquartile_mean_and_its_interval() -> None:
     assert len(iqm_curve([(x, x), (x + 11, x)])[0]) == 0
 
 
+@pytest.mark.slow
 def test_seeds_are_one_line(tmp_path: Path) -> None:
     runs = [
         make_run(
@@ -219,6 +220,7 @@ def test_a_long_run_keeps_every_evaluation(tmp_path: Path) -> None:
         assert dict(zip(steps, returns, strict=True)) == evaluations
 
 
+@pytest.mark.slow
 def test_points_stand_for_their_runs_in_a_later_picture(run: Path, tmp_path: Path) -> None:
     rows = rows_of([100] * 6)
     drained = make_run(tmp_path / "alone", {"n0": [*rows, {**rows[-1], "time_s": 90.0, "phase": "finished"}]})
@@ -252,6 +254,7 @@ def test_points_that_zpala_did_not_write(text: str, message: str, tmp_path: Path
     assert str(path) in str(raised.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".png", ".svg"])
 def test_the_same_run_gives_the_same_bytes(run: Path, tmp_path: Path, suffix: str) -> None:
     written = []
@@ -330,6 +333,7 @@ def test_without_matplotlib_the_table_still_comes(run: Path, tmp_path: Path, mon
     assert not list(tmp_path.glob("curves.*"))
 
 
+@pytest.mark.slow
 def test_the_command(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -48,6 +48,7 @@ def test_a_video_has_a_frame_for_every_step_of_its_episodes(tmp_path: Path) -> N
     assert (frames[0] != frames[len(frames) // 2]).any()
 
 
+@pytest.mark.slow
 def test_a_video_can_have_other_arguments_than_training(tmp_path: Path) -> None:
     run = untrained(tmp_path, f"{__name__}:with_any_arguments")
     assert (
@@ -90,7 +91,7 @@ def test_grey_and_transparent_frames_are_recorded(
     shape: tuple[int, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Draws, "frame", np.full(shape, 200, np.uint8))
-    record_video(untrained(tmp_path, f"{__name__}:Draws"), tmp_path / "video.gif")
+    record_video(untrained(tmp_path, f"{__name__}:Draws"), tmp_path / "video.gif", seconds=0.1)
     assert (imageio.imread(tmp_path / "video.gif")[0, 0, 0] == 200).all()
 
 
@@ -103,6 +104,7 @@ def test_other_frames_get_an_error_that_names_the_format(
         record_video(untrained(tmp_path, f"{__name__}:Draws"), tmp_path / "video.gif")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("env_id", ["CartPole-v1", "tests.results.test_evaluate:only_twenty"])
 def test_a_vector_environment_is_recorded(env_id: str, tmp_path: Path) -> None:
     config = configure(env_id).with_num_envs(20)

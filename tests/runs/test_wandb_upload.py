@@ -10,17 +10,19 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from importlib.util import find_spec
 from pathlib import Path
 from threading import Thread
 
 import pytest
 
 from tests.runs.test_metrics_log import ROW
+from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.node.start import check_wandb
 
-pytest.importorskip("wandb")
+pytestmark = pytest.mark.skipif(find_spec("wandb") is None, reason="needs the extra wandb")
 
 NODE = """
 import json, sys, time
@@ -45,7 +47,7 @@ end_process(75)
 
 def history(file: Path) -> list[dict[str, float]]:
     """The rows in an offline file of W&B: seven bytes, then records in the format of LevelDB's log."""
-    from wandb.proto.wandb_internal_pb2 import Record
+    messages = pytest.importorskip("wandb.proto.wandb_internal_pb2")  # This ignores the warnings of the import.
 
     data, place, content, rows = file.read_bytes(), 7, b"", []
     while place + 7 <= len(data):
@@ -56,7 +58,7 @@ def history(file: Path) -> list[dict[str, float]]:
         content += data[place + 7 : place + 7 + length]
         place += 7 + length
         if kind in (1, 4):  # the whole record, or its last part
-            record = Record.FromString(content)
+            record = messages.Record.FromString(content)
             content = b""
             if record.HasField("history"):
                 rows.append(
@@ -76,7 +78,7 @@ def run_node(
     environ = {name: value for name, value in os.environ.items() if not name.startswith("WANDB_")}
     environ |= {"HOME": str(node), **variables}
     command = [sys.executable, "-c", NODE, str(node), json.dumps(rows), str(timeout_s)]
-    ended = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=50, check=False)
+    ended = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=LIMIT_S, check=False)
     assert ended.returncode == 75, ended.stderr
     assert ended.stdout == ""
     return ended.stderr.splitlines()
@@ -85,9 +87,9 @@ def run_node(
 @pytest.mark.slow
 def test_a_resumed_node_continues_its_run(tmp_path: Path) -> None:
     node = tmp_path / "run" / "nodes" / "n0"
-    assert run_node(node, [100, 200], timeout_s=30.0, WANDB_MODE="offline") == []
+    assert run_node(node, [100, 200], timeout_s=LIMIT_S, WANDB_MODE="offline") == []
     # The node was killed at 200, and resumes from a checkpoint at 100.
-    assert run_node(node, [150, 300], timeout_s=30.0, evaluations=[7.0, 8.0], WANDB_MODE="offline") == []
+    assert run_node(node, [150, 300], timeout_s=LIMIT_S, evaluations=[7.0, 8.0], WANDB_MODE="offline") == []
     first, second = sorted(node.glob("wandb/offline-run-*/run-*.wandb"))
     assert first.name == second.name, "both are of one run"
     assert [row["_step"] for row in history(first)] == [100, 200]
@@ -128,7 +130,7 @@ def test_a_failed_start_is_tried_again_and_costs_one_warning(tmp_path: Path) -> 
         Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}"
         try:
-            warnings = run_node(tmp_path, [100], timeout_s=30.0, WANDB_BASE_URL=url, WANDB_API_KEY="0" * 40)
+            warnings = run_node(tmp_path, [100], timeout_s=LIMIT_S, WANDB_BASE_URL=url, WANDB_API_KEY="0" * 40)
         finally:
             server.shutdown()
     assert len(attempts) >= 2
@@ -137,7 +139,7 @@ def test_a_failed_start_is_tried_again_and_costs_one_warning(tmp_path: Path) -> 
 
 @pytest.mark.slow
 def test_a_missing_key_costs_one_warning(tmp_path: Path) -> None:
-    (warning,) = run_node(tmp_path / "n0", [100], timeout_s=30.0, WANDB_BASE_URL="http://127.0.0.1:1")
+    (warning,) = run_node(tmp_path / "n0", [100], timeout_s=LIMIT_S, WANDB_BASE_URL="http://127.0.0.1:1")
     assert "wandb login" in warning
 
 

@@ -56,7 +56,7 @@ def emulate(game: str, actions: list[int], life_loss: bool, limit: int | None) -
 @pytest.mark.parametrize(
     ("game", "length", "life_loss", "limit"),
     [
-        ("breakout", 400, True, None),
+        pytest.param("breakout", 400, True, None, marks=pytest.mark.slow),
         ("pong", 150, True, 120),  # It has no lives, and negative rewards.
         pytest.param("breakout", 400, False, None, marks=pytest.mark.slow),
         pytest.param("qbert", 800, True, None, marks=pytest.mark.slow),  # Its rewards are above 1.
@@ -111,6 +111,7 @@ def test_the_emulators_own_limit_hands_out_the_final_observation() -> None:
     assert [episode.length for episode in ended[t]] == [t + 1]
 
 
+@pytest.mark.slow
 def test_nodes_agree_on_a_game_by_its_settings_and_not_by_its_name() -> None:
     spec = environment_spec("pong")
     assert (spec.observation_shape, spec.observation_dtype) == ((4, 84, 84), np.dtype(np.uint8))

@@ -190,19 +190,13 @@ def planned(faults: Mapping[Point, Fault]) -> Callable[[Point, float], Fault | N
 
 
 def enumerated_cases() -> Iterator[Any]:
-    quick = {
-        ("shared workers", None, lock_step),
-        ("a worker each", PENALTY, own_pace),
-        ("next-step vector", PENALTY, lock_step),
-        ("agents in one thread", None, lock_step),
-    }
     for name, layout in LAYOUTS.items():
         for penalty in (None, PENALTY):
             for pace in (lock_step, own_pace) if layout.workers else (lock_step,):  # One group has only one pace.
-                marks = () if (name, penalty, pace) in quick else pytest.mark.slow
-                yield pytest.param(layout, penalty, pace, marks=marks, id=f"{name}-{penalty}-{pace.__name__}")
+                yield pytest.param(layout, penalty, pace, id=f"{name}-{penalty}-{pace.__name__}")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_quiet")
 @pytest.mark.parametrize(("layout", "penalty", "pace"), list(enumerated_cases()))
 def test_a_fault_at_every_point(
@@ -240,7 +234,7 @@ def test_a_fault_at_every_point(
 
 
 @pytest.mark.usefixtures("_quiet")
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 16), marks=pytest.mark.slow)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 16), marks=pytest.mark.slow)], ids=["few", "many"])
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_many_random_faults_and_slow_calls(make_pool: MakePool, layout: Layout, seeds: range) -> None:
     def run(seed: int) -> None:
@@ -308,6 +302,7 @@ def test_pauses_grow_up_to_a_limit(make_pool: MakePool) -> None:
     assert pauses == pytest.approx(expected, abs=1.01 * POLL_INTERVAL_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "workers", [0, pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow)]
 )
@@ -324,6 +319,7 @@ def test_the_others_go_on_while_one_is_down(make_pool: MakePool, workers: int) -
     assert len(times_of(world, Call.CREATE, 1)) > 32  # It is still being tried.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("penalty", [None, PENALTY])
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_an_absent_server_costs_only_its_absence(make_pool: MakePool, layout: Layout, penalty: float | None) -> None:

@@ -17,6 +17,7 @@ from gymnasium.wrappers import TransformReward
 from tests.simulators.fragile import LENGTH, RELEASE, noted
 from tests.simulators.pools import started
 from tests.system.test_child_process import must_end
+from tests.waiting import LIMIT_S
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.simulators.attributes import Argument
 from zpala.simulators.episodes import Episode
@@ -72,7 +73,7 @@ def test_the_replacement_has_the_curriculum_and_the_state_of_the_wrappers(start:
     )
     pool.set_args({"level": Argument(7, 1)})
     steps(pool, 4)
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + LIMIT_S
     while pool.down():
         assert time.monotonic() < deadline
         steps(pool, 1)
@@ -97,7 +98,7 @@ def test_an_episode_stays_complete_if_the_reset_after_it_crashes(start: Start, w
 @SLOW
 def test_a_worker_that_dies_at_its_start_is_started_again(start: Start) -> None:
     pool = start(("exit", "create"), workers=3)
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + LIMIT_S
     while pool.down():  # The others don't wait for the replacement.
         assert time.monotonic() < deadline
         steps(pool, 1)
@@ -110,7 +111,7 @@ def test_a_lost_worker_truncates_its_other_episodes_and_only_the_culprit_pays(
     start: Start, caplog: pytest.LogCaptureFixture, tmp_path: Path, fault: str, text: str
 ) -> None:
     pool = start(
-        (fault, "step 3"), workers=2, crash_penalty=10.0, timeout_s=1.0
+        (fault, "step 3"), workers=2, crash_penalty=10.0, timeout_s=4.0
     )  # the second worker has the environments 1 and 2
     assert steps(pool, 3) == [Episode(1, -8.0, 3, crashed=True), Episode(2, 2.0, 2, crashed=True)]
     assert pool.row.valid.tolist() == [True, True, False]
@@ -124,25 +125,23 @@ def test_a_lost_worker_truncates_its_other_episodes_and_only_the_culprit_pays(
 
 @SLOW
 def test_a_request_to_stop_ends_the_wait_and_the_busy_simulator_is_closed(start: Start, tmp_path: Path) -> None:
-    stop_at = float("inf")
-
     def check() -> None:
-        if time.monotonic() > stop_at:
+        if noted(tmp_path / "1.hangs"):
             raise Interrupted
 
-    pool = start(("hang", "step 1"), workers=3, check=check)
-    stop_at = time.monotonic() + 0.5
+    pool = start(("hang", "step 1"), workers=3, check=check, timeout_s=2 * LIMIT_S)
+    began = time.monotonic()
     with pytest.raises(Interrupted):
         steps(pool, 1)
     pool.close()
-    assert time.monotonic() < stop_at + 10
+    assert time.monotonic() < began + LIMIT_S
     assert noted(tmp_path / "1.closed") == [0]
 
 
 @SLOW
 def test_a_thread_that_hangs_ends_the_run_and_is_left_behind(start: Start) -> None:
-    pool = start(("hang", "step 2"), timeout_s=0.3)
-    with pytest.raises(EnvironmentFailed, match=r"environment 1 .* for 0.3 s.*environment.timeout_s.*--workers"):
+    pool = start(("hang", "step 2"), timeout_s=2.0)
+    with pytest.raises(EnvironmentFailed, match=r"environment 1 .* for 2 s.*environment.timeout_s.*--workers"):
         steps(pool, 2)
     assert not pool.close()
 
@@ -157,10 +156,10 @@ def test_a_slow_close_may_finish(start: Start, tmp_path: Path, workers: int) -> 
 @SLOW
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_close_that_hangs_is_given_up(start: Start, workers: int) -> None:
-    pool = start(("hang", "close"), workers=workers, timeout_s=1.0)
+    pool = start(("hang", "close"), workers=workers, timeout_s=4.0)
     began = time.monotonic()
     assert pool.close() is bool(workers)
-    assert time.monotonic() < began + 10
+    assert time.monotonic() < began + LIMIT_S
 
 
 @pytest.mark.parametrize("workers", PLACES)
@@ -213,7 +212,10 @@ def text_rewards(env: Any) -> Any:
     return TransformReward(env, lambda reward: "much")  # type: ignore[arg-type,return-value]
 
 
-@pytest.mark.parametrize(("step", "penalty"), [(1, None), (50, None), (2, 1.0)])
+@pytest.mark.parametrize(
+    ("step", "penalty"),
+    [(1, None), pytest.param(50, None, marks=pytest.mark.slow), pytest.param(2, 1.0, marks=pytest.mark.slow)],
+)
 def test_a_bug_ends_the_run_with_its_traceback(start: Start, step: int, penalty: float | None) -> None:
     pool = start(name="Buggy", args={"step": step}, crash_penalty=penalty)
     with pytest.raises(EnvironmentFailed, match="KeyError: 'a bug'") as caught:

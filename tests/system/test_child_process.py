@@ -17,10 +17,10 @@ import pytest
 
 from tests.system import child_functions
 from tests.system.stored_names import name_of
+from tests.waiting import LIMIT_S
 from zpala.cluster.preload import preload_nodes
 from zpala.system.child_process import ChildProcess, StartMethod
 
-LIMIT_S = 30.0
 ROOT = Path(__file__).resolve().parents[2]
 START_METHODS = ["spawn", pytest.param("forkserver", marks=pytest.mark.slow)]
 
@@ -96,11 +96,13 @@ def test_a_child_can_load_the_objects_that_its_parent_has_stored() -> None:
         assert receive(child) == 42
 
 
+@pytest.mark.slow
 def test_a_worker_of_a_pool_starts_children() -> None:
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         assert pool.apply_async(child_functions.status_of_a_child).get(LIMIT_S) == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("temporary_folder", "start_method"), [("x" * 100, "forkserver"), ("missing", "spawn")], ids=["long", "missing"]
 )
@@ -119,7 +121,7 @@ tempfile.tempdir = {str(tmp_path / temporary_folder)!r}
 ChildProcess(describe_process, stdout=subprocess.DEVNULL).close()
 start_method = start_fork_server()
 child = ChildProcess(describe_process, start_method=start_method, stdout=subprocess.DEVNULL)
-print(start_method, child.wait(30))
+print(start_method, child.wait({LIMIT_S}))
 multiprocessing.set_start_method("fork")
 """)
     ended = subprocess.run(

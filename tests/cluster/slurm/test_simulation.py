@@ -44,13 +44,18 @@ MUTANTS = {
 }
 
 
+@pytest.mark.parametrize("seed", range(8))
+def test_the_guarantees_hold(seed: int) -> None:
+    simulate(seed)
+
+
+@pytest.mark.slow
 def test_the_guarantees_hold_under_all_faults() -> None:
     counts = sum(map(simulate, range(40)), Counter[str]())
     assert all(counts[event] for event in (*FAULTS, "launch", "failed launch", "state unknown", "stop without Slurm"))
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_simulator_catches_a_mutant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     module, *pieces = MUTANTS[name]

@@ -95,6 +95,7 @@ def test_sensors_that_vary_by_a_fraction_of_their_value_are_seen() -> None:
     ).mean() > 1.0  # its squares exceed float32, but the sign remains
 
 
+@pytest.mark.slow
 def test_nodes_that_average_know_the_statistics_of_all() -> None:
     """Five nodes whose sensors differ by up to four deviations, which average in pairs while they learn."""
     nodes = []
@@ -125,6 +126,7 @@ def test_nodes_that_average_know_the_statistics_of_all() -> None:
         np.testing.assert_allclose(found[:, :4], standardised(x, everything)[:, :4], atol=0.06)
 
 
+@pytest.mark.slow
 def test_one_observation_at_a_time_counts_as_much_as_many() -> None:
     """After a million observations, too, where one adds less to a sum of float32 than that resolves."""
     normalizer = Normalizer(1)
