@@ -29,8 +29,7 @@ from zpala.system.user_code.objects import add_pickles
 from zpala.version import exact_version
 
 if TYPE_CHECKING:
-    from zpala.simulators.atari_arguments import describe_slow_atari
-from zpala.simulators.trial import Trial
+    from zpala.simulators.trial import Trial
 
 NO_TRIAL = "If it can run only on the nodes' machines, or only after their --setup, add --no-trial."
 
@@ -67,6 +66,7 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
     from zpala.node.ignored_settings import better_option
     from zpala.node.init_from import weights
     from zpala.node.save_and_restore import check_resumable
+    from zpala.simulators.atari_arguments import describe_slow_atari
     from zpala.system.memory import free_bytes
 
     try:
