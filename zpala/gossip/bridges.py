@@ -5,7 +5,7 @@ other nodes by the heartbeats. Every node that the result depends on then become
 guess is corrected, and a missing node is noticed when it returns.
 
 Two nodes may disagree, for example if only one of them has lost a third. So each says in its
-heartbeats whether it needs the other, and they disconnect only when neither does.
+HELLO and heartbeats whether it needs the other, and they disconnect only when neither does.
 """
 
 from __future__ import annotations

@@ -239,6 +239,7 @@ class Hello:
     agreement: dict[Word, Text] = field(default_factory=dict)  # the settings that must be equal
     versions: Text = ""  # the versions of Python and packages
     condition: Condition
+    needs_receiver: bool = True  # see ``Heartbeat``
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -119,6 +119,7 @@ class Sessions:
             run_id=node.run_id,
             agreement=self.agreement,
             versions=self._versions,
+            needs_receiver=member.is_needed,
             condition=node.condition(),
         )
         node.out.append(SendUp(member.rank, hello))
@@ -178,6 +179,7 @@ class Sessions:
                     self._members.unbind(member)
             return None
         member = self._members.add(hello.rank)
+        member.needs_this_node = hello.needs_receiver
         self._reset_if_restarted(member, hello.incarnation, now)
         self._session += 1
         welcome = Welcome(
