@@ -148,6 +148,8 @@ class Setup:
         if reason := self._device_choice.why_no_gpu:
             level = logging.WARNING if self._device_choice.has_failed else logging.INFO
             _log.log(level, "training on the CPU, because %s", reason)
+        if len(self.peers.hosts) > 1 and requested.gossip.enabled:
+            _log.info("%s: the topology is %s", name, requested.gossip.topology)
         if spec.parallel:
             _log.info("%s: up to %d agents in each environment share the policy", name, spec.agents)
         num_envs = self.config.environment.num_envs
