@@ -127,7 +127,7 @@ def test_options_that_do_not_exist_are_usage_errors(run: Run) -> None:
         (["examples/pong.toml", "-n", "2"], "Use zpala launch examples/pong.toml"),
         (["lanch"], "'launch'"),
         (["env", "train"], "The commands are list, check."),
-        (["train"], "The commands are node, launch, eval"),
+        (["train"], "The commands are node, status, stop"),
     ],
 )
 def test_an_unknown_command_names_the_right_one(run: Run, arguments: list[str], words: str) -> None:
