@@ -64,6 +64,7 @@ def contents(folder: Path) -> dict[str, str]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
 def test_one_paragraph_an_exit_status_and_nothing_else(processes: Processes, case: Case) -> None:
     folder = processes.folder

@@ -101,6 +101,7 @@ def test_a_run_that_cannot_write_its_final_model_does_not_end_as_a_success(proce
     assert node.end() == ExitCode.UNEXPECTED
 
 
+@pytest.mark.slow
 def test_a_loss_that_is_not_finite_ends_the_node_and_leaves_the_batch(processes: Processes) -> None:
     node = processes.node(processes.hosts(1), *LONG, "--lr", "1e30")
     assert node.end() == ExitCode.NUMERICAL

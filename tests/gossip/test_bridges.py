@@ -81,6 +81,7 @@ def test_a_node_that_alone_has_lost_the_hub_is_the_guest_of_another_until_it_is_
     assert cluster.problems() == []
 
 
+@pytest.mark.slow
 def test_a_node_with_another_graph_is_bridged_over_and_reported_as_refused() -> None:
     cluster = running(ring(4))
     cluster.kill(1)
@@ -96,6 +97,7 @@ def test_a_node_with_another_graph_is_bridged_over_and_reported_as_refused() -> 
     assert {node.learner.view.refused for node in cluster.live() if node.learner.view} == {()}
 
 
+@pytest.mark.slow
 def test_nodes_that_return_together_find_a_distant_run_that_no_longer_dials_them() -> None:
     cluster = running(ring(6), GossipSettings(wait_for=1))
     for rank in (2, 4, 1, 5, 0):
@@ -106,12 +108,14 @@ def test_nodes_that_return_together_find_a_distant_run_that_no_longer_dials_them
     assert not any("starting run" in log.text for node in returned for log in node.logs)
 
 
+@pytest.mark.slow
 def test_slow_nodes_have_not_lost_each_other_when_the_fast_ones_between_them_have_finished() -> None:
     cluster = VirtualCluster(4, topology=ring(4), periods=[1.0, 40.0, 1.0, 40.0], budget=800)
     assert cluster.run(100.0, lambda: not cluster.live())
     assert [node.learner.view.lost for node in cluster.nodes if node.learner.view] == [()] * 4
 
 
+@pytest.mark.slow
 def test_a_needed_peer_that_disconnects_is_dialled_again_and_keeps_its_quarantine() -> None:
     cluster = running(ring(3))
     node = cluster.nodes[0]

@@ -88,7 +88,8 @@ def shown_unknown(node: SimulatedNode) -> bool:
     return node.learner.view.unknown
 
 
-@pytest.mark.parametrize("order", ["first", pytest.param("last", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["first", "last"])
 def test_new_lines_come_in_while_the_copies_change_one_after_the_other(order: str) -> None:
     cluster = running(3, 1)
     run_id = cluster.nodes[0].protocol.run_id

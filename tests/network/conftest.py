@@ -34,6 +34,7 @@ def terminate(context: Context) -> None:
 def _short_search_for_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two nodes whose hosts file has a third line would first look for a run under way for 1.5 s."""
     monkeypatch.setattr("zpala.gossip.startup.DISCOVER_S", 0.1)
+    monkeypatch.setattr("zpala.gossip.bridges.DISCOVER_S", 0.1)
 
 
 @pytest.fixture

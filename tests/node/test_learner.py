@@ -149,6 +149,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
         yield executor
 
 
+@pytest.mark.slow
 def test_adopted_is_called_once_for_copied_parameters_and_never_for_averaging(
     make: Callable[..., list[Node]], pool: ThreadPoolExecutor
 ) -> None:

@@ -87,6 +87,7 @@ def test_a_saved_replay_buffer_keeps_its_transitions(algorithm: str, n_steps: in
         assert sorted(restored_transitions(node, algorithm, n_steps, state)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", FOLDERS_WITH_LOG)
 def test_the_logged_steps_are_those_of_the_simulator(folder: str) -> None:
     options = RUNS[Path(folder).name]

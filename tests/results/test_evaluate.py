@@ -536,6 +536,7 @@ class Stuck(Lengths):
         return super().step(action)
 
 
+@pytest.mark.slow
 def test_an_evaluation_without_workers_ends_when_a_simulator_hangs() -> None:
     config = load_config(
         None, {"environment.id": f"{__name__}:Stuck", "environment.timeout_s": 1.0, "environment.workers": 0}

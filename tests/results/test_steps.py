@@ -197,6 +197,7 @@ def test_a_header_that_lies_costs_only_its_file(
     assert str(path) in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("env", "settings", "reason"),
     [

@@ -86,6 +86,7 @@ class Draws(CartPoleEnv):
         return self.frame
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(6, 8), (6, 8, 1), (6, 8, 3), (6, 8, 4)])
 def test_grey_and_transparent_frames_are_recorded(
     shape: tuple[int, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -95,6 +96,7 @@ def test_grey_and_transparent_frames_are_recorded(
     assert (imageio.imread(tmp_path / "video.gif")[0, 0, 0] == 200).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frame", [None, "text", np.zeros((6, 8, 3)), np.zeros((3, 6, 8), np.uint8)])
 def test_other_frames_get_an_error_that_names_the_format(
     frame: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

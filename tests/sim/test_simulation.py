@@ -60,6 +60,7 @@ def test_all_classes_together() -> None:
     assert {name for name, count in happened.items() if count} == set(NAMES)
 
 
+@pytest.mark.slow
 def test_logs_survive_kills_partitions_late_joins_and_slow_learners() -> None:
     happened = Counter[str]()
     faults = ("crash", "blackout", "partition", "late_join", "slow_learner")

@@ -357,6 +357,7 @@ def test_networks_that_do_not_fit_are_rejected() -> None:
         network_of(IMAGES, seed=0, name="impala_resnet", initial_weights="contrast")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["uint8", "float32"])
 @pytest.mark.parametrize(
     ("side", "features"), [(8, 16 * 6 * 7), (19, 16 * 17 * 18), (20, 64 * 3 * 4), (34, 64 * 7 * 7), (36, 64)]
