@@ -105,7 +105,7 @@ def test_waiting_for_a_learner_that_hangs(monkeypatch: pytest.MonkeyPatch) -> No
     caught("whose learner it has not heard of", faults=("hang",))
 
 
-@pytest.mark.parametrize("text", ["are not in one run", "have not kept one budget"])
+@pytest.mark.parametrize("text", ["connections are missing", "have not kept one budget"])
 def test_not_bridging_over_missing_nodes(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
     def without_bridges(self: Topology, rank: int, live: set[int]) -> tuple[set[int], set[int]]:
         return set(self.neighbours(rank) & live), set(self.neighbours(rank) - live)
