@@ -48,7 +48,7 @@ class Run:
     stop_at: int | None = None
 
 
-def four_nodes(preset: str, game: str, env_steps: int, seed: int = 951) -> Run:
+def four_nodes(preset: str, game: str, env_steps: int, seed: int = 953) -> Run:
     return Run(f"--preset {preset} --env {game}NoFrameskip-v4 -n 4 --total-env-steps {env_steps} --seed {seed}")
 
 
@@ -60,7 +60,7 @@ CLAIMS = {
     "a2c-breakout": Run("--preset a2c-atari -n 1", "280 after 10 million"),
     "gala-4-breakout": Run("--preset gala --env BreakoutNoFrameskip-v4 -n 4 --total-env-steps 4000000"),
     "pala-4-breakout": four_nodes("pala", "Breakout", 2_500_000),
-    "pala-4-second-breakout": four_nodes("pala", "Breakout", 2_500_000, seed=952),
+    "pala-4-second-breakout": four_nodes("pala", "Breakout", 2_500_000, seed=954),
     **{
         f"{preset}-4-{game.lower()}": four_nodes(preset, game, env_steps)
         for game in FURTHER_GAMES

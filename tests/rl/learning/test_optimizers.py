@@ -59,7 +59,7 @@ def test_soap_is_adam_in_the_eigenbasis_of_a_layers_inputs_and_a_copy_of_its_sta
     flat = FlatParameters(torch.nn.Linear(2, 3))
     flat.parameters.zero_()
     expected = torch.nn.Parameter(torch.zeros(3, 3))  # The last column is the bias.
-    reference = torch.optim.Adam([expected], betas=(0.9, 0.99), eps=1e-8)
+    reference = torch.optim.Adam([expected], betas=(0.5, 0.99), eps=1e-8)
     optimizer = optimizer_of(flat, "soap", optimizer_epsilon=1e-8)
     for number in range(1, 101):
         rotated = outputs * (0.5 + torch.rand(2, generator=generator)) * torch.tensor([1.0, 1e-3])

@@ -104,6 +104,11 @@ def test_channels_last_changes_the_layout_and_not_the_result(name: str) -> None:
     assert [name for name, _ in contiguous.named_parameters()] == [name for name, _ in last.named_parameters()]
 
 
+def test_the_first_values_of_the_small_cnn_are_far_below_one_reward() -> None:
+    images = torch.randint(256, (16, 4, 84, 84), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+    assert named("small_cnn", IMAGES).values(images).abs().max().item() < 0.1
+
+
 def test_bytes_are_scaled_to_one() -> None:
     network = build(spec((2,), "uint8"))
     torch.testing.assert_close(network(torch.full((1, 2), 255, dtype=torch.uint8)), network(torch.ones(1, 2)))

@@ -202,6 +202,7 @@ class Soap(Adam):
     first step. A node must have it in flat vectors before that, to copy a peer's.
     """
 
+    MOMENTUM = 0.5  # The paper has 0.95, but a policy's gradients go stale sooner than a language model's.
     BETA2 = 0.99
     INPUTS_MAX = 1024
     COVARIANCE_PERIOD = 4  # in optimiser steps, like the next two

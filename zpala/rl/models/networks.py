@@ -50,7 +50,6 @@ Heads = Literal["actor_critic", "action_values", "twin_critics"]
 # The limits of a log standard deviation that the network outputs, from the code of Haarnoja et al.
 # 2018.
 LOG_STD = -20.0, 2.0
-_HEAD_GAINS = {"policy": 0.01, "log_std_head": 0.01, "value": 1.0, "advantage": 1.0}
 
 
 # The input of a trunk. It is a batch of observations [B, ...] if an observation is one array.
@@ -185,9 +184,11 @@ class Network(nn.Module, ABC):
         """
         generator = torch.Generator().manual_seed(seed)
         user_layers = {layer for trunk in self.modules() if isinstance(trunk, UserTrunk) for layer in trunk.modules()}
+        value_gain = self.trunk.VALUE_GAIN
+        head_gains = {"policy": 0.01, "log_std_head": 0.01, "value": value_gain, "advantage": value_gain}
         for name, layer in self.named_modules():
             if isinstance(layer, nn.Linear | nn.Conv2d) and layer not in user_layers:
-                gain = _HEAD_GAINS.get(name.partition(".")[0], math.sqrt(2.0))
+                gain = head_gains.get(name.partition(".")[0], math.sqrt(2.0))
                 nn.init.orthogonal_(layer.weight, gain=gain, generator=generator)
                 nn.init.zeros_(cast(Tensor, layer.bias))
         for module in self.modules():

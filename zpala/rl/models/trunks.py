@@ -43,6 +43,7 @@ def part_of(rows: Tensor | Mapping[str, Tensor], part: ObservationPart) -> Tenso
 class Trunk(nn.Module, ABC):
     """The base class of feature extractors, the layers between observations and heads."""
 
+    VALUE_GAIN: ClassVar[float] = 1.0  # the norm of the initial weights from the features to each value
     name: str  # as in the setting ``network.name``
     size: int  # the number of features
 
@@ -177,15 +178,14 @@ class SmallCNN(Convolutions):
     name = "small_cnn"
     CONVOLUTIONS = ((16, 8, 4), (32, 4, 2), (32, 3, 2))
     UNITS = 256
-    FEATURE_SCALE = 0.25  # With smaller features, an optimiser step in the heads changes the policy less.
+    VALUE_GAIN = 0.025  # Normalised features are large, and random first values would hide the first rewards.
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
         return (cls.CONVOLUTIONS, cls.UNITS) if side >= 36 else NatureCNN.layout(side)
 
     def forward(self, observation: Tensor) -> Tensor:
-        x = functional.layer_norm(self.hidden(self._convolved(observation)), (self.size,))
-        return self.FEATURE_SCALE * functional.relu(x)
+        return functional.relu(functional.layer_norm(self.hidden(self._convolved(observation)), (self.size,)))
 
 
 class Block(nn.Module):
