@@ -4,6 +4,7 @@
     python -m tests.soak.slurm --film beacon     # the falling film instead, from this clone, without the comparison
     python -m tests.soak.slurm --steps           # SAC instead; compares its log with the simulators' own ledger
     python -m tests.soak.slurm --short-jobs      # no faults, but no job of PPO lives long enough for one batch
+    python -m tests.soak.slurm --trial           # the same faults with two nodes and a small budget
 
 It needs root and MuJoCo, and takes 40 minutes.
 
@@ -39,12 +40,13 @@ from zpala.runs.meeting import Meeting
 from zpala.runs.metrics_log import read_rows
 
 BUDGET = 120_000
+TRIAL_BUDGET = 16_000
 FILM = "examples/falling_film.toml --set node.compile=false"  # All machines share the cores of this one.
 FILM_BUDGET = 200_000
 STEP_S = 0.05
 TASK = (
     f"--preset ppo-mujoco --env {ROOT}/tests/benchmarks/slow_simulator.py:Sleeping --env-arg id=Reacher-v5 --workers 4 "
-    f"--set algorithm.minibatch_size=256 --set algorithm.lr=1e-3 --total-env-steps {BUDGET}"
+    "--set algorithm.minibatch_size=256 --set algorithm.lr=1e-3"
 )
 
 WITNESSED = (
@@ -72,7 +74,7 @@ def newest_row(run: Path) -> dict[str, Any]:
 
 
 def disturbed_run(
-    cluster: SlurmCluster, task: str, budget: int, seed: int
+    cluster: SlurmCluster, task: str, budget: int, seed: int, nodes: int = 8
 ) -> tuple[list[tuple[float, int, float]], dict[str, float]]:
     """Returns samples of (minutes, running jobs, return), and the minute of each fault."""
     began = time.monotonic()
@@ -103,7 +105,7 @@ def disturbed_run(
 
     rival = "sbatch -c 4 -o /dev/null --wrap 'sleep 60'"
     cluster.run(f"for _ in 1 2 3; do {rival}; done", user="eve")
-    print(cluster.run(f"zpala launch {task} --seed {seed} --run-dir run -n 8 --slurm '-c 4 -t 3' --detach"))
+    print(cluster.run(f"zpala launch {task} --seed {seed} --run-dir run -n {nodes} --slurm '-c 4 -t 3' --detach"))
     cluster.run(f"for _ in 1 2; do {rival}; done", user="eve")
     at(0.15, "node killed", lambda name, machine: cluster.send(f"zpala node .* --name {name}$", signal.SIGKILL))
     at(0.35, "machine down", lose_machine)
@@ -245,6 +247,7 @@ def main() -> None:
     parser.add_argument("--film", type=Path, metavar="BEACON")
     parser.add_argument("--steps", action="store_const", const=count_steps, dest="variant")
     parser.add_argument("--short-jobs", action="store_const", const=train_in_short_jobs, dest="variant")
+    parser.add_argument("--trial", action="store_true")
     options = parser.parse_args()
     if options.variant:
         options.variant(options.seed)
@@ -252,15 +255,18 @@ def main() -> None:
     if options.film:
         train_film(options.film, options.seed)
         return
+    budget = TRIAL_BUDGET if options.trial else BUDGET
+    nodes = 2 if options.trial else 8
+    task = f"{TASK} --total-env-steps {budget}"
     with tempfile.TemporaryDirectory() as folder:
-        with closing(SlurmCluster(requeue_s=120)) as cluster:
-            samples, faults = disturbed_run(cluster, f"{TASK} --env-arg step_s={STEP_S}", BUDGET, options.seed)
+        with closing(SlurmCluster(requeue_s=10 if options.trial else 120)) as cluster:
+            samples, faults = disturbed_run(cluster, f"{task} --env-arg step_s={STEP_S}", budget, options.seed, nodes)
             shutil.copytree(cluster.home / "run", Path(folder, "slurm"))
         print("on Slurm:", result(Path(folder, "slurm")), faults, f"{samples[-1][0]:.1f} minutes", flush=True)
         undisturbed = options.undisturbed
         for seed in () if undisturbed else range(options.seed, options.seed + 3):
             run = Path(folder, str(seed))
-            launch = f"launch {TASK} --env-arg step_s=0.004 -n 4 --seed {seed} --run-dir {run}"
+            launch = f"launch {task} --env-arg step_s=0.004 -n {nodes // 2} --seed {seed} --run-dir {run}"
             subprocess.run([sys.executable, "-m", "zpala", *launch.split()], stdout=subprocess.DEVNULL, check=True)
             figures = result(run)
             undisturbed.append(figures["return"])
