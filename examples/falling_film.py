@@ -1,7 +1,8 @@
 """Five jets flatten the waves on a falling liquid film (Viquerat et al. 2024, arXiv 2402.17402).
 
 git clone https://github.com/jviquerat/beacon && git -C beacon checkout c732225
-pip install gym numba "numpy<2.4" matplotlib
+sed -i.orig 's/sigma, 1)/sigma)/' beacon/beacon/shkadov/shkadov.py    # for NumPy 2.4
+pip install gym numba matplotlib
 zpala launch examples/falling_film.toml -n 1
 """
 

@@ -5,8 +5,11 @@
     python -m tests.benchmarks.suite run reactor --arms sac-simulator ppo --simulators 32 --nodes 4
     python -m tests.benchmarks.suite report
 
-The film needs a clone of beacon in ./beacon, as examples/falling_film.py says, and burgers one at the commit 9e6e205
-in ./beacon-9e6e205. Both need pip install "numpy<2.4".
+The film needs a clone of beacon in ./beacon, as examples/falling_film.py says. Burgers needs another commit:
+
+    git clone https://github.com/jviquerat/beacon beacon-9e6e205 && git -C beacon-9e6e205 checkout 9e6e205
+    sed -i.orig 's/sigma, 1)/sigma)/' beacon-9e6e205/beacon/burgers/burgers.py    # for NumPy 2.4
+
 All arms play the same episodes, with greedy actions. zpala's last model also plays with sampled ones.
 """
 
