@@ -100,8 +100,10 @@ def disturbed_run(
         cause(name.partition("-")[2], machine)
 
     def lose_machine(name: str, machine: str) -> None:
-        cluster.run("pkill -KILL -u kim", user="root", machine=machine)
-        cluster.run(f"scontrol update NodeName={machine} State=DOWN Reason=test", user="root")
+        # Slurm doesn't requeue a job that has ended before its machine is down, so the job only freezes until then.
+        freeze = "pids=$(pgrep -u kim); kill -STOP $pids"
+        down = f"scontrol update NodeName={machine} State=DOWN Reason=test"
+        cluster.run(f"{freeze}; {down} && kill -KILL $pids", user="root", machine=machine)
 
     rival = "sbatch -c 4 -o /dev/null --wrap 'sleep 60'"
     cluster.run(f"for _ in 1 2 3; do {rival}; done", user="eve")
