@@ -172,6 +172,11 @@ def table(results: Sequence[Result]) -> str:
     return markdown_table(["trainer", "env_steps/s", "time in which the simulators work"], rows)
 
 
+def learning_table(results: Sequence[Result]) -> str:
+    rows = [[run["task"], run["seed"], run["steps"], *run["returns"]] for run in results if "returns" in run]
+    return markdown_table(["task", "seed", "steps", "return, first quarter", "second", "third", "fourth"], rows)
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("experiment", choices=["speed", "learning"])
@@ -190,6 +195,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for seed in options.seeds:
             for uneven in (False, True):
                 append_result(options.data, learning(name, uneven, seed))
+    print(learning_table(read_results(options.data)))
 
 
 if __name__ == "__main__":

@@ -214,7 +214,10 @@ def main() -> None:
             result = measure(trainer, simulators, Path(folder), options)
         print(json.dumps(result), flush=True)
         append_result(options.data, result)
-    print(table(read_results(options.data)))
+    results = read_results(options.data)
+    print(table(results))
+    if options.task == "uneven":
+        print(f"\n{kills_table(results)}")
 
 
 if __name__ == "__main__":

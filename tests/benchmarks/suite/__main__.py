@@ -342,7 +342,8 @@ def main() -> None:
             if not any(run.items() <= result.items() for result in read_results(options.data)):
                 append_result(options.data, run | {"commit": source_commit()} | make_run(run))
     results = [result for result in read_results(options.data) if result["task"] in options.tasks]
-    print("\n".join(curves(results)), table(results), algorithms_table(results), simulators_table(results), sep="\n\n")
+    tables = (table(results), algorithms_table(results), settings_table(results), simulators_table(results))
+    print("\n".join(curves(results)), *tables, sep="\n\n")
 
 
 if __name__ == "__main__":
