@@ -223,6 +223,7 @@ class Algorithm(ABC):
     def minimize(self, loss: Tensor, learning_rate: float, **logged: Tensor) -> Statistics:
         """Makes one optimiser step on the scalar ``loss``, if it and its gradient are finite.
 
+        It trains only ``network``. Any other module needs an optimiser of its own.
         The result has the scalars ``logged``, and ``grad_norm``, the norm before clipping.
         """
         self.flat.set_gradients(loss)
