@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.cluster import VirtualCluster, full, ring
+from tests.sim.cluster import VirtualCluster, distance, full, ring
 from zpala.gossip.heartbeats import FRESH_S
 from zpala.gossip.messages import MetricMean
-from zpala.gossip.settings import DRAIN_S, GossipSettings
+from zpala.gossip.settings import DRAIN_DISTANCE, DRAIN_S, GossipSettings
 from zpala.gossip.topology import Topology
 
 PER_UPDATE = 80
@@ -235,6 +235,23 @@ def test_a_node_that_joins_in_the_last_seconds_ends_with_the_others() -> None:
     )
     drained(cluster, 30.0)
     assert [node.drained for node in cluster.nodes] == ["drained"] * 3
+
+
+@pytest.mark.parametrize("has_trained", [True, False])
+def test_the_last_learner_stays_for_a_peer_that_copies_it_and_has_not_heard_of_the_end(has_trained: bool) -> None:
+    start_times = [0.0, 0.0 if has_trained else 3.0]
+    cluster = VirtualCluster(2, 8, periods=0.05, settings=GossipSettings(wait_for=1), start_times=start_times)
+    cluster.run(2.9)
+    donor, copier = cluster.nodes
+    donor.learner.period_s = 0.001  # Its last update ends before the copy does.
+    cluster.run(0.1)
+    if has_trained:
+        copier.protocol._startup.rejoin(None, cluster.now)
+    assert cluster.run(10.0, lambda: any(peer.condition.phase == "joining" for peer in donor.protocol._node.members))
+    donor.learner.finish_reason = "target"
+    drained(cluster, 20.0)
+    assert [node.drained for node in cluster.nodes] == ["drained"] * 2
+    assert distance([node.learner.vector for node in cluster.nodes]) < DRAIN_DISTANCE
 
 
 def test_leaving_alone_ends_one_node_and_not_the_run() -> None:

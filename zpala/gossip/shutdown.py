@@ -119,11 +119,9 @@ class Shutdown:
         """
         if self._node.members.is_searching(now):  # The nodes behind a dead one may not know of the end.
             return False
-        # A neighbour that has trained and is copying a state will need the final averaging, too.
-        for member in self._node.in_run():
-            is_copying = member.condition.phase == Phase.JOINING and member.condition.finish_reason
-            if is_copying and member.live:
-                return False
+        # A neighbour that is copying a state needs the rest of it, and then the final averaging.
+        if any(member.live and member.condition.phase == Phase.JOINING for member in self._node.in_run()):
+            return False
         neighbours = self._node.live()
         if not neighbours:
             return True
