@@ -214,20 +214,27 @@ def games_table(results: Sequence[Result]) -> str:
 
 
 def draw(results: Sequence[Result], picture: Path) -> None:
-    """Draws the curves of Breakout's finished runs."""
+    """Draws Breakout over env_steps, and Pong over each run's CPU time, which is spread evenly over its env_steps."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(5.6, 3.2), dpi=100, layout="constrained")
-    axes = figure.subplots()
+    figure = Figure(figsize=(6.8, 3.0), dpi=100, layout="constrained")
+    breakout, pong = figure.subplots(1, 2)
+    finished = select(results, is_over=True)
     for preset, colour in zip(("pala", "gala"), COLOURS, strict=False):
-        seeds = [run for run in select(results, is_over=True) if re.fullmatch(f"{preset}-4-.*breakout", run["name"])]
+        seeds = [run for run in finished if re.fullmatch(f"{preset}-4-.*breakout", run["name"])]
         for run in seeds:
             _, env_steps, returns = np.array(run["curve"]).T
-            axes.plot(env_steps / 1e6, returns, color=colour, linewidth=2, label=preset if run is seeds[0] else None)
-    axes.set(xlabel="million env_steps of four nodes", ylabel="training return on Breakout")
-    axes.grid(visible=True, linewidth=0.5, alpha=0.4)
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(framealpha=1.0)
+            label = preset if run is seeds[0] else None
+            breakout.plot(env_steps / 1e6, returns, color=colour, linewidth=2, label=label)
+        for run in select(finished, name=f"{preset}-4-pong"):
+            _, env_steps, returns = np.array(run["curve"]).T
+            pong.plot(60 * run["cpu_hours"] * env_steps / run["env_steps"], returns, color=colour, linewidth=2)
+    breakout.set(title="Breakout", xlabel="million env_steps of four nodes", ylabel="training return")
+    pong.set(title="Pong", xlabel="CPU minutes of four nodes")
+    for axes in (breakout, pong):
+        axes.grid(visible=True, linewidth=0.5, alpha=0.4)
+        axes.spines[["top", "right"]].set_visible(False)
+    breakout.legend(framealpha=1.0)
     figure.savefig(picture, metadata={"Software": None})
 
 
