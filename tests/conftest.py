@@ -15,6 +15,7 @@ import torch
 from zmq.utils import garbage
 
 from tests.end_to_end.processes import Processes
+from tests.ports import RESERVATIONS
 from tests.simulators.pools import OPEN_POOLS
 from tests.waiting import LIMIT_S
 from zpala.system.device_choice import try_device
@@ -101,6 +102,12 @@ def _no_thread_left() -> Iterator[None]:
         thread.join(LIMIT_S)
     left = [thread.name for thread in new if thread.is_alive()]
     assert not left, f"threads left behind: {left}"
+
+
+@pytest.fixture(autouse=True)
+def _ports_are_released() -> Iterator[None]:
+    with RESERVATIONS:
+        yield
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from tests.averaging.vector_model import VectorModel
+from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.averaging.connection import Connection
 from zpala.averaging.threads import ProcessControl
@@ -22,7 +23,7 @@ from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import Progress, Round
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 from zpala.gossip.store import Store
-from zpala.network.binding import claim_rank, free_ports
+from zpala.network.binding import claim_rank
 from zpala.network.topology_files import load_topology
 from zpala.system.threads import Supervisor
 

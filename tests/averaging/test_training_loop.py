@@ -20,12 +20,12 @@ from torch.nn.utils import prune
 
 import zpala
 from tests.end_to_end.processes import ZPALA, Processes
+from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
 from zpala.averaging.training_loop import TrainingLoopModel
 from zpala.errors import NetworkError
-from zpala.network.binding import free_ports
 
 WEIGHTS = torch.tensor([[2.0, -3.0]])
 STEPS = 1_500

@@ -39,8 +39,8 @@ from torch import Tensor, nn
 
 import zpala
 from tests.benchmarks.results import Result, append_result, markdown_table, select, source_commit
+from tests.ports import free_ports
 from zpala.diagnostics.bench import machine, machine_text
-from zpala.network.binding import free_ports
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 KINDS = ("zpala", "all-reduce")

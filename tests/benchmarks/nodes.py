@@ -14,7 +14,7 @@ import numpy as np
 
 from tests.end_to_end.processes import ZPALA, Process, Processes
 from tests.faults.bad_link import BadLink
-from zpala.network.binding import free_ports
+from tests.ports import free_ports
 from zpala.runs.metrics_log import parse_rows, read_rows
 
 POLL_S = 0.5

@@ -16,6 +16,7 @@ from typing import Any, cast
 import pytest
 
 from tests.end_to_end.processes import Processes
+from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.cluster import dashboard
 from zpala.cluster.dashboard import WatchedRun
@@ -23,7 +24,6 @@ from zpala.cluster.reconciler import Sighting, Stage
 from zpala.cluster.status import NodeReport
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import Condition, EpisodeMeans, Progress, Status
-from zpala.network.binding import free_ports
 from zpala.node.reporting import probe
 from zpala.results.curves import RunCurves, curve
 

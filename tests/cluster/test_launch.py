@@ -8,7 +8,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 from contextlib import redirect_stdout
 from pathlib import Path
 
@@ -25,7 +24,6 @@ from zpala.cluster.plan import Machines
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError
-from zpala.network.binding import PORTS, free_ports
 from zpala.runs import directory
 from zpala.runs.directory import Resume, lock
 
@@ -262,12 +260,3 @@ def test_settings_that_dont_fit_the_checkpoint_are_not_kept_for_the_next_resume(
     with pytest.raises(ConfigError, match=name):
         start(other, resume=True)
     assert [file.read_text() for file in files] == before
-
-
-def test_ports_are_free_different_and_not_those_of_outgoing_connections() -> None:
-    ports = free_ports(20)
-    assert len(set(ports)) == 20
-    for port in ports:
-        assert port in PORTS
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", port))

@@ -18,6 +18,7 @@ import pytest
 from torch import nn
 
 import zpala
+from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.cluster import status as tool
 from zpala.cluster.reconciler import Sighting, Stage, State
@@ -26,7 +27,6 @@ from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import Condition, PeerStatus, Progress, Query, Status
-from zpala.network.binding import free_ports
 from zpala.network.keys import new_key
 from zpala.runs.directory import create_node_directory
 

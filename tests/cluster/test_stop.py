@@ -10,10 +10,10 @@ from torch import nn
 
 import zpala
 from tests.cluster.test_status import training, write_facts
+from tests.ports import free_ports
 from tests.waiting import wait_until
 from zpala.cluster import stop as tool
 from zpala.network import dns
-from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.status_client import is_closed
 

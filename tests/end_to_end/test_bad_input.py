@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.processes import Processes
+from tests.ports import free_ports
 from zpala.errors import ExitCode
-from zpala.network.binding import free_ports
 
 HOSTS = "n0 127.0.0.1:PORT0\nn1 127.0.0.1:PORT1\nn2 127.0.0.1:PORT2\n"
 NODE = "node --peers hosts.txt --run-dir run"

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.processes import Processes, column
+from tests.ports import free_ports
 from zpala.errors import ExitCode
-from zpala.network.binding import free_ports
 from zpala.network.keys import new_key
 
 pytestmark = pytest.mark.slow

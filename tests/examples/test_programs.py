@@ -15,10 +15,11 @@ from imageio_ffmpeg import count_frames_and_secs
 
 from tests.benchmarks.allreduce import Task, run
 from tests.end_to_end.processes import SMALL, ZPALA, Processes, column, spread
+from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.diagnostics.environment_check import examine
 from zpala.gossip.hosts import parse_hosts
-from zpala.network.binding import free_ports, is_own_address
+from zpala.network.binding import PORTS, is_own_address
 from zpala.results.evaluate import PlayOptions, evaluate_runs
 from zpala.runs.metrics_log import read_rows
 from zpala.simulators.settings import EnvironmentConfig
@@ -68,9 +69,8 @@ def test_the_hosts_file_gives_four_nodes_to_four_times_the_same_command(processe
 def test_average_consensus_finds_the_mean(processes: Processes) -> None:
     usage = command_in("average_consensus.py", "python examples/average_consensus.py")
     assert usage == ["--nodes", "8"]
-    done = processes(
-        "examples/average_consensus.py", "--nodes", "3", "--port", free_ports(1)[0], cwd=ROOT, command=ZPALA[:1]
-    )
+    first_port = PORTS.stop  # It needs three in a row, and no other test chooses these.
+    done = processes("examples/average_consensus.py", "--nodes", "3", "--port", first_port, cwd=ROOT, command=ZPALA[:1])
     assert done.end() == 0, done.text
     found = re.findall(r"distance from the mean (\S+) at the start, (\S+) at the end", done.text)
     assert len(found) == 3

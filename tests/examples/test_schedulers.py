@@ -18,9 +18,9 @@ from tests.benchmarks.slow_environments import CARTPOLE
 from tests.end_to_end.processes import SMALL, ZPALA, Process, Processes, children, column
 from tests.faults import namespaces
 from tests.faults.namespaces import Host, run
+from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
-from zpala.network.binding import free_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.keys import secret_keys
 

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError, NetworkError, SecurityError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.network import sockets
-from zpala.network.binding import Claim, Machine, claim_rank, free_ports, is_own_address
+from zpala.network.binding import Claim, Machine, claim_rank, is_own_address, reserved_ports
 from zpala.network.keys import SecretKey, new_key
 
 OTHER = "203.0.113.77"  # TEST-NET-3: nobody's address
@@ -315,3 +316,11 @@ def test_the_address_of_the_way_out_is_own() -> None:
             pytest.skip("this machine has no way out")
         address = probe.getsockname()[0]
     assert is_own_address(address)
+
+
+def test_a_reserved_port_is_not_chosen_again_although_nobody_listens_on_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    with reserved_ports(1) as (port,):
+        monkeypatch.setattr("zpala.network.binding.PORTS", range(port, port + 1))
+        with pytest.raises(ConfigError, match="no 1 free ports"), reserved_ports(1):
+            pass
+        sockets.listening_socket("127.0.0.1", port).close()

@@ -14,6 +14,7 @@ import torch
 
 from tests.node.recording import Call, Recorder
 from tests.node.states import State
+from tests.ports import free_ports
 from tests.simulators.pools import specification, started
 from tests.waiting import LIMIT_S
 from zpala.averaging.connection import Connection
@@ -23,7 +24,7 @@ from zpala.config.sections import Config
 from zpala.errors import Interrupted
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.network.binding import claim_rank, free_ports
+from zpala.network.binding import claim_rank
 from zpala.network.topology_files import load_topology
 from zpala.node.loop.learner import Learner
 from zpala.node.loop.link import PeerLink

@@ -13,10 +13,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.network.binding import free_ports
 from zpala.node.setup.resume import Command, choose_run, resumed_launch, starts_anew
 from zpala.runs.checkpoints import CheckpointFolder, Content
 from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, Resume, lock, node_path, write_run_files

@@ -14,6 +14,7 @@ import torch
 from safetensors.torch import save
 
 from tests.node.states import State
+from tests.ports import free_ports
 from tests.simulators.pools import started
 from zpala.averaging.connection import Connection
 from zpala.averaging.threads import ProcessControl
@@ -21,7 +22,7 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import parse_hosts
-from zpala.network.binding import claim_rank, free_ports
+from zpala.network.binding import claim_rank
 from zpala.network.topology_files import load_topology
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience import open_log

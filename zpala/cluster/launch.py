@@ -38,7 +38,7 @@ from zpala.cluster.watch import Watch, signals
 from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
-from zpala.network.binding import free_ports
+from zpala.network.binding import reserved_ports
 from zpala.network.discovery import read_hosts
 from zpala.network.topology_files import load_topology
 from zpala.node.setup.ignored_settings import advice_on_algorithm
@@ -118,8 +118,9 @@ def launch(config: Config, *, nodes: int | Machines, resume: bool | None = None,
             False starts a new run. None resumes the last run with the same settings if it is
             unfinished (see ``zpala.node.setup.resume``), and otherwise starts a new one.
     """
-    launcher = _Launcher(config, nodes, resume, verbose)
-    return launcher.run_on_slurm([config])[0] if launcher.is_on_slurm else launcher.run(config)
+    with ExitStack() as reservations:
+        launcher = _Launcher(config, nodes, resume, verbose, reservations)
+        return launcher.run_on_slurm([config])[0] if launcher.is_on_slurm else launcher.run(config)
 
 
 def launch_seeds(
@@ -136,12 +137,13 @@ def launch_seeds(
         raise ConfigError("--seeds uses the machines for one run after another. Leave out --detach.")
     parent = config.run.directory
     configs = [config.with_run(seed=seed, directory=parent and parent / f"seed-{seed}") for seed in seeds]
-    launcher = _Launcher(configs[0], nodes, resume, verbose, has_seeds=True)
-    outcomes = launcher.run_on_slurm(configs) if launcher.is_on_slurm else []
-    for seed_config in configs[len(outcomes) :]:
-        outcomes.append(launcher.run(seed_config))
-        if outcomes[-1].status not in FINISHED_CODES:
-            return outcomes[-1].status
+    with ExitStack() as reservations:
+        launcher = _Launcher(configs[0], nodes, resume, verbose, reservations, has_seeds=True)
+        outcomes = launcher.run_on_slurm(configs) if launcher.is_on_slurm else []
+        for seed_config in configs[len(outcomes) :]:
+            outcomes.append(launcher.run(seed_config))
+            if outcomes[-1].status not in FINISHED_CODES:
+                return outcomes[-1].status
     runs = " ".join(shlex.quote(str(outcome.run)) for outcome in outcomes)
     if all(has_finished(outcome.run) for outcome in outcomes):
         print_result(f"\nall seeds: {zpala_executable()} plot {runs} --out seeds.png")
@@ -157,7 +159,14 @@ class _Launcher:
     """Checks ``config`` once, and then makes runs that differ from it at most in their seeds."""
 
     def __init__(
-        self, config: Config, nodes: int | Machines, resume: bool | None, verbose: bool, *, has_seeds: bool = False
+        self,
+        config: Config,
+        nodes: int | Machines,
+        resume: bool | None,
+        verbose: bool,
+        reservations: ExitStack,
+        *,
+        has_seeds: bool = False,
     ) -> None:
         self._resume = resume
         self._verbose = verbose
@@ -169,7 +178,7 @@ class _Launcher:
         self._hosts: Sequence[Host]
         if isinstance(nodes, int):
             check_wandb(config)
-            ports = enumerate(free_ports(nodes))
+            ports = enumerate(reservations.enter_context(reserved_ports(nodes)))
             lines = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in ports)
             self._hosts_text = LAUNCH_HEADER + lines
             self._hosts = list(parse_hosts(lines, "hosts.txt"))

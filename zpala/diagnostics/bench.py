@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from zpala.config.sections import Config, RunConfig
 from zpala.errors import Error, ExitCode
 from zpala.gossip.hosts import parse_hosts
-from zpala.network.binding import free_ports
+from zpala.network.binding import reserved_ports
 from zpala.runs.directory import process_facts
 from zpala.system.cgroups import available_cores, cpu_name
 from zpala.system.memory import used_bytes
@@ -71,8 +71,12 @@ def bench(config: Config, *, as_json: bool = False) -> int:
             print_result(report(config, stopwatch.speed, facts, as_json=as_json))
             raise StopTraining
 
-    hosts_text = f"n0 127.0.0.1:{free_ports(1)[0]}\n"
-    with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder, waiting_for("the measurement"):
+    with (
+        reserved_ports(1) as (port,),
+        tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder,
+        waiting_for("the measurement"),
+    ):
+        hosts_text = f"n0 127.0.0.1:{port}\n"
         peers = Peers(parse_hosts(hosts_text, "hosts.txt"), hosts_text, Path("hosts.txt"))
         status = run_node(endless(config, Path(folder, "run")), peers, watch=watch)
     if status == ExitCode.FINISHED and stopwatch.speed is None:

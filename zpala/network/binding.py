@@ -10,7 +10,8 @@ import errno
 import ipaddress
 import random
 import socket
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache
 
@@ -287,18 +288,27 @@ def listen_anywhere(listen: str | None) -> tuple[socket.socket, list[str]]:
     return listener, routable or ["127.0.0.1"]
 
 
-def free_ports(count: int) -> list[int]:
-    """Returns ``count`` different TCP ports of 127.0.0.1 that are free now."""
+@contextmanager
+def reserved_ports(count: int) -> Iterator[list[int]]:
+    """Yields ``count`` free TCP ports of 127.0.0.1, which no other call on this machine yields until the block ends.
+
+    Nobody listens on a node's port while it starts or restarts. So the UDP port of the same number serves as a lock.
+    """
     ports: list[int] = []
-    for port in random.Random().sample(PORTS, len(PORTS)):
-        with socket.socket() as probe:
+    with ExitStack() as locks:
+        for port in random.Random().sample(PORTS, len(PORTS)):
+            lock = locks.enter_context(socket.socket(type=socket.SOCK_DGRAM))
             try:
-                probe.bind(("127.0.0.1", port))
+                lock.bind(("127.0.0.1", port))
+                with socket.socket() as probe:
+                    probe.bind(("127.0.0.1", port))
             except OSError:
+                lock.close()
                 continue
-        ports.append(port)
-        if len(ports) == count:
-            return ports
+            ports.append(port)
+            if len(ports) == count:
+                yield ports
+                return
     raise ConfigError(
         f"no {count} free ports between {PORTS.start} and {PORTS.stop - 1} on this machine. Start fewer nodes (-n)."
     )

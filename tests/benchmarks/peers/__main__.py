@@ -30,8 +30,8 @@ from numpy.typing import NDArray
 
 from tests.benchmarks.peers.tasks import BEACON_VARIABLE, STEPS_VARIABLE
 from tests.benchmarks.results import ROOT, Result, append_result, markdown_table, read_results, select, source_commit
+from tests.ports import free_ports
 from tests.waiting import wait_until
-from zpala.network.binding import free_ports
 
 NAMES = {"zpala": "zpala", "rllib": "RLlib", "sb3": "stable-baselines3"}
 BATCH = 3200
