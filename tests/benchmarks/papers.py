@@ -55,12 +55,19 @@ def four_nodes(preset: str, game: str, env_steps: int, seed: int = 953) -> Run:
 # PALA claims to need 2.5 million env_steps where the others need 4 million. The shorter runs keep that ratio.
 SHORT_BUDGETS = {"pala": 750_000, "gala": 1_200_000}
 FURTHER_GAMES = ("Pong", "Qbert", "SpaceInvaders", "Seaquest", "BeamRider")
+LEVEL = 30  # about the human return of Breakout in Mnih et al. 2015
+UNTIL_LEVEL = f"--preset pala --env BreakoutNoFrameskip-v4 --total-env-steps 2500000 --seed 954 --target-return {LEVEL}"
+# These runs differ only in their number of nodes, and in when they stop.
+SCALING = {1: "pala-1-breakout", 4: "pala-4-second-breakout", 8: "pala-8-breakout"}
 CLAIMS = {
     "paac-pong": Run("--preset paac -n 1 --target-return 18", "optimal after 15 million", stop_at=20_000_000),
     "a2c-breakout": Run("--preset a2c-atari -n 1", "280 after 10 million"),
     "gala-4-breakout": Run("--preset gala --env BreakoutNoFrameskip-v4 -n 4 --total-env-steps 4000000"),
     "pala-4-breakout": four_nodes("pala", "Breakout", 2_500_000),
     "pala-4-second-breakout": four_nodes("pala", "Breakout", 2_500_000, seed=954),
+    "pala-1-breakout": Run(f"{UNTIL_LEVEL} -n 1"),
+    "pala-8-breakout": Run(f"{UNTIL_LEVEL} -n 8"),
+    "pala-1-pong": Run("examples/pong.toml -n 1 --seed 955 --target-return 18"),
     **{
         f"{preset}-4-{game.lower()}": four_nodes(preset, game, env_steps)
         for game in FURTHER_GAMES
@@ -213,6 +220,20 @@ def games_table(results: Sequence[Result]) -> str:
     return markdown_table(headings, rows)
 
 
+def scaling_table(results: Sequence[Result]) -> str:
+    """Compares the env_steps per node at the first point of each curve that has ``LEVEL``."""
+    per_node = {}
+    for nodes, name in SCALING.items():
+        curve = [point for run in select(results, name=name) for point in run["curve"]]
+        if reached := [env_steps for _, env_steps, mean_return in curve if mean_return >= LEVEL]:
+            per_node[nodes] = reached[0] / nodes
+    rows = [
+        [str(nodes), f"{round(env_steps, -3):,.0f}", f"{per_node[1] / env_steps:.1f}" if 1 in per_node else ""]
+        for nodes, env_steps in per_node.items()
+    ]
+    return markdown_table(["nodes", "env_steps per node", "times fewer"], rows)
+
+
 def draw(results: Sequence[Result], picture: Path) -> None:
     """Draws Breakout over env_steps, and Pong over each run's CPU time, which is spread evenly over its env_steps."""
     from matplotlib.figure import Figure
@@ -257,6 +278,7 @@ def record(folder: Path) -> str:
     draw(results, PICTURE)
     write_table(PAGE, "atari", published_table(results))
     write_table(PAGE, "games", games_table(results))
+    write_table(PAGE, "scaling", scaling_table(results))
     return table(CLAIMS, by_name)
 
 
