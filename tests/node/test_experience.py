@@ -19,7 +19,7 @@ from tests.rl.rollouts import spec as spec_with
 from tests.simulators.pools import environment_spec
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
-from zpala.experience.files import Header, Writer, fields_of
+from zpala.experience.files import PIECE_BYTES, Header, Writer, fields_of
 from zpala.experience.log import Log
 from zpala.experience.steps import COLUMN, STEP, VERSION, StepFormat
 from zpala.experience.ways.new_steps import ALL_COLUMNS
@@ -129,6 +129,25 @@ def test_a_node_reads_only_the_newest_steps_that_fit_into_its_memory(tmp_path: P
     pieces = [store_of(log).read(log_id, 0, 10**9)[0] for log_id in store_of(log).lengths()]
     read_mb = [sum(len(piece.data) for piece in pieces if piece.log.rank == rank) / 1e6 for rank in range(3)]
     assert read_mb == pytest.approx([1.2, 0.0, 0.8], abs=0.001)
+
+
+def test_a_node_leaves_room_for_the_newest_steps_of_other_machines(tmp_path: Path) -> None:
+    settings: dict[str, object] = {"run.experience_mb": 2}
+    (tmp_path / "n0").mkdir()
+    earlier = log_for(settings, node=tmp_path / "n0")
+    capacity = store_of(earlier).capacity
+    steps = np.zeros(capacity // 2, earlier.format.dtype)
+    steps[VERSION] = 4 * np.arange(len(steps))  # Each of three peers has made as many steps.
+    earlier.append(steps, is_new=False)
+    assert earlier.writer is not None
+    earlier.writer.close()
+    log = log_for(settings, node=tmp_path / "n0")
+    assert log.writer is not None
+    log.writer.close()
+    read_earlier_steps(log, load_config(None, settings), tmp_path / "n0", "")
+    piece, _ = store_of(log).read(earlier.way.log, 0, 10**9)
+    assert steps.tobytes().endswith(piece.data)
+    assert 0 <= len(piece.data) - capacity // 4 * steps.itemsize <= PIECE_BYTES
 
 
 def test_an_algorithm_with_its_own_update_fills_its_own_replay_buffer() -> None:

@@ -207,9 +207,11 @@ def read_earlier_steps(log: Log, config: Config, node: Path, task: str) -> None:
         _log.warning("this node doesn't learn from %s earlier env_steps: %s", f"{count:,}", reason)
 
     later_steps = sum(count for _, count, _ in places)
-    for _, count, place in sorted(places, key=lambda place: place[0]):
+    # Peers bring the logs of other machines. If all filled their stores, old steps would displace the newest.
+    oldest_version = max(versions.values(), default=0) - log.store.capacity if log.way.SHARES_STEPS else IMPORTED
+    for version, count, place in sorted(places, key=lambda place: place[0]):
         later_steps -= count
-        if later_steps < log.store.capacity:
+        if later_steps < log.store.capacity and version >= oldest_version:
             _read_again(place, log.store)
 
 
