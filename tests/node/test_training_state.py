@@ -151,6 +151,15 @@ def test_a_peer_that_sends_a_whole_checkpoint_sets_only_the_entries_of_the_model
     assert node.trained_entries() == OF_MODEL
 
 
+def test_an_entry_cannot_replace_another_or_the_summary_of_a_checkpoint(tmp_path: Path) -> None:
+    node = Node()
+    with pytest.raises(ValueError, match="marks"):
+        node.state.training.add("marks", Scope.RUN, int, print)
+    node.state.training.add("updates", Scope.RUN, int, print)
+    with pytest.raises(TypeError, match="updates"):
+        node.saved(tmp_path)
+
+
 def notes_of(entries: object, **attributes: torch.Tensor) -> bytes:
     return json.dumps(entries).encode() + b"\n" + save(attributes)
 

@@ -60,7 +60,7 @@ def learnt(name: str, given: EnvironmentSpec, network: dict[str, Any]) -> torch.
 def test_the_default_dtype_changes_no_bit(name: str, network: dict[str, Any], request: pytest.FixtureRequest) -> None:
     if "lstm_size" in network and ALGORITHMS[name].NEEDS.heads == "action_values":
         network = {"dueling": True}
-    elif "lstm_size" in network and name == "sac":
+    elif "lstm_size" in network and not ALGORITHMS[name].NEEDS.lstm:
         network = {}
     given = replace(spec(), actions=Box((-1.0,), (1.0,))) if name == "sac" else spec()
     expected = learnt(name, given, network)

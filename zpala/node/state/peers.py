@@ -58,8 +58,8 @@ class LiveModel:
         line, _, attributes = notes.partition(b"\n")
         try:
             self._state.load(replace(vectors, attributes=self._checked(load(attributes)), entries=json.loads(line)))
-        except (ValueError, KeyError, OverflowError, RuntimeError, SafetensorError):
-            _log.warning("a peer's state is partly unusable, so this node may learn from some steps twice")
+        except (ValueError, KeyError, OverflowError, RuntimeError, SafetensorError) as error:
+            _log.warning("a peer's state is partly unusable, so this node may learn from steps twice: %.200r", error)
             self._state.load(vectors)
 
     def _checked(self, attributes: Mapping[str, Tensor]) -> Mapping[str, Tensor]:

@@ -143,7 +143,7 @@ def content_of(state: TrainingState, progress: Progress, record: Record, *, comp
         model=_copied(source.parameters),
         optimizer=_copied(source.optimizer if complete else {}),
         local=_copied(source.attributes if complete else {}),
-        state={**facts, **summary, **entries},
+        state=dict(**facts, **summary, **entries),  # This raises TypeError if an entry has a name of the summary.
         wrapper_states=wrapper_states,
         record=record.to_toml(),
     )

@@ -54,6 +54,8 @@ class TrainingState:
 
     def add(self, name: str, scope: Scope, give: Callable[[], Any], take: Callable[[Any], None]) -> None:
         """Registers an entry. ``give`` returns it as JSON, and ``take`` raises ValueError if it doesn't fit."""
+        if name in self._entries:
+            raise ValueError(f"the training state already has an entry {name}. Choose another name.")
         self._entries[name] = _Entry(scope, give, take)
 
     def add_attribute(self, name: str, scope: Scope, owner: object, attribute: str, value_type: Any) -> None:
