@@ -44,7 +44,9 @@ class Reinforce(Algorithm):
         return self.network.distribution.choose(outputs.cpu(), sampler)
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        weight = rollout.valid / rollout.valid.sum().clamp(min=1)  # resets, crashes and absent agents count 0
+        if not rollout.valid.any():  # The optimiser's momentum would move the parameters.
+            return Statistics(True, {})
+        weight = rollout.valid / rollout.valid.sum()  # resets, crashes and absent agents count 0
         returns = torch.zeros_like(rollout.rewards)
         next_return = torch.zeros(rollout.num_envs)
         for t in reversed(range(rollout.num_steps)):
