@@ -48,6 +48,14 @@ def test_the_nodes_of_a_machine_take_its_gpus_in_turn_and_skip_a_broken_one(erro
     assert not any(choice.why_no_gpu for choice in choices)
 
 
+@pytest.mark.parametrize(("name", "indices"), [("cuda", [0, 1, 0]), ("cuda:1", [1, 1, 1])])
+def test_nodes_that_insist_on_a_gpu_share_one_only_if_they_name_it(
+    errors: list[str], name: str, indices: list[int]
+) -> None:
+    errors += ["", ""]
+    assert [choose_device(name, node).device.index for node in range(3)] == indices
+
+
 @pytest.mark.parametrize(("error", "ending"), [(OLD_DRIVER, "(found version 12040)"), (OLD_GPU, "on the device")])
 def test_auto_takes_the_cpu_if_no_kernel_runs(errors: list[str], error: str, ending: str) -> None:
     errors.append(error)

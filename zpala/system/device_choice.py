@@ -33,7 +33,8 @@ def choose_device(name: str, node: int) -> DeviceChoice:
     if name == "auto":
         choice = _choose_automatically(node)
     else:
-        choice = DeviceChoice(torch.device(name))
+        count = torch.cuda.device_count() if name == "cuda" else 0
+        choice = DeviceChoice(torch.device("cuda", node % count) if count else torch.device(name))
         if problem := try_device(choice.device):
             raise Error(f"node.device: {name} can't be used: {problem}. Use --device cpu.")
     if choice.device == _CPU:  # The first backward pass counts the GPUs, and warns of their driver.
