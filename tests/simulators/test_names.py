@@ -18,7 +18,7 @@ MODULE = "tests.rl.scripted"
 SCRIPTED = Path(__file__).parents[1] / "rl" / "scripted.py"
 
 
-@pytest.mark.parametrize("name", ["pong", "ALE/Pong-v5", "PongNoFrameskip-v4", "Pong-v4"])
+@pytest.mark.parametrize("name", ["pong", "ALE/Pong-v5", "PongNoFrameskip-v4", "Pong-v4", "ale_py:ALE/Pong-v5"])
 def test_atari_names(name: str) -> None:
     assert resolve(name) == AtariGame("pong")
 

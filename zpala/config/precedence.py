@@ -88,7 +88,7 @@ def _is_plain_atari(sources: Sequence[Source]) -> bool:
         return False
     from zpala.simulators.names import is_atari
 
-    return is_atari(env_id.removeprefix("ale_py:"))
+    return is_atari(env_id)
 
 
 def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:

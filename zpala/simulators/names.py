@@ -50,6 +50,8 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
 
     It imports the module of a name with a colon, and raises ConfigError for an unknown name.
     """
+    if is_atari(env_id):
+        env_id = env_id.removeprefix("ale_py:")
     if ":" in env_id:
         return _resolve_in_module(env_id)
     if env_id in roms.get_all_rom_ids():
@@ -67,6 +69,7 @@ def resolve(env_id: str) -> AtariGame | Factory | str:
 
 def is_atari(env_id: str) -> bool:
     """Returns whether ``env_id`` names an Atari game. Unlike ``resolve``, it imports nothing."""
+    env_id = env_id.removeprefix("ale_py:")
     registered = gymnasium.registry.get(env_id)
     return str(registered.entry_point).startswith(ale_py.__name__) if registered else env_id in roms.get_all_rom_ids()
 
