@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from tests.rl.rollouts import network_of, spec
+from tests.simulators.pools import environment_spec
 from zpala.errors import ConfigError
 from zpala.node.state.init_from import Weights
 from zpala.rl.models.networks import Network
@@ -74,3 +76,12 @@ def test_equal_shapes_with_another_meaning_must_be_allowed() -> None:
 def test_a_pattern_without_a_match_lists_the_names() -> None:
     with pytest.raises(ConfigError, match=r"run.init_parts: 'trnk' .*critic.hidden.0.bias, "):
         weights(network()).chosen(network(), ["trnk"])
+
+
+@pytest.mark.parametrize(("game", "is_taken"), [("ALE/Pong-v5", True), ("qbert", False)])
+def test_only_the_same_game_takes_the_background(game: str, is_taken: bool) -> None:
+    new = network_of(environment_spec("pong"), name="small_cnn", normalize_observations=True)
+    old = replace(weights(new), record=RECORD.model_copy(update={"settings": {"environment.id": "pong"}}))
+    names = old.without_other_background(old.chosen(new, ()), new, game).parameters
+    assert ("inputs.normalizer.total" in names) is is_taken
+    assert "trunk.hidden.weight" in names

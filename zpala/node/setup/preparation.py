@@ -119,7 +119,8 @@ class Setup:
         is_new = self.resume is Resume.NEVER or not all_checkpoints(self.run)
         if config.run.init_from is not None and is_new:
             trained = weights(config.run.init_from)
-            self.initial = trained.chosen(self.algorithm.network, config.run.init_parts)
+            chosen = trained.chosen(self.algorithm.network, config.run.init_parts)
+            self.initial = trained.without_other_background(chosen, self.algorithm.network, config.environment.id)
             trained.compare(record, config.run.init_parts)
         self.imported = read_earlier_runs(config, self.trial.format, record.task) if is_new else deque()
         self.earlier = find_checkpoint(self.run, self.host.name, self.resume)

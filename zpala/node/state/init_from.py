@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -15,9 +15,11 @@ from zpala.node.state.simulators import WRAPPERS
 from zpala.node.state.training_state import Scope, Source
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
+from zpala.rl.models.normalizer import STATISTICS, Background
 from zpala.runs.checkpoints import refers_to_best
 from zpala.runs.record import Record, check_observation_parts, warn_of_changes
 from zpala.runs.trained_models import load_with_warnings, mean_parameters, record_of, wrapper_states_of
+from zpala.simulators.names import is_atari, resolve
 from zpala.simulators.wrapping.wrapper_state import WrapperState
 
 
@@ -70,6 +72,16 @@ class Weights:
         parameters = {name: torch.from_numpy(self.parameters[name]) for name in wanted}
         # Nodes without these weights have version 0, so they take them from this one.
         return Source(Scope.RUN_FILES, parameters, entries={WRAPPERS: self.wrapper_states, "run": {"version": 1}})
+
+    def without_other_background(self, source: Source, network: Network, env_id: str) -> Source:
+        """Leaves out another Atari game's background, which would hide the new game for thousands of updates."""
+        before = self.record.settings["environment.id"]
+        background = network.inputs.normalizer
+        can_adapt = isinstance(background, Background) and not background.fixed
+        if not (can_adapt and is_atari(before)) or resolve(before) == resolve(env_id):
+            return source
+        kept = {name: tensor for name, tensor in source.parameters.items() if not name.startswith(STATISTICS)}
+        return replace(source, parameters=kept)
 
 
 def _shape(shape: Sequence[int] | None) -> str:
