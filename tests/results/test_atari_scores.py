@@ -10,6 +10,7 @@ from ale_py import roms
 from tests.results.test_video import untrained
 from zpala.results.atari_scores import human_normalized
 from zpala.results.evaluate import PlayOptions, evaluate_runs
+from zpala.simulators.kinds import atari
 from zpala.simulators.settings import EnvironmentConfig
 
 
@@ -28,3 +29,8 @@ def test_an_evaluation_shows_it_only_for_the_mode_that_the_human_has_played(tmp_
     assert "58.6%" in evaluation.table()
     other_mode = evaluate_runs([run], PlayOptions(1), overrides={**short, "environment.args.mode": 1})
     assert "human" not in other_mode.table()
+
+
+def test_the_result_says_that_the_agent_was_stuck(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(atari, "STUCK_FRAMES", 20)
+    assert "stuck" in evaluate_runs([untrained(tmp_path, "ALE/Pong-v5")], PlayOptions(1)).warning

@@ -212,6 +212,7 @@ class Played:
 
     episodes: list[Episode] = field(default_factory=list)  # including those that were cut off
     cut_off: int = 0
+    warnings: set[str] = field(default_factory=set)  # those of the simulators
     env_steps: int = 0  # the env_steps of these episodes, and of the running ones that will count
 
 
@@ -279,6 +280,7 @@ def evaluate_runs(
     limit = cut_off_steps(checkpoints)
     expected_length = longest or config.environment.max_episode_steps or limit
     cut_off = 0
+    warnings: set[str] = set()
     with progress(f"evaluating {config.environment.label}") as advance:
 
         def show_progress(played: Played) -> None:
@@ -296,6 +298,7 @@ def evaluate_runs(
                 distance = relative_distance(agent.parameters, agents[-1].parameters)
             scores.append(_score(agent.name, played.episodes, distance, metric_filter))
             cut_off += played.cut_off
+            warnings |= played.warnings
     trained = scores[1:] if has_controller else scores
     comparison = None
     if has_controller and trained:
@@ -303,7 +306,7 @@ def evaluate_runs(
     if are_seeds and len(trained) > 1:
         scores.append(_score_of_seeds(trained))
     scores = [replace(score, human_normalized=human_normalized(config.environment, score.mean)) for score in scores]
-    warning = ""
+    warning = " ".join(sorted(warnings))
     if cut_off:
         warning = (
             f"{cut_off} of {total} episodes did not end within {limit:,} env_steps, "
@@ -408,6 +411,7 @@ def play(
                         algorithm = load_agent(config, spec, agent.parameters, torch.device(options.device))
                         steps = turns(algorithm, pool, sampler)
                     _play_equal_shares(steps, pool, missing, limit, played)
+                played.warnings |= pool.warnings
     return played
 
 

@@ -158,6 +158,7 @@ class Pool:
         self._placeholder: NDArray[Any] | None = None  # an observation for simulators that are down
         self._episodes: list[Episode] = []
         self._answer: Any = None
+        self.warnings: set[str] = set()  # those of the simulators' steps
         self._notices = Notices()
         self._checked_at = threads.now()
         self._idle_s = 0.0  # the time that the caller has waited since the last step that counted
@@ -416,6 +417,7 @@ class Pool:
         if request.inspect is not None:
             self._answer = reply.answer
         for warning in reply.warnings:
+            self.warnings.add(warning)
             _warn_once(f"{self._settings.label}: {warning}")
         for number, state in reply.states.items():
             self._states[first + number] = state
