@@ -187,3 +187,15 @@ def test_a_game_without_a_serve_is_cut_off_with_a_warning_unless_the_user_has_se
     assert "stuck" not in caplog.text
     assert lengths() == [length, length]
     assert caplog.text.count("stuck") == 1
+
+
+def test_a_game_with_nine_actions_takes_continuous_ones() -> None:
+    assert describe_slow_atari(EnvironmentConfig(id="skiing", args={"continuous": True}))
+    pool = started("skiing", 1, args={"continuous": True})
+    pool.step(np.array([[1.0, 0.0, 1.0]], np.float32))
+    assert pool.row.valid.all()
+
+
+def test_a_rom_that_ale_cannot_play_is_refused() -> None:
+    with pytest.raises(UnsupportedEnvironment, match="can't play"):
+        environment_spec("combat")

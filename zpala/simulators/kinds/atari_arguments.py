@@ -18,6 +18,7 @@ _SETTING_INSTEAD = {
     "terminal_on_life_loss": "environment.life_loss",
     "reward_clipping": "algorithm.clip_rewards",
 }
+_NINE_ACTIONS = (AtariGame("lost_luggage"), AtariGame("skiing"))
 
 
 class AtariArguments(Section):
@@ -78,6 +79,8 @@ def beyond_vector(settings: EnvironmentConfig) -> list[str]:
         "RAM observations": arguments.obs_type == "ram",
         "render_mode": arguments.render_mode is not None,
         "random frame skip": isinstance(arguments.frameskip, tuple),
+        # ALE's vector environment would look up 18 actions among the 9 of these games, and hang.
+        "continuous actions for this game": arguments.continuous and resolve(settings.id) in _NINE_ACTIONS,
     }
     return [wish for wish, is_wanted in wishes.items() if is_wanted]
 
