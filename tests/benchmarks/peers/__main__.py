@@ -16,6 +16,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import secrets
 import subprocess
 import sys
 import tempfile
@@ -56,6 +57,7 @@ class Machines:
             STEPS_VARIABLE: str(self._steps),
             BEACON_VARIABLE: str(Path("beacon").resolve()),
             "PYTHONUNBUFFERED": "1",
+            "RAY_AUTH_TOKEN": secrets.token_hex(),  # Ray doesn't start without a token that all its machines share.
             "PYTHONPATH": os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))),
         }
 
@@ -115,7 +117,9 @@ def start_ray(machines: Machines, machine: int, *options: object) -> None:
     """Waits for the start, because nodes of Ray that start at once on one computer choose the same sockets."""
     machines.start(machine, *RAY_START, *options)
     output = machines.folder / f"machine-{machine}.txt"
-    wait_until(lambda: "Ray runtime started" in output.read_text(), START_LIMIT_S)
+    wait_until(lambda: "Ray runtime started" in output.read_text() or not machines.processes(machine), START_LIMIT_S)
+    if not machines.processes(machine):
+        raise RuntimeError(f"Ray has not started:\n{output.read_text()}")
 
 
 def start_rllib(machines: Machines, task: str, count: int, simulators: int) -> None:
