@@ -9,14 +9,16 @@ The machine must do nothing else. All arms have all its cores.
 from __future__ import annotations
 
 import argparse
+import statistics
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
 from ale_py.vector_env import AtariVectorEnv
 
 from tests.benchmarks.nodes import LocalNodes
-from tests.benchmarks.results import Result, append_result, source_commit
+from tests.benchmarks.results import Result, append_result, markdown_table, select, source_commit
 from zpala.system.cgroups import available_cores
 
 GAME = "breakout"
@@ -25,6 +27,12 @@ WARM_UP_S = 2.0
 EMULATORS = "emulators"
 # The number of nodes, and whether they average.
 ARMS = {"one": (1, True), "two-apart": (2, False), "two": (2, True), "four": (4, True)}
+# The rows of the table: an arm, the arm with which it is compared, and the descriptions of both.
+COMPARISONS = (
+    ("one", "two-apart", "one", "two nodes without gossip"),
+    ("two", "two-apart", "two, with gossip", "two nodes without gossip"),
+    ("four", EMULATORS, "four", "the emulators without learning"),
+)
 
 
 def emulators_alone(seconds: float) -> Result:
@@ -57,6 +65,17 @@ def training(arm: str, preset: str, seconds: float) -> Result:
     }
 
 
+def table(results: Sequence[Result]) -> str:
+    arms = {result["arm"] for result in results}
+    speeds = {arm: statistics.mean(run["env_steps_per_s"] for run in select(results, arm=arm)) for arm in arms}
+    rows = [
+        [nodes, f"{speeds[arm]:,.0f}", compared_with, f"{speeds[arm] / speeds[other_arm]:.2f}"]
+        for arm, other_arm, nodes, compared_with in COMPARISONS
+        if {arm, other_arm} <= arms
+    ]
+    return markdown_table(["nodes", "env_steps/s", "compared with", "share of that speed"], rows)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("arms", nargs="*", default=[EMULATORS, *ARMS], help=", ".join([EMULATORS, *ARMS]))
@@ -65,12 +84,15 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=2)
     parser.add_argument("--data", type=Path, help="append the results to this file")
     options = parser.parse_args()
+    results = []
     for arm in options.runs * options.arms:
         speed = emulators_alone(options.seconds) if arm == EMULATORS else training(arm, options.preset, options.seconds)
         result = {"arm": arm, "preset": options.preset, "commit": source_commit(), **speed}
         print(result, flush=True)
+        results.append(result)
         if options.data:
             append_result(options.data, result)
+    print(table(results))
 
 
 if __name__ == "__main__":

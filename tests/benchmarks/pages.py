@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.benchmarks import (
     allreduce,
+    atari_speed,
     defaults,
     libraries,
     lock_and_averaging,
@@ -39,6 +40,8 @@ def tables() -> dict[str, dict[str, str]]:
         "papers.md": {
             "atari": papers.published_table(data("papers")),
             "games": papers.games_table(data("papers")),
+            "scaling": papers.scaling_table(data("papers")),
+            "speed": atari_speed.table(data("atari-speed")),
             "lock": lock_and_averaging.table(data("lock-and-averaging")),
         },
         "simulators.md": {

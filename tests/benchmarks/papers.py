@@ -235,27 +235,34 @@ def scaling_table(results: Sequence[Result]) -> str:
 
 
 def draw(results: Sequence[Result], picture: Path) -> None:
-    """Draws Breakout over env_steps, and Pong over each run's CPU time, which is spread evenly over its env_steps."""
+    """Draws each game over env_steps, and over the CPU time of each run, which is spread evenly over its env_steps."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(6.8, 3.0), dpi=100, layout="constrained")
-    breakout, pong = figure.subplots(1, 2)
     finished = select(results, is_over=True)
-    for preset, colour in zip(("pala", "gala"), COLOURS, strict=False):
-        seeds = [run for run in finished if re.fullmatch(f"{preset}-4-.*breakout", run["name"])]
-        for run in seeds:
-            _, env_steps, returns = np.array(run["curve"]).T
-            label = preset if run is seeds[0] else None
-            breakout.plot(env_steps / 1e6, returns, color=colour, linewidth=2, label=label)
-        for run in select(finished, name=f"{preset}-4-pong"):
-            _, env_steps, returns = np.array(run["curve"]).T
-            pong.plot(60 * run["cpu_hours"] * env_steps / run["env_steps"], returns, color=colour, linewidth=2)
-    breakout.set(title="Breakout", xlabel="million env_steps of four nodes", ylabel="training return")
-    pong.set(title="Pong", xlabel="CPU minutes of four nodes")
-    for axes in (breakout, pong):
+    runs = {
+        (game, preset): [run for run in finished if re.fullmatch(f"{preset}-4-.*{game.lower()}", run["name"])]
+        for game in ("Breakout", *FURTHER_GAMES)
+        for preset in SHORT_BUDGETS
+    }
+    games = [game for game, preset in runs if preset == "gala" and runs[game, preset]]
+    figure = Figure(figsize=(2.3 * len(games), 4.4), dpi=100, layout="constrained")
+    grid = figure.subplots(2, len(games), sharey="col", squeeze=False)
+    for game, (over_steps, over_time) in zip(games, grid.T, strict=True):
+        over_steps.set(title=game, xlabel="million env_steps")
+        over_time.set(xlabel="CPU minutes")
+        for preset, colour in zip(SHORT_BUDGETS, COLOURS, strict=False):
+            for run in runs[game, preset]:
+                _, env_steps, returns = np.array(run["curve"]).T
+                label = preset if run is runs[game, preset][0] else None
+                over_steps.plot(env_steps / 1e6, returns, color=colour, label=label)
+                if "cpu_hours" in run:
+                    over_time.plot(60 * run["cpu_hours"] * env_steps / run["env_steps"], returns, color=colour)
+    for axes in grid.flat:
         axes.grid(visible=True, linewidth=0.5, alpha=0.4)
         axes.spines[["top", "right"]].set_visible(False)
-    breakout.legend(framealpha=1.0)
+    for axes in grid[:, 0]:
+        axes.set(ylabel="training return")
+    figure.legend(*grid[0, 0].get_legend_handles_labels(), loc="outside upper center", ncols=2, frameon=False)
     figure.savefig(picture, metadata={"Software": None})
 
 
