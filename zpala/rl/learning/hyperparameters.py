@@ -179,7 +179,12 @@ class AlgorithmSettings(Section):
     )
     optimizer_epsilon: float = Field(1e-5, gt=0, description="Term that the optimiser adds to the denominator.")
     initial_square_average: float = Field(1.0, ge=0, description="rmsprop_tf: initial mean square of the gradients.")
-    max_grad_norm: float = Field(0.5, gt=0, description="Clip gradients to this global L2 norm.")
+    max_grad_norm: float = Field(
+        0.5,
+        gt=0,
+        description="Clip gradients to this global L2 norm. With scale_with_nodes, a2c and nstep_q multiply it by the "
+        "number of live nodes.",
+    )
 
     @property
     def label(self) -> str:
