@@ -331,7 +331,7 @@ class Node:
         seed_process(seeds[0])
         options = Options(
             # A GPU chooses actions for one half of the environments while the other half steps.
-            # Only Atari games are known to be thread-safe.
+            # On a CPU, that is slower than one batch. Only Atari games are known to be thread-safe.
             actors=2 if setup.device.type == "cuda" and setup.spec.atari else 1,
             threads=setup.threads,
             format=setup.trial.format,
