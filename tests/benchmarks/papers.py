@@ -67,7 +67,7 @@ CLAIMS = {
     "pala-4-second-breakout": four_nodes("pala", "Breakout", 2_500_000, seed=954),
     "pala-1-breakout": Run(f"{UNTIL_LEVEL} -n 1"),
     "pala-8-breakout": Run(f"{UNTIL_LEVEL} -n 8"),
-    "pala-1-pong": Run("examples/pong.toml -n 1 --seed 955 --target-return 18"),
+    "pala-1-pong": Run("examples/pong.toml -n 1 --seed 955 --target-return 18", "PAAC: optimal after 15 million"),
     **{
         f"{preset}-4-{game.lower()}": four_nodes(preset, game, env_steps)
         for game in FURTHER_GAMES
