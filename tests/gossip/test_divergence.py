@@ -232,10 +232,7 @@ def test_the_run_may_end_while_a_state_is_adopted() -> None:
     node = cluster.nodes[1]
     assert cluster.run(20.0, lambda: node.protocol.phase == Phase.JOINING)
     for other in cluster.nodes:
-        other.learner.end_wait()
-        other.learner.state = "finished"
-        other.learner.apply_and_publish(waiting=True)
-        other.do(other.protocol.on_finished("stop", cluster.now))
+        other.learner.finish("stop")
     assert node.protocol.phase == Phase.FINISHED
     cluster.run(DRAIN_S + 1.5)
     assert {other.drained for other in cluster.nodes} <= {

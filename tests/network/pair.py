@@ -32,7 +32,8 @@ BUDGET = 10**9
 class PlayedLearner:
     """Applies every delta at once and publishes after it, as a learner does at each update boundary.
 
-    It learns when the test calls ``learn``; with ``drift`` it also does after every delta.
+    It learns when the test calls ``learn``; with ``drift`` it also does after every delta. It follows the rules of
+    ``averaging.connection``: it reports its end only after its last snapshot, and loads no peer's state afterwards.
     """
 
     def __init__(self, proxy: Proxy, protocol: Protocol, model: Vector, state: Vector, drift: float = 0.0) -> None:
@@ -52,6 +53,8 @@ class PlayedLearner:
         self._applied_through = 0
         self._running = False
         self._published_through = -1
+        self._finish_reason = ""
+        self._has_finished = False
 
     def turn(self) -> None:
         while not self.proxy.events.empty():
@@ -63,13 +66,13 @@ class PlayedLearner:
                     self._applied_through = sequence
                     self._version += 1
                     self.deltas += 1
-                    if self._drift:
+                    if self._drift and not self._finish_reason:
                         self.learn(self._drift)
                 case events.CaptureState(state_id=state_id):
                     self._state[:] = self.model
                     captured = events.StateCaptured(state_id=state_id, version=self._version, optimizer_steps=0)
                     self.proxy.call(self.protocol.on_state_captured, captured)
-                case events.AdoptState(version=version):
+                case events.AdoptState(version=version) if not self._has_finished:
                     self.model[:] = self._state
                     self._version = max(self._version, version)
                     self._published_through = -1
@@ -84,6 +87,13 @@ class PlayedLearner:
                     self._lent.append(buffer)
         if self._running and self._lent and self._published_through < self._version:
             self._publish()
+        if self._finish_reason and not self._has_finished and self._published_through == self._version:
+            self._has_finished = True
+            self.proxy.call(self.protocol.on_finished, self._finish_reason)
+
+    def finish(self, reason: str) -> None:
+        """Stops learning. A later ``turn`` tells the proxy, once a snapshot contains the last update."""
+        self._finish_reason = reason
 
     def learn(self, size: float) -> None:
         """Adds noise with this standard deviation to the model, and books it."""

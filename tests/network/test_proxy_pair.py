@@ -37,7 +37,7 @@ def test_a_finished_run_drains_and_both_leave(make_pair: Callable[..., Pair]) ->
     pair.more(1)
     pair.learners[1].learn(0.5)
     for learner in pair.learners:
-        learner.proxy.call(learner.protocol.on_finished, "budget")
+        learner.finish("budget")
     pair.run_until(lambda: all(learner.drained for learner in pair.learners))
     assert pair.distance() < 1e-3
 
