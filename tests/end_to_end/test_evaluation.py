@@ -58,9 +58,9 @@ def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: P
         "run.eval_args.reward": 0.5,
     }
     config = load_config(None, {"preset": "cartpole", **settings})
-    task = make_record(config, specification(config.environment)).task
+    task = make_record(config, specification(config.environment)).evaluation_task
     gone = CheckpointFolder(processes.folder / "run/nodes/gone/checkpoints", "gone", 1.0)
-    model = gone.write_model(Content({}, {}, {"task": task}))
+    model = gone.write_model(Content({}, {}, {"evaluation_task": task}))
     (model / EVALUATION).write_text(evaluation_json(5.5))
     gone.keep_as_best(model)
     hosts = processes.hosts(2)

@@ -78,7 +78,7 @@ class Model:
 
     def __call__(self) -> Content:
         model = {"w": np.full(1, self.value, np.float32), "policy.bias": np.ones(1, np.float32)}
-        return Content(model, {}, {"task": self.task, "best_by": self.best_by})
+        return Content(model, {}, {"evaluation_task": self.task, "best_by": self.best_by})
 
 
 @pytest.fixture

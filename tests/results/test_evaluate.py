@@ -112,7 +112,7 @@ def save(
     content = Content(
         parameters,
         {},
-        {"env_steps": 1, "task": record.task, **state},
+        {"env_steps": 1, "evaluation_task": record.evaluation_task, **state},
         wrapper_states=wrapper_states,
         record=record.to_toml(),
     )

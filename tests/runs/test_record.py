@@ -118,23 +118,47 @@ def test_records_differ_in_code_and_settings_of_learning_but_not_in_folders(tmp_
 
 
 @pytest.mark.parametrize(
-    ("settings", "same_task"),
+    ("settings", "same_task", "same_evaluation"),
     [
-        ({"environment__args": {"sutton_barto_reward": True}}, False),
-        ({"environment__wrappers": ["TimeLimit(5)"]}, False),
-        ({"run__eval_every": 5, "run__eval_args": {"sutton_barto_reward": True}}, False),
-        ({"run__eval_every": 5, "environment__num_envs": 3, "algorithm__lr": 0.1}, True),
+        ({"environment__args": {"sutton_barto_reward": True}}, False, False),
+        ({"environment__wrappers": ["TimeLimit(5)"]}, False, False),
+        ({"run__eval_every": 5, "run__eval_args": {"sutton_barto_reward": True}}, True, False),
+        ({"environment__controller": 0}, True, False),
+        ({"run__eval_every": 5, "environment__num_envs": 3, "algorithm__lr": 0.1}, True, True),
     ],
 )
-def test_the_task_changes_with_everything_that_changes_returns(settings: dict[str, object], same_task: bool) -> None:
-    assert (record_with(**settings).task == record_with().task) is same_task
+def test_the_task_changes_only_with_the_transitions_of_training(
+    settings: dict[str, object], same_task: bool, same_evaluation: bool
+) -> None:
+    before, now = record_with(), record_with(**settings)
+    assert (now.task == before.task) is same_task
+    assert (now.evaluation_task == before.evaluation_task) is same_evaluation
+
+
+@pytest.mark.parametrize(
+    ("edited", "same_task"),
+    [
+        ('"""A docstring."""\nCOST = ( 1 )  # a comment\n\n', True),
+        ('COST = 1\nif __name__ == "__main__":\n    print(COST)\n', True),
+        ('COST = 1\nif __name__ == "__main__":\n    pass\nelse:\n    COST = 2\n', False),
+        ("COST = 1.0\n", False),
+        ("COST = '1'\n", False),
+    ],
+)
+def test_only_an_edit_of_code_that_runs_changes_the_task(tmp_path: Path, edited: str, same_task: bool) -> None:
+    tasks = []
+    for folder, source in (("before", "COST = 1\n"), ("edited", edited)):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "recorded.py").write_text(SOURCE + source)
+        tasks.append(record_with(environment__id=f"{tmp_path / folder}/recorded.py:make").task)
+    assert (tasks[0] == tasks[1]) is same_task
 
 
 def test_the_best_model_is_one_of_the_newest_task_on_any_node(tmp_path: Path) -> None:
     for node, task, env_steps, mean in (("n0", "old", 100, 9.0), ("n1", "new", 200, 2.0), ("n2", "new", 300, 1.0)):
         folder = CheckpointFolder(tmp_path / node / "checkpoints", node, 1.0)
         model = folder.write_model(
-            Content({"w": np.zeros(1, np.float32)}, {}, {"task": task, "cluster_env_steps": env_steps})
+            Content({"w": np.zeros(1, np.float32)}, {}, {"evaluation_task": task, "cluster_env_steps": env_steps})
         )
         (model / EVALUATION).write_text(evaluation_json(mean))
         folder.keep_as_best(model)

@@ -96,6 +96,6 @@ def _check_fit(run: Path, file: Part, header: Header, step_format: StepFormat, i
     if file.header.task != header.task and not insists:
         raise ConfigError(
             f"run.steps_from: the environment of {run} had other code, arguments or wrappers, so its rewards may be "
-            "wrong now. Any change in its files counts, also in a controller there. To use its steps anyway, "
+            "wrong now. Any change of code in its files counts, also in a controller there. To use its steps anyway, "
             "add --set algorithm.keep_replay=true."
         )

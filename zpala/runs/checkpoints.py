@@ -103,7 +103,7 @@ class State(BaseModel, strict=True, frozen=True):
     updates: _Count = 0
     finish_reason: str = ""
     task: str | None = None  # see ``Record.task``
-    controller: str = ""  # see ``Record.controller``
+    evaluation_task: str = ""  # see ``Record.evaluation_task``
     best_by: str = str(Measure(RETURN))
     report: Report = Report()
     run: Run = Run()
@@ -286,7 +286,7 @@ def newest_state(node: Path) -> State | None:
 def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None, like: Path | None = None) -> Path | None:
     """Returns the checkpoint in the directories ``nodes`` whose evaluation scored best, if any.
 
-    Only models with the task and controller of the checkpoint ``like`` count, by default of the newest, because
+    Only models with the ``evaluation_task`` of the checkpoint ``like`` count, by default of the newest, because
     other evaluations can't be compared. The default ``measure`` is that checkpoint's ``run.best_by``.
     """
     folders = [node / "checkpoints" for node in nodes]
@@ -298,7 +298,7 @@ def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None, like:
     evaluations = {
         path: score["outcomes"]
         for path, state in states.items()
-        if (state.task, state.controller) == (newest.task, newest.controller) and (score := evaluated_score(path))
+        if state.evaluation_task == newest.evaluation_task and (score := evaluated_score(path))
     }
     return best_of(evaluations, measure or parse_measure(newest.best_by))
 

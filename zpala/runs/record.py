@@ -28,7 +28,7 @@ from zpala.runs.directory import FORMAT_VERSION, check_format, package_versions,
 from zpala.system.user_code.files import original_path, shipped_path, source_bytes
 from zpala.system.user_code.objects import pickle_of
 from zpala.system.user_code.references import Reference, comparable_name
-from zpala.system.user_code.sources import checksum, source_files
+from zpala.system.user_code.sources import checksum, code_checksum, source_files
 
 if TYPE_CHECKING:
     from zpala.config.sections import Config
@@ -51,7 +51,7 @@ _LOCAL_SETTINGS = (
     "gossip.start_timeout_s",
 )
 _CONTROLLER = ("controller", "compare_only", "max_correction")
-# These settings of the environment don't affect the return of a policy.
+# These settings of the environment don't affect the result of an action, so earlier steps stay valid.
 _STEPPING_SETTINGS = tuple(
     f"environment.{name}" for name in ("num_envs", "workers", "cores", "timeout_s", "action_memory", *_CONTROLLER)
 )
@@ -87,7 +87,7 @@ class Record(BaseModel, frozen=True):
 
     format_version: int = FORMAT_VERSION
     revision: int = 0  # its number in the node's directory, from 1, or 0 before it is written
-    task: str  # the ``task_checksum``: returns are comparable if it is equal
+    task: str  # the ``task_checksum``: the steps and returns of training stay valid while it is equal
     controller: str = ""  # the checksum of a controller that the policy corrects, and so depends on
     settings: dict[str, Any]  # by dotted name, including those that are None
     workers: int = 0  # the number of worker processes, also if the setting is "auto"
@@ -106,6 +106,12 @@ class Record(BaseModel, frozen=True):
             name: _comparable(value) for name, value in self.settings.items() if not name.startswith(_LOCAL_SETTINGS)
         }
         return {**settings, **self.spaces, **self.checksums()}
+
+    @property
+    def evaluation_task(self) -> str:
+        """A checksum of the task, ``run.eval_args`` and the controller. Evaluations are comparable if it is equal."""
+        args = {name: _comparable(value) for name, value in self.settings.items() if name.startswith("run.eval_args")}
+        return digest([self.task, self.controller, args])
 
     def checksums(self) -> dict[str, str]:
         """Returns the checksums of the user's source and data files, by name."""
@@ -242,19 +248,19 @@ def digest(value: object) -> str:
 
 
 def task_checksum(config: Config) -> str:
-    """Returns a checksum of the environment's settings and code, which decide a policy's return."""
+    """Returns a checksum of the settings and code of the environment in training, which decide its transitions."""
     settings = {
         name: _comparable(value)
         for name, value in config.values().items()
-        if name.startswith(("environment.", "run.eval_args")) and name not in _STEPPING_SETTINGS
+        if name.startswith("environment.") and name not in _STEPPING_SETTINGS
     }
     files = source_files([config.environment.id, *config.environment.wrappers])
-    return digest([settings, {name: checksum(path) for name, path in files.items()}])
+    return digest([settings, {name: code_checksum(path) for name, path in files.items()}])
 
 
 def _controller_checksum(config: Config) -> str:
     settings = config.environment
-    checksums = {name: checksum(path) for name, path in source_files(settings.controller_names).items()}
+    checksums = {name: code_checksum(path) for name, path in source_files(settings.controller_names).items()}
     return digest([_comparable(settings.controller), settings.max_correction, checksums])
 
 

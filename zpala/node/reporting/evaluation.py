@@ -485,7 +485,7 @@ def _baseline_key(record: Record) -> str:
         bool(record.settings["run.eval_every"]),
         record.settings["run.best_by"],
     )
-    return digest([record.task, record.controller, controller, record.checksums(), evaluations])
+    return digest([record.evaluation_task, controller, record.checksums(), evaluations])
 
 
 def _row(score: Mapping[str, Any]) -> Row:

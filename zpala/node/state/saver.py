@@ -136,7 +136,7 @@ def content_of(state: TrainingState, progress: Progress, record: Record, *, comp
         "updates": progress.node_updates,
         "network": state.algorithm.network.describe(),
         "task": record.task,
-        "controller": record.controller,
+        "evaluation_task": record.evaluation_task,
         "best_by": record.settings["run.best_by"],
     }
     return Content(

@@ -67,6 +67,33 @@ def checksum(path: Path) -> str:
     return hashlib.sha256(source_bytes(path).replace(b"\r\n", b"\n")).hexdigest()
 
 
+def code_checksum(path: Path) -> str:
+    """Returns a checksum of the code that importing a source file runs, which is equal in all versions of Python.
+
+    Comments, docstrings, formatting and the block ``if __name__ == "__main__"`` don't change it.
+    """
+    try:
+        code = repr(_code_of(ast.parse(source_bytes(path))))
+    except (SyntaxError, ValueError, RecursionError):
+        return checksum(path)
+    return hashlib.sha256(code.encode()).hexdigest()
+
+
+def _code_of(tree: object) -> object:
+    """Converts a syntax tree to lists. It leaves out empty fields, because later versions of Python add some."""
+    match tree:
+        case ast.Expr(value=ast.Constant(str())):
+            return []
+        case ast.If(test=test, orelse=otherwise) if ast.unparse(test) in _NEVER_TRUE_IN_A_RUN:
+            return _code_of(otherwise)
+        case ast.AST():
+            fields = {name: _code_of(value) for name, value in ast.iter_fields(tree) if value is not None}
+            return [type(tree).__name__, *((name, code) for name, code in fields.items() if code != [])]
+        case list():
+            return [code for code in map(_code_of, tree) if code != []]
+    return ascii(tree)
+
+
 def _named(reference: Reference) -> Iterator[_Source]:
     """Yields the files that ``reference`` names, with the ``__init__.py`` of their packages."""
     import gymnasium
