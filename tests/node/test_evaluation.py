@@ -95,7 +95,6 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
     def factory(
         node: str = "n0",
         limit_s: float = 2 * LIMIT_S,
-        env_steps: int = 0,
         controller: int | None = None,
         **settings: object,
     ) -> Evaluations:
@@ -112,7 +111,7 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
             },
         )
         folder = CheckpointFolder(directory.checkpoints_path, node, 1.0)
-        made.append(Evaluations(config, make_record(config, None), directory, 0, folder, model, env_steps))
+        made.append(Evaluations(config, make_record(config, None), directory, 0, folder, model))
         return made[-1]
 
     yield factory
@@ -149,7 +148,7 @@ def test_the_best_model_is_kept_and_patience_counts_the_others(make: Make, model
 
     # Another node continues after this one has died, with the best of both.
     other = tmp_path / "nodes/n1"
-    follower = make("n1", env_steps=450)
+    follower = make("n1")
     model.value = 4.5
     assert evaluate(follower, 499) is None, "the one at 400 has been made"
     assert evaluate(follower, 500) == 4.5
@@ -157,6 +156,46 @@ def test_the_best_model_is_kept_and_patience_counts_the_others(make: Make, model
     model.value = 6.0
     evaluate(follower, 600)
     assert best_checkpoint([node, other]) == other / "checkpoints/best"
+
+
+@pytest.mark.slow
+def test_patience_counts_across_processes_and_nodes(make: Make, model: Model) -> None:
+    for node, env_steps, model.value in (("n0", 100, 5.0), ("n0", 200, 4.0), ("n1", 300, 4.0), ("n0", 400, 4.0)):
+        evaluations = make(node, eval_patience=3)
+        assert evaluate(evaluations, env_steps) == model.value
+        assert evaluations.out_of_patience is (env_steps == 400)
+
+    def ends_at_once(env_steps: int, **settings: object) -> bool:
+        resumed = make(**{"eval_patience": 3, **settings})
+        assert evaluate(resumed, env_steps) is None
+        return resumed.out_of_patience
+
+    assert ends_at_once(450)
+    assert not ends_at_once(450, eval_patience=4)
+    assert not ends_at_once(450, eval_args={"level": 2})
+    assert not ends_at_once(350), "an earlier checkpoint hasn't had the last evaluation"
+
+
+@pytest.mark.slow
+def test_a_resume_repeats_only_an_interrupted_evaluation(make: Make, model: Model) -> None:
+    model.value = -2.0
+    interrupted = make()
+    interrupted.updated(100, first=True)
+    interrupted.stop()
+    model.value = 1.0
+    assert evaluate(make("n1"), 120) == 1.0
+    assert evaluate(make("n1"), 140) is None
+
+
+@pytest.mark.slow
+def test_patience_remembers_the_best_agent_behind_the_controller(make: Make, model: Model, tmp_path: Path) -> None:
+    first = make(controller=0)
+    (tmp_path / "nodes/n0/go").touch()
+    evaluate(first, 0)
+    for env_steps, model.value in ((100, 2.0), (200, 3.0), (300, 2.5)):
+        evaluations = make(controller=0, eval_patience=1)
+        assert evaluate(evaluations, env_steps) == model.value
+        assert evaluations.out_of_patience is (env_steps == 300)
 
 
 @pytest.mark.slow
@@ -188,16 +227,16 @@ def test_a_metric_chooses_the_best_model_and_an_absent_one_is_reported(
     model.best_by = "min env/cost"  # as after resuming with another measure
     evaluations = make(best_by=model.best_by, eval_patience=1)
     model.value = 3.0
-    evaluations.updated(100, first=True)
-    evaluations.finish(100, lambda: False)
+    evaluations.updated(200, first=True)
+    evaluations.finish(200, lambda: False)
     assert evaluations.take_result()["eval/env/cost"] == 6.0
     model.value = 4.0
-    evaluate(evaluations, 200)
+    evaluate(evaluations, 300)
     assert evaluations.out_of_patience
     assert best(node) == 3.0
 
     misspelt = make(best_by="min env/cots", eval_patience=1)
-    assert evaluate(misspelt, 100) == 4.0
+    assert evaluate(misspelt, 400) == 4.0
     assert "no episode of the evaluation had env/cots" in caplog.text
     assert not misspelt.out_of_patience
     assert best(node) == 3.0
@@ -206,9 +245,9 @@ def test_a_metric_chooses_the_best_model_and_an_absent_one_is_reported(
 @pytest.mark.slow
 def test_a_return_with_other_arguments_is_no_measure(make: Make, model: Model, tmp_path: Path) -> None:
     node = tmp_path / "nodes/n0"
-    for level, model.value in ((1, 9.0), (1, 8.0), (2, 5.0), (2, 4.0)):
+    for env_steps, level, model.value in ((100, 1, 9.0), (200, 1, 8.0), (300, 2, 5.0), (400, 2, 4.0)):
         model.task = f"level {level}"
-        evaluate(make(eval_args={"level": level}), 100)
+        evaluate(make(eval_args={"level": level}), env_steps)
         assert best(node) == (9.0 if level == 1 else 5.0)
 
 

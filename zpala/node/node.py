@@ -259,7 +259,6 @@ class Node:
             setup.claim.rank,
             folder,
             self._capture_for_evaluation,
-            env_steps=0 if setup.earlier is None else setup.earlier.summary.cluster_env_steps,
         )
         stack.callback(self._evaluations.stop)
         self._rows = Rows(

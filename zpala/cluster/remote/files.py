@@ -29,7 +29,7 @@ OVERLAP_BYTES = 256  # A copy of steps continues only if this many of its last b
 # These files of a node's directory are fetched. Replay buffers of images are too large.
 STEPS = r"steps/[0-9]{20}-[0-9]{15}\.steps"
 GROWING = rf"metrics\.jsonl|log\.txt|tb/events\.out\.tfevents\.[\w.-]{{1,200}}|{STEPS}"
-REPLACED = r"(run|controller|verdict)\.json|config\.toml|records/[0-9]{6}\.toml"
+REPLACED = r"(run|controller|verdict|evaluations)\.json|config\.toml|records/[0-9]{6}\.toml"
 CHECKPOINT = r"checkpoints/(best|final|[0-9]{6,12})/[a-z]{1,20}\.(json|toml|safetensors)"
 
 

@@ -19,7 +19,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -31,6 +31,7 @@ from pydantic import BaseModel
 
 from zpala.config.sections import Config, RunConfig
 from zpala.errors import RunDirectoryError
+from zpala.node.reporting.evaluation_history import History
 from zpala.node.reporting.metrics import Row
 from zpala.results.comparison import Comparison
 from zpala.results.evaluate import CONTROLLER, Evaluation, Played, Players, PlayOptions, evaluate_runs
@@ -51,7 +52,7 @@ from zpala.runs.metrics_log import (
     EVAL_RETURN,
     format_evaluation,
 )
-from zpala.runs.ranking import Outcome, best_of, is_measured
+from zpala.runs.ranking import best_of, is_measured
 from zpala.runs.record import Record, digest, newest_record
 from zpala.simulators.kinds.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, numbered_instances
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod, start_fork_server
@@ -111,7 +112,6 @@ class Evaluations:
         rank: int,
         folder: CheckpointFolder,
         capture: Callable[[], Content],
-        env_steps: int = 0,
     ) -> None:
         self._run = run = config.run
         self._nodes = directory.path.parent
@@ -129,7 +129,7 @@ class Evaluations:
         self._output = directory.path / "evaluation.txt"
         self._progress = (0, 0)  # the episodes and env_steps of the running evaluation
         self._working_directory = Path.cwd()  # Environments may change it for a time.
-        self._intervals_passed = env_steps // run.eval_every if run.eval_every else 0
+        self._due_at: int | None = None  # the env_steps of the next evaluation, from the first call of ``updated`` on
         self._waiting: deque[tuple[int, Content]] = deque()  # copies of the model, with their env_steps
         self._waiting_max = 1
         self._plays_baseline = False
@@ -139,8 +139,8 @@ class Evaluations:
         self._process: ChildProcess | None = None
         self._stopped = False
         self._results: deque[Row] = deque()
-        self._without_improvement = 0
-        self._runner_up: Sequence[Outcome] = ()  # the episodes of the best agent that is behind the controller
+        self._history = History()
+        self._history_key = digest([record.evaluation_task, run.best_by])
         self._path = directory.path
         # The best model's record may have an earlier controller.
         self._overrides: dict[str, object] = {"environment.controller": settings.controller}
@@ -151,6 +151,8 @@ class Evaluations:
 
     def updated(self, env_steps: int, first: bool) -> None:
         """Starts an evaluation if one is due, the last has ended, and this node is ``first``."""
+        if self._run.eval_every and first and not self._is_lowest_rank and not self._running():
+            self._continue_history(env_steps)
         self._is_lowest_rank = first
         if self._lacks_baseline and first:
             self._lacks_baseline = False
@@ -161,14 +163,32 @@ class Evaluations:
         self._plays_baseline &= self._running()
         if self.out_of_patience:
             return
-        if self._run.eval_every and env_steps // self._run.eval_every > self._intervals_passed:
-            self._intervals_passed = env_steps // self._run.eval_every
+        if self._due_at is None:  # This repeats an evaluation that the end of the last process has interrupted.
+            self._due_at = self._interval(min(env_steps, self._history.env_steps)).stop
+        if self._run.eval_every and env_steps >= self._due_at:
+            self._due_at = self._interval(env_steps).stop
             if first and (content := self._copy_model()):
                 self._enqueue(env_steps, content)
         if self._waiting and not self._running():
             env_steps, content = self._waiting.popleft()
             name = f"the evaluation at {env_steps:,} env_steps"
             self._start_with(content, partial(self._evaluate, env_steps=env_steps), name)
+
+    def _interval(self, env_steps: int) -> range:
+        """Returns the env_steps that share one evaluation with ``env_steps``."""
+        length = self._run.eval_every or 1
+        start = env_steps // length * length
+        return range(start, start + length)
+
+    def _continue_history(self, env_steps: int) -> None:
+        """Takes over the evaluations of earlier processes and of other nodes."""
+        self._history = self._history.newest(self._nodes).before(self._interval(env_steps).stop, self._history_key)
+        if self.out_of_patience:
+            _log.warning(
+                "the run ends, because its last %d evaluations have found no better model. To continue it, "
+                "increase run.eval_patience",
+                len(self._history.without_improvement),
+            )
 
     def _enqueue(self, env_steps: int, content: Content) -> None:
         """Lets a model wait for its evaluation. If too many wait, it replaces the newest."""
@@ -197,7 +217,7 @@ class Evaluations:
     def out_of_patience(self) -> bool:
         """Whether the last ``run.eval_patience`` evaluations have found no better model."""
         patience = self._run.eval_patience
-        return patience is not None and self._without_improvement >= patience
+        return patience is not None and len(self._history.without_improvement) >= patience
 
     def finish(self, env_steps: int, interrupted: Callable[[], bool]) -> None:
         """Waits for the running evaluation, runs a last one if it is due at ``env_steps``, and then the verdict."""
@@ -288,7 +308,7 @@ class Evaluations:
     def _play_baseline(self, path: Path) -> None:
         score = self._score(path, "controller")
         if self._environment.is_corrected and self._run.eval_every:
-            self._judge(path, score)
+            self._judge(path, score, History())  # The controller's evaluation doesn't count for patience.
         row = _row(score)
         text = "the controller %s has the %s from %d episodes"
         _log.info(
@@ -313,7 +333,11 @@ class Evaluations:
     def _evaluate(self, path: Path, env_steps: int) -> None:
         """Evaluates the model in ``path``, and keeps it if it is the best."""
         score = self._score(path, "agents")
-        rank = self._judge(path, score)
+        history = self._history.newest(self._nodes).before(self._interval(env_steps).start, self._history_key)
+        history.count += 1
+        history.env_steps = env_steps
+        rank = self._judge(path, score, history)
+        self._history = history
         row = _row(score)
         _log.info(
             "evaluation at %s env_steps: %s from %d episodes, %s",
@@ -323,6 +347,7 @@ class Evaluations:
             rank,
         )
         self._results.append({**row, EVAL_ENV_STEPS: env_steps})
+        history.write(self._path)
 
     def _score(self, path: Path, players: Players) -> Mapping[str, Any]:
         """Lets one player play, and adds the result to the checkpoint ``path``."""
@@ -330,8 +355,8 @@ class Evaluations:
         (path / EVALUATION).write_text(evaluation.json(), encoding="utf-8")
         return asdict(evaluation.scores[0])
 
-    def _judge(self, path: Path, score: Mapping[str, Any]) -> str:
-        """Keeps the model in ``path`` if it is the best one, and returns its rank in words, for the log.
+    def _judge(self, path: Path, score: Mapping[str, Any], history: History) -> str:
+        """Keeps the model in ``path`` if it is the best one, notes that in ``history``, and returns its rank in words.
 
         An earlier best model of another task or controller is replaced without a comparison.
         """
@@ -351,14 +376,14 @@ class Evaluations:
         if best and best_score:
             outcomes = {best: best_score["outcomes"], path: score["outcomes"]}
             if best_of(outcomes, measure) == best:
-                self._without_improvement += 1
+                history.without_improvement = [*history.without_improvement, history.env_steps]
                 # An agent that is still catching up with the controller must not run out of patience.
-                if _is_controller(best) and best_of({**outcomes, best: self._runner_up}, measure) == path:
-                    self._runner_up = score["outcomes"]
-                    self._without_improvement = 0
+                if _is_controller(best) and best_of({**outcomes, best: history.runner_up}, measure) == path:
+                    history.runner_up = score["outcomes"]
+                    history.without_improvement = ()
                 return f"the best has {format_evaluation(_row(best_score), measure.name)}"
         self._folder.keep_as_best(path)
-        self._without_improvement = 0
+        history.without_improvement = ()
         return "the best so far"
 
     def _run_process(self, path: Path, players: Players) -> Evaluation:
