@@ -21,8 +21,9 @@ from zpala.config.sections import Config
 from zpala.experience.log import Log
 from zpala.experience.steps import COLUMN, NEXT, STEP
 from zpala.experience.ways import way
-from zpala.gossip.events import DeltaQueued, View
-from zpala.gossip.messages import Round
+from zpala.experience.ways.new_steps import ALL_COLUMNS
+from zpala.gossip.events import DeltaQueued, Piece, View
+from zpala.gossip.messages import LogId, Round
 from zpala.node.loop import collectors
 from zpala.node.loop.collectors import FirstReady, LockStep, LockStepWhileAlone
 from zpala.node.loop.updates import Updates
@@ -391,3 +392,41 @@ def test_stacked_frames_of_uneven_environments_are_stored_about_once(monkeypatch
             replay.add(rollout)
     assert len(replay) > 1900
     assert replay._frame_count < 1.15 * len(replay)
+
+
+def test_the_buffer_of_large_images_gets_the_steps_of_a_copied_model_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zpala.node.setup.choice.LOGGED_OBSERVATION_BYTES", 0)
+    node = node_for("dqn")
+    log, algorithm = node.log, node.algorithm
+    assert isinstance(algorithm, DQN)
+    assert log.replay is None
+    peer = LogId(1, 1)
+    steps = np.zeros(40, log.format.dtype)
+    steps[STEP] = np.arange(40)
+    steps["observations"] = [observation_at(9, step) for step in range(40)]
+    steps[NEXT] = [observation_after(9, step) for step in range(40)]
+
+    def receive(first: int, stop: int) -> None:
+        assert log.store is not None
+        log.store.add(Piece(peer, first, steps[first:stop].tobytes()))
+        log.receive()
+
+    def copy_model(learned: int) -> None:
+        log.way.load_marks({"learned": learned, "logs": [(peer, {ALL_COLUMNS: learned})]})
+
+    copy_model(5)  # The buffer of a checkpoint has these steps.
+    log.way.join(node.link)
+    receive(0, 20)
+    copy_model(30)
+    receive(20, 40)  # Ten of these arrive after the model that has learned from them.
+    with running(node):
+        for rollout in node.rollouts(3):
+            algorithm.update(rollout, 0.0, 0.0)
+    assert algorithm.replay is not None
+    batch = algorithm.replay.sample(5000, torch.Generator().manual_seed(0), n_steps=2, gamma=0.5)
+    is_peers = batch.observations[:, 0] == 9
+    firsts = batch.observations[is_peers, 1]
+    assert set(firsts.tolist()) == set(range(5, 40))
+    assert len(set(batch.indices[is_peers].tolist())) == 35
+    assert torch.equal(batch.next_observations[is_peers, 1], (firsts + 2).clamp(max=40))
+    assert algorithm.replay.added == algorithm.env_steps + 25

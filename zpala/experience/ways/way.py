@@ -45,6 +45,7 @@ class Rules:
     columns: int  # its columns: the run's if the nodes share their steps, and otherwise this node's
     shortest: int = 0  # the fewest consecutive steps of a simulator in a batch; see ``Algorithm.shortest_rollout``
     stores_frames: bool = False  # Such a replay buffer needs consecutive steps, to store their shared frames once.
+    keeps_skipped: bool = False  # Such a replay buffer also takes the steps of ``Way.take_skipped``.
     size_max: int  # A peer's word about its simulators must not decide how much memory is taken.
     wait_s: float  # the longest wait for a peer's steps or state
 
@@ -235,6 +236,10 @@ class Way(ABC):
     def reused_steps(self, batch: Batch) -> Batch | None:
         """Returns earlier steps that lengthen those of each stream in ``batch``, or None if it needs none."""
         return None
+
+    def take_skipped(self) -> Batch:
+        """Removes and returns the steps for the replay buffer that will be in no batch of this node."""
+        return {}
 
     def _count_own_steps(self) -> None:
         """Updates the progress after the marks have changed."""

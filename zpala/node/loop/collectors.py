@@ -23,6 +23,7 @@ from zpala.experience.ways.way import Link
 from zpala.node.loop.episode_order import EpisodeOrder
 from zpala.node.loop.updates import Updates
 from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.rollout import NO_STEP, Rollout
 from zpala.rl.spec import EnvironmentSpec
 from zpala.simulators.stepping.episodes import Episode
@@ -200,7 +201,9 @@ class FirstReady(_Stepping):
     def collect(self, link: Link, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch]:
         way = self.log.way
         while not way.advance(self, link):
+            self.store_skipped_steps()
             meanwhile()
+        self.store_skipped_steps()
         with self.report.timed("env_step"):
             batch = way.batch()
             self.rollout = self.log.pack(batch, self._rollout_for)
@@ -209,6 +212,10 @@ class FirstReady(_Stepping):
 
     def log_last_steps(self) -> None:
         self._log_steps(self.pool.take_last_steps())
+
+    def store_skipped_steps(self) -> None:
+        if isinstance(self.algorithm, OffPolicy) and (skipped := self.log.way.take_skipped()):
+            self.algorithm.add_to_replay(self.log.pack(skipped, self._rollout_for))
 
     def start_steps(self) -> None:
         if idle := [group for group in self.pool.groups if group.is_ready]:
@@ -328,6 +335,7 @@ class LockStepWhileAlone:
             while not current.pool.has_stepped(current.pool.groups):
                 current.finish_steps(POLL_INTERVAL_S)
             self._way.skip_own()
+            current.store_skipped_steps()
         successor.attach(current.pool)
         successor.order = current.order
         self._current = successor

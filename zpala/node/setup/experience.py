@@ -101,6 +101,8 @@ def open_log(
         columns=run_columns,
         shortest=shortest,
         stores_frames=replay is None,
+        # An algorithm's own update may change the steps before the buffer gets them.
+        keeps_skipped=replay is None and type(algorithm).update is OffPolicy.update,
         size_max=usable_steps // HELD_ROUNDS,
         wait_s=config.gossip.exchange_timeout_s,
     )

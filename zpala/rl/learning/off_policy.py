@@ -88,6 +88,7 @@ class OffPolicy(Algorithm):
     The replay buffer is a view of the node's log of experience. There are two exceptions, in which ``update``
     fills it and checkpoints keep it: observations that are too large for a log, and a subclass with its own
     ``update``. Such a subclass may change the rollout before it calls this one, for example by intrinsic rewards.
+    Its buffer therefore lacks the steps that a slow node skips by copying a peer's model.
 
     Nodes exchange their transitions. So each has the steps of all, and makes the optimiser steps of
     one machine. That needs ``Needs.uneven_steps``.
@@ -205,6 +206,14 @@ class OffPolicy(Algorithm):
         }
         self._steps_made = 0
         return Statistics(finite, {**self._means, **replay_statistics, **self._further_statistics()})
+
+    def add_to_replay(self, rollout: Rollout) -> None:
+        """Stores steps from which a copied model has learned already. They bring no optimiser steps."""
+        if self.settings.clip_rewards:
+            rollout.rewards.clamp_(-1.0, 1.0)
+        replay = self._get_or_create_replay(rollout)
+        if isinstance(replay, FrameReplay):
+            replay.add(rollout)
 
     def adopted(self) -> None:
         """Forgets the optimiser steps of the replaced parameters."""
