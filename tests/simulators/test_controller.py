@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import threading
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -14,9 +17,10 @@ from tests.simulators.pools import started
 from tests.simulators.tank import STEPS, Tank
 from tests.waiting import LIMIT_S
 from zpala.config.python_values import as_settings
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.results.agent import controller_turns
 from zpala.simulators.settings import EnvironmentConfig
+from zpala.simulators.stepping.pool import Options
 from zpala.simulators.stepping.trial import try_environment
 
 TANK = "tests.simulators.tank:Tank"
@@ -119,6 +123,53 @@ def test_the_trial_names_the_controller_and_its_mistake(env: str, fault: str, me
             try_environment(settings)
     finally:
         RELEASED.set()
+
+
+class Killed:
+    """Kills its worker in the call ``number`` of an episode, if it can remove the file ``once`` or gets none."""
+
+    def __init__(self, number: int, once: str = "") -> None:
+        self._calls_left = number
+        self._once = once
+
+    def __call__(self, observation: Any) -> float:
+        self._calls_left -= 1
+        if self._calls_left == 0 and (not self._once or os.path.exists(self._once)):
+            if self._once:
+                os.unlink(self._once)
+            os.kill(os.getpid(), signal.SIGKILL)
+        return 0.25
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", [1, 3])
+def test_a_worker_that_is_killed_in_its_call_is_replaced(tmp_path: Path, call: int) -> None:
+    (once := tmp_path / "once").touch()
+    controller = f"{__name__}:Killed({call}, {str(once)!r})"
+    pool = started(TANK, 1, options=Options(deterministic=True), controller=controller, workers=1, crash_penalty=9.0)
+    episodes = []
+    for _ in range(call - 1 + STEPS):
+        episodes += pool.step(np.zeros((1, 1), np.float32))
+        assert pool.row.valid.all()
+        assert not pool.row.terminated.any(), "the action is not to blame"
+        assert pool.format.spec.controller_actions(pool.row.next_observation) == 0.25
+        if pool.row.truncated.all():
+            assert pool.format.spec.controller_actions(pool.row.final_observation) == 0.25
+    assert not once.exists()
+    cut_off = [(2, True)] if call == 3 else []
+    assert [(episode.length, episode.crashed) for episode in episodes] == [*cut_off, (STEPS, False)]
+
+
+@pytest.mark.slow
+def test_a_controller_that_always_kills_its_worker_ends_the_command() -> None:
+    with pytest.raises(EnvironmentFailed, match=r"controller \S+Killed.*SIGKILL"):
+        started(TANK, 1, controller=f"{__name__}:Killed(1)", workers=1)
+
+
+@pytest.mark.slow
+def test_a_controller_that_hangs_in_a_worker_ends_the_command() -> None:
+    with pytest.raises(ConfigError, match=r"^controller .*environment.timeout_s"):
+        actions(TANK, f"{__name__}:Faulty('hangs')", 2, workers=1, timeout_s=3.0)
 
 
 def test_missing_arguments_get_advice() -> None:

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 import zmq
@@ -137,23 +138,29 @@ class Actor:
         else:
             self._announce(0, Call.INSPECT)
         if self._worker is None:
-            self._worker = Worker(self._job, self._announce, self._is_abandoned)
+            try:
+                self._worker = Worker(self._job, self._announce, self._is_abandoned)
+            except (ConnectionError, EOFError):  # The new process or the fork server was killed.
+                return replace(Reply.empty(self._job), crashes=[self._loss("its worker ended while it was starting")])
         try:
             self._worker.serve(request, row)
         except WorkerLost as lost:
-            calling = self.calling
-            assert calling is not None  # noqa: S101
-            self.calling = None  # The limits learn nothing from it.
-            problem = str(lost)
-            if self._abandoned is not None and self._abandoned[0] is calling:
-                problem = self._abandoned[1]
-            crash = Crash(calling.simulator, calling.call, problem, ended_worker=True)
-            self._worker.reply.crashes.append(crash)
+            self._worker.reply.crashes.append(self._loss(str(lost)))
         # A simulator that is alone gets a new process after any crash, which is more thorough.
         self._needs_new_worker = any(
             crash.ended_worker or self._job.simulators == 1 for crash in self._worker.reply.crashes
         )
         return self._worker.reply
+
+    def _loss(self, problem: str) -> Crash:
+        """Ends the current call, whose worker is gone, and returns its crash."""
+        calling = self.calling
+        assert calling is not None  # noqa: S101
+        self.calling = None  # The limits learn nothing from it.
+        crash = Crash(calling.simulator, calling.call, problem, ended_worker=True)
+        if self._abandoned is not None and self._abandoned[0] is calling:
+            return replace(crash, problem=self._abandoned[1], is_timeout=True)
+        return crash
 
     def _close_worker(self) -> None:
         if self._worker is not None:

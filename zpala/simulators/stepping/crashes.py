@@ -50,6 +50,7 @@ class Crash:
     is_typo: bool = False
     is_unsupported: bool = False  # zpala has refused the simulator, so another wouldn't help.
     ended_worker: bool = False  # The process is gone, with all its simulators.
+    is_timeout: bool = False  # The pool has killed the worker, because the call took too long.
     advice: str = ""  # the remedy if the simulator can't be created
 
     @classmethod
@@ -116,9 +117,12 @@ class CrashMonitor:
         ``where`` begins the message. ``longest`` is the length of the longest episode so far,
         finished or not.
         """
-        if crash.call is Call.CONTROL:  # Another simulator wouldn't help.
-            raise controller_error(self._settings, crash.problem, where) from crash.cause
-        is_start = crash.call not in (Call.STEP, Call.RESET, Call.INSPECT)
+        if crash.call is Call.CONTROL:
+            if crash.is_timeout or not crash.ended_worker:  # Another simulator wouldn't help.
+                raise controller_error(self._settings, crash.problem, where) from crash.cause
+            # Anything can kill a worker at any time, such as a lack of memory.
+            where += f", in the controller {self._settings.controller_label}"
+        is_start = crash.call not in (Call.STEP, Call.RESET, Call.CONTROL, Call.INSPECT)
         if crash.is_unsupported:
             raise UnsupportedEnvironment(f"{where}: {crash.problem}")
         if crash.call is Call.INSPECT or (self._strict and not is_start):
