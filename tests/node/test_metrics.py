@@ -163,3 +163,11 @@ def test_distance_duration_and_speed_are_missing_until_they_are_measured() -> No
     assert not measured.keys() & gossip_row(connection, 1.0, 10).keys()
     connection.view = View(exchanges=1, exchange_p50_s=0.002, cluster_rate=50.0)
     assert measured.items() <= gossip_row(connection, 1.0, 10).items()
+
+
+@pytest.mark.parametrize(("skipped", "kept"), [(0, 3), (300, 3), (301, 0)])
+def test_the_episodes_for_a_target_outlast_a_short_absence_from_the_run(skipped: int, kept: int) -> None:
+    report = Report(Progress(BUDGET), frame_skip=1, interval_s=10.0, now=0.0)
+    record(report, [Episode(0, 1.0, 100)] * 3)
+    report.skip(skipped)
+    assert report.episode_means(100).return_count == kept

@@ -7,9 +7,11 @@ import signal
 import time
 import traceback
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import gymnasium
 import numpy as np
 import pytest
 from gymnasium.wrappers import TransformReward
@@ -17,12 +19,14 @@ from gymnasium.wrappers import TransformReward
 from tests.simulators.fragile import LENGTH, RELEASE, noted
 from tests.simulators.pools import started
 from tests.system.test_child_process import must_end
-from tests.waiting import LIMIT_S
+from tests.waiting import LIMIT_S, wait_until
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.simulators.kinds.instances import numbered_instances
+from zpala.simulators.stepping import worker
 from zpala.simulators.stepping.episodes import Episode
 from zpala.simulators.stepping.pool import Options, Pool
 from zpala.simulators.wrapping.attributes import Argument
+from zpala.system.child_process import ChildProcess
 
 HERE = "tests.simulators.fragile"
 SLOW = pytest.mark.slow
@@ -231,3 +235,40 @@ def test_a_typo_ends_the_run_early_also_with_a_penalty(start: Start) -> None:
 
 def misspelt(env: Any) -> Any:
     return TransformReward(env, lambda reward: env.rewrad_scale * reward)
+
+
+class FailsInSecondStep(gymnasium.Wrapper[Any, Any, Any, Any]):
+    has_stepped = False
+
+    def step(self, action: Any) -> Any:
+        if self.has_stepped:
+            raise RuntimeError("diverged")
+        self.has_stepped = True
+        return super().step(action)
+
+
+def test_crashes_in_one_step_end_no_run_whose_episodes_have_finished_before_a_resume() -> None:
+    def crashed_episodes(has_finished: bool) -> int:
+        options = Options(deterministic=True, has_finished=has_finished)
+        return len(steps(started("CartPole-v1", 1, options=options, wrappers=(f"{__name__}:FailsInSecondStep",)), 20))
+
+    with pytest.raises(EnvironmentFailed, match="crash_penalty"):
+        crashed_episodes(has_finished=False)
+    assert crashed_episodes(has_finished=True) == 10
+
+
+@SLOW
+def test_a_worker_that_is_killed_while_it_is_forked_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = [BrokenPipeError(), EOFError()]  # multiprocessing raises these if the child or the fork server dies.
+
+    def start_process(*arguments: Any, **options: Any) -> ChildProcess:
+        with suppress(IndexError):
+            raise errors.pop()
+        return ChildProcess(*arguments, **options)
+
+    monkeypatch.setattr(worker, "ChildProcess", start_process)
+    pool = started("CartPole-v1", 2, options=Options(has_worked=lambda: True), workers=2)
+    wait_until(lambda: not pool.recv().groups and not pool.down())
+    steps(pool, 1)
+    assert not errors
+    assert pool.row.valid.all()

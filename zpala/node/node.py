@@ -231,10 +231,15 @@ class Node:
         attendance.await_checkpoints(self._check)
         if (furthest := furthest_checkpoint(setup.run, setup.earlier)) is not None:
             restore(furthest, Scope.RUN_FILES, self._state, self._config, setup.record)
-            self.report.forget_episodes()
+            self._skip_to(furthest.summary.cluster_env_steps)
             self._pool.set_args(self._callbacks.arguments)
         self._run.rename(attendance.run_id)
         self._hosts = attendance.hosts()
+
+    def _skip_to(self, cluster_env_steps: int) -> None:
+        """Tells the report that another node's model, at ``cluster_env_steps``, has replaced the checkpoint's."""
+        if (earlier := self._setup.earlier) is not None:
+            self.report.skip(cluster_env_steps - earlier.summary.cluster_env_steps)
 
     def _build_loop(self) -> None:
         self._gossip = _gossip_settings(self._setup)
@@ -338,6 +343,7 @@ class Node:
             states=self._simulators.state(),
             deterministic=self._config.run.deterministic,
             has_worked=lambda: setup.earlier is not None or setup.peers_have_stepped(),
+            has_finished=self.report.has_whole_episode,
             check=self._check,
         )
         instances = numbered_instances(BLOCK * rank, len(seeds), self._directory.instances_path)
@@ -428,7 +434,7 @@ class Node:
         self._simulators.is_new = False
         setup.probe.working()
         if connection.adoptions:
-            self.report.forget_episodes()
+            self._skip_to(self._progress.cluster_env_steps)
             if setup.initial is not None and connection.version > 1:
                 text = "the run has begun earlier, so its parameters replace those of %s, which only its start can use"
                 # In a meeting, most nodes join late.

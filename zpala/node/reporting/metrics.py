@@ -148,6 +148,15 @@ class Report:
         self._fair_episodes.clear()
         self._worst.clear()
 
+    def skip(self, env_steps: int) -> None:
+        """Forgets the episodes if the run has gone on without this node for more ``env_steps`` than they have.
+
+        After a restart of all nodes, most copy a slightly newer model. Short jobs could never reach a target if
+        that emptied their windows.
+        """
+        if abs(env_steps) > sum(episode.length for episode in self._episodes):
+            self.forget_episodes()
+
     def episodes(self, ended: Iterable[Episode], in_order: Iterable[Episode]) -> None:
         """Records episodes twice: when they have ``ended``, and when ``EpisodeOrder`` returns them.
 

@@ -71,6 +71,7 @@ class Options:
     is_trial: bool = False  # see ``Request``
     avoids_main_thread: bool = False  # see ``Job``
     has_worked: Callable[[], bool] = lambda: False  # see ``CrashMonitor``
+    has_finished: bool = False  # whether an episode has ended without a crash before a resume
     check: Callable[[], None] = lambda: None  # Every wait calls it, and ends if it raises.
 
 
@@ -152,6 +153,7 @@ class Pool:
         self._limits = Limits(settings) if options.kept is None else options.kept.limits
         self._monitor = CrashMonitor(settings, self.num_envs, options.strict, options.has_worked)
         self._monitor.has_started = options.format is not None
+        self._monitor.has_finished = options.has_finished
         self._args: Arguments = {}
         self._changeable: frozenset[str] = frozenset()
         self._acting: dict[int, NDArray[np.bool_]] = {}
