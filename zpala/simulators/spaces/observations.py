@@ -13,12 +13,11 @@ Bounds of 2^30 and more count as infinite, because Gymnasium uses them for missi
 of uint8 from 0 to 255 are not divided: such numbers are often codes, as in MiniGrid, and would
 hardly differ after a division by 255.
 
-Images are stored as [channels, height, width]. A Box counts as an image in three cases:
+Images are stored as [channels, height, width]. A Box counts as an image in two cases:
 
-* It has three axes, with the channels first or last, and height and width are at least
-  ``IMAGE_MIN``. Two neighbouring axes of equal length are height and width. If there are none, the
-  shorter of the first and the last axis holds the channels.
-* It has four axes, and is a stack of such images. Their channels are concatenated.
+* It has three or more axes, and two of them, height and width, are at least ``IMAGE_MIN`` long. All
+  other axes, such as colours and stacked frames, are merged into the channels. If several pairs of
+  axes are long enough, neighbouring axes are preferred, then equal lengths, then the larger area.
 * It has two axes, and all its numbers have the same finite bounds: a grey image. With other bounds,
   it may be a stack of values from different sensors.
 
@@ -28,6 +27,7 @@ viewed as float32.
 
 from __future__ import annotations
 
+import itertools
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
@@ -302,12 +302,14 @@ def _image_order(shape: tuple[int, ...], low: NDArray[Any], high: NDArray[Any]) 
         same_bounds = (low == low[0, 0]).all() and (high == high[0, 0]).all()
         same_bounds &= max(abs(float(low[0, 0])), abs(float(high[0, 0]))) < NO_BOUND
         return (0, 1) if min(shape) >= IMAGE_MIN and same_bounds else None
-    if len(shape) not in (3, 4):
+
+    def preference(pair: tuple[int, int]) -> tuple[int, ...]:
+        first, second = pair
+        return second == first + 1, shape[first] == shape[second], shape[first] * shape[second], first
+
+    long_axes = [axis for axis, length in enumerate(shape) if length >= IMAGE_MIN]
+    if len(long_axes) < 2:
         return None
-    first, middle, last = shape[-3:]
-    channels_last = middle != last and (first == middle or last < first)
-    height_and_width = (first, middle) if channels_last else (middle, last)
-    if min(height_and_width) < IMAGE_MIN:
-        return None
-    order = (2, 0, 1) if channels_last else (0, 1, 2)
-    return order if len(shape) == 3 else (0, *(axis + 1 for axis in order))
+    height_and_width = max(itertools.combinations(long_axes, 2), key=preference)
+    channels = [axis for axis in range(len(shape)) if axis not in height_and_width]
+    return (*channels, *height_and_width)
