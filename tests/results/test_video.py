@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from tests.results.test_evaluate import LENGTHS, configure, parameters_of, save
 from zpala.cli.commands import app
 from zpala.errors import ConfigError
-from zpala.results.video import ScoreOverlay, record_video
+from zpala.results.video import Repetitions, ScoreOverlay, record_video
 
 
 def with_any_arguments(**arguments: Any) -> gymnasium.Env[Any, Any]:
@@ -30,6 +30,27 @@ class NoScreen(Exception):
 class Blind(CartPoleEnv):
     def render(self) -> None:
         raise NoScreen("no screen")
+
+
+class Flicker(gymnasium.Env[Any, Any]):
+    """A game that alternates between two frames, at one frame per second."""
+
+    metadata = {"render_fps": 1}  # noqa: RUF012
+    observation_space = gymnasium.spaces.Discrete(2)
+    action_space = gymnasium.spaces.Discrete(2)
+
+    def __init__(self, render_mode: str | None = None) -> None:
+        self.state = 0
+
+    def reset(self, **arguments: Any) -> Any:
+        return self.state, {}
+
+    def step(self, action: Any) -> Any:
+        self.state = 1 - self.state
+        return self.state, 0.0, False, False, {}
+
+    def render(self) -> Any:
+        return np.full((8, 8, 3), 255 * self.state, np.uint8)
 
 
 def untrained(folder: Path, environment: str) -> Path:
@@ -125,3 +146,21 @@ def test_all_frames_of_a_video_have_one_even_size_that_players_show(first: tuple
     assert 20 < height < 2100
     assert 100 < width < 2100
     assert all((frame[0, 0] == 200).all() for frame in frames)
+
+
+@pytest.mark.slow
+def test_a_video_of_a_stuck_agent_gets_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    run = untrained(tmp_path, f"{__name__}:Flicker")
+    record_video(run, tmp_path / "video.gif", seconds=6.0)
+    assert "stuck" not in caplog.text
+    record_video(run, tmp_path / "video.gif", seconds=9.0)
+    assert "from second 2 to 9" in caplog.text
+    assert "--stochastic" in caplog.text
+
+
+def test_frames_of_an_earlier_episode_are_no_repetition() -> None:
+    repetitions = Repetitions()
+    for episode in range(2):
+        for brightness in range(3):
+            repetitions.add(np.full((2, 2, 3), brightness, np.uint8), episode)
+    assert not repetitions.longest

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import itertools
+import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
@@ -32,6 +33,9 @@ WIDTH_MIN = 160  # The score needs this many pixels.
 SIDE_MAX = 1920  # Larger frames are shrunk, because many players can't show them.
 GIF_SECONDS = 20  # A longer GIF would be too large for a web page.
 SUFFIXES = (".mp4", ".gif")
+REPEATING_S = 5.0  # A video that shows no new frame for this long gets a warning.
+
+_log = logging.getLogger(__name__)
 
 Frame = NDArray[np.uint8]  # [height, width, 3]
 # It is called before every step, and returns None if nothing is drawn yet.
@@ -84,6 +88,7 @@ def record_video(
         score = 0.0
         frame_count = 0
         add_score = ScoreOverlay()
+        repetitions = Repetitions()
 
         def frames() -> Iterator[Frame]:
             nonlocal score, frame_count
@@ -96,10 +101,15 @@ def record_video(
                 frame = render()
                 if frame is not None:
                     frame_count += 1
+                    repetitions.add(frame, episode=len(returns))
                     yield add_score(frame, score)
 
         with writing(out) as path:
             write(path, frames(), fps)
+    if len(repetitions.longest) >= REPEATING_S * fps:
+        advice = "" if stochastic else " It always takes its best action; --stochastic samples its actions instead."
+        text = "from second %.0f to %.0f, the video only repeats earlier frames, so the agent may be stuck.%s"
+        _log.warning(text, repetitions.longest.start / fps, repetitions.longest.stop / fps, advice)
     scores = ", ".join(f"{value:g}" for value in returns) or f"{score:g} so far"
     return f"{out}: {frame_count / fps:.0f} s of {config.environment.label}, return {scores}"
 
@@ -183,6 +193,23 @@ def _draw(simulator: Simulator) -> Frame | str | None:
         return f"returned {type(rendered).__name__} of shape {frame.shape} and type {frame.dtype}"
     # Grey is repeated, and transparency is dropped.
     return np.broadcast_to(np.atleast_3d(frame)[..., :3], (*frame.shape[:2], 3))
+
+
+class Repetitions:
+    """Finds the longest stretch of frames that their episode has shown before, as when an agent waits or jitters."""
+
+    def __init__(self) -> None:
+        self.longest = range(0)  # the indices of those frames
+        self._current = range(0)
+        self._seen: set[tuple[int, int]] = set()  # the episode and the hash of each frame
+
+    def add(self, frame: Frame, episode: int) -> None:
+        key = episode, hash(frame.tobytes())
+        stop = self._current.stop + 1
+        start = self._current.start if key in self._seen else stop
+        self._current = range(start, stop)
+        self._seen.add(key)
+        self.longest = max(self.longest, self._current, key=len)
 
 
 class ScoreOverlay:
