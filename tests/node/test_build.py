@@ -100,6 +100,7 @@ def test_nodes_with_an_algorithm_of_ones_own_agree_on_file_name_and_class(tmp_pa
     [
         ("algorithm", "gamma", 0.9, {"gamma"}),
         ("algorithm", "clip_rewards", True, {"clip_rewards"}),
+        ("algorithm", "scale_rewards", True, {"scale_rewards"}),
         ("network", "freeze", "trunk", {"frozen parameters"}),
         ("environment", "max_episode_steps", 9, {"environment"}),
         ("environment", "args", {"sutton_barto_reward": True}, {"environment"}),

@@ -63,7 +63,7 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
     from zpala.node.setup.build import check_memory, check_parts, describe_controller
     from zpala.node.setup.environments import check_environment
     from zpala.node.setup.experience import describe_earlier_runs, read_earlier_runs
-    from zpala.node.setup.ignored_settings import better_option
+    from zpala.node.setup.ignored_settings import better_option, describe_flattened_images
     from zpala.node.state.init_from import weights
     from zpala.node.state.sources import check_resumable
     from zpala.simulators.kinds.atari_arguments import describe_slow_atari
@@ -100,6 +100,7 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
     spaces = f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"
     facts = [
         spaces,
+        *describe_flattened_images(config, spec),
         *describe_slow_atari(config.environment),
         *describe_controller(config),
         *describe_earlier_runs(imported),

@@ -39,6 +39,8 @@ _TUNED = (
     "network.log_std_init",
     "network.state_dependent_std",
 )
+# A preset's values for these settings apply only to Atari games.
+_ATARI_ONLY = ("environment.life_loss", "algorithm.clip_rewards")
 
 
 def load_config(run_file: Path | Source | None, overrides: Mapping[str, object]) -> Config:
@@ -56,6 +58,8 @@ def load_config(run_file: Path | Source | None, overrides: Mapping[str, object])
     name, algorithm = _choose_algorithm(sources)
     label = file_label(name)
     sources = _without_values_for_others(sources, label, algorithm)
+    if with_preset:
+        sources[-1] = _adapt_atari_preset(sources, algorithm)
     sources.append(Source(f"DEFAULTS of {label}", algorithm.DEFAULTS, {}))
 
     tree: dict[str, Any] = {"algorithm": {}}
@@ -89,6 +93,28 @@ def _is_plain_atari(sources: Sequence[Source]) -> bool:
     from zpala.simulators.names import is_atari
 
     return is_atari(env_id)
+
+
+def _adapt_atari_preset(sources: Sequence[Source], algorithm: type[Algorithm]) -> Source:
+    """Returns the preset, the last of the ``sources``, without its values for Atari if the environment is another.
+
+    Only ALE reports lives. Clipping would make a reward of 100 worth as much as one of 1, so the
+    algorithm scales rewards instead, if it can.
+    """
+    preset = sources[-1]
+    if not any(preset.values.get(key) for key in _ATARI_ONLY):
+        return preset
+    from zpala.simulators.names import is_atari
+
+    chosen = ChainMap(*(dict(source.values) for source in sources))
+    if is_atari(str(chosen["environment.id"])):
+        return preset
+    values = {key: value for key, value in preset.values.items() if key not in _ATARI_ONLY}
+    is_clipping_given = any(source.values.get("algorithm.clip_rewards") for source in sources[:-1])
+    can_scale = "scale_rewards" in algorithm.Settings.model_fields
+    if preset.values.get("algorithm.clip_rewards") and can_scale and not is_clipping_given:
+        values["algorithm.scale_rewards"] = True
+    return replace(preset, values=values)
 
 
 def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:

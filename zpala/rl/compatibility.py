@@ -1,8 +1,4 @@
-"""Rejects unsupported combinations of algorithm, action space and network before a run starts.
-
-``networks.build_network`` checks the combinations with observations, such as an image network for
-vector observations.
-"""
+"""Rejects unsupported combinations of algorithm, action space and network before a run starts."""
 
 from __future__ import annotations
 

@@ -172,6 +172,25 @@ def test_rewards_are_clipped_for_learning(clip: bool, expected: float) -> None:
     assert learn_from(agent, rollout, 1e-3, 0.0).named["value_loss"] == pytest.approx(expected)
 
 
+@pytest.mark.parametrize("unit", [1e-3, 100.0])
+def test_scaled_rewards_have_no_unit_and_their_statistics_survive_a_resume(unit: float) -> None:
+    def value_loss(agent: A2C, rewards: list[float]) -> float:
+        Constant(agent, 0.0)
+        rollout = random_rollout(spec(), 1, 3)
+        rollout.rewards.copy_(unit * torch.tensor([rewards]))
+        rollout.terminated.fill_(True)
+        rollout.valid.copy_(torch.tensor([[True, True, False]]))
+        act_everywhere(agent, rollout)
+        return learn_from(agent, rollout, 0.0, 0.0).named["value_loss"]
+
+    agent = agent_of(A2C, A2CSettings(scale_rewards=True))
+    assert value_loss(agent, [0.0, 0.0, 0.0]) == 0.0
+    assert value_loss(agent, [3.0, -4.0, 50.0]) == pytest.approx(0.15**2 * (25 / 2) / (25 / 4))
+    resumed = agent_of(A2C, A2CSettings(scale_rewards=True))
+    resumed.run_state.load(agent.run_state.state())
+    assert value_loss(resumed, [1.0, 2.0, 0.0]) == pytest.approx(0.15**2 * (5 / 2) / (30 / 6))
+
+
 def test_actions_are_samples_of_the_softmax() -> None:
     agent = agent_of(A2C, A2CSettings(), spec(num_actions=3))
     Constant(agent, 0.0)

@@ -252,8 +252,6 @@ def test_every_part_reaches_both_heads(name: str, separate: bool) -> None:
 def test_a_packed_row_without_an_image_needs_no_network_for_images() -> None:
     small = EnvironmentSpec("test", (16,), np.dtype("uint8"), Discrete(3), 1, False, "test", PARTS[:1])
     assert network_of(small, hidden_sizes=(8,)).describe() == "mlp 2 x 2-8 tanh, policy 3, value 1"  # as for one vector
-    with pytest.raises(ValueError, match=r"nature_cnn needs images of at least 8 x 8 pixels, which test doesn't have"):
-        network_of(small, name="nature_cnn", hidden_sizes=(8,))
 
 
 def test_an_image_loses_the_mean_of_the_valid_ones_also_with_reused_activations() -> None:

@@ -320,17 +320,26 @@ def test_auto_gives_only_the_mlp_a_critic_of_its_own() -> None:
         assert default.describe() == named(name, given, separate=name == "mlp").describe()
 
 
-def test_networks_that_do_not_fit_are_rejected() -> None:
-    assert named("small_cnn", VECTORS).trunk.name == "mlp"
-    for name in set(IMAGE_NETWORKS) - {"small_cnn"}:
-        with pytest.raises(ValueError, match=rf"{name} needs images .* Use mlp for vectors"):
-            named(name, VECTORS)
-    with pytest.raises(ValueError, match=r"nips_cnn needs images .* 20 x 20"):
-        named("nips_cnn", spec((4, 84, 19), "uint8"))
-    assert named("nips_cnn", spec((4, 20, 20), "uint8")).trunk(torch.zeros(1, 4, 20, 20, dtype=torch.uint8)).shape == (
-        1,
-        256,
-    )
+@pytest.mark.parametrize("name", IMAGE_NETWORKS)
+def test_an_image_network_takes_the_smallest_images_and_leaves_vectors_to_the_mlp(name: str) -> None:
+    assert named(name, VECTORS).trunk.name == "mlp"
+    for height in (8, 19, 20):
+        trunk = named(name, spec((1, height, 20), "uint8")).trunk
+        assert trunk.name == name
+        assert trunk(torch.zeros(1, 1, height, 20, dtype=torch.uint8)).shape == (1, trunk.size)
+
+
+@pytest.mark.parametrize(("height", "width"), [(10, 10), (22, 35), (48, 64), (60, 81), (84, 84), (96, 96)])
+def test_the_small_cnn_sees_every_row_and_column(height: int, width: int) -> None:
+    images = torch.rand(8, 1, height, width, generator=torch.Generator().manual_seed(0), requires_grad=True)
+    named("small_cnn", spec((1, height, width), "float32")).trunk(images).sum().backward()
+    assert images.grad is not None
+    assert images.grad.abs().sum((0, 1)).all()
+
+
+def test_the_small_cnn_does_not_pad_the_frames_of_atari() -> None:
+    layers = [layer for layer in named("small_cnn", IMAGES).modules() if isinstance(layer, nn.Conv2d)]
+    assert [layer.padding for layer in layers] == [(0, 0)] * 3
 
 
 @pytest.mark.slow

@@ -167,8 +167,6 @@ def test_missing_networks_are_rejected(tmp_path: Path) -> None:
             own(spec(), name)
     with pytest.raises(ValueError, match="mlp has no arguments"):
         own(spec(), "mlp", args={"width": 3})
-    with pytest.raises(ValueError, match="normalise in "):
-        own(spec((3, 4)), normalize_observations=True)
 
 
 ENCODER = nn.Linear(3, 4).requires_grad_(False)

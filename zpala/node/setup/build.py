@@ -27,6 +27,7 @@ from zpala.node.loop.updates import ReplayUpdates, Updates
 from zpala.node.reporting.metrics import Report
 from zpala.node.setup.choice import steps_unevenly, why_no_log_replay
 from zpala.node.setup.experience import log_replay_bytes
+from zpala.node.setup.ignored_settings import refuse_unusable_network
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
@@ -146,6 +147,7 @@ def _build_network(config: Config, spec: EnvironmentSpec, device: torch.device) 
             )
     except ValueError as error:
         raise ConfigError(f"network: {error}") from error
+    refuse_unusable_network(config, spec, network)
     try:
         network.freeze(config.network.freeze)
     except ValueError as error:
@@ -254,7 +256,7 @@ def agreement(
 ) -> Mapping[str, str]:
     """Returns the settings that must be equal on all nodes, as strings by name.
 
-    Averaging different models is meaningless. The discount and the clipping of rewards are included
+    Averaging different models is meaningless. The discount and the treatment of rewards are included
     because they set the scale of values, and an average of two scales would fit neither node.
     The callbacks are included because they change the environments of all nodes. Learning rate,
     entropy bonus and device may differ, and so may num_envs and num_steps unless the nodes share
@@ -276,6 +278,7 @@ def agreement(
         "corrected controller": config.environment.controller_label if spec.controller else "none",
         "gamma": repr(algorithm.gamma),
         "clip_rewards": repr(algorithm.clip_rewards),
+        "scale_rewards": repr(getattr(algorithm, "scale_rewards", False)),
         "crash_penalty": repr(config.environment.crash_penalty),
         "optimizer": algorithm.optimizer,
         "scale_with_nodes": repr(getattr(algorithm, "scale_with_nodes", False)),

@@ -2,7 +2,7 @@
 
 A value counts as the user's if it is neither the default nor that of the preset. This also holds in
 a run's config.toml, which has all settings. Combinations that can't work are errors; see
-``rl/compatibility.py``.
+``refuse_unusable_network`` and ``rl/compatibility.py``.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from operator import attrgetter
 from zpala.config.sections import Config, fields
 from zpala.config.source import Source
 from zpala.config.toml_files import preset_source
+from zpala.errors import ConfigError
 from zpala.gossip.hosts import HostList
 from zpala.rl.action_spaces import Box
 from zpala.rl.algorithms.nstep_q import NStepQSettings
@@ -21,7 +22,8 @@ from zpala.rl.learning.off_policy import ReplaySettings
 from zpala.rl.models.critics import TwinMLP
 from zpala.rl.models.networks import ActorCritic, Network
 from zpala.rl.models.settings import NETWORK_NAMES
-from zpala.rl.models.trunks import MLP
+from zpala.rl.models.trunks import IMAGE_TRUNKS, MLP
+from zpala.rl.observations import IMAGE_MIN, is_image
 from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 from zpala.simulators.names import AtariGame, resolve
@@ -39,6 +41,46 @@ def warn_of_ignored_settings(config: Config, network: Network, hosts: HostList) 
         value = attrgetter(name)(config)
         if value not in _default_values(config, name):
             _log.warning("%s has no effect %s", name, reason)
+
+
+def refuse_unusable_network(config: Config, spec: EnvironmentSpec, network: Network) -> None:
+    """Raises ConfigError if the user's own settings ask for layers that these observations can't have.
+
+    A preset is written for other observations, so its values are ignored instead.
+    """
+    name = config.network.name
+    if name in IMAGE_TRUNKS and not spec.images and name not in _default_values(config, "network.name"):
+        raise ConfigError(
+            f"network: {name} needs images of at least {IMAGE_MIN} x {IMAGE_MIN} pixels, "
+            f"which {spec.id} doesn't have. Use mlp for vectors."
+        )
+    is_ignored = config.network.normalize_observations and network.inputs.normalizer is None
+    if is_ignored and True not in _default_values(config, "network.normalize_observations"):
+        supported = "vectors or one image, not for a Dict or Tuple of only images"
+        if name not in NETWORK_NAMES:
+            supported = "one vector or image if the network is your own, not for a table, a Dict or --action-memory"
+        raise ConfigError(f"network: normalize_observations works only for {supported}. Set it to false.")
+
+
+def describe_flattened_images(config: Config, spec: EnvironmentSpec) -> list[str]:
+    """Returns a line with the reason for each array that looks like an image, but gets no convolutions."""
+    if config.network.name not in NETWORK_NAMES:
+        return []
+    shapes = {f"the observation {part.name!r}": part.shape for part in spec.parts}
+    lines = []
+    for label, shape in (shapes or {"the observation": spec.bare().observation_shape}).items():
+        if is_image(shape):
+            if config.network.name != MLP.name:
+                continue
+            reason = "network.name is mlp. For convolutions, add --network auto"
+        elif len(shape) > 2:
+            reason = f"an image needs at least {IMAGE_MIN} x {IMAGE_MIN} pixels"
+        elif len(shape) == 2 and min(shape) >= IMAGE_MIN:
+            reason = "its numbers don't all have the same finite bounds. If it is an image, add an axis of length 1"
+        else:
+            continue
+        lines.append(f"{label} {list(shape)} gets no convolutions, because {reason}")
+    return lines
 
 
 def better_option(config: Config, spec: EnvironmentSpec) -> str:

@@ -27,7 +27,12 @@ from zpala.node.setup.attendance import Attendance
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm, describe_controller
 from zpala.node.setup.environments import check_environment, given_environments, inherited_trials
 from zpala.node.setup.experience import read_earlier_runs
-from zpala.node.setup.ignored_settings import advice_on_algorithm, better_option, warn_of_ignored_settings
+from zpala.node.setup.ignored_settings import (
+    advice_on_algorithm,
+    better_option,
+    describe_flattened_images,
+    warn_of_ignored_settings,
+)
 from zpala.node.setup.resume import Command, choose_run, known_nodes, starts_anew
 from zpala.node.shutdown import Ending
 from zpala.node.state.init_from import weights
@@ -164,6 +169,8 @@ class Setup:
         if is_given or num_envs < requested.environment.num_envs:
             _log.info("%s: this node steps %d environment(s)", name, num_envs)
         _log.info("%s: observations: %s; network: %s", name, spec.observation(), network.describe())
+        for line in describe_flattened_images(requested, spec):
+            _log.info("%s: %s", name, line)
         if requested.environment.workers == "auto" and self.trial.workers:
             _log.info("%s: workers = %d, because %s", name, self.trial.workers, self.trial.reason)
         for line in [*describe_slow_atari(requested.environment), *describe_controller(requested)]:

@@ -8,6 +8,7 @@ step of the sequence.
 
 from __future__ import annotations
 
+import math
 from functools import cached_property
 from typing import Literal, NamedTuple, cast
 
@@ -34,6 +35,9 @@ VALUES = "values"
 OBSERVATIONS = "observations"
 BEGINS = "begins"  # bool[T, N], true where a sequence of a recurrent network begins
 
+# The root mean square of scaled rewards. Pong's rewards, 1 or -1 in about every 50th step, have this size.
+SCALED_REWARD = 0.15
+
 
 class PolicyGradientSettings(AlgorithmSettings):
     """Settings that A2C and PPO share."""
@@ -55,6 +59,11 @@ class PolicyGradientSettings(AlgorithmSettings):
         description="The critic's learning rate is lr times this. Layers that it shares with the policy keep lr.",
     )
     normalize_advantage: bool = Field(False, description="Normalise advantages: a2c per rollout, ppo per minibatch.")
+    scale_rewards: bool = Field(
+        False,
+        description="Divide rewards by a multiple of their running root mean square, so that their unit doesn't "
+        "matter. Reported returns stay raw.",
+    )
     scale_with_nodes: bool | Literal["lr"] = Field(
         True,
         description="Divide the run among the live nodes, and increase lr with their number. "
@@ -91,6 +100,11 @@ class PolicyGradient(Algorithm):
         self._entropy_coefficient = torch.zeros((), dtype=torch.float32, device=self.device)
         self._noise = torch.empty(0)
         self._evaluation_state: Tensor | None = None  # f32[B, S], the LSTM's state in ``choose``
+        self._reward_squares = 0.0  # the sum of the squared rewards so far
+        self._reward_count = 0
+        if settings.scale_rewards:
+            self.keep("_reward_squares")
+            self.keep("_reward_count")
 
     def per_step(self) -> dict[str, PerStep]:
         """Declares an LSTM's states, and a squashed policy's samples before tanh."""
@@ -170,7 +184,18 @@ class PolicyGradient(Algorithm):
             ended = self._to_device(_ends_sequence(rollout, -1))
             last_states = torch.where(ended.unsqueeze(-1), 0.0, states[-1])
         batch = batch_of(rollout, self, self._values, states, last_states)
+        if self.settings.scale_rewards:
+            batch = batch._replace(rewards=self._scale_rewards(rollout))
         return batch._replace(actions=rollout.extra[DRAWS]) if self.policy.latent else batch
+
+    def _scale_rewards(self, rollout: Rollout) -> Tensor:
+        """Adds the rollout's new rewards to the statistics, and returns all its rewards in the resulting unit."""
+        new_rewards = rollout.rewards[rollout.valid & ~rollout.reused].double()
+        self._reward_squares += new_rewards.square().sum().item()
+        self._reward_count += len(new_rewards)
+        if not self._reward_squares:
+            return rollout.rewards
+        return rollout.rewards * (SCALED_REWARD / math.sqrt(self._reward_squares / self._reward_count))
 
     @torch.no_grad()
     def _values(self, inputs: ValueInputs, fixed: Fixed) -> Tensor:

@@ -29,7 +29,6 @@ from zpala.rl.models.lstm import LSTM
 from zpala.rl.models.normalizer import STATISTICS, Background, Normalizer
 from zpala.rl.models.settings import NETWORK_NAMES, NetworkConfig
 from zpala.rl.models.trunks import (
-    IMAGE_TRUNKS,
     MLP,
     Combined,
     ImageTrunk,
@@ -524,13 +523,6 @@ class _Builder:
             raise ValueError(
                 f"{config.name} has no arguments; network.args are for a network of your own, path/to/mine.py:Class"
             )
-        # Atari games get small_cnn unasked, so it must leave their memory or flattened frames to the mlp.
-        if config.name not in ("auto", "small_cnn") and config.name in IMAGE_TRUNKS and not self._images:
-            smallest = IMAGE_TRUNKS[config.name].SIZE_MIN
-            raise ValueError(
-                f"{config.name} needs images of at least {smallest} x {smallest} pixels, "
-                f"which {spec.id} doesn't have. Use mlp for vectors."
-            )
 
     def inputs(self) -> Inputs:
         normalizer = self._normalizer() if self._config.normalize_observations else None
@@ -556,21 +548,12 @@ class _Builder:
             return [UserTrunk(self._config.name, self._config.args, self._spec)]
         return [trunk_class(shape) for trunk_class, shape in self._images.values()]
 
-    def _normalizer(self) -> Normalizer | Background:
+    def _normalizer(self) -> Normalizer | Background | None:
+        """Returns None for a Dict of only images, and for several parts that the user's network unpacks itself."""
         spec = self._spec
         if not spec.parts and spec.images and (self._is_user_network or self._images):
             return Background(spec.observation_shape)
-        if self._is_user_network and (spec.parts or len(spec.observation_shape) > 1):
-            raise ValueError(
-                "normalize_observations works only for one vector or image if the network is your own. "
-                f"A Dict, a Tuple or --action-memory gives it several parts. Set it to false, and normalise in "
-                f"{self._config.name}"
-            )
         if self._is_user_network:
-            return Normalizer(spec.observation_shape[0])
-        if not self._vector_size:
-            raise ValueError(
-                f"normalize_observations works only for vectors or for one image, and {spec.id} has a Dict or "
-                "Tuple of images. Set it to false"
-            )
-        return Normalizer(self._vector_size)
+            is_vector = not spec.parts and len(spec.observation_shape) == 1
+            return Normalizer(spec.observation_shape[0]) if is_vector else None
+        return Normalizer(self._vector_size) if self._vector_size else None

@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from zpala.rl.models.activation_cache import Convolution, Linear, Scaling
 from zpala.rl.models.settings import NetworkConfig
-from zpala.rl.observations import IMAGE_MIN, ObservationPart, is_image
+from zpala.rl.observations import ObservationPart, is_image
 
 ACTIVATIONS = {"tanh": torch.tanh_, "relu": torch.relu_}  # The in-place versions are faster.
 
@@ -85,7 +85,6 @@ class MLP(Trunk):
 class ImageTrunk(Trunk):
     """The base class of trunks for images of the shape (channels, height, width)."""
 
-    SIZE_MIN: ClassVar[int] = IMAGE_MIN  # the smallest height and width, in pixels
     hidden: Linear
     _channels: list[int]  # those of the image, then those of each convolution or stage
 
@@ -99,7 +98,7 @@ class ImageTrunk(Trunk):
 
 
 class Convolutions(ImageTrunk):
-    """A trunk of convolutions without padding and one linear layer, all with ReLU."""
+    """A trunk of convolutions and one linear layer, all with ReLU."""
 
     CONVOLUTIONS: ClassVar[tuple[tuple[int, int, int], ...]]  # (channels, kernel size, stride)
     UNITS: ClassVar[int]  # the width of the linear layer
@@ -112,9 +111,13 @@ class Convolutions(ImageTrunk):
         convolutions, self.size = self.layout(min(height, width))
         self._channels = [channels, *(layer[0] for layer in convolutions)]
         self._convolutions: list[Convolution] = []
+        padding = self.padding(height, convolutions), self.padding(width, convolutions)
+        height += 2 * padding[0]
+        width += 2 * padding[1]
         layers = zip(self._channels[:-1], convolutions, strict=True)
         for inputs, (outputs, kernel_size, stride) in layers:
-            self._convolutions.append(_convolution(inputs, outputs, kernel_size, stride))
+            self._convolutions.append(_convolution(inputs, outputs, kernel_size, stride, padding))
+            padding = (0, 0)
             self.add_module(f"convolution{len(self._convolutions)}", self._convolutions[-1])
             height = (height - kernel_size) // stride + 1
             width = (width - kernel_size) // stride + 1
@@ -124,6 +127,11 @@ class Convolutions(ImageTrunk):
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
         """Returns ``CONVOLUTIONS`` and ``UNITS`` for images with this shorter ``side``."""
         return cls.CONVOLUTIONS, cls.UNITS
+
+    @staticmethod
+    def padding(side: int, convolutions: Sequence[tuple[int, int, int]]) -> int:
+        """Returns the number of zeros at each end of a ``side`` of the image. The published networks have none."""
+        return 0
 
     def forward(self, observation: Tensor) -> Tensor:
         return functional.relu(self.hidden(self._convolved(observation)), inplace=True)
@@ -160,13 +168,16 @@ class NatureCNN(Convolutions):
 class NipsCNN(Convolutions):
     """Two convolutions and a linear layer of 256 (Mnih et al. 2013, arXiv 1312.5602).
 
-    A3C and PAAC use this network, too. It needs images of at least 20 x 20 pixels.
+    A3C and PAAC use this network, too. Images below 20 x 20 pixels get the layers of ``NatureCNN``.
     """
 
     name = "nips_cnn"
-    SIZE_MIN = 20
     CONVOLUTIONS = ((16, 8, 4), (32, 4, 2))
     UNITS = 256
+
+    @classmethod
+    def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
+        return (cls.CONVOLUTIONS, cls.UNITS) if side >= 20 else NatureCNN.layout(side)
 
 
 class SmallCNN(Convolutions):
@@ -183,6 +194,17 @@ class SmallCNN(Convolutions):
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
         return (cls.CONVOLUTIONS, cls.UNITS) if side >= 36 else NatureCNN.layout(side)
+
+    @staticmethod
+    def padding(side: int, convolutions: Sequence[tuple[int, int, int]]) -> int:
+        """Pads the image so that the strides skip no pixel. They fit 84 pixels, but would skip the last 12 of 96."""
+        receptive_field = 1
+        total_stride = 1
+        for _, kernel_size, stride in convolutions:
+            receptive_field += (kernel_size - 1) * total_stride
+            total_stride *= stride
+        missing = (receptive_field - side) % total_stride
+        return (missing + 1) // 2
 
     def forward(self, observation: Tensor) -> Tensor:
         return functional.relu(functional.layer_norm(self.hidden(self._convolved(observation)), (self.size,)))
@@ -290,8 +312,5 @@ IMAGE_TRUNKS: Mapping[str, type[Convolutions | ImpalaResNet]] = {
 
 
 def image_trunk(name: str, shape: Sequence[int]) -> type[Convolutions | ImpalaResNet] | None:
-    """Returns the CNN class ``name``, or None if there is none or ``shape`` doesn't fit it."""
-    trunk_class = IMAGE_TRUNKS.get(name)
-    if trunk_class is None or not is_image(shape) or min(shape[1:]) < trunk_class.SIZE_MIN:
-        return None
-    return trunk_class
+    """Returns the CNN class ``name``, or None if there is none or ``shape`` is no image."""
+    return IMAGE_TRUNKS.get(name) if is_image(shape) else None

@@ -50,10 +50,10 @@ def is_vector(settings: EnvironmentConfig) -> bool:
     if not takes_num_envs(settings.id):
         return False
     if needs_single:
-        setting = "environment.wrappers" if settings.wrappers else "environment.workers"
+        setting, empty = ("environment.wrappers", "[]") if settings.wrappers else ("environment.workers", "0")
         raise UnsupportedEnvironment(
             f"environment {settings.id!r} steps all its environments in one call, "
-            f"so {setting} can't be used. Leave it out, or {NAME_ONE_ENVIRONMENT}"
+            f"so {setting} can't be used. Set it to {empty}, or {NAME_ONE_ENVIRONMENT}"
         )
     return True
 
@@ -99,7 +99,8 @@ def create_simulator(settings: EnvironmentConfig, instance: Instance, num_envs: 
             return SingleAtariSimulator(named.rom, settings)
     if settings.life_loss:
         raise UnsupportedEnvironment(
-            "life_loss works only for Atari games. Your own environment can set terminated when a life is lost"
+            "life_loss works only for Atari games. Set environment.life_loss = false. "
+            "Your own environment can set terminated when a life is lost"
         )
 
     args = dict(settings.args)
