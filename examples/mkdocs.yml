@@ -53,6 +53,7 @@ nav:
           - guides/crashes.md
           - guides/many-agents.md
           - guides/wrappers.md
+          - guides/pixels.md
           - guides/falling-film.md
       - Training:
           - guides/not-learning.md

@@ -78,6 +78,7 @@ def test_no_code_is_left_out() -> None:
         "walkers.py",
         "solver.py",
         "control.py",
+        "doom.py",
     }
     assert FILES.keys() == {"corridor.py", "zoo.toml", *guides}
 
