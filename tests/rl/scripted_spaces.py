@@ -22,7 +22,7 @@ class PartsEnv(ScriptedEnv):
     """Sees a place and a map that is too small for an image."""
 
     observation_space = spaces.Dict(
-        {"place": spaces.Box(-1.0, 1.0, (2,)), "map": spaces.Box(0, 255, (3, 8, 8), np.uint8)}
+        {"place": spaces.Box(-1.0, 1.0, (2,)), "map": spaces.Box(0, 255, (3, 7, 7), np.uint8)}
     )  # type: ignore[assignment]
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> Any:
