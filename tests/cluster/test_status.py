@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -57,6 +57,29 @@ def training(*starts: Callable[[], zpala.Gossip]) -> Iterator[None]:
             thread.join(LIMIT_S)
 
 
+@contextmanager
+def other_program(first_bytes: bytes) -> Iterator[int]:
+    """Yields a port that sends ``first_bytes`` to each client. Without any, it hangs up as a port forwarder does."""
+
+    def serve() -> None:
+        with suppress(OSError), ExitStack() as connections:
+            while True:
+                connection = connections.enter_context(listener.accept()[0])
+                with suppress(ConnectionError):
+                    connection.sendall(first_bytes)
+                if not first_bytes:
+                    connection.close()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=serve)
+        thread.start()
+        try:
+            yield listener.getsockname()[1]
+        finally:
+            listener.shutdown(socket.SHUT_RDWR)
+            thread.join(LIMIT_S)
+
+
 def look(peers: Path, key: Path | None) -> list[NodeReport]:
     return Nodes(peers, key, answer_s=1.0).reports()
 
@@ -97,7 +120,7 @@ def test_nodes_that_differ_from_most_others() -> None:
         agreement = {"network": network}
         condition = Condition(phase="running", progress=Progress(updates=10))
         sent = Status(
-            node="", rank=rank, run_id=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers
+            node=f"n{rank}", rank=rank, run_id=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers
         )
         return Sighting(Stage.TRAINING, phase="running", status=sent)
 
@@ -112,21 +135,21 @@ def test_nodes_that_differ_from_most_others() -> None:
         "it does not average",
     ]
     starting = Status(
-        node="",
+        node="n0",
         rank=0,
         run_id=bytes([1] * 8),
         agreement={"network": "mlp"},
         condition=Condition(phase="joining"),
         peers=(),
     )
-    late_peer = compared(hosts.hosts[:2], [Sighting(Stage.TRAINING, status=starting), status(4)])
+    late_peer = compared([hosts[0], hosts[4]], [Sighting(Stage.TRAINING, status=starting), status(4)])
     assert [report.advice for report in late_peer] == ["", ""]
     header, row = (" ".join(line.split()) for line in as_text(reports).splitlines()[:2])
     assert header == "node state env_steps since start averaged with", "empty columns are left out"
     assert row == "n0 running 0 1/1 peers"
 
 
-def write_facts(run: Path, node: str, **facts: object) -> None:
+def write_facts(run: Path, node: str, /, **facts: object) -> None:
     (run / "nodes" / node).mkdir(parents=True)
     (run / "nodes" / node / "run.json").write_text(json.dumps({"host": platform.node(), **facts}))
 
@@ -198,3 +221,27 @@ def test_a_key_that_the_node_does_not_know(tmp_path: Path) -> None:
         wait_for_problems(tmp_path / "a.txt", tmp_path / "b", n0="no key")
     with socket.create_server(("127.0.0.1", port)):  # as a node that starts its environments
         wait_for_problems(tmp_path / "a.txt", tmp_path / "a", n0="no answer")
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+@pytest.mark.parametrize(
+    ("first_bytes", "problem"),
+    [(b"", "port closed"), pytest.param(b"SSH-2.0-OpenSSH\r\n", "other program", marks=pytest.mark.slow)],
+)
+def test_an_open_port_is_not_taken_for_a_node(tmp_path: Path, first_bytes: bytes, problem: str, has_key: bool) -> None:
+    public = new_key(tmp_path / "key").public if has_key else ""
+    with other_program(first_bytes) as port:
+        (tmp_path / "hosts.txt").write_text(f"n0 127.0.0.1:{port} {public}")
+        wait_for_problems(tmp_path / "hosts.txt", tmp_path / "key", n0=problem)
+
+
+def test_another_node_on_the_port_is_not_taken_for_the_node(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    for file, name in (("new.txt", "n0"), ("hosts.txt", "n0"), ("other.txt", "gpu")):
+        (tmp_path / file).write_text(f"{name} 127.0.0.1:{port}")
+    write_facts(tmp_path, "n0", run=8 * "ab", answers=True)
+    with training(lambda: zpala.Gossip(nn.Linear(2, 2), peers=tmp_path / "new.txt")):
+        (killed,) = Nodes(tmp_path, None, LIMIT_S).reports()
+        (renamed,) = Nodes(tmp_path / "other.txt", None, LIMIT_S).reports()
+    assert killed.sighting.state is State.FAILED
+    assert "n0" in renamed.advice

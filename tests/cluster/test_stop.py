@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import signal
 import socket
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from torch import nn
 
 import zpala
-from tests.cluster.test_status import training, write_facts
+from tests.cluster.test_status import HOST, other_program, training, write_facts
 from tests.ports import free_ports
 from tests.waiting import wait_until
+from zpala.cluster import ports as backend
 from zpala.cluster import stop as tool
+from zpala.cluster.reconciler import Signal, Stage
+from zpala.errors import NetworkError
+from zpala.gossip.hosts import Host
 from zpala.network import dns
 from zpala.network.discovery import read_hosts
-from zpala.network.status_client import is_closed
+from zpala.network.status_client import Answer, probe
 
 
 @pytest.mark.slow
@@ -48,8 +54,8 @@ def test_a_node_at_the_second_address_of_its_name_is_found(tmp_path: Path, monke
     with training(lambda: zpala.Gossip(nn.Linear(2, 2), peers=own_file, name="n0")):
         monkeypatch.setattr(dns, "addresses_of", lambda host: ("127.0.0.2", "127.0.0.1"))
         assert tool.stop(file, None)[0].text.startswith("refused")
-        assert not is_closed(host)
-    wait_until(lambda: is_closed(host))
+        assert probe(host) is None
+    wait_until(lambda: probe(host) is not None)
     assert tool.stop(file, None)[0].ended
 
 
@@ -62,3 +68,42 @@ def test_the_nodes_of_a_run_directory_that_ended_before(tmp_path: Path) -> None:
     assert all(result.ended for result in results)
     assert [result.text for result in results[:2]] == ["finished already", "stopped already"]
     assert results[2].text.startswith("failed: ended with exit status 7: environment")
+
+
+def told_to_stop(host: Host, monkeypatch: pytest.MonkeyPatch) -> backend.PortNode:
+    """Returns the backend of a node that has accepted the request to stop."""
+    node = backend.PortNode(host, None, None, answer_s=1.0)
+    with monkeypatch.context() as patch:
+        patch.setattr(backend, "ask_node", lambda *arguments, stop: Answer(host))
+        node.perform(Signal(host.rank, signal.SIGTERM))
+    return node
+
+
+@pytest.mark.parametrize(
+    ("first_bytes", "stage"),
+    [(b"", Stage.ENDED), (b"SSH-2.0-OpenSSH\r\n", Stage.ENDED), (b"\xff" + bytes(8) + b"\x7f", Stage.TRAINING)],
+    ids=["forwarder", "ssh", "zeromq"],
+)
+def test_a_node_has_ended_when_no_node_is_behind_its_open_port(
+    monkeypatch: pytest.MonkeyPatch, first_bytes: bytes, stage: Stage
+) -> None:
+    with other_program(first_bytes) as port:
+        assert told_to_stop(replace(HOST, port=port), monkeypatch).observe().stage is stage
+
+
+def test_a_node_that_holds_its_port_in_silence_has_not_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zpala.network.status_client.ANSWER_S", 0.01)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        node = told_to_stop(replace(HOST, port=listener.getsockname()[1]), monkeypatch)
+        assert node.observe().stage is Stage.TRAINING
+    assert node.observe().stage is Stage.ENDED
+
+
+def test_a_node_whose_name_vanishes_is_not_said_to_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    def unknown(name: str) -> tuple[str, ...]:
+        raise socket.gaierror(name)
+
+    node = told_to_stop(replace(HOST, address="container"), monkeypatch)
+    monkeypatch.setattr(dns, "addresses_of", unknown)
+    with pytest.raises(NetworkError, match="container"):
+        node.observe()

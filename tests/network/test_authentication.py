@@ -244,7 +244,7 @@ def test_a_wrong_key_in_one_hosts_file_is_logged_on_both_nodes_and_can_be_correc
     )
     first, second = (f"127.0.0.1:{port}" for port in pair.ports)
     expected = {
-        f"every handshake with {second} fails. Check the key on its line of hosts.txt",
+        f"every handshake with {second} fails. Check that its node runs, and the key on its line of hosts.txt",
         "a connection to this node was rejected: the peer expects another key. "
         "Check this node's line in every copy of hosts.txt",
         f"a connection from 127.0.0.1 was rejected: its key {keys[1].public} is not in hosts.txt. "

@@ -13,14 +13,15 @@ from zpala.cluster.reconciler import NodeAction, Sighting, Stage
 from zpala.errors import Error, NetworkError, RunDirectoryError
 from zpala.gossip.hosts import Host
 from zpala.gossip.membership import Phase
+from zpala.gossip.messages import Status
 from zpala.network.keys import SecretKey
-from zpala.network.status_client import Answer, NoAnswer, ask_node, is_closed
+from zpala.network.status_client import Answer, NoAnswer, ask_node, probe
 from zpala.runs.directory import STOP_REQUEST, write_atomically
 from zpala.runs.node_state import ProcessFacts, read_process_facts
 
 
-class PortClosed(NetworkError):
-    """No program listens on a node's port, and no files tell why."""
+class NodeAbsent(NetworkError):
+    """No node is behind a node's port, and no files tell why."""
 
 
 class PortNode:
@@ -54,24 +55,33 @@ class PortNode:
             return Sighting(Stage.ENDED, facts.exit_code)
         if self._has_left_file and facts is not None and not _is_silent(facts):
             self._stop()  # The node has begun to answer, and may not have seen the file.
-        if self._is_stopping:  # The node no longer answers, but holds its port until it has ended.
-            if is_closed(self.host):
-                return Sighting(Stage.ENDED)
-            return Sighting(Stage.TRAINING, phase=Phase.LEAVING)
+        if self._is_stopping:
+            return self._while_stopping()
         answer = ask_node(self.host, self._key, self._answer_s)
         if (status := answer.status) is not None:
+            if facts is not None and is_current and _is_replaced(facts, status):
+                return Sighting(Stage.ENDED)
             phase = status.condition.phase
             return Sighting(Stage.TRAINING, phase=phase, status=status, round_trip_s=answer.round_trip_s)
         return self._without_answer(answer, self._facts())  # It may have ended meanwhile.
 
+    def _while_stopping(self) -> Sighting:
+        """Observes a node that was told to stop. It no longer answers, but holds its port until it has ended."""
+        answer = probe(self.host)
+        if answer is None:
+            return Sighting(Stage.TRAINING, phase=Phase.LEAVING)
+        if answer.is_absent:
+            return Sighting(Stage.ENDED)
+        # A container's name and address may vanish with its node, but so they do if the network fails.
+        raise NetworkError(f"it has accepted the request to stop, but its end was not seen: {answer.advice}")
+
     def _without_answer(self, answer: Answer, facts: ProcessFacts | None) -> Sighting:
         """Returns what the files tell about a node that hasn't answered, or raises the problem."""
-        is_refused = answer.problem is NoAnswer.PORT_CLOSED
-        error_type = PortClosed if is_refused else NetworkError
+        error_type = NodeAbsent if answer.is_absent else NetworkError
         error = error_type(f"{answer.problem}: {answer.advice}")
         if facts is None:
             raise error
-        if facts.alive and (is_refused or facts.reason):
+        if facts.alive and (answer.is_absent or facts.reason):
             return Sighting(Stage.TRAINING, phase=Phase.LEAVING)
         if facts.exit_code is not None:
             return Sighting(Stage.ENDED, facts.exit_code)
@@ -80,7 +90,7 @@ class PortNode:
             raise NetworkError(
                 f"it was started on {facts.host}, and only programs there can connect to it: run this command there"
             )
-        if is_refused or (has_no_keys and not facts.alive):
+        if answer.is_absent or (has_no_keys and not facts.alive):
             return Sighting(Stage.ENDED)
         raise error
 
@@ -122,6 +132,11 @@ class PortNode:
         nodes = filter(None, map(read_process_facts, self._directory.parent.glob("*/")))
         known = [facts for facts in nodes if facts.run]
         return bytes.fromhex(max(known, key=lambda facts: facts.started).run) if known else bytes(8)
+
+
+def _is_replaced(facts: ProcessFacts, status: Status) -> bool:
+    """Returns whether the process of ``facts`` has gone, and ``status`` comes from a node of another run."""
+    return not facts.alive and bool(facts.run and status.run_id) and facts.run != status.run_id.hex()
 
 
 def _is_silent(facts: ProcessFacts) -> bool:

@@ -176,9 +176,19 @@ def compared(hosts: Sequence[Host], sightings: Sequence[Sighting]) -> list[NodeR
     starting = {status.rank for status in statuses if not _is_warm(status)}
     reports = []
     for host, sighting in zip(hosts, sightings, strict=True):
-        advice = _misfit(sighting.status, run_id, usual, starting) if sighting.status else advice_of(sighting)
+        advice = advice_of(sighting)
+        if sighting.status is not None:
+            advice = _other_node(host, sighting.status) or _misfit(sighting.status, run_id, usual, starting)
         reports.append(NodeReport(host, sighting, printable(advice)))
     return reports
+
+
+def _other_node(host: Host, status: Status) -> str:
+    """Returns advice if another node than ``host`` has answered on its port."""
+    # A line without a name may spell the node's address in another way.
+    if not host.address or host.name in (status.node, host.host_port):
+        return ""
+    return f"the node {status.node} answers on its port; use the hosts.txt of the run"
 
 
 def _is_warm(status: Status) -> bool:

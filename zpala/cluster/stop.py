@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from zpala.cluster.limits import REPLAY_CHECKPOINT_S
 from zpala.cluster.loop import TICK_S, Loop
-from zpala.cluster.ports import PortClosed
+from zpala.cluster.ports import NodeAbsent
 from zpala.cluster.reconciler import Goal, Seen, Sighting, State, Step, Wanted, reconcile
 from zpala.cluster.status import Nodes, advice_of
 from zpala.errors import RunDirectoryError
@@ -71,14 +71,14 @@ def _take_over(run: Path, stack: ExitStack) -> bool:
 def _outcome(node: Seen, had_finished: bool) -> tuple[str, bool]:
     """Returns the message about a node after the attempt to stop it, and whether it has ended."""
     last = node.last
-    if isinstance(last.problem, PortClosed):
+    if isinstance(last.problem, NodeAbsent):
         return f"not running: {last.problem}", True
     if last.problem:
         return f"{Sighting(problem=last.problem).state}: {last.problem}", False
     if last.is_alive and node.failures:
         return str(node.failures[-1]), False
     if last.is_alive:
-        return "still running: it writes a large checkpoint, or hangs; read its log.txt", False
+        return f"not seen to end within {END_S:g} s: it may still be writing a checkpoint; read its log.txt", False
     if not last.fetched:
         reasons = map(str, node.failures)
         return " ".join(["ended, but its last files are not fetched.", *reasons]), False

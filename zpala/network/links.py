@@ -197,4 +197,8 @@ class Links:
             # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
             link.failed_handshakes += 1
             if link.failed_handshakes == FAILED_HANDSHAKES_MAX:
-                self._rejections.log(f"every handshake with {peer} fails. Check the key on its line of hosts.txt")
+                # A port forwarder without a node behind it hangs up like a node with another key.
+                advice = "Check that its node runs"
+                if self._own_key is not None:
+                    advice += ", and the key on its line of hosts.txt"
+                self._rejections.log(f"every handshake with {peer} fails. {advice}")

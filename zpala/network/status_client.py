@@ -25,6 +25,7 @@ THREADS = 32
 PROBE_S = 0.2  # time without a connection before the port is probed
 CONNECT_S = 2.0
 ANSWER_S = 3.0
+ZMTP_SIGNATURE = b"\xff"  # ZeroMQ sends this byte first on every connection that it accepts.
 
 
 class NoAnswer(StrEnum):
@@ -34,7 +35,8 @@ class NoAnswer(StrEnum):
     UNKNOWN_NAME = "unknown name"
     UNREACHABLE = "unreachable"
     PORT_CLOSED = "port closed"
-    SILENT = "no answer"  # the port is open, but the node doesn't answer
+    OTHER_PROGRAM = "other program"
+    SILENT = "no answer"  # The port is open, but nothing answers.
     KEY_REJECTED = "key rejected"
     KEY_MISMATCH = "key mismatch"
     OTHER_VERSION = "other version"
@@ -50,6 +52,11 @@ class Answer:
     round_trip_s: float = 0.0
     problem: NoAnswer | None = None  # the reason why ``status`` is None
     advice: str = ""  # explains the problem, and says what to do
+
+    @property
+    def is_absent(self) -> bool:
+        """Whether the port has shown that no node is behind it. Silence doesn't show that."""
+        return self.problem in (NoAnswer.PORT_CLOSED, NoAnswer.OTHER_PROGRAM)
 
 
 def ask(hosts: HostList, keys: Sequence[SecretKey] = ()) -> list[Answer]:
@@ -74,8 +81,7 @@ def ask_node(host: Host, key: SecretKey | None, answer_s: float = ANSWER_S, *, s
         advice = "no secret key of a line in hosts.txt; give --key, or run this on a node's machine"
         return Answer(host, problem=NoAnswer.NO_KEY, advice=advice)
     if not (addresses := _addresses_of(host)):
-        advice = f"the name {host.address} has no address; check hosts.txt and the DNS server"
-        return Answer(host, problem=NoAnswer.UNKNOWN_NAME, advice=advice)
+        return _unresolved(host)
     question = codec.encode(Query() if stop is None else Stop(node=host.name, run=stop))
     failures = []
     for address in addresses:
@@ -87,11 +93,17 @@ def ask_node(host: Host, key: SecretKey | None, answer_s: float = ANSWER_S, *, s
         if answer.status is not None:
             return answer
         failures.append(answer)
-    # Report the most informative failure. A program that listens tells more than a closed port, and
-    # a closed port more than an unreachable address.
-    return min(
-        failures, key=lambda answer: (answer.problem is NoAnswer.UNREACHABLE, answer.problem is NoAnswer.PORT_CLOSED)
-    )
+    return _most_informative(failures)
+
+
+def _most_informative(failures: Sequence[Answer]) -> Answer:
+    """Prefers an address that may have a node to one that has none, and that to an unreachable one."""
+    return min(failures, key=lambda answer: (answer.problem is NoAnswer.UNREACHABLE, answer.is_absent))
+
+
+def _unresolved(host: Host) -> Answer:
+    advice = f"this machine can't resolve {host.address}; check hosts.txt and the DNS server"
+    return Answer(host, problem=NoAnswer.UNKNOWN_NAME, advice=advice)
 
 
 def _converse(
@@ -99,7 +111,10 @@ def _converse(
 ) -> Answer:
     """Sends ``question`` to one address of the node, and waits for the answer or a problem."""
     asked_at: float | None = None
-    advice = "the node is starting or hangs, or another program has its port; read its log.txt"
+    advice = (
+        "its port is open but silent; the node may be starting, ending or hanging, "
+        "or another program may have the port; read its log.txt"
+    )
     silence = Answer(host, problem=NoAnswer.SILENT, advice=advice)
     probe_at = time.monotonic() + PROBE_S
     deadline = probe_at + answer_s
@@ -107,14 +122,15 @@ def _converse(
         if asked_at is None and sockets.try_to_send(dealer.socket, [question]):
             asked_at = now
         if asked_at is None and now > probe_at:
-            if (problem := _probe(host, address)) is not None:
+            if (problem := _probe(host, address, deadline - now)) is not None:
                 return problem
             probe_at = deadline
         if dealer.socket.poll(20):
             try:
                 message = codec.decode_down(dealer.socket.recv())
             except codec.ProtocolError as error:
-                return Answer(host, problem=NoAnswer.OTHER_VERSION, advice=error.detail)
+                other_version = Answer(host, problem=NoAnswer.OTHER_VERSION, advice=error.detail)
+                return _probe(host, address, answer_s) or other_version
             if isinstance(message, Status):
                 if message.condition.phase not in set(Phase):
                     advice = f"its phase {message.condition.phase!r} is unknown here"
@@ -131,17 +147,21 @@ def _converse(
                 return Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=explain_failure(value, keyed))
             # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
             if asked_at is None and keyed and value != errno.EAGAIN:
-                advice = "its key is not that of its line in hosts.txt; check the line"
+                advice = "it breaks off the handshake; check that its line in hosts.txt has its key"
                 silence = Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=advice)
-    return silence
+    if asked_at is None:
+        return silence
+    # ZeroMQ takes any program's first bytes for an old version of its protocol, so a sent question proves nothing.
+    return _probe(host, address, answer_s) or silence
 
 
-def is_closed(host: Host) -> bool:
-    """Returns whether an address of the node refuses TCP connections, and none accepts them."""
-    answers = [_probe(host, address) for address in _addresses_of(host)]
-    return None not in answers and any(
-        answer is not None and answer.problem is NoAnswer.PORT_CLOSED for answer in answers
-    )
+def probe(host: Host) -> Answer | None:
+    """Returns why the node's port has no node or can't be reached, or None if a node may be behind it."""
+    answers = [_probe(host, address, ANSWER_S) for address in _addresses_of(host)]
+    if not answers:
+        return _unresolved(host)
+    failures = [answer for answer in answers if answer is not None]
+    return _most_informative(failures) if len(failures) == len(answers) else None
 
 
 def _addresses_of(host: Host) -> tuple[str, ...]:
@@ -151,17 +171,41 @@ def _addresses_of(host: Host) -> tuple[str, ...]:
         return ()
 
 
-def _probe(host: Host, address: str) -> Answer | None:
-    """Tries a plain TCP connection to the node's port. Returns the problem, or None if it works.
+def _probe(host: Host, address: str, wait_s: float) -> Answer | None:
+    """Connects to the node's port, and waits ``wait_s`` seconds for the first byte. Returns the problem, or None.
 
-    Use it only for silent nodes, because a node counts the attempt as a failed handshake.
+    An accepted connection doesn't show a node, because a port forwarder accepts before it connects onwards. A node
+    greets as ZeroMQ does, or is silent while it starts or ends. It never hangs up first.
+
+    Use this only for silent nodes, because a node counts the attempt as a failed handshake.
     """
     try:
-        socket.create_connection((address, host.port), CONNECT_S).close()
+        with socket.create_connection((address, host.port), CONNECT_S) as connection:
+            first_byte = _first_byte(connection, wait_s)
     except ConnectionRefusedError:
         advice = f"no program listens on port {host.port}; start the node, then read its log.txt"
         return Answer(host, problem=NoAnswer.PORT_CLOSED, advice=advice)
-    except OSError:
-        advice = f"{address}:{host.port} does not answer; check the machine and its firewall"
+    except ConnectionResetError:
+        first_byte = b""
+    except OSError as error:
+        advice = f"can't connect to {host.host_port} ({error.strerror or error}); check the machine and its firewall"
         return Answer(host, problem=NoAnswer.UNREACHABLE, advice=advice)
-    return None
+    if first_byte in (None, ZMTP_SIGNATURE):
+        return None
+    if first_byte:
+        advice = f"the program on port {host.port} doesn't speak ZeroMQ; check the port in hosts.txt"
+        return Answer(host, problem=NoAnswer.OTHER_PROGRAM, advice=advice)
+    advice = (
+        f"port {host.port} hangs up without an answer, as a port forwarder does if it reaches no node; "
+        "start the node, then read its log.txt"
+    )
+    return Answer(host, problem=NoAnswer.PORT_CLOSED, advice=advice)
+
+
+def _first_byte(connection: socket.socket, wait_s: float) -> bytes | None:
+    """Returns the first byte that arrives, b"" if the other side hangs up, or None after ``wait_s`` seconds."""
+    connection.settimeout(wait_s)
+    try:
+        return connection.recv(1)
+    except TimeoutError:
+        return None
