@@ -173,6 +173,7 @@ def test_a_hash_inside_a_word_is_no_comment() -> None:
         ("10.0.0.256:1", "'10.0.0.256'"),
         ("10.0.0:1", "'10.0.0'"),
         ("::1:5670", "::1"),
+        ("[fe80::1]:5670", "link-local address fe80::1"),
         ("[::g]:5670", "'[::g]'"),
         ("[10.0.0.1]:5670", "'[10.0.0.1]'"),
         ("tcp://10.0.0.1:5670", "'tcp://10.0.0.1'"),
@@ -269,6 +270,6 @@ def test_addresses_come_back_as_they_were_written(addresses: list[tuple[object, 
     lines = [f"[{address}]:{port}" if ":" in str(address) else f"{address}:{port}" for address, port in addresses]
     outcome = outcome_of("\n".join(lines))
     if isinstance(outcome, ConfigError):
-        assert "is not an address that peers can connect to" in str(outcome)
+        assert "is not an address that peers can connect to" in str(outcome) or "%INTERFACE" in str(outcome)
     else:
         assert [(host.address, host.port) for host in outcome] == [(str(address), port) for address, port in addresses]

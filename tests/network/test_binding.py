@@ -301,6 +301,20 @@ def test_a_listen_that_cannot_be(claim: Claimer, ports: list[int], listen: str) 
     assert listen.partition(":")[0] in str(caught.value)
 
 
+@pytest.mark.parametrize(("listen", "named"), [("[fe80::1]", "%INTERFACE"), ("[fe80::1%missing0]", "missing0")])
+def test_listening_on_a_link_local_address_needs_an_interface_that_exists(
+    claim: Claimer, ports: list[int], listen: str, named: str
+) -> None:
+    with pytest.raises(ConfigError, match=named):
+        claim(hosts_of(f"127.0.0.1:{ports[0]}"), listen=listen, insecure=True)
+
+
+@pytest.mark.parametrize("line", ["[fe80::1%missing0]:5670", "cable:5670"])
+def test_a_link_local_address_that_matches_no_interface_gets_advice(claim: Claimer, line: str) -> None:
+    with pytest.raises(NetworkError, match="%INTERFACE"):
+        claim(hosts_of(line), machine=machine(cable="fe80::1"))
+
+
 @pytest.mark.parametrize(
     ("address", "own"), [("127.0.0.1", True), ("127.0.0.2", True), (OTHER, False), ("2001:db8::1", False)]
 )

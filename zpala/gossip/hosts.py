@@ -305,7 +305,18 @@ def _canonical_address(host: str) -> str:
             f"{address} is not an address that peers can connect to; write the one at which other "
             "nodes reach this machine"
         )
+    check_interface(str(address))
     return str(address)
+
+
+def check_interface(address: str) -> None:
+    """Raises ConfigError if the numeric ``address`` is a link-local IPv6 address without its interface."""
+    parsed = ipaddress.ip_address(address)
+    if isinstance(parsed, ipaddress.IPv6Address) and parsed.is_link_local and not parsed.scope_id:
+        raise ConfigError(
+            f"the link-local address {address} needs the name of this machine's network interface to that link; "
+            f"write it as [{address}%INTERFACE] ('ip address' lists the interfaces)"
+        )
 
 
 def _shortened(word: str) -> str:

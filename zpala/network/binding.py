@@ -16,12 +16,13 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 
 from zpala.errors import ConfigError, NetworkError, SecurityError, list_names
-from zpala.gossip.hosts import Host, HostList, labels_of, parse_port
+from zpala.gossip.hosts import Host, HostList, check_interface, labels_of, parse_port
 from zpala.network import sockets
 from zpala.network.dns import is_numeric, look_up_all
 from zpala.network.keys import SecretKey
 
 PORTS = range(20_000, 32_000)  # below the ports that the kernel uses for outgoing connections
+PRIVILEGED_PORTS = 1024  # Only root may listen on lower ports.
 WILDCARD = "*"
 
 _Candidate = tuple[Host, str]  # a node that this process could be, and the address to listen on
@@ -136,15 +137,7 @@ def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[_Candidate
     if not matching:
         matching = [host for host in hosts if _is_own_name(host.address, machine.hostname)]
     if not matching:
-        addresses = machine.look_up(tuple(host.address for host in hosts))
-        unknown = [host.address for host in hosts if not addresses.get(host.address)]
-        unresolved = f"; {list_names(unknown)} could not be resolved" if unknown else ""
-        raise NetworkError(
-            f"the hosts file has no line for this machine ({machine.hostname}): "
-            f"none of {labels_of(hosts.hosts)} is one of its addresses{unresolved}. "
-            "Add a line with an address that the others can connect to, "
-            "or choose a line with --name."
-        )
+        raise _no_line_error(hosts, machine)
     candidates = [(host, _listening_address(host, local_addresses[host], machine)) for host in matching]
     if len(candidates) > 1 and not all(_is_loopback(address) for _, address in candidates):
         raise NetworkError(
@@ -152,6 +145,25 @@ def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[_Candidate
             f"{labels_of(matching)}. Choose one with --name."
         )
     return candidates
+
+
+def _no_line_error(hosts: HostList, machine: Machine) -> NetworkError:
+    """Returns the error for a machine that has found no line, which denies only the addresses that it could test."""
+    addresses = machine.look_up(tuple(host.address for host in hosts))
+    findings = []
+    if tested := [host for host in hosts if addresses.get(host.address)]:
+        findings.append(f"it can't listen on the address of {labels_of(tested)}")
+    if unknown := [host.address for host in hosts if not addresses.get(host.address)]:
+        findings.append(f"{list_names(unknown)} could not be resolved")
+    advice = "Add a line with an address that the others can connect to, or choose a line with --name."
+    if any(_is_link_local(address) for host in hosts for address in (host.address, *addresses.get(host.address, ()))):
+        advice += (
+            " Write each link-local address as [fe80::1%INTERFACE], with the name of this machine's "
+            "network interface to that link ('ip address' lists the interfaces)."
+        )
+    return NetworkError(
+        f"found no line for this machine ({machine.hostname}) in the hosts file: {'; '.join(findings)}. {advice}"
+    )
 
 
 def _keep_nodes_with_secret_key(candidates: list[_Candidate], keys: Sequence[SecretKey]) -> list[_Candidate]:
@@ -222,6 +234,10 @@ def _parse_listen(listen: str) -> tuple[str, int | None]:
         raise ConfigError(
             f"--listen {listen}: {host!r} is not an IP address. Write one of this machine's, or * for all of them."
         )
+    try:
+        check_interface(host)
+    except ConfigError as error:
+        raise ConfigError(f"--listen {listen}: {error}") from None
     return host, port
 
 
@@ -233,11 +249,11 @@ def _listen(host: Host, address: str) -> socket.socket | None:
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             return None
-        if error.errno == errno.EACCES:
+        if error.errno == errno.EACCES and host.port < PRIVILEGED_PORTS:
             raise NetworkError(f"this user may not use {where}. Use a port above 1023.") from None
-        if error.errno == errno.EADDRNOTAVAIL:
-            raise ConfigError(f"{where} can't listen on {address}, which is not an address of this machine.") from error
-        raise
+        raise ConfigError(
+            f"{where} can't listen on {address} ({error.strerror}). 'ip address' lists this machine's addresses."
+        ) from None
 
 
 def _is_own_name(host: str, hostname: str) -> bool:
@@ -257,6 +273,11 @@ def _is_own_name(host: str, hostname: str) -> bool:
 
 def _is_loopback(address: str) -> bool:
     return is_numeric(address) and ipaddress.ip_address(address).is_loopback
+
+
+def _is_link_local(address: str) -> bool:
+    """Returns whether ``address`` is an IPv6 address that works only together with an interface."""
+    return is_numeric(address) and ":" in address and ipaddress.ip_address(address).is_link_local
 
 
 def listen_anywhere(listen: str | None) -> tuple[socket.socket, list[str]]:
