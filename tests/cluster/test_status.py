@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -132,8 +133,12 @@ def test_nodes_that_differ_from_most_others() -> None:
         "",
         "its network is nature_cnn, that of most nodes mlp",
         "it belongs to run 0202020202020202, most nodes to 0101010101010101",
-        "it does not average",
-    ]
+        "",
+    ], "the first exchange of the last node may still be under way"
+    last = status(4).status
+    assert last is not None
+    isolated = replace(last, isolation="has not averaged")
+    assert compared([hosts[4]], [Sighting(Stage.TRAINING, status=isolated)])[0].advice == "it has not averaged"
     starting = Status(
         node="n0",
         rank=0,

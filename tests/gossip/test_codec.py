@@ -109,7 +109,7 @@ def test_every_message_has_a_sample() -> None:
 
 
 def test_hand_worked_frame() -> None:
-    frame = b"ZPA1\x0e\x04\x84" + b"\xa7session\x05" + b"\xa8state_id\x00" + b"\xa4part\x01" + b"\xaaage_max_ms\x00"
+    frame = b"ZPA1\x0f\x04\x84" + b"\xa7session\x05" + b"\xa8state_id\x00" + b"\xa4part\x01" + b"\xaaage_max_ms\x00"
     assert encode(m.StateRequest(session=5, part=1)) == frame
     assert decode_up(frame) == m.StateRequest(session=5, part=1)
 
@@ -126,8 +126,8 @@ def test_numpy_numbers_become_plain_ones() -> None:
         (b"ZPA2\x01\x07", "magic"),
         (b"GET / ", "magic"),
         (b"ZPA1\x01\x07", "version"),
-        (b"ZPA1\x0e\x3f", "type"),
-        (b"ZPA1\x0e", "limit"),
+        (b"ZPA1\x0f\x3f", "type"),
+        (b"ZPA1\x0f", "limit"),
     ],
 )
 def test_frames_of_others(start: bytes, code: str) -> None:

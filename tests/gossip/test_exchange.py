@@ -143,8 +143,25 @@ def test_on_a_connection_that_is_too_slow_neither_side_adds_and_the_log_names_th
     assert cluster.counter("timeouts") > timeouts
     assert cluster.counter("unconfirmed") == 0
     assert any("increase gossip.exchange_timeout_s" in log.text for log in cluster.nodes[0].logs)
+    assert "increase gossip.exchange_timeout_s" in cluster.nodes[0].protocol.status(cluster.now).isolation
     cluster.network.bandwidth = 1e9
     finish(cluster)
+
+
+@pytest.mark.slow
+def test_exchanges_that_succeed_within_a_long_timeout_count_as_averaging() -> None:
+    settings = GossipSettings(exchange_timeout_s=120.0, dead_s=60.0)
+    cluster = started(VirtualCluster(2, 8, periods=1.0, settings=settings))
+    cluster.run(20.0)
+    cluster.network.bandwidth = cluster.numel * 4 / 30.0  # An exchange takes more than a minute.
+    cluster.run(5.0)
+    applied = cluster.counter("applied")
+    for _ in range(30):
+        cluster.run(10.0)
+        status = cluster.nodes[0].protocol.status(cluster.now)
+        assert status.peers[0].averaged
+    assert 0 < cluster.counter("applied") - applied <= 12
+    assert not any("has not averaged" in log.text for log in cluster.nodes[0].logs)
 
 
 def test_a_paused_process_loses_nothing() -> None:

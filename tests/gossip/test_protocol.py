@@ -394,6 +394,15 @@ def test_a_peer_that_is_back_has_time_to_average(paused: bool) -> None:
     assert 90.0 < warned < 92.0
 
 
+@pytest.mark.parametrize("timeout_s", [5.0, 120.0])
+def test_a_node_is_not_called_isolated_while_one_exchange_may_still_succeed(timeout_s: float) -> None:
+    protocol, _ = alone_with_a_session(settings=GossipSettings(exchange_timeout_s=timeout_s))
+    update(protocol, 10, 1.5)
+    (warned,) = warned_at(protocol, 1.5, 400)
+    assert warned == pytest.approx(max(30.0, 3 * timeout_s), abs=3.0)
+    assert "hears no peer" in protocol.status(402.0).isolation
+
+
 # ---- STOP ------------------------------------------------------------------------------------------------------------
 
 

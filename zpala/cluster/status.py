@@ -207,11 +207,13 @@ def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str], starting
             return f"its {name} is {value}, that of most nodes {usual}; start it with the same"
     if status.run_id and status.run_id != run_id:
         return f"it belongs to run {status.run_id.hex()}, most nodes to {run_id.hex()}; stop it and repeat its command"
+    if status.isolation:  # Only the node knows for how long it has tried, and how long an exchange may take.
+        return f"it {status.isolation}"
     peers = remaining_peers(status)
     if status.rank in starting or all(peer.rank in starting for peer in peers) or any(peer.averaged for peer in peers):
         return ""
     if any(peer.liveness == Liveness.ALIVE for peer in peers):
-        return "it does not average; its log.txt has the reason"
+        return ""
     return "it hears no peer; check that it can connect to the addresses in hosts.txt"
 
 

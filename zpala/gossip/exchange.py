@@ -75,6 +75,7 @@ class Exchanges:
         # ``Partners`` sets this function. It gets every exchange that has released its buffers.
         self.ended: Callable[[Exchange, float], None] = lambda exchange, now: None
         self.last_distance = 0.0
+        self.has_timed_out = False  # whether an exchange has timed out since the last successful one
         self.median_s = FIRST_DURATION_S  # the median duration of recent successful exchanges
         self._node = node
         self._counters = node.counters
@@ -263,6 +264,7 @@ class Exchanges:
     def _add(self, exchange: Exchange, now: float) -> None:
         """Ends the exchange by queueing its delta for the learner."""
         exchange.added = True
+        self.has_timed_out = False
         self._counters["applied"] += 1
         self.last_distance = exchange.distance
         self._durations.append(now - exchange.started_at)
@@ -280,6 +282,8 @@ class Exchanges:
 
     def _end(self, exchange: Exchange, reason: str, now: float) -> None:
         exchange.reason = reason
+        if reason in (TIMEOUT, "late"):
+            self.has_timed_out = True
         self.current = None
         if not exchange.added:
             self._pool.release(exchange.delta)

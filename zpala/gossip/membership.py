@@ -31,7 +31,7 @@ UNANSWERED_MAX = 3
 # A learner has stalled if it makes no update for this many of its usual update periods.
 STALL_PERIODS = 20
 # The status "averaged with 3/3" counts the exchanges within this time, or within three updates of
-# either node if they take longer.
+# either node or the longest possible exchange if those take longer.
 AVERAGED_WITHIN_S = 30.0
 AVERAGED_WITHIN_UPDATES = 3
 # One measured update period counts as at most this multiple of the peer's mean period.
@@ -411,13 +411,18 @@ class NodeState:
             finish_reason=self.finish_reason,
         )
 
+    @property
+    def averaged_within_s(self) -> float:
+        """The time for which an exchange counts as recent. The next one may take three timeouts; see ``exchange``."""
+        return max(AVERAGED_WITHIN_S, 3 * self.settings.exchange_timeout_s)
+
     def averaged_with(self, member: Member, now: float) -> bool:
         """Returns whether this node has had a recent exchange with the peer."""
         # A node whose simulators are slow or away has had nothing new to average.
         updates_since = self.progress.updates - member.averaged_at_update
         if member.live and updates_since < AVERAGED_WITHIN_UPDATES:
             return True
-        within_s = max(AVERAGED_WITHIN_S, AVERAGED_WITHIN_UPDATES * member.update_period_s)
+        within_s = max(self.averaged_within_s, AVERAGED_WITHIN_UPDATES * member.update_period_s)
         return now - member.averaged_at <= within_s
 
     def in_run(self) -> list[Member]:

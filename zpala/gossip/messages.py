@@ -409,6 +409,7 @@ class Status:
     agreement: dict[Word, Text]
     condition: Condition
     peers: Annotated[tuple[PeerStatus, ...], Field(max_length=ENTRIES_SENT_MAX)]
+    isolation: Text = ""  # While no exchange succeeds, this is the node's warning without its subject.
 
 
 UpMessage = Hello | Heartbeat | Offer | StateRequest | Query | Stop | LogNews | StepsRequest

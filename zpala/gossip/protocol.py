@@ -41,7 +41,6 @@ from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
 from zpala.gossip.hosts import HostList
 from zpala.gossip.logs import PAYLOAD_BYTES, Logs
 from zpala.gossip.membership import (
-    AVERAGED_WITHIN_S,
     ENDED,
     WARM_UPDATES,
     Liveness,
@@ -106,7 +105,7 @@ class Protocol:
         self._now = now
         self._stoppable = stoppable
         self._env_steps_made = 0  # This count includes the steps of a long rollout so far.
-        self._warned_isolated = False
+        self._isolation = ""  # See ``Status.isolation``.
         # The last time at which a peer connected, or this process continued after a long pause.
         self._met_at = now
         self._adopted_version = 0  # The learner may have asked for a copy before it got this one.
@@ -162,6 +161,7 @@ class Protocol:
             agreement=self._sessions.agreement,
             condition=replace(node.condition(), progress=node.progress._replace(env_steps=env_steps)),
             peers=tuple(peers[: m.ENTRIES_SENT_MAX]),
+            isolation=self._isolation,
         )
 
     def metrics(self) -> Counter[str]:
@@ -281,20 +281,27 @@ class Protocol:
             node.phase is Phase.RUNNING
             and node.progress.updates >= WARM_UPDATES
             and node.averages
-            and now - max(node.since, self._met_at) > AVERAGED_WITHIN_S
+            and now - max(node.since, self._met_at) > node.averaged_within_s
             and bool(peers)
             and not any(node.averaged_with(peer, now) for peer in peers)
         )
-        if isolated and not self._warned_isolated:
-            reason = "run 'zpala status' with the run directory, or else with hosts.txt, to see its peers"
-            if self._counters["timeouts"] and node.live():
-                reason = (
-                    f"if sending the model twice takes {node.settings.exchange_timeout_s:g} s, "
-                    "increase gossip.exchange_timeout_s"
-                )
-            text = f"this node has not averaged with any peer for {AVERAGED_WITHIN_S:g} s; {reason}"
-            node.out.log("warning", text)
-        self._warned_isolated = isolated
+        was_isolated = bool(self._isolation)
+        self._isolation = self._describe_isolation() if isolated else ""
+        if isolated and not was_isolated:
+            node.out.log("warning", f"this node {self._isolation}")
+
+    def _describe_isolation(self) -> str:
+        node = self._node
+        if not any(member.live for member in node.members):
+            finding = "it hears no peer; check that it can connect to the addresses in hosts.txt"
+        elif self._exchanges.has_timed_out:
+            finding = (
+                f"exchanges time out; if sending the model twice takes {node.settings.exchange_timeout_s:g} s, "
+                "increase gossip.exchange_timeout_s"
+            )
+        else:
+            finding = "it hears a peer, and no exchange has timed out; look for warnings in the log.txt of each node"
+        return f"has not averaged with any peer for {node.averaged_within_s:g} s; {finding}"
 
     def _count_for_log(self, event: str) -> bool:
         """Counts an event, and returns whether to log it: only the 1st, 10th, 100th, ... time."""
