@@ -17,15 +17,16 @@ import pytest
 
 from tests.end_to_end.processes import Processes
 from tests.ports import free_ports
-from tests.waiting import LIMIT_S
+from tests.waiting import LIMIT_S, wait_until
 from zpala.cluster import dashboard
 from zpala.cluster.dashboard import WatchedRun
 from zpala.cluster.reconciler import Sighting, Stage
-from zpala.cluster.status import NodeReport
+from zpala.cluster.status import NodeReport, Nodes
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import Condition, EpisodeMeans, Progress, Status
 from zpala.node.reporting import probe
-from zpala.results.curves import RunCurves, curve
+from zpala.results.curves import CLUSTER_RETURN, NODE_RETURN, RunCurves, curve
+from zpala.runs.metrics_log import read_rows, returns_of
 
 
 def ask(port: int, path: str, method: str = "GET", **headers: str) -> tuple[int, str, Any]:
@@ -47,6 +48,13 @@ def wait_for_states(port: int, expected: dict[str, str]) -> None:
         found = {node["name"]: node["state"] for node in json.loads(ask(port, "/state.json")[1])[0]["nodes"]}
 
 
+def has_logged_return(report: NodeReport, run: Path) -> bool:
+    """Returns whether the node's status reply has the returns of a row in its metrics.jsonl."""
+    status = report.sighting.status
+    rows = read_rows(run / "nodes" / report.host.name / "metrics.jsonl")
+    return status is not None and CLUSTER_RETURN in status.returns and status.returns in map(returns_of, rows)
+
+
 @pytest.mark.slow
 def test_a_run_is_shown_and_cannot_be_changed(processes: Processes) -> None:
     hosts, probe_port = processes.hosts(3), free_ports(1)[0]
@@ -56,6 +64,8 @@ def test_a_run_is_shown_and_cannot_be_changed(processes: Processes) -> None:
         node.wait_for("averaged with 2/2 peers")
     port = int(processes("dashboard", "run", "--port", 0).wait_for(r"http://127.0.0.1:(\d+)").group(1))
     wait_for_states(port, {"n0": "running", "n1": "running", "n2": "running"})
+    nodes[0].wait_for(r"training return \d")
+    wait_until(lambda: has_logged_return(Nodes(hosts, None).reports()[0], hosts.parent / "run"))
     nodes[1].send(signal.SIGSTOP)
     nodes[2].send(signal.SIGKILL)
     wait_for_states(port, {"n0": "running", "n1": "unreachable", "n2": "failed"})
@@ -75,7 +85,7 @@ def test_a_run_is_shown_and_cannot_be_changed(processes: Processes) -> None:
 HOST = parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0]
 
 
-def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_table_has_the_return_of_the_curves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:5670", encoding="utf-8")
     (tmp_path / "config.toml").touch()
     (tmp_path / "nodes" / "n0").mkdir(parents=True)
@@ -84,11 +94,10 @@ def test_a_return_is_that_of_zpala_status(tmp_path: Path, monkeypatch: pytest.Mo
     run = WatchedRun(tmp_path / "hosts.txt", None, tmp_path)
     run._read()
     returns = []
-    for condition in (
-        Condition(phase="running"),
-        Condition(phase="running", progress=Progress(episodes=EpisodeMeans(25.0, 50))),
-    ):
-        status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=())
+    # The node's share of the run's last episodes has another mean than its own last episodes.
+    condition = Condition(phase="running", progress=Progress(episodes=EpisodeMeans(99.0, 50)))
+    for newer in ({}, {NODE_RETURN: 25.0, CLUSTER_RETURN: 30.0}):
+        status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=(), returns=newer)
         monkeypatch.setattr(
             run._nodes, "reports", lambda status=status: [NodeReport(HOST, Sighting(Stage.TRAINING, status=status))]
         )
@@ -102,13 +111,13 @@ def test_without_a_run_directory_the_curves_come_from_the_replies(tmp_path: Path
     (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:5670", encoding="utf-8")
     run = WatchedRun(tmp_path / "hosts.txt", None)
     for env_steps in (0, 10, 10, 30):
-        progress = Progress(env_steps=env_steps, episodes=EpisodeMeans(env_steps / 10, 5))
-        condition = Condition(phase="running", progress=progress)
-        status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=())
+        returns = {NODE_RETURN: env_steps / 10, CLUSTER_RETURN: env_steps / 5}
+        condition = Condition(phase="running", progress=Progress(env_steps=env_steps))
+        status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=(), returns=returns)
         run._extend_curves([NodeReport(HOST, Sighting(Stage.TRAINING, status=status))])
     chart = cast(Any, dashboard.chart_lines([run.curves], over_time=False))
     assert (chart["x"][0], chart["x"][-1]) == (10, 30)
-    assert [(line["return"][0], line["return"][-1]) for line in chart["lines"]] == [(1.0, 3.0)] * 2
+    assert [(line["return"][0], line["return"][-1]) for line in chart["lines"]] == [(1.0, 3.0), (2.0, 6.0)]
 
 
 def test_new_rows_are_read_although_the_clock_of_another_machine_is_ahead(tmp_path: Path) -> None:

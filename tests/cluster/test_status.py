@@ -27,9 +27,10 @@ from zpala.cluster.status import NodeReport, Nodes, as_text, compared
 from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.messages import Condition, PeerStatus, Progress, Query, Status
+from zpala.gossip.messages import Condition, EpisodeMeans, PeerStatus, Progress, Query, Status
 from zpala.network.keys import new_key
 from zpala.runs.directory import create_node_directory
+from zpala.runs.metrics_log import format_line
 
 HOST = parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0]
 
@@ -152,6 +153,19 @@ def test_nodes_that_differ_from_most_others() -> None:
     header, row = (" ".join(line.split()) for line in as_text(reports).splitlines()[:2])
     assert header == "node state env_steps since start averaged with", "empty columns are left out"
     assert row == "n0 running 0 1/1 peers"
+
+
+def test_a_running_and_an_ended_node_show_the_training_return_of_the_log() -> None:
+    row = {"charts/cluster_return": 30.0, "charts/episodic_return": 20.0}
+    condition = Condition(phase="running", progress=Progress(episodes=EpisodeMeans(99.0, 50)))
+    status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=(), returns=row)
+    reports = [
+        NodeReport(HOST, Sighting(Stage.TRAINING, status=status)),
+        NodeReport(HOST, Sighting(Stage.ENDED, 0), last_row=row),
+    ]
+    assert "training return 30.0" in format_line(row)
+    assert as_text(reports).count("30.0") == 2
+    assert [node["return"] for node in json.loads(tool.as_json(reports))["nodes"]] == [30.0, 30.0]
 
 
 def write_facts(run: Path, node: str, /, **facts: object) -> None:

@@ -65,6 +65,8 @@ SAMPLES: list[m.Message] = [
         agreement={"seed": "1"},
         condition=CONDITION,
         peers=(m.PeerStatus(0, "alive", averaged=True),),
+        isolation="has not averaged",
+        returns={"charts/cluster_crashed_share": 0.5},
     ),
 ]
 every_message = pytest.mark.parametrize("message", SAMPLES, ids=lambda message: type(message).__name__)

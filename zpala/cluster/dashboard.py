@@ -207,17 +207,12 @@ class WatchedRun:
     def _extend_curves(self, reports: Iterable[NodeReport]) -> None:
         """Appends a point to the curve of each node whose status reply has new env_steps."""
         statuses = {host.name: sighting.status for host, sighting, *_ in reports if sighting.status}
-        means = [status.condition.progress.episodes for status in statuses.values()]
-        cluster = {"time_s": time.monotonic() - self._started}
-        if episodes := sum(mean.return_count for mean in means):
-            total_return = sum(mean.return_mean * mean.return_count for mean in means)
-            cluster[CLUSTER_RETURN] = total_return / episodes
-            cluster[CLUSTER_CRASHED] = sum(mean.crashes for mean in means) / episodes
+        time_s = time.monotonic() - self._started
         for name, status in statuses.items():
             rows = self._rows.get(name, [])
             if status.condition.progress.env_steps > (rows[-1]["env_steps"] if rows else 0):
                 phase = status.condition.phase if rows else ""  # The first row has no speed.
-                self._rows[name] = [*rows, {**metrics_of(status), **cluster, "phase": phase}]
+                self._rows[name] = [*rows, {**metrics_of(status), "time_s": time_s, "phase": phase}]
         total = sum(rows[-1]["env_steps"] for rows in self._rows.values())
         for rows in self._rows.values():
             rows[-1].setdefault("cluster_env_steps", total)

@@ -36,7 +36,7 @@ from zpala.network.status_client import ANSWER_S, key_among
 from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, node_path
 from zpala.runs.follower import last_row
 from zpala.runs.meeting import facts_of
-from zpala.runs.metrics_log import format_number, format_training_return, summarise
+from zpala.runs.metrics_log import format_number, format_training_return, returns_of, summarise, training_return
 from zpala.runs.node_state import read_process_facts
 from zpala.system.stdio import own_stdout, print_result, printable
 from zpala.system.tables_and_progress import render_table
@@ -270,15 +270,12 @@ def metrics_of(status: Status) -> dict[str, float]:
     """Converts a node's status reply to a row of metrics, with the keys of metrics.jsonl."""
     progress = status.condition.progress
     peers = [peer for peer in status.peers if peer.liveness in (Liveness.ALIVE, Liveness.SUSPECT)]
-    row: dict[str, float] = {
+    return {
+        **returns_of(status.returns),
         "env_steps": progress.env_steps,
         "gossip/averaged": sum(peer.averaged for peer in peers),
         "gossip/live": len(peers),
     }
-    if progress.episodes.return_count:
-        row["charts/episodic_return"] = progress.episodes.return_mean
-        row["charts/crashed_share"] = progress.episodes.crashed_share
-    return row
 
 
 def remaining_peers(status: Status) -> list[PeerStatus]:
@@ -301,17 +298,17 @@ def _json_fields(report: NodeReport) -> Mapping[str, object]:
     known = {"job": sighting.job, "machine": sighting.machine, "reason": sighting.reason}
     facts |= {name: text for name, text in known.items() if text}
     if row := report.last_row:
-        facts |= {"env_steps": row.get("env_steps"), "return": row.get("charts/episodic_return")}
+        facts |= {"env_steps": row.get("env_steps"), "return": training_return(row)[0]}
     if (status := sighting.status) is not None:
         condition = status.condition
-        episodes = condition.progress.episodes
+        mean_return, crashed_share = training_return(status.returns)
         facts |= {
             "run": status.run_id.hex(),
             "phase": condition.phase,
             "env_steps": condition.progress.env_steps,
             "updates": condition.progress.updates,
-            "return": episodes.return_mean if episodes.return_count else None,
-            "crashed_share": episodes.crashed_share,
+            "return": mean_return,
+            "crashed_share": crashed_share or 0.0,
             "peers": [
                 {"rank": peer.rank, "liveness": peer.liveness, "averaged": peer.averaged} for peer in status.peers
             ],

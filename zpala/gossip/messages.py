@@ -410,6 +410,7 @@ class Status:
     condition: Condition
     peers: Annotated[tuple[PeerStatus, ...], Field(max_length=ENTRIES_SENT_MAX)]
     isolation: Text = ""  # While no exchange succeeds, this is the node's warning without its subject.
+    returns: dict[Word, Finite] = field(default_factory=dict)  # the returns in its newest row of metrics, by name
 
 
 UpMessage = Hello | Heartbeat | Offer | StateRequest | Query | Stop | LogNews | StepsRequest

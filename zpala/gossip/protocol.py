@@ -105,6 +105,7 @@ class Protocol:
         self._now = now
         self._stoppable = stoppable
         self._env_steps_made = 0  # This count includes the steps of a long rollout so far.
+        self._returns: dict[str, float] = {}
         self._isolation = ""  # See ``Status.isolation``.
         # The last time at which a peer connected, or this process continued after a long pause.
         self._met_at = now
@@ -162,6 +163,7 @@ class Protocol:
             condition=replace(node.condition(), progress=node.progress._replace(env_steps=env_steps)),
             peers=tuple(peers[: m.ENTRIES_SENT_MAX]),
             isolation=self._isolation,
+            returns=self._returns,
         )
 
     def metrics(self) -> Counter[str]:
@@ -546,6 +548,11 @@ class Protocol:
             self._set_progress(progress)
             self._env_steps_made = progress.env_steps + rollout_env_steps
         return self._advance(now)
+
+    def on_returns(self, returns: dict[str, float], now: float) -> list[Action]:
+        """Keeps the returns that the node has logged, for its status."""
+        self._returns = returns
+        return []
 
     def _set_progress(self, progress: m.Progress) -> None:
         node = self._node

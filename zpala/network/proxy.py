@@ -112,6 +112,10 @@ class Proxy:
         """Queues the nodes and topology of an edited hosts.txt. Any thread may call this."""
         self._calls.append((self._on_hosts, (hosts, topology)))
 
+    def show_returns(self, returns: dict[str, float]) -> None:
+        """Queues the returns for the node's status. Any thread may call this, also after ``stop``."""
+        self._calls.append((self._protocol.on_returns, (returns,)))
+
     def news(self) -> News | None:
         """Returns the node's state at the last call, or None at first. Any thread may call it."""
         self._calls.append((self._renew_news, ()))

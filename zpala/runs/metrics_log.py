@@ -25,6 +25,9 @@ EVAL_RETURN = "eval/return"
 EVAL_CRASHED = "eval/crashed_share"
 CONTROLLER_METRICS = "controller/"  # the prefix of the controller's results; with run.eval_args, EVAL follows it
 EVAL_ENV_STEPS = "eval/cluster_env_steps"  # the env_steps at which the model was copied
+# The mean return and the share of crashed episodes. The run's are "the training return" in all output.
+_OF_RUN = ("charts/cluster_return", "charts/cluster_crashed_share")
+_OF_NODE = ("charts/episodic_return", "charts/crashed_share")
 
 _log = logging.getLogger(__name__)
 
@@ -212,11 +215,25 @@ def format_return(value: object, crashed_share: object = None) -> str:
     return text
 
 
+def returns_of(row: Row) -> dict[str, float]:
+    """Returns the finite mean returns and shares of crashed episodes in ``row``, of the run and of the node."""
+    returns = {}
+    for name in (*_OF_RUN, *_OF_NODE):
+        value = row.get(name)
+        if isinstance(value, int | float) and abs(value) < 1e308:  # It may be NaN, or too large for a float.
+            returns[name] = float(value)
+    return returns
+
+
+def training_return(row: Row) -> tuple[float | None, float | None]:
+    """Returns the mean return and the share of crashed episodes of all nodes, or else the node's own."""
+    returns = returns_of(row)
+    mean, crashed_share = _OF_RUN if _OF_RUN[0] in returns else _OF_NODE
+    return returns.get(mean), returns.get(crashed_share)
+
+
 def format_training_return(row: Row) -> str:
-    """Formats the training return of all nodes, or the node's own while that is unknown."""
-    if row.get("charts/cluster_return") is not None:
-        return format_return(row["charts/cluster_return"], row.get("charts/cluster_crashed_share"))
-    return format_return(row.get("charts/episodic_return"), row.get("charts/crashed_share"))
+    return format_return(*training_return(row))
 
 
 def describe_training_return(row: Row) -> str:

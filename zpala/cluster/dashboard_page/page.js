@@ -3,7 +3,7 @@
 const COLOURS = 7; // --c0 to --c6 in page.css
 const NAMES = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"; // of runs, if there are several
 const CHARTS = [
-  { key: "return", title: "Training return", about: "last 100 episodes; bold: of all nodes together" },
+  { key: "return", title: "Training return", about: "last 100 episodes; thin: the node's return; bold: of all nodes together" },
   { key: "metric", title: "Metric", about: "env/: last 100 episodes, eval/: evaluations, such as the evaluation return; bold: mean" },
   { key: "sps", title: "Speed", about: "env_steps per second of a node; bold: mean" },
   { key: "distance", title: "Distance between models", about: "relative, when two nodes average; bold: mean", log: true },
@@ -83,7 +83,7 @@ function showRun(run, index) {
     make("p", { class: "soft" }, run.facts),
     make("dl", {}, ...Object.entries(facts).map(([name, value]) => make("div", {}, make("dt", {}, name), make("dd", {}, value)))),
     make("div", { class: "parts" },
-      make("div", {}, table(["node", "state", "training return", "env_steps", "SPS", ...ofPeers("peers", "distance")], rows)),
+      make("div", {}, table(["node", "state", "node's return", "env_steps", "SPS", ...ofPeers("peers", "distance")], rows)),
       ...ofPeers(graph(run))));
 }
 

@@ -13,7 +13,7 @@ from zpala.node.reporting.console import Console
 from zpala.node.reporting.episode_budget import EpisodeBudget
 from zpala.node.reporting.evaluation import Evaluations
 from zpala.node.reporting.metrics import Report, gossip_row
-from zpala.runs.metrics_log import EVAL, MetricsLog, Row
+from zpala.runs.metrics_log import EVAL, MetricsLog, Row, returns_of
 from zpala.simulators.stepping.pool import Pool
 from zpala.system.logging_guard import restore_loggers
 
@@ -78,6 +78,7 @@ class Rows:
         row = dict(self.callbacks.row({"node": self.name, **own, **gossip, **evaluated}))
         self.newest = {**self.newest, **row}
         self.metrics.log(row)
+        self.connection.proxy.show_returns(returns_of(row))
         self.console.row(row)
 
     def _follow_simulators(self) -> None:
