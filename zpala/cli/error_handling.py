@@ -91,6 +91,8 @@ def _explain(error: BaseException) -> tuple[str, ExitCode]:
             "zpala: there is no folder for temporary files. Set the variable TMPDIR to one that you can write.",
             ExitCode.USAGE,
         )
-    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+    if isinstance(error, OSError) and error.errno == errno.EDQUOT:
+        return ("zpala: your disk quota is used up. Delete some files, then repeat the command.", ExitCode.UNEXPECTED)
+    if isinstance(error, OSError) and error.errno == errno.ENOSPC:
         return ("zpala: the disk is full. Free some space, then repeat the command.", ExitCode.UNEXPECTED)
     return "".join(traceback.format_exception(error)).rstrip(), ExitCode.UNEXPECTED

@@ -109,7 +109,9 @@ class Sighting:
         return State.RUNNING if self.phase == Phase.RUNNING else State.STARTING
 
 
-_EXITED = Error("ended before the run was finished: code of the environment or a library called exit")
+_EXITED = Error(
+    "ended before the run was finished, with exit status 0; check whether the environment or a library calls exit"
+)
 
 
 def ended(exit_code: int | None, *, has_reason: bool) -> Sighting:

@@ -42,7 +42,7 @@ ADVICE = {
     "environment": "more cores or a faster simulator make the node faster.",
     "inference": "larger batches (--num-envs) make the node faster.",
     "learning": "a smaller network, fewer epochs or a GPU make the node faster.",
-    "other": "the node's threads wait for each other or for a core.",
+    "other": "this time is outside the measured stages. Check whether other processes compete for the cores.",
 }
 
 _log = logging.getLogger(__name__)
@@ -218,8 +218,5 @@ def machine_text(facts: Mapping[str, Any]) -> str:
     commit = str(facts["commit"] or "unknown")[:9]
     text = f"{facts['cpu']}, {facts['cores']} cores; {versions}, commit {commit}"
     if facts["load"] > BUSY_LOAD_PER_CORE * facts["cores"]:
-        text += (
-            f"\nWarning: other processes used this machine (load {facts['load']:g}). Repeat the "
-            "measurement when it is idle."
-        )
+        text += f"\nWarning: this machine was busy (load {facts['load']:g}). Repeat the measurement when it is idle."
     return text

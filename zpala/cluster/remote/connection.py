@@ -223,8 +223,8 @@ class Connection:
             advice = f"Check that 'ssh {self._login} true' ends at once, without a question."
             return Unreachable(f"zpala has not started there in time. {advice}")
         return ConfigError(
-            f"zpala can't start there (exit status {status}): {last_line or 'no output'}. It needs "
-            f"Python 3.11 or newer. {self._zpala_advice('python3')}"
+            f"zpala can't start there (exit status {status}): {last_line or 'no output'}. Check that "
+            f"its Python is 3.11 or newer. {self._zpala_advice('python3')}"
         )
 
     def _zpala_advice(self, python: str) -> str:

@@ -256,7 +256,7 @@ class RemoteNode:
         advice = "If it needs an environment variable or a module there, add --export or --setup."
         unshipped = os.environ.keys() - self._plan.variables.keys()
         for name in sorted(unshipped & set(re.findall(r"\b[A-Z]+_[A-Z0-9_]+\b", text))):
-            advice = f"It works here, where {name} is set. To pass that on, add --export {name}."
+            advice = f"{name} is set on this machine. If the node needs it, add --export {name}."
         if missing := re.search(r"No module named '(\w+)|module '(\w+)[\w.]*' not found", text):
             module = missing[1] or missing[2]
             advice = f"If {module} is your own code, ship it with --data."

@@ -93,7 +93,7 @@ class MeetingNode:
                 self._meeting.request_stop(entry)
         except OSError as error:
             raise RunDirectoryError(
-                f"can't write into {self._meeting.path} ({error.strerror}). Only the owner of a run can stop it."
+                f"can't write into {self._meeting.path} ({error.strerror}). Stopping a run needs a new file there."
             ) from None
 
     def close(self) -> None:
