@@ -35,7 +35,7 @@ from tests.benchmarks.results import (
 from tests.benchmarks.same_run import BEACON, NO_COMPILER
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 
-EVERY_CHECKPOINT = ("--set", "run.checkpoint_interval_s=0.001", "--set", "run.checkpoint_keep_h=1e-9")
+EVERY_CHECKPOINT = ("--set", "run.checkpoint_interval_s=0.001", "--set", "run.checkpoint_limit=1000000")
 ENDLESS = ("--total-env-steps", "1000000")
 NODE_SIMULATORS_MAX = 500
 

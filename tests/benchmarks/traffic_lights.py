@@ -62,7 +62,7 @@ def train(library: str, seed: int, env_steps: int, folder: Path) -> list[Model]:
         "run.eval_every": None,
         "run.best_by": "max return",
         "run.checkpoint_interval_s": 0.001,
-        "run.checkpoint_keep_h": 1e-9,
+        "run.checkpoint_limit": 1_000_000,
         "node.device": "cpu",
     }
     output = folder / "output"

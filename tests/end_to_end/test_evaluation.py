@@ -59,7 +59,7 @@ def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: P
     }
     config = load_config(None, {"preset": "cartpole", **settings})
     task = make_record(config, specification(config.environment)).evaluation_task
-    gone = CheckpointFolder(processes.folder / "run/nodes/gone/checkpoints", "gone", 1.0)
+    gone = CheckpointFolder(processes.folder / "run/nodes/gone/checkpoints", "gone")
     model = gone.write_model(Content({}, {}, {"evaluation_task": task}))
     (model / EVALUATION).write_text(evaluation_json(5.5))
     gone.keep_as_best(model)

@@ -110,7 +110,7 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
                 **run,
             },
         )
-        folder = CheckpointFolder(directory.checkpoints_path, node, 1.0)
+        folder = CheckpointFolder(directory.checkpoints_path, node)
         made.append(Evaluations(config, make_record(config, None), directory, 0, folder, model))
         return made[-1]
 

@@ -41,7 +41,7 @@ def loaded(node: Path, checkpoint: Path, task: str, keep_replay: object = "auto"
 
 def write(node: Path, reward: float | None) -> Path:
     replay = {} if reward is None else {"rewards": np.full(3, reward)}
-    return CheckpointFolder(node / "checkpoints", "n0", 1e9).write(
+    return CheckpointFolder(node / "checkpoints", "n0").write(
         Content({"w": np.zeros(1)}, {}, {"task": "a"}, replay=replay)
     )
 

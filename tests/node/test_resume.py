@@ -57,7 +57,7 @@ def start_run(
     (node / "metrics.jsonl").write_text("{}\n")
     add_revision(node, started.record)
     content = Content({"x": np.zeros(1, np.float32)}, {}, {"finish_reason": reason, "cluster_env_steps": steps})
-    CheckpointFolder(node / "checkpoints", node.name, 3600.0).write(content)
+    CheckpointFolder(node / "checkpoints", node.name).write(content)
     return run
 
 

@@ -109,7 +109,7 @@ class Node:
             ) as self.state.run.connection,
         ):
             content = content_of(self.state.training, self.state.way.progress, self.record, complete=True)
-        return load_checkpoint(CheckpointFolder(run / "nodes/n0/checkpoints", "n0", 1e9).write(content), complete=True)
+        return load_checkpoint(CheckpointFolder(run / "nodes/n0/checkpoints", "n0").write(content), complete=True)
 
     def restore(self, checkpoint: Checkpoint, scope: Scope) -> None:
         restore(checkpoint, scope, self.state.training, self.config, self.record)

@@ -116,7 +116,7 @@ def save(
         wrapper_states=wrapper_states,
         record=record.to_toml(),
     )
-    CheckpointFolder(directory.checkpoints_path, node, 1.0).write(content, final=True)
+    CheckpointFolder(directory.checkpoints_path, node).write(content, final=True)
 
 
 def change_record(run: Path, **fields: object) -> None:
@@ -124,7 +124,7 @@ def change_record(run: Path, **fields: object) -> None:
     for node in node_directories(run):
         checkpoint = load_checkpoint(node)
         record = record_of(checkpoint).model_copy(update=fields)
-        CheckpointFolder(node / "checkpoints", node.name, 1.0).write(
+        CheckpointFolder(node / "checkpoints", node.name).write(
             replace(checkpoint, record=record.to_toml()), final=True
         )
 
@@ -498,7 +498,7 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(
     config, run = configure(), tmp_path / "run"
     for index in range(3):
         save(run, f"n{index}", config, parameters_of(config, index))
-    folder = CheckpointFolder(run / "nodes/n1/checkpoints", "n1", 1.0)
+    folder = CheckpointFolder(run / "nodes/n1/checkpoints", "n1")
     model = folder.write_model(replace(load_checkpoint(run / "nodes/n1"), model=parameters_of(config, 7)))
     (model / "evaluation.json").write_text(evaluation_json(3.0))
     folder.keep_as_best(model)

@@ -119,7 +119,7 @@ def test_a_script_uses_the_file_and_a_wrong_one_is_not_written(tmp_path: Path, m
     newer = {name: -values for name, values in load_checkpoint(run / "nodes/n0").model.items()}
 
     def load_while_training(config: Config, *others: Any) -> Algorithm:
-        CheckpointFolder(run / "nodes/n0/checkpoints", "n0", 1.0).write(
+        CheckpointFolder(run / "nodes/n0/checkpoints", "n0").write(
             replace(load_checkpoint(run / "nodes/n0"), model=newer), final=True
         )
         return load_agent(config, *others)

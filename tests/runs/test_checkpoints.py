@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import json
 import os
 import random
@@ -24,6 +25,7 @@ from zpala.errors import RunDirectoryError
 from zpala.runs.checkpoints import (
     CheckpointFolder,
     Content,
+    archived_paths,
     best_checkpoint,
     checkpoint_paths,
     load_checkpoint,
@@ -31,14 +33,14 @@ from zpala.runs.checkpoints import (
     verified_replay,
 )
 from zpala.runs.directory import FORMAT_VERSION
+from zpala.runs.retention import DEFAULT_LIMIT, retained
 
 MODEL = {"a.weight": np.arange(6, dtype=np.float32).reshape(2, 3), "a.bias": np.zeros(3, dtype=np.float32)}
 OPTIMIZER = {"square_average": np.full(16, 0.5, dtype=np.float32)}
-HOUR = 3600.0
 
 
 def folder(node: Path) -> CheckpointFolder:
-    return CheckpointFolder(node / "checkpoints", "n0", keep_every_s=6 * HOUR)
+    return CheckpointFolder(node / "checkpoints", "n0", limit=4)
 
 
 def content(number: int = 0, **state: object) -> Content:
@@ -73,18 +75,74 @@ def test_a_checkpoint_is_read_back_bit_for_bit(tmp_path: Path) -> None:
             assert arrays[name].shape == array.shape
 
 
-def test_the_newest_and_one_every_few_hours_are_kept(tmp_path: Path) -> None:
+def test_a_model_from_shortly_before_any_moment_is_retained() -> None:
+    kept: list[int] = []
+    for newest in range(1, 2017):  # a week, with a checkpoint every 5 minutes
+        kept = retained([*kept, newest], DEFAULT_LIMIT)
+        assert len(kept) == min(newest, DEFAULT_LIMIT)
+        assert kept[0] == 1
+        ages = [newest - number for number in reversed(kept)]
+        assert ages[:3] == [0, 1, 2][:newest]
+        # The last checkpoint before a collapse is at most twice as old as the collapse.
+        assert all(older <= 2 * (newer + 1) for newer, older in itertools.pairwise(ages))
+    assert retained(kept, 3) == [2014, 2015, 2016]
+
+
+def test_checkpoints_thin_out_with_age(tmp_path: Path) -> None:
+    checkpoints = CheckpointFolder(tmp_path / "checkpoints", "n0", limit=8)
+    for number in range(1, 31):
+        checkpoints.write(content(number), final=number % 10 == 0)
+    assert updates(tmp_path) == [1, 15, 22, 25, 27, 28, 29, 30]
+
+
+def test_the_model_of_a_finished_run_outlives_every_extension(tmp_path: Path) -> None:
+    def finish(node: Path, value: float, budget: int) -> None:
+        model = {"w": np.full(1, value, dtype=np.float32)}
+        state = {"finish_reason": "budget", "budget": budget}
+        folder(node).write(Content(model, OPTIMIZER, state, replay=MODEL), final=True)
+
+    nodes = [tmp_path / "nodes" / name for name in ("n0", "n1")]
+    for rank, node in enumerate(nodes):
+        for _ in range(1 + rank):  # The nodes' numbers differ.
+            folder(node).write(content())
+        for value, budget in ((1, 100), (1, 100), (2, 200), (3, 200)):
+            finish(node, value, budget)
+        folder(node).write(content(finish_reason="signal"), final=True)
+        for _ in range(4):
+            folder(node).write(replace(content(), replay=MODEL))
+        archive = {path.name: load_checkpoint(path, complete=True) for path in archived_paths(node / "checkpoints")}
+        values = {name: checkpoint.model["w"].item() for name, checkpoint in archive.items()}
+        assert values == {"final-100": 1, "final-200": 2, "final-200-2": 3}
+        assert len(list(node.rglob("replay.safetensors"))) == 1
+
+
+def test_a_best_model_that_was_not_beaten_is_archived(tmp_path: Path) -> None:
     checkpoints = folder(tmp_path)
-    for number in range(1, 31):  # one an hour
-        checkpoints.write(content(number, report={"time_s": number * HOUR}))
-    assert updates(tmp_path) == [1, 6, 12, 18, 24, 28, 29, 30]
+    changes: list[dict[str, str]] = [
+        {},
+        {},
+        {"evaluation_task": "b"},
+        {"evaluation_task": "b", "best_by": "min env/cost"},
+    ]
+    for number, change in enumerate(changes):
+        checkpoints.keep_as_best(checkpoints.write_model(content(number, cluster_env_steps=10 * number, **change)))
+    numbers = {path.name: load_checkpoint(path).state["updates"] for path in (tmp_path / "checkpoints").iterdir()}
+    assert numbers == {"best-10": 1, "best-20": 2, "best": 3}
+
+
+def test_a_folder_of_the_user_is_not_taken_for_an_unfinished_checkpoint(tmp_path: Path) -> None:
+    copy = shutil.copytree(folder(tmp_path).write(content(1)), tmp_path / "checkpoints/paper/figure-2")
+    folder(tmp_path).prepare()
+    assert load_checkpoint(copy).state["updates"] == 1
+
+
+def test_output_files_are_not_written_into_checkpoints(tmp_path: Path) -> None:
+    checkpoint = folder(tmp_path).write(content())
     assert result_path(tmp_path / "best", "video.mp4") == tmp_path / "best-video.mp4", (
         "a folder RUN/best would hide the model"
     )
     assert result_path(tmp_path, "video.mp4") == tmp_path / "video.mp4"
-    assert result_path(tmp_path / "checkpoints/000030", "video.mp4") == tmp_path / "000030-video.mp4", (
-        "the checkpoint will be removed"
-    )
+    assert result_path(checkpoint, "video.mp4") == tmp_path / "000001-video.mp4", "the checkpoint will be removed"
     assert result_path(tmp_path / "checkpoints", "video.mp4") == tmp_path / "video.mp4"
 
 
@@ -204,7 +262,7 @@ try:
     for floats in sizes:
         vector = np.ones(floats, dtype=np.float32)
         content = Content({"w": vector}, {"v": vector}, {"saved_at": 1.0, "updates": floats})
-        CheckpointFolder(node / "checkpoints", "n0", 1e9).write(content, final=final)
+        CheckpointFolder(node / "checkpoints", "n0").write(content, final=final)
 except OSError as error:
     sys.exit(error.errno)
 """
@@ -268,4 +326,4 @@ def test_only_an_evaluated_model_is_the_best(tmp_path: Path) -> None:
     assert load_checkpoint(nodes[0] / "checkpoints/best").state["updates"] == 3
     for number in range(3, 7):
         folder(nodes[0]).write(content(number))
-    assert updates(nodes[0]) == [1, 4, 5, 6], "the first one of the interval, and the newest"
+    assert updates(nodes[0]) == [1, 4, 5, 6], "the oldest, and the newest"

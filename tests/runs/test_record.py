@@ -156,7 +156,7 @@ def test_only_an_edit_of_code_that_runs_changes_the_task(tmp_path: Path, edited:
 
 def test_the_best_model_is_one_of_the_newest_task_on_any_node(tmp_path: Path) -> None:
     for node, task, env_steps, mean in (("n0", "old", 100, 9.0), ("n1", "new", 200, 2.0), ("n2", "new", 300, 1.0)):
-        folder = CheckpointFolder(tmp_path / node / "checkpoints", node, 1.0)
+        folder = CheckpointFolder(tmp_path / node / "checkpoints", node)
         model = folder.write_model(
             Content({"w": np.zeros(1, np.float32)}, {}, {"evaluation_task": task, "cluster_env_steps": env_steps})
         )

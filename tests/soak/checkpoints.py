@@ -27,7 +27,7 @@ def content(number: int) -> Content:
 
 
 def write_for_ever(node: Path, first: int) -> None:
-    folder = CheckpointFolder(node / "checkpoints", "n0", keep_every_s=50.0)
+    folder = CheckpointFolder(node / "checkpoints", "n0", limit=4)
     folder.prepare()
     number = first
     while True:

@@ -124,8 +124,11 @@ class RunConfig(Section):
     checkpoint_interval_s: float = Field(
         300.0, gt=0, description="Seconds between two checkpoints. The end of a run always writes one."
     )
-    checkpoint_keep_h: float = Field(
-        6.0, gt=0, description="Keep one older checkpoint for every N hours, besides the last three and the best."
+    checkpoint_limit: int = Field(
+        20,
+        ge=3,
+        description="Number of checkpoints that a node keeps: the newest, and older ones at growing distances. "
+        "The best model and the models of finished runs come in addition.",
     )
     experience_mb: Annotated[float, Field(ge=0)] | Literal["auto"] = Field(
         "auto",

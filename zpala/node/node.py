@@ -252,7 +252,7 @@ class Node:
         """Prepares checkpoints, evaluations and the rows of metrics."""
         setup = self._setup
         run = self._config.run
-        folder = CheckpointFolder(self._directory.checkpoints_path, self._name, 3600.0 * run.checkpoint_keep_h)
+        folder = CheckpointFolder(self._directory.checkpoints_path, self._name, run.checkpoint_limit)
         folder.prepare()
         # The last checkpoint that the callbacks were told about.
         self._announced = None if setup.earlier is None else setup.earlier.path

@@ -4,6 +4,11 @@
     checkpoints/final/      the last checkpoint of a process that ended normally
     checkpoints/best/       the model with the best evaluation during training (evaluation.json),
                             without the files for resuming
+    checkpoints/final-N/    the model of a finished run with the budget N, after that run was extended
+    checkpoints/best-N/     the best model at N env_steps, after the task or the measure has changed
+
+The numbered checkpoints thin out with age, see ``retention``. The last two kinds are the archive,
+which zpala never deletes.
 
 Each of these folders holds:
 
@@ -30,6 +35,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 import secrets
 import shutil
 import time
@@ -48,16 +54,19 @@ from safetensors.numpy import load_file, save, save_file
 
 from zpala.config.measures import RETURN, Measure, parse_measure
 from zpala.errors import RunDirectoryError
+from zpala.gossip.messages import FINISH_REASONS
 from zpala.runs.directory import FORMAT_VERSION, REPLAY_FILE, check_format
 from zpala.runs.ranking import best_of
+from zpala.runs.retention import DEFAULT_LIMIT, NEWEST, retained
 from zpala.system.paths import file_digest, flush_to_disk
 from zpala.version import __version__
 
 FINAL = "final"
 BEST = "best"
 EVALUATION = "evaluation.json"  # the output of ``zpala eval --json``, beside the evaluated model
-KEPT = 3  # number of newest checkpoints to keep; besides them, one is kept every few hours
+ARCHIVED = rf"({FINAL}|{BEST})-[0-9]{{1,19}}(-[0-9]{{1,6}})?"  # the pattern of the names in the archive
 _NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is rewritten
+_OWN_FOLDERS = rf"[0-9]+|{FINAL}|{BEST}|{_NEXT_BEST}|{ARCHIVED}"
 _UNFINISHED = "manifest.unfinished"  # the manifest's name while a checkpoint is written or removed
 _RECORD = "record.toml"
 _REPLAY_DIGEST = "replay.xxh3"
@@ -101,6 +110,7 @@ class State(BaseModel, strict=True, frozen=True):
     env_steps: _Count = 0
     cluster_env_steps: _Count = 0  # It orders checkpoints, because the machines' clocks differ.
     updates: _Count = 0
+    budget: _Count = 0  # ``run.total_env_steps``
     finish_reason: str = ""
     task: str | None = None  # see ``Record.task``
     evaluation_task: str = ""  # see ``Record.evaluation_task``
@@ -137,19 +147,18 @@ class Checkpoint(Content):
 class CheckpointFolder:
     """Writes and removes the checkpoints of one node. Only one thread may write at a time.
 
-    Besides the newest and the best checkpoints, it keeps one per ``keep_every_s`` seconds of
-    training. The methods raise OSError.
+    It keeps ``limit`` checkpoints besides the best one and the archive. The methods raise OSError.
     """
 
-    def __init__(self, path: Path, node: str, keep_every_s: float) -> None:
+    def __init__(self, path: Path, node: str, limit: int = DEFAULT_LIMIT) -> None:
         self._path = path
         self._node = node
-        self._keep_every_s = keep_every_s
+        self._limit = limit
 
     def prepare(self) -> None:
         """Removes half-written checkpoints that a killed process left. Call it before ``write``."""
         for path in self._path.glob("*"):
-            if path.match(".*.tmp") or _is_unfinished(path):
+            if path.match(".*.tmp") or (re.fullmatch(_OWN_FOLDERS, path.name) and _is_unfinished(path)):
                 shutil.rmtree(path, ignore_errors=True)
 
     def newest(self) -> Path | None:
@@ -164,6 +173,7 @@ class CheckpointFolder:
         """
         # ``final`` must be the newest checkpoint, so that of an earlier process gets a number.
         if is_checkpoint(self._path / FINAL):
+            self._archive_finished()
             _move(self._path / FINAL, self._path / self._next_name())
         _remove(self._path / FINAL)  # a folder without a manifest may be left
         target = self._path / (FINAL if final else self._next_name())
@@ -187,12 +197,20 @@ class CheckpointFolder:
         return path
 
     def keep_as_best(self, path: Path) -> None:
-        """Moves the checkpoint ``path`` to the folder "best", in place of the previous one."""
+        """Moves the checkpoint ``path`` to the folder "best", in place of the previous one.
+
+        The previous one is archived if the two can't be compared, because then it has not been beaten.
+        """
+        best = self._path / BEST
         next_best = self._path / _NEXT_BEST
         if is_checkpoint(next_best):  # the last replacement was interrupted
-            _move(next_best, self._path / BEST)
+            _move(next_best, best)
+        old = _read_summary(best)
+        new = _read_summary(path)
+        if old and new and (old.evaluation_task, old.best_by) != (new.evaluation_task, new.best_by):
+            self._archive(best, old.cluster_env_steps, "the best model of the earlier task or measure")
         _move(path, next_best)
-        _move(next_best, self._path / BEST)
+        _move(next_best, best)
 
     def adopt(self, copy: Path, name: str) -> None:
         """Makes the folder ``copy`` from another machine the checkpoint ``name``.
@@ -201,16 +219,37 @@ class CheckpointFolder:
         """
         # The files for resuming are missing if the node's disk was full.
         _read(copy, complete=_read_state(copy) is not None)
+        if name == FINAL:  # The machine may fail before its own archive has been fetched.
+            self._archive_finished()
         if name == BEST:
             self.keep_as_best(copy)
         else:
             _move(copy, self._path / name)
 
     def keep_only(self, names: Collection[str]) -> None:
-        """Deletes all checkpoints but "best" and the folders in ``names``."""
+        """Deletes all checkpoints but "best", the archive and the folders in ``names``."""
         for path in checkpoint_paths(self._path):
             if path.name not in names:
                 _remove(path)
+
+    def _archive_finished(self) -> None:
+        """Archives "final" if a run has finished with it. The budget gives it the same name on all nodes."""
+        state = _read_summary(self._path / FINAL)
+        if state is not None and state.finish_reason in FINISH_REASONS:
+            self._archive(self._path / FINAL, state.budget, "the model of the finished run")
+
+    def _archive(self, source: Path, number: int, description: str) -> None:
+        """Copies the checkpoint ``source`` to a folder with ``number`` in its name, unless its model is there."""
+        name = f"{source.name}-{number}"
+        target = self._path / name
+        copies = 1
+        while is_checkpoint(target):
+            if _model_digest(target) == _model_digest(source):
+                return
+            copies += 1
+            target = self._path / f"{name}-{copies}"
+        _copy(source, target, without=(REPLAY_FILE, _REPLAY_DIGEST))
+        _log.info("%s is kept in %s", description, target)
 
     def _next_name(self) -> str:
         numbers = [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()]
@@ -225,22 +264,16 @@ class CheckpointFolder:
     def _remove_superseded(self) -> None:
         """Deletes old checkpoints to free disk space. Ignores failures.
 
-        These stay: the newest ``KEPT`` checkpoints that have all their files, the newest one in any
-        case, the one with the replay buffer, and the first of every ``keep_every_s`` seconds of
-        training. Nothing is deleted while fewer than ``KEPT`` have all their files.
+        The one with the replay buffer and the newest one stay in any case. Nothing is deleted while
+        fewer than ``NEWEST`` have all their files.
         """
         paths = checkpoint_paths(self._path)
-        states = _read_states(paths)
-        if len(states) < KEPT:
+        next_name = self._next_name()
+        complete = {int(next_name if path.name == FINAL else path.name): path for path in _read_states(paths)}
+        if len(complete) < NEWEST:
             return
-        keep = {*list(states)[-KEPT:], paths[-1], checkpoint_with_replay(self._path)}
-        previous_interval = -1
-        for path, state in states.items():
-            # The intervals are in training time, because the machine's clock may jump.
-            interval = int(state.report.time_s // self._keep_every_s)
-            if interval != previous_interval:
-                previous_interval = interval
-                keep.add(path)
+        keep = {complete[number] for number in retained(list(complete), self._limit)}
+        keep |= {paths[-1], checkpoint_with_replay(self._path) or paths[-1]}
         for path in paths:
             if path not in keep:
                 with suppress(OSError):
@@ -256,6 +289,11 @@ def checkpoint_paths(folder: Path) -> list[Path]:
         (path for path in folder.glob("[0-9]*") if path.name.isdecimal()), key=lambda path: int(path.name)
     )
     return [path for path in (*numbered, folder / FINAL) if path.is_dir() and not _is_unfinished(path)]
+
+
+def archived_paths(folder: Path) -> list[Path]:
+    """Returns the archive in ``folder``: the results of a run that later training would have replaced."""
+    return sorted(path for path in folder.glob("*-*") if re.fullmatch(ARCHIVED, path.name) and is_checkpoint(path))
 
 
 def checkpoint_with_replay(folder: Path) -> Path | None:
@@ -440,7 +478,21 @@ def _read_state(path: Path) -> State | None:
     """Returns the state of a checkpoint, or None if it can't be read or any file is missing."""
     with suppress(*_UNREADABLE):
         if all((path / name).exists() for name in _load(path / _MANIFEST)["files"]):
+            return _read_summary(path)
+    return None
+
+
+def _read_summary(path: Path) -> State | None:
+    """Returns the state of a checkpoint, also if the files for resuming are missing."""
+    with suppress(*_UNREADABLE):
+        if is_checkpoint(path):
             return State.model_validate_json((path / _STATE).read_bytes())
+    return None
+
+
+def _model_digest(path: Path) -> object:
+    with suppress(*_UNREADABLE):
+        return _load(path / _MANIFEST)["files"][_MODEL]
     return None
 
 
@@ -486,8 +538,15 @@ def _creating(path: Path) -> Iterator[None]:
 
 def _move(source: Path, target: Path) -> None:
     """Replaces ``target`` with ``source``, which stays until then, in case of a crash."""
+    _copy(source, target)
+    _remove(source)
+
+
+def _copy(source: Path, target: Path, without: Collection[str] = ()) -> None:
     with _creating(target):
         for file in _files_in(source):
+            if file.name in without:
+                continue
             if file.name == _MANIFEST:
                 copy = target / _UNFINISHED
                 shutil.copyfile(file, copy)
@@ -495,7 +554,6 @@ def _move(source: Path, target: Path) -> None:
                 copy = target / file.name
                 _link_or_copy(file, copy)
             flush_to_disk(copy)
-    _remove(source)
 
 
 def _link_or_copy(file: Path, copy: Path) -> None:

@@ -18,6 +18,7 @@ from zpala.network.discovery import read_hosts
 from zpala.runs.checkpoints import (
     BEST,
     Checkpoint,
+    archived_paths,
     best_checkpoint,
     checkpoint_paths,
     is_checkpoint,
@@ -195,6 +196,7 @@ def _select(runs: Sequence[Path], node: str | None, checkpoint: str | None) -> d
     if named := {name: path for name, path in candidates.items() if is_checkpoint(path)}:
         return named
     paths = [path for folder in chosen.values() for path in checkpoint_paths(folder / "checkpoints")]
+    paths += [path for folder in chosen.values() for path in archived_paths(folder / "checkpoints")]
     names = sorted({path.name for path in paths})
     if best_checkpoint(chosen.values()) is not None:
         names.insert(0, BEST)
@@ -209,7 +211,7 @@ def _model_folders(folder: Path) -> dict[str, Path]:
         return {resolved.parents[1].name if is_in_node else resolved.name: folder}
     if is_in_node:
         raise RunDirectoryError(
-            f"{folder}: there is no such checkpoint. Of old ones, only one per run.checkpoint_keep_h hours is kept."
+            f"{folder}: there is no such checkpoint. A node keeps only run.checkpoint_limit of them."
         )
     if resolved.parent.name == "nodes" and resolved.parent.is_dir():
         if not folder.is_dir():

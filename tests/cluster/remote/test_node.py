@@ -211,3 +211,10 @@ def test_a_node_that_has_got_a_signal_is_not_asked_for_its_status(node: RemoteNo
     node.perform(Signal(0, signal.SIGCONT))
     assert node.observe().stage is Stage.TRAINING
     os.close(descriptor)
+
+
+def test_the_model_of_a_finished_run_is_fetched_after_an_extension(node: RemoteNode, tmp_path: Path) -> None:
+    folder(original(node)).write(content(1, finish_reason="budget", budget=100), final=True)
+    folder(original(node)).write(content(2))
+    fetch(node)
+    assert load_checkpoint(tmp_path / "run/nodes/n0/checkpoints/final-100").state["updates"] == 1

@@ -18,7 +18,7 @@ from typing import Annotated, NamedTuple, Protocol
 from pydantic import Field, NonNegativeInt
 
 from zpala.errors import RunDirectoryError
-from zpala.runs.checkpoints import BEST, checkpoint_paths, portable_files
+from zpala.runs.checkpoints import ARCHIVED, BEST, archived_paths, checkpoint_paths, portable_files
 from zpala.system.paths import file_digest
 
 CHUNK_BYTES = 1 << 20  # amount of file content in one message
@@ -30,7 +30,7 @@ OVERLAP_BYTES = 256  # A copy of steps continues only if this many of its last b
 STEPS = r"steps/[0-9]{20}-[0-9]{15}\.steps"
 GROWING = rf"metrics\.jsonl|log\.txt|tb/events\.out\.tfevents\.[\w.-]{{1,200}}|{STEPS}"
 REPLACED = r"(run|controller|verdict|evaluations)\.json|config\.toml|records/[0-9]{6}\.toml"
-CHECKPOINT = r"checkpoints/(best|final|[0-9]{6,12})/[a-z]{1,20}\.(json|toml|safetensors)"
+CHECKPOINT = rf"checkpoints/(best|final|{ARCHIVED}|[0-9]{{6,12}})/[a-z]{{1,20}}\.(json|toml|safetensors)"
 
 
 class Entry(NamedTuple):
@@ -184,7 +184,7 @@ def node_files(directory: Path) -> dict[str, Entry]:
     """Lists the files of a node's ``directory`` that are fetched, the newest checkpoint last."""
     folder = directory / "checkpoints"
     paths = [path for pattern in ("*", "tb/*", "records/*", "steps/*") for path in sorted(directory.glob(pattern))]
-    for checkpoint in (folder / BEST, *checkpoint_paths(folder)):
+    for checkpoint in (*archived_paths(folder), folder / BEST, *checkpoint_paths(folder)):
         paths += portable_files(checkpoint)
     files = {}
     for path in paths:

@@ -5,7 +5,6 @@ A checkpoint is fetched into a hidden folder, and gets its name only after it ha
 
 from __future__ import annotations
 
-import math
 import re
 import shutil
 from collections.abc import Callable
@@ -16,7 +15,7 @@ from zpala.cluster.reconciler import Stage
 from zpala.cluster.remote.files import GROWING, RESERVE_BYTES, STEPS, Changed, Entry, Files, Folder, Listing, copy
 from zpala.cluster.remote.messages import NodeView
 from zpala.errors import RunDirectoryError
-from zpala.runs.checkpoints import BEST, CheckpointFolder, checkpoint_paths, newest_state
+from zpala.runs.checkpoints import ARCHIVED, BEST, CheckpointFolder, checkpoint_paths, newest_state
 from zpala.runs.directory import refuse_links
 
 DOCUMENT_MAX = 256_000_000  # maximum bytes of a file read into memory; records may hold pickles
@@ -31,7 +30,7 @@ class Mirror:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._checkpoints = directory / "checkpoints"
-        self._folder = CheckpointFolder(self._checkpoints, directory.name, keep_every_s=math.inf)
+        self._folder = CheckpointFolder(self._checkpoints, directory.name)
         self.damaged: list[Listing] = []  # checkpoints that are not fetched again
 
     def is_ahead_of(self, view: NodeView) -> bool:
@@ -107,7 +106,8 @@ class Mirror:
 
     def _superseded(self, checkpoints: dict[str, dict[str, Entry]]) -> bool:
         """Returns whether the copy has checkpoints that the node has replaced by intact ones."""
-        if checkpoints.keys() <= {BEST} or any(map(self.damaged.count, checkpoints.values())):
+        can_resume = any(not re.fullmatch(f"{BEST}|{ARCHIVED}", name) for name in checkpoints)
+        if not can_resume or any(map(self.damaged.count, checkpoints.values())):
             return False
         return any(path.name not in checkpoints for path in checkpoint_paths(self._checkpoints))
 

@@ -134,6 +134,7 @@ def content_of(state: TrainingState, progress: Progress, record: Record, *, comp
         "env_steps": progress.node_env_steps,
         "cluster_env_steps": progress.cluster_env_steps,
         "updates": progress.node_updates,
+        "budget": progress.budget,
         "network": state.algorithm.network.describe(),
         "task": record.task,
         "evaluation_task": record.evaluation_task,
