@@ -26,9 +26,8 @@ def network(inputs: int = 3, actions: int = 2, **options: object) -> Network:
 
 
 def weights(of: Network) -> Weights:
-    return Weights(
-        Path("old"), of.describe(), {name: each.detach().numpy() for name, each in of.named_parameters()}, (), RECORD
-    )
+    parameters = {name: parameter.detach().numpy() for name, parameter in of.named_parameters()}
+    return Weights(Path("old"), of.describe(), parameters, (), RECORD, Path("old/nodes/n0/checkpoints/final"))
 
 
 def test_an_equal_network_takes_everything() -> None:

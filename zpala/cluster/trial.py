@@ -83,11 +83,14 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
     # threads.
     with torch_threads(1):
         network = check_parts(config, spec)
-    if config.run.init_from is not None and resume is not Resume.AUTO:
-        weights(config.run.init_from).chosen(network, config.run.init_parts)
     for callback in config.run.callbacks:
         find_callback(callback)
     record = make_record(config, spec)
+    if config.run.init_from is not None and resume is not Resume.AUTO:
+        trained = weights(config.run.init_from)
+        if config.run.init_state:
+            trained.whole_state(record, network)
+        trained.chosen(network, config.run.init_parts)
     imported = {} if resume is Resume.AUTO else read_earlier_runs(config, trial.format, record.task)
     # Check this now, before config.toml gets settings that the nodes would refuse.
     if resume is Resume.AUTO and config.run.directory is not None:

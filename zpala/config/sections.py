@@ -86,6 +86,11 @@ class RunConfig(Section):
         description="Take only these parts of the network from init_from, such as trunk or "
         "*.bias. The other parts get new initial weights.",
     )
+    init_state: bool = Field(
+        False,
+        description="Also take the optimiser, the env_steps and the progress of schedules from init_from, "
+        "so that the new run continues the training from that checkpoint.",
+    )
     steps_from: tuple[Path, ...] = Field(
         (),
         description="Let sac or dqn also learn from the logged steps of this earlier run. "
@@ -165,6 +170,12 @@ class RunConfig(Section):
                 raise ValueError(
                     f"{name} has no effect without eval_every, the env_steps between two evaluations. Set it, too"
                 )
+        return self
+
+    @model_validator(mode="after")
+    def _check_init(self) -> RunConfig:
+        if self.init_state and self.init_parts:
+            raise ValueError("init_state takes the whole checkpoint, and init_parts only a part. Leave out one of them")
         return self
 
     @model_validator(mode="after")

@@ -126,6 +126,10 @@ class View:
     finish_reason: str = ""  # With one, the learner stops, publishes, and calls ``on_finished``.
 
 
+# No process has this incarnation. Its count has the env_steps that a run has taken over from another run.
+INHERITED = 0
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunRecord:
     """The run's id and step counts, which checkpoints store so that a resumed run keeps counting.

@@ -25,7 +25,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from zpala.gossip.events import RunRecord, View
+from zpala.gossip.events import INHERITED, RunRecord, View
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.logs import FIRST_ROUND_TRIP_S, Logs
 from zpala.gossip.membership import ACTIVE, ENDED, Liveness, Member, NodeState, Phase
@@ -197,7 +197,8 @@ class KnownProcesses:
             if process.counted:  # The first known count is not growth.
                 self._growth += growth
             process.counted = True
-            if env_steps and key[0] == self._node.rank and key != self._own_key:
+            rank, incarnation = key
+            if env_steps and rank == self._node.rank and key != self._own_key and incarnation != INHERITED:
                 self.has_predecessor = True
 
     def _record_sign_of_life(self, entry: ProcessEntry, heard_at: float) -> None:

@@ -148,7 +148,8 @@ class Node:
             resume=setup.resume is not Resume.NEVER,
         )
         # Without a checkpoint, only its directory shows that a node has started before.
-        self._has_started_before = setup.earlier is not None or newest_record(directory.path) is not None
+        continues = setup.earlier is not None or setup.origin is not None
+        self._has_started_before = continues or newest_record(directory.path) is not None
         ending.preparing = False
         self._obey_stop_file()
         stack.callback(lambda: directory.finish(ending.exit_code))
@@ -208,6 +209,8 @@ class Node:
             self._replay.load(setup.earlier.path, setup.record.task)
             if setup.earlier.summary.task != setup.record.task:
                 self.report.forget_episodes()
+        elif setup.origin is not None:
+            restore(setup.origin, Scope.RUN_FILES, self._state, self._config, setup.record)
         elif setup.initial is not None:
             self._state.load(setup.initial)
             _log.info("starting with the weights of %s", run.init_from)
@@ -435,7 +438,7 @@ class Node:
         setup.probe.working()
         if connection.adoptions:
             self._skip_to(self._progress.cluster_env_steps)
-            if setup.initial is not None and connection.version > 1:
+            if setup.initial is not None and connection.version > self._run.history.version:
                 text = "the run has begun earlier, so its parameters replace those of %s, which only its start can use"
                 # In a meeting, most nodes join late.
                 _log.log(

@@ -112,6 +112,7 @@ def _without_effect(config: Config, network: Network, hosts: HostList) -> Iterat
         yield "environment.max_correction", "unless the agent corrects a controller with continuous actions"
     if run.init_from is None:
         yield "run.init_parts", "without run.init_from"
+        yield "run.init_state", "without run.init_from"
 
     if environment.workers == 0:
         yield "environment.cores", "on threads with environment.workers = 0"

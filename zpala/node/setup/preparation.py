@@ -39,6 +39,7 @@ from zpala.node.state.init_from import weights
 from zpala.node.state.sources import all_checkpoints, find_checkpoint
 from zpala.node.state.training_state import Source
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
+from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.directory import Resume, node_path
 from zpala.runs.record import make_record
 from zpala.simulators.kinds.atari_arguments import describe_slow_atari
@@ -121,12 +122,16 @@ class Setup:
         self.starts_anew = starts_anew(self.run, self.host.name, resume)
         self.resume = self._decide_resume(resume)
         self.initial: Source | None = None  # the state that ``run.init_from`` gives a new run
+        self.origin: Checkpoint | None = None  # With ``run.init_state``, this replaces ``initial``.
         is_new = self.resume is Resume.NEVER or not all_checkpoints(self.run)
         if config.run.init_from is not None and is_new:
             trained = weights(config.run.init_from)
             chosen = trained.chosen(self.algorithm.network, config.run.init_parts)
             self.initial = trained.without_other_background(chosen, self.algorithm.network, config.environment.id)
-            trained.compare(record, config.run.init_parts)
+            if config.run.init_state:
+                self.origin = trained.whole_state(record, self.algorithm.network)
+            else:
+                trained.compare(record, config.run.init_parts)
         self.imported = read_earlier_runs(config, self.trial.format, record.task) if is_new else deque()
         self.earlier = find_checkpoint(self.run, self.host.name, self.resume)
         if not self.trial.workers:

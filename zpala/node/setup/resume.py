@@ -29,7 +29,7 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.network.discovery import read_hosts
-from zpala.runs.checkpoints import newest_state
+from zpala.runs.checkpoints import is_checkpoint, newest_state
 from zpala.runs.directory import (
     LAUNCH_HEADER,
     MEETING_HEADER,
@@ -134,6 +134,11 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
     if argument is None and "run.directory" not in overrides:
         raise ConfigError("--resume: name the run directory, for example zpala launch runs/latest --resume.")
     run = argument or Path(str(overrides["run.directory"]))
+    if is_checkpoint(run):
+        raise ConfigError(
+            f"{run}: this is a checkpoint, and --resume continues a run from its newest one. To go back to it, "
+            f"repeat the run's first command with --init-from {shlex.quote(str(run))} --set run.init_state=true."
+        )
     if not (run / "config.toml").is_file():
         raise ConfigError(
             f"{run}: this is no run directory: it has no config.toml. Name the directory that "

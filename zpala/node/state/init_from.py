@@ -1,4 +1,4 @@
-"""The weights of an earlier run, from which a new one starts (``run.init_from``)."""
+"""The weights or the whole training state of an earlier run, from which a new one starts (``run.init_from``)."""
 
 from __future__ import annotations
 
@@ -8,15 +8,18 @@ from pathlib import Path
 
 import numpy as np
 import torch
+import xxhash
 from numpy.typing import NDArray
 
 from zpala.errors import ConfigError, Error
+from zpala.gossip.events import INHERITED
 from zpala.node.state.simulators import WRAPPERS
+from zpala.node.state.sources import check_resumable
 from zpala.node.state.training_state import Scope, Source
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
 from zpala.rl.models.normalizer import STATISTICS, Background
-from zpala.runs.checkpoints import refers_to_best
+from zpala.runs.checkpoints import Checkpoint, load_checkpoint, refers_to_best
 from zpala.runs.record import Record, check_observation_parts, warn_of_changes
 from zpala.runs.trained_models import load_with_warnings, mean_parameters, record_of, wrapper_states_of
 from zpala.simulators.names import is_atari, resolve
@@ -35,6 +38,29 @@ class Weights:
     parameters: Mapping[str, NDArray[np.float32]]
     wrapper_states: Sequence[WrapperState]
     record: Record
+    furthest: Path  # the checkpoint with the most env_steps among those that were averaged
+
+    def whole_state(self, now: Record, network: Network) -> Checkpoint:
+        """Returns the checkpoint that a run with ``run.init_state`` continues. Raises ConfigError if it can't.
+
+        It gets a new run id, so that no node of the earlier run can hand back a newer model. All nodes
+        derive the same id, and it keeps the 4 bytes with the start time.
+        """
+        try:
+            checkpoint = load_checkpoint(self.furthest, complete=True)
+        except Error as error:
+            raise ConfigError(f"run.init_state: {error}") from None
+        if not checkpoint.optimizer:
+            raise ConfigError(
+                f"run.init_state: {self.furthest} has only the model, as all best models do. "
+                "Name another checkpoint, or leave out run.init_state to take the weights."
+            )
+        check_resumable(checkpoint, now, network)
+        earlier_id = checkpoint.summary.run.nonce
+        env_steps = checkpoint.summary.cluster_env_steps
+        run_id = earlier_id[:8] + xxhash.xxh32_hexdigest(f"{earlier_id} {env_steps}".encode())
+        run = {**checkpoint.state["run"], "nonce": run_id, "counts": [[0, INHERITED, env_steps]]}
+        return replace(checkpoint, state={**checkpoint.state, "run": run})
 
     def compare(self, now: Record, parts: Sequence[str]) -> None:
         """Warns of changed spaces, sources and versions. Without ``parts``, it refuses other keys of observations."""
@@ -101,4 +127,6 @@ def weights(run: Path) -> Weights:
     except Error as error:
         raise ConfigError(f"run.init_from: {error}") from None
     network = str(checkpoints[0].state.get("network", ""))
-    return Weights(run, network, mean_parameters(checkpoints), wrapper_states_of(checkpoints), record_of(*checkpoints))
+    furthest = max(checkpoints, key=lambda checkpoint: checkpoint.summary.cluster_env_steps)
+    parameters = mean_parameters(checkpoints)
+    return Weights(run, network, parameters, wrapper_states_of(checkpoints), record_of(furthest), furthest.path)

@@ -110,6 +110,8 @@ def restore(checkpoint: Checkpoint, scope: Scope, state: TrainingState, config: 
     _log.info("resuming from %s: %s", checkpoint.path, counted)
     if changed:
         _log.info("%s", _describe_changes(changed))
+    if scope is Scope.NODE and config.run.init_state and "run.init_from" in changed:
+        _log.warning("run.init_from has no effect on a run that resumes. To go back to it, give another --run-dir")
     if "run.total_env_steps" in changed:
         budget_before, _ = changed["run.total_env_steps"]
         warn_of_jumps(config, int(str(budget_before)), summary.cluster_env_steps)
