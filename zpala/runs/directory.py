@@ -56,6 +56,7 @@ MEETING_HEADER = "# The nodes of this run meet in its folder meeting.\n"
 # fetched yet. It doesn't exist if there are none.
 UNFETCHED = "unfetched"
 STOP_REQUEST = "stop"
+EVALUATION_LOG = "evaluation.txt"  # the output of a node's last evaluation
 REPLAY_FILE = "replay.safetensors"  # A checkpoint may hold its replay buffer in this file.
 LOCK_S = 1.0  # time for which a node tries to get its lock
 _log = logging.getLogger(__name__)

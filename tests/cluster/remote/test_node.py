@@ -155,9 +155,14 @@ def test_an_edit_is_shipped_although_size_and_time_are_the_same(node: RemoteNode
     }
 
     folder(original(node)).write(content(1), final=True)
+    fetch(node)
     (there(node) / "files/a").write_text("changed by the simulator")
     assert node.tidy() == str(there(node))
-    assert sorted(path.name for path in there(node).rglob("*")) == ["a", "files", "output"]
+    assert sorted(path.name for path in there(node).rglob("*")) == ["a", "files", "output", "shipped.json"]
+    aside = Path(node.call(str, "set_aside_changed"))
+    assert (aside / "files/a").read_text() == "changed by the simulator"
+    assert not (there(node) / "files/a").exists(), "so the next upload overwrites nothing"
+    shutil.rmtree(aside)
     shutil.rmtree(there(node) / "files")
     assert node.tidy() == ""
     assert not list((tmp_path / "home").iterdir())
@@ -218,3 +223,15 @@ def test_the_model_of_a_finished_run_is_fetched_after_an_extension(node: RemoteN
     folder(original(node)).write(content(2))
     fetch(node)
     assert load_checkpoint(tmp_path / "run/nodes/n0/checkpoints/final-100").state["updates"] == 1
+
+
+def test_tidying_deletes_no_file_that_was_not_fetched(node: RemoteNode) -> None:
+    folder(original(node)).write(content(1), final=True)
+    log = original(node) / "log.txt"
+    log.write_text("fetched")
+    fetch(node)
+    unfetched = [log, *(place / "mine.csv" for place in (there(node), there(node) / "run", original(node)))]
+    for file in unfetched:
+        file.write_text("fetched? no")
+    assert node.tidy() == str(there(node))
+    assert {path for path in there(node).rglob("*") if path.is_file()} == set(unfetched)

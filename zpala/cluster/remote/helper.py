@@ -30,7 +30,7 @@ from zpala.cluster.limits import CLOSE_S
 from zpala.cluster.ports import PortNode
 from zpala.cluster.reconciler import Stage
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.files import Folder, digest_of, node_files
+from zpala.cluster.remote.files import PARTIAL, Folder, digest_of, node_files
 from zpala.cluster.remote.messages import NodeAnswer, NodeView, Place, Reply
 from zpala.errors import Error, NetworkError
 from zpala.gossip import codec
@@ -38,7 +38,7 @@ from zpala.gossip.hosts import Host, parse_hosts
 from zpala.network.binding import PortInUse, claim_rank
 from zpala.network.keys import read_key
 from zpala.runs.checkpoints import newest_state
-from zpala.runs.directory import directory_name, is_locked, lock, node_path
+from zpala.runs.directory import EVALUATION_LOG, STOP_REQUEST, directory_name, is_locked, lock, node_path
 from zpala.runs.node_state import read_process_facts
 from zpala.system.line_buffer import PIPE_BYTES
 from zpala.system.stdio import STDERR, STDOUT
@@ -55,6 +55,21 @@ _PID = "pid"
 _SHIPPED = "shipped.json"
 _LAUNCH = "launch"  # The file exists once the process is released, and names its launch.
 _STATUS = "exit-status"
+_START = "start.sh"
+# ``tidy`` deletes these files although they are not fetched: the launcher has its own, or they hold no results.
+_HELPER_FILES = (
+    _OUTPUT,
+    _PID,
+    _LAUNCH,
+    _STATUS,
+    _START,
+    messages.HOSTS,
+    messages.CONFIG,
+    messages.RECORD,
+    messages.KEY,
+)
+_RUN_FILES = ("config.toml", "hosts.txt", "run.json", STOP_REQUEST)
+_NODE_FILES = (EVALUATION_LOG, STOP_REQUEST)
 _SCRIPT = """\
 # Written by zpala launch. The inner shell becomes the node, so its process id is the node's.
 sh -c 'echo $$ > "$0"; exec "$@"' {pid} {command}
@@ -110,13 +125,24 @@ class Helper:
 
     def keep_shipped(self, digests: Mapping[str, str]) -> None:
         """Deletes the earlier uploads that ``digests`` lacks, unless they were changed here."""
-        listing = self._folder / _SHIPPED
-        with suppress(FileNotFoundError, ValueError):
-            for name, digest in json.loads(listing.read_text()).items():
-                file = self._folder / name
-                if name not in digests and file.is_file() and digest_of(file) == digest:
-                    file.unlink()
-        listing.write_text(json.dumps(digests))
+        changed = self._changed_uploads()
+        for name in self._uploads().keys() - digests.keys() - changed.keys():
+            (self._folder / name).unlink(missing_ok=True)
+        (self._folder / _SHIPPED).write_text(json.dumps({**changed, **digests}))
+
+    def set_aside_changed(self) -> str:
+        """Moves the user's files that were changed here to a new folder, and returns that folder or "".
+
+        Otherwise the next upload would overwrite them.
+        """
+        names = [name for name in self._changed_uploads() if name.startswith(f"{messages.FILES}/")]
+        if not names or is_locked(self._folder):
+            return ""
+        folder = tempfile.mkdtemp(prefix="changed-", dir=self._folder)
+        for name in names:
+            Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
+            (self._folder / name).rename(Path(folder, name))
+        return folder
 
     def set_aside(self) -> None:
         """Moves the node's logs and checkpoints to a new folder, to make room for newer ones."""
@@ -167,13 +193,13 @@ class Helper:
                 command=shlex.join(command),
                 status=shlex.quote(str(folder / _STATUS)),
             )
-            (folder / "start.sh").write_bytes(os.fsencode(text))
+            (folder / _START).write_bytes(os.fsencode(text))
             for name in (_LAUNCH, _STATUS, _PID):
                 (folder / name).unlink(missing_ok=True)
             Path(cwd).mkdir(parents=True, exist_ok=True)
             with (folder / _OUTPUT).open("wb") as output:
                 self._held = subprocess.Popen(
-                    ["/bin/sh", folder / "start.sh"],
+                    ["/bin/sh", folder / _START],
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
                     stderr=output,
@@ -221,20 +247,27 @@ class Helper:
         status = None if sighting.status is None else codec.encode(sighting.status)
         return NodeAnswer(phase=sighting.phase, status=status, round_trip_s=sighting.round_trip_s)
 
-    def tidy(self) -> bool:
-        """Deletes what was shipped or has been fetched, and returns whether other files remain.
+    def tidy(self, fetched: Mapping[str, Sequence[object]]) -> bool:
+        """Deletes what was shipped or ``fetched``, and zpala's own notes. Returns whether other files remain.
 
-        Those are replay buffers in checkpoints, and the files that the user's code has written.
+        ``fetched`` is ``node_files`` of the launcher's copy. The files that remain are replay buffers in
+        checkpoints, and those that the user's code has written.
         """
         if not self._folder.exists() or is_locked(self._folder):
             return self._folder.exists()
         self.keep_shipped({})
-        fetched = [self._directory / name for name in reversed(node_files(self._directory))]
-        tops = (self._folder, self._folder / messages.RUN, self._directory)
-        own = [file for folder in tops for file in folder.glob("*")]
-        for file in (*fetched, *own):
-            if file.is_file():
-                file.unlink()
+        files = node_files(self._directory)
+        copied = [name for name, entry in files.items() if entry == tuple(fetched.get(name, ()))]
+        for name in reversed(copied):
+            (self._directory / name).unlink()
+        notes = [self._folder / name for name in _HELPER_FILES]
+        notes += [self._folder / messages.RUN / name for name in _RUN_FILES]
+        notes += [self._directory / name for name in _NODE_FILES]
+        notes += self._folder.rglob(f"{PARTIAL}*")
+        if not self._changed_uploads():
+            notes.append(self._folder / _SHIPPED)
+        for file in notes:
+            file.unlink(missing_ok=True)
         for folder in (self._folder / "trusted", *self._folder.rglob("__pycache__")):
             shutil.rmtree(folder, ignore_errors=True)
         self._remove_empty_folders()
@@ -255,6 +288,19 @@ class Helper:
     @property
     def _directory(self) -> Path:
         return node_path(self._folder / messages.RUN, self._name)
+
+    def _uploads(self) -> dict[str, str]:
+        """Returns the digests with which the files here were shipped, by their names."""
+        with suppress(FileNotFoundError, ValueError):
+            return dict(json.loads((self._folder / _SHIPPED).read_text()))
+        return {}
+
+    def _changed_uploads(self) -> dict[str, str]:
+        return {
+            name: digest
+            for name, digest in self._uploads().items()
+            if (self._folder / name).is_file() and digest_of(self._folder / name) != digest
+        }
 
     def _stage(self, launch: str) -> Stage:
         is_running = is_locked(self._folder)

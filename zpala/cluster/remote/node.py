@@ -109,7 +109,8 @@ class RemoteNode:
     def tidy(self) -> str:
         """Deletes the run from the machine, and returns the folder if other files remain there."""
         with self._errors():
-            has_files = bool(self._mirror.damaged) or self.call(bool, "tidy", TRANSFER_S)
+            fetched = node_files(self._mirror.directory)
+            has_files = bool(self._mirror.damaged) or self.call(bool, "tidy", TRANSFER_S, fetched=fetched)
             return printable(self._open()[1].folder) if has_files else ""
 
     def close(self) -> None:
@@ -223,6 +224,10 @@ class RemoteNode:
             self.call(type(None), "set_aside")
         elif not self._mirror.is_complete(self._view()):
             raise Unreachable("its files change, although its node has ended.")
+        if folder := self.call(str, "set_aside_changed", TRANSFER_S):
+            self.output.append(
+                f"shipped files were changed on this machine; those versions are now in {printable(folder)}"
+            )
         shipment = Shipment(plan, self.host, self._open()[1].folder)
         digests = shipment.send(_RemoteFolder(self, Path()))
         self.call(type(None), "keep_shipped", TRANSFER_S, digests=digests)

@@ -43,7 +43,7 @@ from zpala.runs.checkpoints import (
     cluster_env_steps_of,
     evaluated_score,
 )
-from zpala.runs.directory import NodeDirectory, write_atomically
+from zpala.runs.directory import EVALUATION_LOG, NodeDirectory, write_atomically
 from zpala.runs.metrics_log import (
     CONTROLLER_METRICS,
     EVAL,
@@ -126,7 +126,7 @@ class Evaluations:
         self._limit_s = settings.start_limit_s
         # The workers' fork server has already imported PyTorch.
         self._start_method: StartMethod = start_fork_server() if settings.worker_count else "spawn"
-        self._output = directory.path / "evaluation.txt"
+        self._output = directory.path / EVALUATION_LOG
         self._progress = (0, 0)  # the episodes and env_steps of the running evaluation
         self._working_directory = Path.cwd()  # Environments may change it for a time.
         self._due_at: int | None = None  # the env_steps of the next evaluation, from the first call of ``updated`` on
