@@ -260,3 +260,25 @@ def test_settings_that_dont_fit_the_checkpoint_are_not_kept_for_the_next_resume(
     with pytest.raises(ConfigError, match=name):
         start(other, resume=True)
     assert [file.read_text() for file in files] == before
+
+
+def test_a_local_launch_refuses_listen_and_warns_of_name_and_key(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(ConfigError, match="--listen"):
+        launch(load_config(None, {"node.listen": "127.0.0.1:5670", "run.directory": str(tmp_path / "r")}), nodes=1)
+    assert not (tmp_path / "r").exists()
+    launching._check_node_settings(load_config(None, {"node.name": "mine", "node.key": "a.key"}), is_local=True)
+    assert [message.split()[0] for message in caplog.messages] == ["--name", "--key"]
+
+
+@pytest.mark.parametrize("name", ["config.toml", "code/simulator.py"])
+def test_a_new_run_on_other_machines_replaces_no_file_of_the_user(tmp_path: Path, name: str) -> None:
+    file = tmp_path / "project" / name
+    file.parent.mkdir(parents=True)
+    file.write_text("mine")
+    (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:1\n")
+    config = load_config(None, {"run.directory": str(tmp_path / "project")})
+    with pytest.raises(RunDirectoryError, match=Path(name).parts[0]):
+        launch(config, nodes=Machines(peers=tmp_path / "hosts.txt", no_trial=True))
+    assert file.read_text() == "mine"

@@ -44,6 +44,7 @@ from zpala.network.topology_files import load_topology
 from zpala.node.setup.ignored_settings import advice_on_algorithm
 from zpala.node.setup.resume import Command, choose_run, has_finished
 from zpala.node.start import check_wandb
+from zpala.runs import frozen
 from zpala.runs.directory import (
     LAUNCH_HEADER,
     PEERS_HEADER,
@@ -175,6 +176,7 @@ class _Launcher:
         self._is_local = isinstance(nodes, int)
         self.is_on_slurm = machines.jobs > 0
         exported(machines.export)
+        _check_node_settings(config, is_local=self._is_local)
         self._hosts: Sequence[Host]
         if isinstance(nodes, int):
             check_wandb(config)
@@ -292,6 +294,8 @@ class _Launcher:
                     f"{used_directories[0]}: this run directory is in use. Give another --run-dir. "
                     f"{command.advice(run)}."
                 )
+            if command.is_remote and not (resume or used_directories):
+                _refuse_foreign_files(run)
             if resume is None and used_directories:
                 facts.append("continuing this run; --no-resume (in Python, resume=False) starts a new one")
             if self._has_seeds:
@@ -301,6 +305,28 @@ class _Launcher:
             display = Display(config, run, names, own_stdout(), facts=facts, verbose=self._verbose)
             display.omit(self._warned)
             yield command, run, display, bool(resume or used_directories)
+
+
+def _check_node_settings(config: Config, *, is_local: bool) -> None:
+    """Refuses or warns of the settings of ``zpala node`` that the launcher decides by itself."""
+    node = config.node
+    if is_local and node.listen is not None:
+        raise ConfigError(
+            f"--listen {node.listen} (node.listen): the nodes of a local launch listen on free ports of 127.0.0.1. "
+            "Leave it out, or write the addresses into a hosts.txt for --peers."
+        )
+    # These are no errors, because one run file may serve both commands.
+    if node.name is not None:
+        _log.warning("--name (node.name) has no effect, because zpala launch names the nodes. --run-dir names the run")
+    if node.key is not None:
+        _log.warning("--key (node.key) has no effect, because zpala launch creates new keys for each run")
+
+
+def _refuse_foreign_files(run: Path) -> None:
+    """Raises RunDirectoryError if a new run on other machines would replace files in its directory."""
+    for path in (run / "config.toml", run / frozen.FOLDER):
+        if path.exists():
+            raise RunDirectoryError(f"{path} exists, and a new run would replace it. Give another --run-dir.")
 
 
 def _start_jobs(runs: Sequence[SlurmRun], machines: Machines, check: Callable[[], None]) -> None:
