@@ -346,3 +346,11 @@ def test_the_command(
     assert not ended.value.code
     assert (tmp_path / "c.csv").read_text().count("second") == 6
     assert "first" in capsys.readouterr().out
+
+
+def test_the_points_replace_no_csv_file_of_the_user(run: Path, tmp_path: Path) -> None:
+    mine = tmp_path / "results.csv"
+    mine.write_text("day,cost\n1,2\n")
+    with pytest.raises(RunDirectoryError, match=r"results\.csv"):
+        plot_runs([run], out=tmp_path / "results.png")
+    assert mine.read_text() == "day,cost\n1,2\n"

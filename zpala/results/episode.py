@@ -26,7 +26,7 @@ from zpala.results.agent import (
     turns,
 )
 from zpala.results.evaluate import CONTROLLER, cut_off_steps, has_declared_end
-from zpala.results.output import writing
+from zpala.results.output import points_file, writing
 from zpala.results.plot import COLOURS, GREY, check_picture, drawing
 from zpala.rl.action_spaces import NO_BOUND
 from zpala.runs.trained_models import Trained, load_agents, load_trained
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 AGENT = "agent"
+_FIRST_COLUMNS = ("player", "step")  # The CSV file begins with these columns.
 # Without --show, the picture has the first few quantities of each group.
 SHOWN = {"observation": 6, "action": 4, "reward": 1, "info": 4}
 PANELS_MAX = 40
@@ -72,6 +73,7 @@ def draw_episode(
 ) -> str:
     """Draws the quantities that match the patterns ``show``, writes all as CSV, and returns a text to print."""
     check_picture(out)
+    points = points_file(out, _FIRST_COLUMNS)
     trained = load_trained(run, overrides=overrides, trust=trust)
     limit = cut_off_steps(load_agents([run])[0])
     settings = trained.config.environment
@@ -82,9 +84,8 @@ def draw_episode(
         }
     found = dict.fromkeys(name for trace in traces.values() for point in trace.points for name in point)
     names = sorted(found, key=lambda name: list(SHOWN).index(_group(name)))
-    points = out.with_suffix(".csv")
     with writing(points) as path, path.open("w", encoding="utf-8", newline="") as file:  # The episodes were expensive.
-        writer = csv.DictWriter(file, ["player", "step", *names], lineterminator="\n")
+        writer = csv.DictWriter(file, [*_FIRST_COLUMNS, *names], lineterminator="\n")
         writer.writeheader()
         for player, trace in traces.items():
             for step, point in enumerate(trace.points):

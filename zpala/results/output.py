@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -33,3 +33,18 @@ def writing(out: Path) -> Iterator[Path]:
     finally:
         with suppress(OSError):
             partial.unlink()
+
+
+def points_file(picture: Path, first_columns: Sequence[str]) -> Path:
+    """Returns the path of the CSV file beside ``picture``, whose header begins with ``first_columns``.
+
+    The user has not named that file. So it raises RunDirectoryError if one with another header is there.
+    """
+    points = picture.with_suffix(".csv")
+    header = ",".join(first_columns).encode()
+    with suppress(OSError), points.open("rb") as file:
+        if file.read(len(header)) != header:
+            raise RunDirectoryError(
+                f"{points} has other data, and the points of {picture.name} would replace it. Choose another --out."
+            )
+    return points

@@ -26,6 +26,7 @@ from rich.table import Table
 from zpala.errors import ConfigError
 from zpala.results.curves import (
     CLUSTER_RETURN,
+    NAME_COLUMNS,
     NODE_RETURN,
     SPS,
     Curve,
@@ -39,7 +40,7 @@ from zpala.results.curves import (
     read_runs,
     title,
 )
-from zpala.results.output import writing
+from zpala.results.output import points_file, writing
 from zpala.runs.metrics_log import EVAL, EVAL_RETURN, format_training_return
 from zpala.system.tables_and_progress import METRICS_SHOWN, render_table
 
@@ -117,8 +118,8 @@ def plot_runs(
     text = "\n".join([_table(run_curves, panel), *_summary(panel), *_controllers(panel)])
     if out is None:
         return text
+    points = points_file(out, NAME_COLUMNS)
     _draw(out, title(run_curves), [panel, replace(panel, metric=SPS)] if sps else [panel], baseline)
-    points = out.with_suffix(".csv")
     with writing(points) as path:
         path.write_text(csv_text(run_curves, metric), encoding="utf-8")
     return f"{text}\npicture: {out}\npoints:  {points}"
