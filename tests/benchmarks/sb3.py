@@ -13,7 +13,7 @@ from zpala.rl.algorithms.sac import SACSettings
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.off_policy import ReplaySettings
 from zpala.rl.learning.policy_gradient import PolicyGradientSettings
-from zpala.simulators.kinds.atari_arguments import AtariArguments
+from zpala.simulators.kinds.atari_arguments import AtariArguments, atari_arguments
 from zpala.simulators.names import AtariGame, resolve
 
 
@@ -139,7 +139,7 @@ def _atari_arguments(config: Config, game: AtariGame) -> dict[str, Any]:
         "seed": config.run.seed,
         "env_kwargs": {
             "frameskip": 1,
-            "repeat_action_probability": config.environment.sticky_action_probability,
+            "repeat_action_probability": atari_arguments(config.environment).repeat_action_probability,
             "full_action_space": False,
             "max_num_frames_per_episode": AtariArguments().max_num_frames_per_episode,
         },

@@ -25,7 +25,7 @@ from tests.benchmarks.nodes import LocalNodes
 
 SIMULATOR = f"{Path(__file__).resolve().with_name('uneven_simulator.py')}:Uneven"
 UNEVEN = ("--env", SIMULATOR, "--env-arg", "id=Pendulum-v1", "--env-arg", "step_s=0.002")
-DQN_PONG = ("--env", "ALE/Pong-v5", "--set", "algorithm.learning_starts=1000", "--set", "algorithm.capacity=100000")
+DQN_PONG = ("--set", "algorithm.learning_starts=1000", "--set", "algorithm.capacity=100000")
 # The env_steps and the arguments of each task.
 TASKS = {
     "halfcheetah": (14_336, ["--preset", "ppo-mujoco", "--env", "HalfCheetah-v5"]),

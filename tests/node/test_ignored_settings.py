@@ -65,11 +65,10 @@ def test_a_setting_that_depends_on_another(
     assert warned_of({**used_with, name: value}, tmp_path, caplog, images=False) == []
 
 
-def test_settings_that_depend_on_environment_and_network(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    sticky = "environment.sticky_action_probability"
-    settings = {sticky: 0.25, "network.hidden_sizes": [8]}
-    assert warned_of(settings, tmp_path, caplog, images=True) == [sticky, "network.hidden_sizes"]
-    assert warned_of(settings, tmp_path, caplog, images=False) == [sticky]
+def test_settings_that_depend_on_the_network(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    settings = {"network.hidden_sizes": [8]}
+    assert warned_of(settings, tmp_path, caplog, images=True) == ["network.hidden_sizes"]
+    assert warned_of(settings, tmp_path, caplog, images=False) == []
 
 
 @pytest.mark.slow

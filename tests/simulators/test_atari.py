@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import ale_py
@@ -11,15 +12,18 @@ import torch
 
 from tests.simulators.pools import environment_spec, started
 from tests.simulators.test_make import play, random_policy
+from zpala.config.precedence import load_config
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.rollout import Rollout
 from zpala.simulators.kinds import atari
-from zpala.simulators.kinds.atari_arguments import describe_slow_atari
+from zpala.simulators.kinds.atari_arguments import atari_arguments, describe_atari
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.simulators.stepping.episodes import Episode
 
 Step = tuple[float, bool, bool]  # reward, terminated, truncated
+NOT_STICKY = {"repeat_action_probability": 0.0}
+EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def played(game: str, steps: int, num_envs: int = 1, **settings: Any) -> tuple[Rollout, list[list[Episode]]]:
@@ -111,13 +115,59 @@ def test_the_emulators_own_limit_hands_out_the_final_observation() -> None:
     assert [episode.length for episode in ended[t]] == [t + 1]
 
 
+@pytest.mark.parametrize(
+    ("name", "args", "protocol"),
+    [
+        ("ALE/Pong-v5", {}, "sticky actions (0.25)"),
+        ("ale_py:ALE/Pong-v5", {}, "sticky actions (0.25)"),
+        ("PongNoFrameskip-v0", {}, "sticky actions (0.25)"),
+        ("PongNoFrameskip-v4", {}, "no sticky actions"),
+        ("Pong-v0", {}, "sticky actions (0.25), frameskip=(2, 5)"),
+        ("Pong-v4", {}, "no sticky actions, frameskip=(2, 5)"),
+        ("pong", {}, "no sticky actions"),
+        ("ALE/Pong-v5", NOT_STICKY, "no sticky actions"),
+        ("Pong-v4", {"repeat_action_probability": 0.1, "frameskip": 1}, "sticky actions (0.1), frameskip=1"),
+    ],
+)
+def test_an_id_has_its_registered_protocol_unless_an_argument_changes_it(
+    name: str, args: dict[str, Any], protocol: str
+) -> None:
+    assert describe_atari(EnvironmentConfig(id=name, args=args))[0] == f"Atari protocol: {protocol}"
+
+
+@pytest.mark.parametrize("preset", ["paac", "gala", "pala", "a2c-atari", "ppo-atari", "dqn-atari", "nstep_q-atari"])
+def test_a_preset_has_no_sticky_actions_unless_the_users_id_has_them(preset: str) -> None:
+    assert atari_arguments(load_config(None, {"preset": preset}).environment).repeat_action_probability == 0
+    config = load_config(None, {"preset": preset, "environment.id": "ALE/Qbert-v5"})
+    assert atari_arguments(config.environment).repeat_action_probability == 0.25
+
+
+@pytest.mark.parametrize("name", ["pong.toml", "breakout.toml"])
+def test_the_run_files_have_the_protocol_of_the_results(name: str) -> None:
+    assert describe_atari(load_config(EXAMPLES / name, {}).environment) == ["Atari protocol: no sticky actions"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrappers", [[], ["ClipReward(-1, 1)"]])
+@pytest.mark.parametrize(("name", "is_sticky"), [("ALE/Pong-v5", True), ("PongNoFrameskip-v4", False)])
+def test_only_sticky_actions_make_two_games_with_equal_actions_differ(
+    name: str, is_sticky: bool, wrappers: list[str]
+) -> None:
+    pool = started(name, 2, [1, 2], args={"noop_max": 0}, wrappers=wrappers)
+    are_equal = []
+    for step in range(60):
+        pool.step(np.full(2, 2 + step % 2))  # The paddle moves up and down in turn.
+        are_equal.append(np.array_equal(*pool.row.next_observation))
+    assert all(are_equal) is not is_sticky
+
+
 @pytest.mark.slow
 def test_nodes_agree_on_a_game_by_its_settings_and_not_by_its_name() -> None:
     spec = environment_spec("pong")
     assert (spec.observation_shape, spec.observation_dtype) == ((4, 84, 84), np.dtype(np.uint8))
     assert (spec.actions, spec.frame_skip) == (Discrete(6), 4)
-    assert environment_spec("ALE/Pong-v5").agreement() == spec.agreement()
-    assert environment_spec("pong", sticky_action_probability=0.25).agreement() != spec.agreement()
+    assert environment_spec("ALE/Pong-v5", args=NOT_STICKY).agreement() == spec.agreement()
+    assert environment_spec("ALE/Pong-v5").agreement() != spec.agreement()
     assert environment_spec("pong", life_loss=True).agreement() != spec.agreement()
     assert environment_spec("pong", args={"noop_max": 0}).agreement() != spec.agreement()
 
@@ -151,8 +201,8 @@ def test_mode_and_difficulty_reach_the_emulator() -> None:
     plain.reset(seed=1)
     memories = [plain.step(action)[0] for action in rollout.actions[:, 0].tolist()]
     assert np.array_equal(rollout.observations[1:, 0].numpy(), memories)
-    assert "mode or difficulty" in describe_slow_atari(EnvironmentConfig(id="freeway", args=args))[0]
-    assert not describe_slow_atari(EnvironmentConfig(id="freeway", args={"full_action_space": True}))
+    assert "mode or difficulty" in describe_atari(EnvironmentConfig(id="freeway", args=args))[1]
+    assert len(describe_atari(EnvironmentConfig(id="freeway", args={"full_action_space": True}))) == 1
 
 
 @pytest.mark.parametrize(
@@ -170,7 +220,7 @@ def test_a_wrong_argument_is_refused_with_the_right_ones(args: dict[str, Any], t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "args"), [("breakout", {}), ("ALE/Breakout-v5", {"mode": 0})])
+@pytest.mark.parametrize(("name", "args"), [("breakout", {}), ("BreakoutNoFrameskip-v4", {"mode": 0})])
 def test_a_game_without_a_serve_is_cut_off_with_a_warning_unless_the_user_has_set_the_limit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, name: str, args: dict[str, Any]
 ) -> None:
@@ -190,7 +240,7 @@ def test_a_game_without_a_serve_is_cut_off_with_a_warning_unless_the_user_has_se
 
 
 def test_a_game_with_nine_actions_takes_continuous_ones() -> None:
-    assert describe_slow_atari(EnvironmentConfig(id="skiing", args={"continuous": True}))
+    assert "slower" in describe_atari(EnvironmentConfig(id="skiing", args={"continuous": True}))[1]
     pool = started("skiing", 1, args={"continuous": True})
     pool.step(np.array([[1.0, 0.0, 1.0]], np.float32))
     assert pool.row.valid.all()

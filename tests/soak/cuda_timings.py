@@ -35,7 +35,7 @@ def _config(device: torch.device, num_envs: int, *, graphs: bool = False) -> Con
     cuda = device.type == "cuda"
     settings: dict[str, object] = {
         "preset": "pala",
-        "environment.id": "ALE/Pong-v5",
+        "environment.id": "PongNoFrameskip-v4",
         "environment.num_envs": num_envs,
         "algorithm.num_steps": STEPS,
         "node.device": device.type,

@@ -66,7 +66,7 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
     from zpala.node.setup.ignored_settings import better_option, describe_flattened_images
     from zpala.node.state.init_from import weights
     from zpala.node.state.sources import check_resumable
-    from zpala.simulators.kinds.atari_arguments import describe_slow_atari
+    from zpala.simulators.kinds.atari_arguments import describe_atari
     from zpala.simulators.stepping.trial import try_environment
     from zpala.system.memory import free_bytes
 
@@ -104,7 +104,7 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
     facts = [
         spaces,
         *describe_flattened_images(config, spec),
-        *describe_slow_atari(config.environment),
+        *describe_atari(config.environment),
         *describe_controller(config),
         *describe_earlier_runs(imported),
     ]

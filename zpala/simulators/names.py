@@ -1,7 +1,7 @@
 """Resolves the name of an environment to an Atari game, a Gymnasium id, or the user's factory.
 
-* ``ALE/Pong-v5``, ``PongNoFrameskip-v4`` and ``pong`` all name the same Atari game. The versions
-  differ only in their settings, and zpala takes these from ``[environment]`` and its ``args``.
+* ``ALE/Pong-v5``, ``PongNoFrameskip-v4`` and ``pong`` all name the same Atari game. The ids
+  differ in their registered arguments, such as sticky actions; see ``atari_arguments``.
 * ``CartPole-v1`` is an id in Gymnasium's registry. So is ``package:Id-v0``, after ``package`` has
   been imported.
 * ``module:factory`` and ``path/to/file.py:factory`` name a callable that returns a

@@ -69,9 +69,6 @@ class EnvironmentConfig(Section):
         description="Cores that one simulator keeps busy, with threads or MPI ranks. A node then "
         "runs only as many simulators as fit its cores, and each worker gets that many threads.",
     )
-    sticky_action_probability: float = Field(
-        0.0, ge=0, lt=1, description="Atari: probability that the last action is repeated."
-    )
     life_loss: bool = Field(
         False,
         description="Atari: treat a lost life as terminated when learning. Reported returns "

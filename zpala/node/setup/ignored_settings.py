@@ -26,7 +26,6 @@ from zpala.rl.models.trunks import IMAGE_TRUNKS, MLP
 from zpala.rl.observations import IMAGE_MIN, is_image
 from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
-from zpala.simulators.names import AtariGame, resolve
 from zpala.simulators.stepping.trial import is_shipped
 
 _log = logging.getLogger(__name__)
@@ -116,10 +115,6 @@ def _without_effect(config: Config, network: Network, hosts: HostList) -> Iterat
 
     if environment.workers == 0:
         yield "environment.cores", "on threads with environment.workers = 0"
-    if not isinstance(resolve(environment.id), AtariGame):
-        yield ("environment.sticky_action_probability", f"with {environment.label}: it is for the names of Atari games")
-    elif "repeat_action_probability" in environment.args:
-        yield "environment.sticky_action_probability", "with the argument repeat_action_probability"
 
     if not any(isinstance(module, MLP | TwinMLP) for module in network.modules()):
         for name in ("network.hidden_sizes", "network.activation"):

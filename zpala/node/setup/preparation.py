@@ -42,7 +42,7 @@ from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.directory import Resume, node_path
 from zpala.runs.record import make_record
-from zpala.simulators.kinds.atari_arguments import describe_slow_atari
+from zpala.simulators.kinds.atari_arguments import describe_atari
 from zpala.simulators.names import resolve
 from zpala.simulators.stepping.trial import WORKER_BYTES, Trial
 from zpala.system.allocation import allocated_cores, lacks_gpu
@@ -178,7 +178,7 @@ class Setup:
             _log.info("%s: %s", name, line)
         if requested.environment.workers == "auto" and self.trial.workers:
             _log.info("%s: workers = %d, because %s", name, self.trial.workers, self.trial.reason)
-        for line in [*describe_slow_atari(requested.environment), *describe_controller(requested)]:
+        for line in [*describe_atari(requested.environment), *describe_controller(requested)]:
             _log.info("%s: %s", name, line)
         if self.claim.key is not None:
             text = "connections are encrypted and authenticated with the secret key %s"

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Any, Literal
 
+import gymnasium
 from pydantic import Field, NonNegativeInt, PositiveInt, ValidationError
 
 from zpala.errors import UnsupportedEnvironment, suggest_names
 from zpala.settings_base import Section
 from zpala.simulators.names import AtariGame, resolve
 from zpala.simulators.settings import EnvironmentConfig
+from zpala.simulators.wrapping.wrappers import wrapper_label
 
 # With these arguments of ale-py, reported returns would no longer be the scores of whole games.
 _SETTING_INSTEAD = {
@@ -52,7 +54,7 @@ class AtariArguments(Section):
 
 
 def atari_arguments(settings: EnvironmentConfig) -> AtariArguments:
-    """Checks ``environment.args`` for an Atari game, and raises UnsupportedEnvironment for a wrong one."""
+    """Returns the arguments of the id, changed by ``environment.args``, or raises UnsupportedEnvironment."""
     for name in settings.args:
         if name in _SETTING_INSTEAD:
             raise UnsupportedEnvironment(
@@ -62,10 +64,32 @@ def atari_arguments(settings: EnvironmentConfig) -> AtariArguments:
             suggestion = suggest_names(name, AtariArguments.model_fields)
             raise UnsupportedEnvironment(f"Atari games have no argument {name!r}. {suggestion}")
     try:
-        return AtariArguments(**{"repeat_action_probability": settings.sticky_action_probability, **settings.args})
+        return AtariArguments(**{**_registered_arguments(settings.id), **settings.args})
     except ValidationError as error:
         problem = error.errors()[0]
         raise UnsupportedEnvironment(f"argument {problem['loc'][0]}={problem['input']!r}: {problem['msg']}") from None
+
+
+def _registered_arguments(env_id: str) -> dict[str, Any]:
+    """Returns the arguments that Gymnasium's registry has for an id. A ROM's name, such as "pong", has none."""
+    registered = gymnasium.registry.get(env_id.removeprefix("ale_py:"))
+    if registered is None:
+        return {}
+    arguments = {name: value for name, value in registered.kwargs.items() if name in AtariArguments.model_fields}
+    if arguments.get("frameskip") == 1:  # The NoFrameskip ids leave the frame skip to the preprocessing.
+        del arguments["frameskip"]
+    return arguments
+
+
+def atari_protocol(settings: EnvironmentConfig) -> str:
+    """Returns the conditions of play, such as "sticky actions (0.25)". Only scores of one protocol are comparable."""
+    arguments = atari_arguments(settings).model_dump(exclude_defaults=True, exclude={"render_mode"})
+    probability = arguments.pop("repeat_action_probability", 0)
+    parts = [f"sticky actions ({probability})" if probability else "no sticky actions"]
+    parts += [f"{name}={value}" for name, value in arguments.items()]
+    if settings.max_episode_steps is not None:
+        parts.append(f"max_episode_steps={settings.max_episode_steps}")
+    return ", ".join([*parts, *map(wrapper_label, settings.wrappers)])
 
 
 def beyond_vector(settings: EnvironmentConfig) -> list[str]:
@@ -85,8 +109,11 @@ def beyond_vector(settings: EnvironmentConfig) -> list[str]:
     return [wish for wish, is_wanted in wishes.items() if is_wanted]
 
 
-def describe_slow_atari(settings: EnvironmentConfig) -> list[str]:
-    """Returns a line for the user if ``settings`` name an Atari game that can't use ALE's vector environment."""
-    if not isinstance(resolve(settings.id), AtariGame) or not (wishes := beyond_vector(settings)):
+def describe_atari(settings: EnvironmentConfig) -> list[str]:
+    """Returns lines for the user with an Atari game's protocol, and with any reason why it is slow."""
+    if not isinstance(resolve(settings.id), AtariGame):
         return []
-    return [f"ALE's vector environment has no {' or '.join(wishes)}, so Gymnasium's slower wrappers make the frames"]
+    lines = [f"Atari protocol: {atari_protocol(settings)}"]
+    if wishes := " or ".join(beyond_vector(settings)):
+        lines.append(f"ALE's vector environment has no {wishes}, so Gymnasium's slower wrappers make the frames")
+    return lines

@@ -18,7 +18,7 @@ from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Box
 from zpala.simulators.kinds.agents import AgentsSimulator
 from zpala.simulators.kinds.atari import AtariSimulator, SingleAtariSimulator, atari_vector
-from zpala.simulators.kinds.atari_arguments import atari_arguments, beyond_vector
+from zpala.simulators.kinds.atari_arguments import atari_arguments, atari_protocol, beyond_vector
 from zpala.simulators.kinds.instances import PARAMETER, Instance
 from zpala.simulators.kinds.simulator import Simulator, SingleSimulator
 from zpala.simulators.kinds.vector import NAME_ONE_ENVIRONMENT, VectorSimulator
@@ -208,11 +208,8 @@ def _protocol(settings: EnvironmentConfig) -> str:
     """Returns the environment's name and all its settings as one line, which nodes compare."""
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
-        words = ["atari", named.rom]
-        words.append(f"sticky_action_probability={settings.sticky_action_probability}")
-        words.append(f"life_loss={settings.life_loss}")
-    else:
-        words = [named.name if isinstance(named, Factory) else named]
+        return f"atari {named.rom}, {atari_protocol(settings)}, life_loss={settings.life_loss}"
+    words = [named.name if isinstance(named, Factory) else named]
     words += [f"{key}={settings.args[key]!r}" for key in sorted(settings.args)]
     if settings.max_episode_steps is not None:
         words.append(f"max_episode_steps={settings.max_episode_steps}")
