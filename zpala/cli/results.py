@@ -45,7 +45,7 @@ Axis = StrEnum("Axis", ["env_steps", "env_steps_per_node", "minutes"])
 def evaluate(
     runs: Annotated[
         list[Path],
-        path_argument(metavar="RUN", help=f"{AGENT_HELP} One per seed, or per machine if the run had several."),
+        path_argument(metavar="RUN", help=f"{AGENT_HELP} One per game and seed, or per machine of a run."),
     ],
     episodes: Annotated[int, typer.Option(metavar="N", min=1, help="Episodes per agent.")] = 30,
     node: Annotated[str | None, typer.Option(metavar="NAME", help="Evaluate only this node.")] = None,
@@ -79,12 +79,14 @@ def evaluate(
 
     The agent of every node plays, and so does the average of their parameters. Runs that differ
     only in their seeds get one row each, and one for all of them. A controller plays the same episodes,
-    and the last lines say whether the agent is better.
+    and the last lines say whether the agent is better. Several games get one table each, and Atari games
+    a summary of their human-normalised scores.
     """
     overrides = _overrides(env_arg, controller)
     with progress("loading PyTorch"):
-        from zpala.results.evaluate import PlayOptions, evaluate_runs
-    evaluation = evaluate_runs(
+        from zpala.results.evaluate import Evaluation, PlayOptions
+        from zpala.results.games import evaluate_games
+    evaluation = evaluate_games(
         runs,
         PlayOptions(episodes, stochastic=stochastic, seed=seed, device=device, num_envs=num_envs),
         node=node,
@@ -95,7 +97,8 @@ def evaluate(
     advice = []
     # zpala plot --episode can repeat only the greedy episodes of one path.
     if (
-        evaluation.comparison is not None
+        isinstance(evaluation, Evaluation)
+        and evaluation.comparison is not None
         and len(runs) == 1
         and not (node or stochastic)
         and checkpoint in (None, "best")
@@ -153,7 +156,8 @@ def plot(
     """Plot learning curves, or one episode.
 
     It prints the speed of every node. Runs that differ only in their seeds become one curve: their
-    interquartile mean with its 95 % bootstrap interval.
+    interquartile mean with its 95 % bootstrap interval. Several games get one panel each, and Atari
+    games a summary of their human-normalised scores.
     """
     if episode:
         if len(runs) > 1 or labels or metric or baseline is not None or sps:

@@ -1,4 +1,4 @@
-"""The human-normalised score of an Atari game.
+"""Human-normalised scores of Atari games, and their summary over several games.
 
 atari_scores.csv has the scores of random play and of a professional human tester, in episodes that
 begin with up to 30 no-ops (Wang et al. 2016, arXiv 1511.06581).
@@ -7,18 +7,99 @@ begin with up to 30 no-ops (Wang et al. 2016, arXiv 1511.06581).
 from __future__ import annotations
 
 import csv
+import math
+import statistics
+from collections.abc import Mapping
+from functools import cache
 from pathlib import Path
 
-from zpala.simulators.names import AtariGame, resolve
+from zpala.runs.record import Record
+from zpala.simulators.kinds.atari_arguments import atari_arguments, atari_protocol
+from zpala.simulators.names import AtariGame, is_atari, resolve
 from zpala.simulators.settings import EnvironmentConfig
 
+# The weights of Aitchison et al. 2023, "Atari-5: Distilling the Arcade Learning Environment down to Five Games"
+# (arXiv 2210.02019).
+ATARI_5 = {"battle_zone": 0.3820, "double_dunk": 0.0679, "name_this_game": 0.3108, "phoenix": 0.1241, "qbert": 0.0805}
+# These settings may differ between repetitions of an experiment.
+_REPETITION_SETTINGS = ("run.seed", "run.target", "run.target_return")
 
-def human_normalized(settings: EnvironmentConfig, score: float) -> float | None:
-    """Returns (score - random) / (human - random), or None if the human has not played this game and mode."""
-    game = resolve(settings.id)
-    if not isinstance(game, AtariGame) or settings.args.get("mode") or settings.args.get("difficulty"):
+
+def game_name(settings: EnvironmentConfig) -> str:
+    """Returns the ROM's name with any other mode and difficulty, or for other environments the id without folders."""
+    # Resolving another name could import the user's code.
+    game = resolve(settings.id) if is_atari(settings.id) else None
+    if not isinstance(game, AtariGame):
+        return settings.label
+    variant = atari_arguments(settings).model_dump(include={"mode", "difficulty"})
+    return ", ".join([game.rom, *(f"{name} {value}" for name, value in variant.items() if value)])
+
+
+def protocol_of(settings: EnvironmentConfig) -> str:
+    """Returns the protocol of an Atari game, or "" for another environment."""
+    return atari_protocol(settings) if is_atari(settings.id) else ""
+
+
+def recorded_environment(record: Record) -> EnvironmentConfig:
+    """Returns the settings for ``game_name`` and ``protocol_of``, without loading code that the record names."""
+    settings = record.settings
+    return EnvironmentConfig.model_construct(
+        id=str(settings.get("environment.id")),
+        args=settings.get("environment.args") or {},
+        wrappers=tuple(settings.get("environment.wrappers") or ()),
+        max_episode_steps=settings.get("environment.max_episode_steps"),
+    )
+
+
+def experiment_of(record: Record) -> dict[str, object]:
+    """Returns the settings that make an experiment. In place of an Atari game's id and spaces, it has the protocol."""
+    settings = {name: value for name, value in record.learning().items() if name not in _REPETITION_SETTINGS}
+    protocol = protocol_of(recorded_environment(record))
+    if not protocol:
+        return settings
+    shared = {name: value for name, value in settings.items() if name not in (*record.spaces, "environment.args")}
+    return shared | {"environment.id": protocol}
+
+
+def human_normalized(game: str, score: float) -> float | None:
+    """Returns (score - random) / (human - random) for a ``game_name``, or None if the human has not played it."""
+    if game not in reference_scores():
         return None
-    for row in csv.DictReader(Path(__file__).with_suffix(".csv").read_text(encoding="utf-8").splitlines()):
-        if row["game"] == game.rom:
-            return (score - float(row["random"])) / (float(row["human"]) - float(row["random"]))
-    return None
+    random, human = reference_scores()[game]
+    return (score - random) / (human - random)
+
+
+@cache
+def reference_scores() -> Mapping[str, tuple[float, float]]:
+    """Returns the scores of random play and of the human, by game."""
+    rows = csv.DictReader(Path(__file__).with_suffix(".csv").read_text(encoding="utf-8").splitlines())
+    return {row["game"]: (float(row["random"]), float(row["human"])) for row in rows}
+
+
+def summarize(returns: Mapping[str, float]) -> dict[str, float]:
+    """Returns the "median" of the human-normalised ``returns`` by game, and "Atari-5" if its five games are there.
+
+    Atari-5 estimates the median of all 57 games. In percent, it is 10^s - 1, where s is the weighted
+    sum of log10(1 + max(0, human-normalised score in percent)). Here, 1 stands for 100 %.
+    """
+    scores = {game: score for game, value in returns.items() if (score := human_normalized(game, value)) is not None}
+    summary = {"median": statistics.median(scores.values())} if scores else {}
+    if ATARI_5.keys() <= scores.keys():
+        exponent = sum(weight * math.log10(1 + 100 * max(0, scores[game])) for game, weight in ATARI_5.items())
+        summary["Atari-5"] = (10**exponent - 1) / 100
+    return summary
+
+
+def describe_summary(heading: str, returns: Mapping[str, float], runs: Mapping[str, int]) -> list[str]:
+    """Returns the ``heading``, a line for each game with its number of ``runs``, and the summary."""
+    lines = ["", f"{heading}:"]
+    width = max(map(len, returns))
+    for game, value in returns.items():
+        count = f"{runs[game]} run{'' if runs[game] == 1 else 's'}"
+        lines.append(f"  {game:<{width}}  {value:>11,.1f}  {human_normalized(game, value):>8.1%}  {count}")
+    summary = ", ".join(f"{name} {score:.1%}" for name, score in summarize(returns).items())
+    lines.append(f"  human-normalised: {summary}")
+    absent = [game for game in ATARI_5 if game not in returns]
+    if 0 < len(absent) < len(ATARI_5) / 2:
+        lines.append(f"  Atari-5 also needs {' and '.join(absent)}.")
+    return lines

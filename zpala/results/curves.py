@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
+from zpala.results.atari_scores import experiment_of, game_name, protocol_of, recorded_environment
 from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.meeting import facts_of, started_runs
 from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
@@ -39,8 +40,8 @@ NUMBER_COLUMNS = {
     "cluster_return": CLUSTER_RETURN,
     "sps": SPS,
 }
-# These settings may differ between repetitions of an experiment.
-_REPETITION_SETTINGS = ("run.seed", "run.target", "run.target_return")
+# A CSV file of several games has these columns of names, too.
+GAME_COLUMNS = ("game", "protocol")
 
 Vector = NDArray[np.float64]
 Row = Mapping[str, Any]
@@ -84,7 +85,7 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class RunCurves:
-    """The learning curves of all nodes of one run. A CSV file has only the first three fields."""
+    """The learning curves of all nodes of one run. A CSV file has only the first three fields, and may name games."""
 
     label: str  # Runs with the same label repeat one experiment, and share a line.
     name: str
@@ -93,6 +94,8 @@ class RunCurves:
     settings: Mapping[str, Any] = field(default_factory=dict)  # those that make an experiment
     hosts_text: str = ""  # empty unless hosts.txt lists nodes
     seed: int | None = None
+    game: str = ""  # the ``game_name``, also of other environments than Atari's
+    protocol: str = ""  # that of an Atari game
 
 
 def curve(node: str, rows: Sequence[Row]) -> Curve:
@@ -115,8 +118,8 @@ def curve(node: str, rows: Sequence[Row]) -> Curve:
 def read_runs(paths: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurves]:
     """Reads run directories and CSV files, and labels the runs by the settings that differ.
 
-    Runs that differ only in their seeds get the same label. ``labels`` replaces the distinct
-    labels, in the order of the runs.
+    Runs that differ only in their seeds and Atari games get the same label. ``labels`` replaces the
+    distinct labels, in the order of the runs.
     """
     paths, waiting = started_runs(paths, "metrics.jsonl")
     for message in waiting:
@@ -164,7 +167,18 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
     settings["nodes"] = len(host_lines) or (meeting and meeting.nodes) or len(curves)
     newest = records[-1].settings
     hosts_text = hosts if host_lines else ""
-    return RunCurves(name, name, curves, _title_parts(newest), settings, hosts_text, newest.get("run.seed"))
+    environments = [recorded_environment(record) for record in records]
+    return RunCurves(
+        label=name,
+        name=name,
+        curves=curves,
+        facts=_title_parts(newest),
+        settings=settings,
+        hosts_text=hosts_text,
+        seed=newest.get("run.seed"),
+        game=game_name(environments[-1]),
+        protocol=" and ".join(dict.fromkeys(map(protocol_of, environments))),
+    )
 
 
 def _training_rows(node: Path) -> list[Row]:
@@ -192,8 +206,8 @@ def _training_rows(node: Path) -> list[Row]:
 
 def _learning_settings(records: Sequence[Record]) -> dict[str, Any]:
     """Returns a run's settings as strings, with all variants of its nodes and resumes."""
-    revisions = [record.learning() for record in records]
-    names = dict.fromkeys(name for revision in revisions for name in revision if name not in _REPETITION_SETTINGS)
+    revisions = [experiment_of(record) for record in records]
+    names = dict.fromkeys(name for revision in revisions for name in revision)
     return {name: " and ".join(dict.fromkeys(str(revision.get(name)) for revision in revisions)) for name in names}
 
 
@@ -269,10 +283,10 @@ def _setting_text(name: str, value: object) -> str:
 
 def _set_repeated_seeds_apart(runs: Sequence[RunCurves]) -> list[RunCurves]:
     """Gives a run a line of its own if it repeats the settings and the seed of an earlier one."""
-    first_runs: dict[tuple[str, int | None], RunCurves] = {}
+    first_runs: dict[tuple[str, str, int | None], RunCurves] = {}
     result = []
     for run in runs:
-        first = first_runs.setdefault((run.label, run.seed), run)
+        first = first_runs.setdefault((run.game, run.label, run.seed), run)
         if first is run or run.seed is None:
             result.append(run)
             continue
@@ -287,8 +301,17 @@ def _set_repeated_seeds_apart(runs: Sequence[RunCurves]) -> list[RunCurves]:
     return result
 
 
+def by_game(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
+    """Groups runs by their games. A run of an unknown game, such as from a CSV file, joins the only known one."""
+    if len({run.game for run in runs if run.game}) < 2:
+        return {"": list(runs)}
+    return {game: [run for run in runs if run.game == game] for game in sorted({run.game for run in runs})}
+
+
 def title(runs: Sequence[RunCurves]) -> str:
     """Returns a title such as "CartPole-v1, 16 steps per update (A2C / PPO)", without seeds."""
+    if len(by_game(runs)) > 1:  # Each panel names its game, so the protocol takes the place of the id.
+        runs = [replace(run, facts=tuple(filter(None, (run.protocol, *run.facts[1:])))) for run in runs]
     runs = [run for run in runs if run.facts]
     if not runs:
         return ""
@@ -356,18 +379,28 @@ def iqm_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector, 
     2.5 to 97.5 of that mean over bootstrap resamples of the runs. x ends with the shortest run.
     """
     known = [(x, y) for x, y in points if len(x)]
-    start = max((x[0] for x, _ in known), default=np.inf)
-    end = min((x[-1] for x, _ in known), default=-np.inf)
-    if start > end:
+    grid = common_grid(known)
+    if not len(grid):
         return (np.empty(0),) * 4
-    grid = np.linspace(start, end, POINTS_MAX)
-    values = np.stack([np.interp(grid, x, y) for x, y in known], axis=1)
+    values = interpolated(grid, known)
     resamples = np.random.default_rng(0).integers(0, len(known), (RESAMPLES, len(known)))
-    ends = [np.percentile(_interquartile_mean(row[resamples]), (2.5, 97.5)) for row in values]
-    return grid, _interquartile_mean(values), *np.array(ends).T
+    ends = [np.percentile(interquartile_mean(row[resamples]), (2.5, 97.5)) for row in values]
+    return grid, interquartile_mean(values), *np.array(ends).T
 
 
-def _interquartile_mean(values: Vector) -> Vector:
+def common_grid(points: Sequence[tuple[Vector, Vector]]) -> Vector:
+    """Returns evenly spaced x in the range that all curves (x, y) cover. It is empty if there is none."""
+    start = max((x[0] for x, _ in points), default=np.inf)
+    end = min((x[-1] for x, _ in points), default=-np.inf)
+    return np.linspace(start, end, POINTS_MAX) if start <= end else np.empty(0)
+
+
+def interpolated(grid: Vector, points: Sequence[tuple[Vector, Vector]]) -> Vector:
+    """Returns the curves' values on the ``grid``, with a column for each curve."""
+    return np.stack([np.interp(grid, x, y) for x, y in points], axis=1)
+
+
+def interquartile_mean(values: Vector) -> Vector:
     count = values.shape[-1]
     mean: Vector = np.sort(values, axis=-1)[..., count // 4 : count - count // 4].mean(axis=-1)
     return mean
@@ -387,11 +420,13 @@ def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
     columns = NUMBER_COLUMNS | {name: name for name in further}
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
-    writer.writerow([*NAME_COLUMNS, *columns])
+    game_columns = GAME_COLUMNS if len(by_game(runs)) > 1 else ()
+    writer.writerow([*NAME_COLUMNS, *game_columns, *columns])
     for run in runs:
+        game = (run.game, run.protocol) if game_columns else ()
         for node_curve in run.curves:
             for values in zip(*map(node_curve.metric, columns.values()), strict=True):
-                writer.writerow([run.label, run.name, node_curve.node, *map(_csv_field, values)])
+                writer.writerow([run.label, run.name, node_curve.node, *game, *map(_csv_field, values)])
     return text.getvalue()
 
 
@@ -402,7 +437,7 @@ def _csv_field(value: np.float64) -> str:
 
 
 def _read_csv(path: Path) -> list[RunCurves]:
-    runs: dict[tuple[str, str], dict[str, list[Row]]] = {}
+    runs: dict[tuple[str, str, str, str], dict[str, list[Row]]] = {}
     advice = "Name a .csv that zpala plot wrote."
     try:
         reader = csv.DictReader(io.StringIO(decode_text(path.read_bytes())))
@@ -411,12 +446,14 @@ def _read_csv(path: Path) -> list[RunCurves]:
             raise RunDirectoryError(f"{path}: it lacks one of {','.join(columns)}. {advice}")
         for line in reader:
             label, run, node = map(line.pop, NAME_COLUMNS)
+            game, protocol = (line.pop(name, "") for name in GAME_COLUMNS)
             row = {NUMBER_COLUMNS.get(name, name): float(text or "nan") for name, text in line.items()}
-            runs.setdefault((label, run), {}).setdefault(node, []).append(row)
+            runs.setdefault((label, run, game, protocol), {}).setdefault(node, []).append(row)
     except (OSError, ValueError, TypeError, csv.Error) as error:
         raise RunDirectoryError(f"{path}: can't be read ({error}). {advice}") from None
     if not runs:
         raise RunDirectoryError(f"{path}: there are no points in it. {advice}")
     return [
-        RunCurves(*names, tuple(Curve(node, rows) for node, rows in nodes.items())) for names, nodes in runs.items()
+        RunCurves(label, run, tuple(Curve(node, rows) for node, rows in nodes.items()), game=game, protocol=protocol)
+        for (label, run, game, protocol), nodes in runs.items()
     ]

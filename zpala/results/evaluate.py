@@ -25,7 +25,7 @@ from zpala.config.measures import RETURN
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.results.agent import Turn, compare_with_training, controller_turns, load_agent, playing_pool, turns
-from zpala.results.atari_scores import human_normalized
+from zpala.results.atari_scores import game_name, human_normalized, protocol_of, recorded_environment
 from zpala.results.comparison import Comparison, compare
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
@@ -127,6 +127,8 @@ class Evaluation:
         missing: Messages that explain why some nodes could not be evaluated.
         warning: A message that tells how many episodes were cut off, or "" if none was.
         comparison: The verdict on the last score against the controller's, or None without a controller.
+        protocol: The conditions under which an Atari game was played, such as "sticky actions (0.25)", and
+            those of training if they differ. It is "" for other environments.
 
     Example:
         ```python
@@ -142,6 +144,7 @@ class Evaluation:
     missing: tuple[str, ...] = ()
     warning: str = ""
     comparison: Comparison | None = None
+    protocol: str = ""
 
     @property
     def max_distance(self) -> float:
@@ -152,6 +155,7 @@ class Evaluation:
         """Returns all results as a JSON string, as ``zpala eval --json`` prints it."""
         document: dict[str, Any] = {
             "environment": self.environment,
+            "protocol": self.protocol,
             "greedy": self.greedy,
             "max_distance": self.max_distance,
             "scores": [asdict(score) for score in self.scores],
@@ -179,6 +183,8 @@ class Evaluation:
         for score, row in zip(self.scores, rows, strict=True):
             table.add_row(score.node, *(row[column] for column in columns))
         lines = [render_table(table)]
+        if self.protocol:
+            lines.append(f"Atari protocol: {self.protocol}")
         if hidden_metrics := metrics[METRICS_SHOWN:]:
             lines.append(f"--json also shows {', '.join(hidden_metrics)}")
         if self.comparison is not None:
@@ -305,7 +311,8 @@ def evaluate_runs(
         comparison = compare([score.outcomes for score in (trained if are_seeds else trained[-1:])], scores[0].outcomes)
     if are_seeds and len(trained) > 1:
         scores.append(_score_of_seeds(trained))
-    scores = [replace(score, human_normalized=human_normalized(config.environment, score.mean)) for score in scores]
+    game = game_name(config.environment)
+    scores = [replace(score, human_normalized=human_normalized(game, score.mean)) for score in scores]
     warning = " ".join(sorted(warnings))
     if cut_off:
         warning = (
@@ -314,7 +321,16 @@ def evaluate_runs(
             "Give the environment a time limit, for example with environment.max_episode_steps."
         )
     greedy = not options.stochastic
-    return Evaluation(config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison)
+    protocol = _describe_protocol(config.environment, record)
+    return Evaluation(config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol)
+
+
+def _describe_protocol(settings: EnvironmentConfig, record: Record) -> str:
+    played = protocol_of(settings)
+    trained = protocol_of(recorded_environment(record))
+    if played and trained and played != trained:
+        return f"{played}; trained with {trained}"
+    return played
 
 
 def _check_device(name: str) -> None:

@@ -6,16 +6,20 @@ extra ``plot``, and is imported only to draw. The same input always gives the sa
 Several runs with one label are drawn as a thick line for their interquartile mean, a band for its
 95 % interval, and a thin line per run. A single run has a thin line per node. Its thick line is the
 mean return of the cluster's last 100 episodes, or for other metrics the mean over the nodes.
+
+Each game has its own panel. A further one has the summary of Atari games' human-normalised scores.
 """
 
 from __future__ import annotations
 
 import importlib.util
+import logging
+import math
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from itertools import cycle
+from itertools import chain, cycle
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,6 +28,7 @@ from rich import box
 from rich.table import Table
 
 from zpala.errors import ConfigError
+from zpala.results.atari_scores import describe_summary, reference_scores, summarize
 from zpala.results.curves import (
     CLUSTER_RETURN,
     NAME_COLUMNS,
@@ -32,8 +37,12 @@ from zpala.results.curves import (
     Curve,
     RunCurves,
     Vector,
+    by_game,
+    common_grid,
     controller_value,
     csv_text,
+    interpolated,
+    interquartile_mean,
     iqm_curve,
     mean_curve,
     metric_names,
@@ -55,6 +64,7 @@ GREY = "#777777"  # The legend explains the thin lines and the bands in this col
 LABEL_PREFIX = " "
 DOTS_PER_INCH = 110
 INCHES = (6.2, 4.4)  # width and height of one panel
+COLUMNS_MAX = 3  # panels in one row
 # The suffixes of image files, each with the metadata to leave out because it would vary.
 FORMATS: Mapping[str, Mapping[str, None]] = {".png": {"Software": None}, ".svg": {"Date": None}}
 AXES = {
@@ -63,6 +73,7 @@ AXES = {
     "minutes": "minutes of training",
 }
 
+_log = logging.getLogger(__name__)
 _drawing = threading.Lock()  # matplotlib's settings belong to the whole process
 
 
@@ -73,6 +84,7 @@ class _Panel:
     experiments: Mapping[str, Sequence[RunCurves]]  # the runs by their label
     over: str
     metric: str | None
+    game: str = ""  # empty unless the plot has several
 
     def run_line(self, run: RunCurves) -> tuple[Vector, Vector]:
         return mean_curve([self._line(curve, CLUSTER_RETURN) for curve in run.curves])
@@ -84,6 +96,24 @@ class _Panel:
         name = self.metric or default_metric
         x, y = curve.positions(self.over, name), curve.metric(name)
         return x[~np.isnan(y)], y[~np.isnan(y)]
+
+
+@dataclass(frozen=True, slots=True)
+class _Benchmark:
+    """The training returns of one experiment on several Atari games, as far as all of its runs reach."""
+
+    label: str
+    protocol: str
+    x: Vector
+    returns: Mapping[str, Vector]  # by game, the interquartile mean of its runs at each x
+    runs: Mapping[str, int]  # the number of runs of each game
+
+    @property
+    def name(self) -> str:
+        return self.label if self.protocol in self.label else f"{self.label}, {self.protocol}"
+
+    def returns_at(self, index: int) -> dict[str, float]:
+        return {game: float(values[index]) for game, values in self.returns.items()}
 
 
 def plot_runs(
@@ -111,18 +141,61 @@ def plot_runs(
         else:
             hint = f"They have {', '.join(names) or 'no metrics'}."
         raise ConfigError(f"--metric {metric}: the runs don't have it. {hint}")
-    experiments: dict[str, list[RunCurves]] = {}
-    for run in run_curves:
-        experiments.setdefault(run.label, []).append(run)
-    panel = _Panel(experiments, over, metric)
-    text = "\n".join([_table(run_curves, panel), *_summary(panel), *_controllers(panel)])
+    games = by_game(run_curves)
+    panels = [_Panel(_by_label(group), over, metric, game) for game, group in games.items()]
+    lines = []
+    for panel in panels:
+        heading = [panel.game] if panel.game else []
+        table = _table(games[panel.game], panel)
+        lines += [*heading, table, *_summary(panel), *_controllers(panel)]
+    benchmarks = _benchmarks(panels) if metric is None else []
+    for benchmark in benchmarks:
+        reached = f"{benchmark.x[-1]:{_x_format(over)}} {AXES[over]}"
+        caption = f"{benchmark.name}: training return after {reached}, interquartile mean of the runs"
+        lines += describe_summary(caption, benchmark.returns_at(-1), benchmark.runs)
+    text = "\n".join(lines)
     if out is None:
         return text
     points = points_file(out, NAME_COLUMNS)
-    _draw(out, title(run_curves), [panel, replace(panel, metric=SPS)] if sps else [panel], baseline)
+    if sps:
+        panels = [shown for panel in panels for shown in (panel, replace(panel, metric=SPS))]
+    colours = dict(zip(_by_label(run_curves), cycle(COLOURS), strict=False))
+    _draw(out, title(run_curves), panels, benchmarks, colours, baseline)
     with writing(points) as path:
         path.write_text(csv_text(run_curves, metric), encoding="utf-8")
     return f"{text}\npicture: {out}\npoints:  {points}"
+
+
+def _by_label(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
+    experiments: dict[str, list[RunCurves]] = {}
+    for run in runs:
+        experiments.setdefault(run.label, []).append(run)
+    return experiments
+
+
+def _benchmarks(panels: Sequence[_Panel]) -> list[_Benchmark]:
+    """Returns one benchmark for each label and protocol, with the games that have a human's score and a return."""
+    lines: dict[tuple[str, str], dict[str, list[tuple[Vector, Vector]]]] = {}
+    for panel in panels:
+        if panel.game not in reference_scores():
+            continue
+        for run in chain.from_iterable(panel.experiments.values()):
+            line = panel.run_line(run)
+            if len(line[0]):
+                lines.setdefault((run.label, run.protocol), {}).setdefault(panel.game, []).append(line)
+    benchmarks = []
+    for (label, protocol), games in lines.items():
+        x = common_grid(list(chain.from_iterable(games.values())))
+        if not len(x):
+            _log.warning("%s has no summary, because a run ends before another has its first return", label)
+            continue
+        returns = {game: interquartile_mean(interpolated(x, seeds)) for game, seeds in games.items()}
+        benchmarks.append(_Benchmark(label, protocol, x, returns, {game: len(seeds) for game, seeds in games.items()}))
+    return benchmarks
+
+
+def _x_format(over: str) -> str:
+    return ",.1f" if over == "minutes" else ",.0f"
 
 
 def _table(runs: Sequence[RunCurves], panel: _Panel) -> str:
@@ -165,7 +238,7 @@ def _cell(value: float | None, form: str) -> str:
 
 def _summary(panel: _Panel) -> list[str]:
     """Returns a line for each repeated experiment, with its result where its shortest run ends."""
-    x_format = ",.1f" if panel.over == "minutes" else ",.0f"
+    x_format = _x_format(panel.over)
     y_format = ".1f" if panel.metric is None else ".4g"
     lines = []
     for label, seeds in panel.experiments.items():
@@ -222,26 +295,68 @@ def _style() -> Iterator[None]:
         yield
 
 
-def _draw(out: Path, heading: str, panels: Sequence[_Panel], baseline: float | None) -> None:
-    """Draws ``panels`` side by side. The first one gets the legend, the controllers and the ``baseline``."""
-    with drawing(out, INCHES[0] * len(panels), INCHES[1]) as figure:
+def _draw(
+    out: Path,
+    heading: str,
+    panels: Sequence[_Panel],
+    benchmarks: Sequence[_Benchmark],
+    colours: Mapping[str, str],
+    baseline: float | None,
+) -> None:
+    """Draws ``panels`` in rows, and then the ``benchmarks``. A panel of speeds has no legend and no ``baseline``."""
+    count = len(panels) + 1 if benchmarks else len(panels)
+    has_speeds = panels[-1].metric == SPS
+    columns = 2 if has_speeds or count == 4 else min(count, COLUMNS_MAX)
+    rows = math.ceil(count / columns)
+    with drawing(out, INCHES[0] * columns, INCHES[1] * rows) as figure:
         figure.suptitle(heading)
-        for axes, panel in zip(np.ravel(figure.subplots(1, len(panels))), panels, strict=True):
-            _draw_lines(axes, panel)
-            _label_axes(axes, panel)
-        first = figure.axes[0]
-        levels = _controllers(panels[0]) | ({} if baseline is None else {f"baseline ({baseline:g})": baseline})
-        for style, (label, level) in zip(cycle(("--", ":", "-.")), levels.items(), strict=False):
-            first.axhline(level, color=GREY, linestyle=style, linewidth=1.2, label=label)
-        for entry in first.legend(loc="best", fontsize="small").get_texts():
-            entry.set_text(entry.get_text().removeprefix(LABEL_PREFIX))
+        grid = figure.add_gridspec(rows, columns)
+        for index, panel in enumerate(panels):
+            axes = figure.add_subplot(grid[index], title=panel.game)
+            _draw_lines(axes, panel, colours)
+            _label_y_axis(axes, panel.metric)
+            _label_x_axis(axes, panel.over)
+            if panel.metric == SPS:
+                continue
+            levels = _controllers(panel) | ({} if baseline is None else {f"baseline ({baseline:g})": baseline})
+            for style, (label, level) in zip(cycle(("--", ":", "-.")), levels.items(), strict=False):
+                axes.axhline(level, color=GREY, linestyle=style, linewidth=1.2, label=label)
+            _add_legend(axes)
+        if benchmarks:
+            axes = figure.add_subplot(grid[len(panels)], title="summary")
+            _draw_benchmarks(axes, benchmarks, colours)
+            _label_x_axis(axes, panels[0].over)
+            _add_legend(axes)
 
 
-def _draw_lines(axes: Axes, panel: _Panel) -> None:
+def _add_legend(axes: Axes) -> None:
+    for entry in axes.legend(loc="best", fontsize="small").get_texts():
+        entry.set_text(entry.get_text().removeprefix(LABEL_PREFIX))
+
+
+def _draw_benchmarks(axes: Axes, benchmarks: Sequence[_Benchmark], colours: Mapping[str, str]) -> None:
+    for benchmark in benchmarks:
+        summaries = [summarize(benchmark.returns_at(index)) for index in range(len(benchmark.x))]
+        for name in summaries[0]:
+            percent = [100 * summary[name] for summary in summaries]
+            text = f"median of {len(benchmark.returns)}" if name == "median" else name
+            axes.plot(
+                benchmark.x,
+                percent,
+                color=colours[benchmark.label],
+                linestyle="-" if name == "median" else "--",
+                linewidth=2.2,
+                label=f"{LABEL_PREFIX}{benchmark.name}: {text}",
+            )
+    axes.set_ylabel("human-normalised training return, in %")
+
+
+def _draw_lines(axes: Axes, panel: _Panel, colours: Mapping[str, str]) -> None:
     # Evaluations get markers, because a line through a single point would be invisible.
     marker = "." if panel.metric and panel.metric.startswith(EVAL) else ""
     thin_labels: dict[str, None] = {}  # legend entries for the thin lines, as an ordered set
-    for colour, (label, seeds) in zip(cycle(COLOURS), panel.experiments.items(), strict=False):
+    for label, seeds in panel.experiments.items():
+        colour = colours[label]
         if len(seeds) > 1:
             thin = [panel.run_line(run) for run in seeds]
             reached, mean, low, high = iqm_curve(thin)
@@ -262,19 +377,22 @@ def _draw_lines(axes: Axes, panel: _Panel) -> None:
         axes.fill_between([], [], color=GREY, alpha=0.2, linewidth=0, label="95 % interval")
 
 
-def _label_axes(axes: Axes, panel: _Panel) -> None:
-    from matplotlib.ticker import EngFormatter
-
-    if panel.metric == SPS:
+def _label_y_axis(axes: Axes, metric: str | None) -> None:
+    if metric == SPS:
         axes.set_ylabel("env_steps per second (SPS) of a node")
         axes.set_ylim(bottom=0)
-    elif panel.metric is None or panel.metric.startswith("env/"):
-        axes.set_ylabel(f"{panel.metric or 'training return'}, mean of the last 100 episodes")
+    elif metric is None or metric.startswith("env/"):
+        axes.set_ylabel(f"{metric or 'training return'}, mean of the last 100 episodes")
     else:
-        axes.set_ylabel("evaluation return" if panel.metric == EVAL_RETURN else panel.metric)
-    axes.set_xlabel(AXES[panel.over])
+        axes.set_ylabel("evaluation return" if metric == EVAL_RETURN else metric)
+
+
+def _label_x_axis(axes: Axes, over: str) -> None:
+    from matplotlib.ticker import EngFormatter
+
+    axes.set_xlabel(AXES[over])
     axes.set_xlim(left=0)
-    if panel.over != "minutes":
+    if over != "minutes":
         axes.xaxis.set_major_formatter(EngFormatter(sep=""))
     axes.grid(visible=True, linewidth=0.5, alpha=0.4)
     axes.spines[["top", "right"]].set_visible(False)
