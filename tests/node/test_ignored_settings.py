@@ -66,7 +66,7 @@ def test_a_setting_that_depends_on_another(
 
 
 def test_settings_that_depend_on_the_network(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    settings = {"network.hidden_sizes": [8]}
+    settings: dict[str, object] = {"network.hidden_sizes": [8]}
     assert warned_of(settings, tmp_path, caplog, images=True) == ["network.hidden_sizes"]
     assert warned_of(settings, tmp_path, caplog, images=False) == []
 
