@@ -258,9 +258,10 @@ class Launcher:
             require(self.wanted.goal not in (rules.Goal.STOP, rules.Goal.KILL), "no node is started during a stop")
         if isinstance(action, rules.Start):
             starts = self.restarts[action.rank]
-            recent = sum(world.now - at < 3600 for at in starts[1:])
-            require(recent < 3, "restarts have a limit")
-            require(not starts or world.now - starts[-1] >= 5**recent, "restarts have growing pauses")
+            # Only a start that lasts for ten minutes can reset the count.
+            recent = sum(world.now - at < 600 for at in starts)
+            require(recent <= 3, "restarts have a limit")
+            require(not recent or world.now - starts[-1] >= 5 ** (recent - 1), "restarts have growing pauses")
             starts.append(world.now)
             world.counts["restart"] += len(starts) > 1
         if isinstance(action, rules.Release):

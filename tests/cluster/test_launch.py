@@ -17,7 +17,7 @@ from tests.cluster import fake_node
 from tests.node.test_resume import launch_command, start_run
 from tests.runs.test_record import untrained
 from tests.waiting import LIMIT_S
-from zpala.cluster import children, limits, loop, reconciler
+from zpala.cluster import children, limits, loop, reconciler, restart_policy
 from zpala.cluster import launch as launching
 from zpala.cluster.launch import choose_nodes, launch
 from zpala.cluster.plan import Machines
@@ -143,7 +143,8 @@ def test_a_killed_node_is_started_again(tmp_path: Path) -> None:
 def test_restarts_have_a_limit_and_a_node_with_an_error_gets_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reconciler, "PAUSES_S", (0.0, 0.1))
+    monkeypatch.setattr(restart_policy, "PAUSES_S", (0.0, 0.0, 0.1))
+    monkeypatch.setattr(restart_policy, "RESTARTS_MAX", 2)
     status, text = start(configure(tmp_path, n0=7, n1="killed"))
     assert len((tmp_path / "run/n1.starts").read_text()) == 3
     assert text.count("[n0] what went wrong") == 1

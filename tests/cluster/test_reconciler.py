@@ -23,6 +23,7 @@ from zpala.cluster.reconciler import (
     Sighting,
     Signal,
     Stage,
+    Start,
     Step,
     Wanted,
     after_action,
@@ -55,11 +56,8 @@ MUTANTS = {
         "self.is_stopping:\n            return None",
     ),
     "starts during a stop": ("starts) or self.is_stopping or", "starts) or"),
-    "restarts at once": ("self._now < node.since + PAUSES_S[restarts]", "False"),
-    "restarts without a limit": (
-        "restarts = sum(self._now - at < RESTARTS_S for at in node.starts[1:])",
-        "restarts = min(len(node.starts) - 1, 2)",
-    ),
+    "restarts at once": ("self._now < node.since + restart.pause_s", "False"),
+    "restarts without a limit": ("plan_restart(node.attempts,", "plan_restart(min(node.attempts, 3),"),
     "kills at once": ("if waited_s < wanted.stop_s:", "if False:"),
     "never kills": ("reason) if wanted.kills else None", "reason) if False else Step.WAIT"),
     "leaves the last files": ("if wants_files and not node.last.fetched", "if False and not node.last.fetched"),
@@ -107,6 +105,29 @@ def test_the_simulator_catches_a_mutant(name: str, monkeypatch: pytest.MonkeyPat
 def training(rank: int, unmet: set[int], until: float) -> Seen:
     node = first_seen(rank, Sighting(Stage.TRAINING), 0.0)
     return after_row(after_row(node, frozenset(unmet), 0.0), frozenset(unmet), until)
+
+
+@pytest.mark.parametrize(
+    ("trains", "lifetime_s", "pauses_s"),
+    [(True, 599, [1, 5, 25]), (False, 7200, [1, 5, 25]), (True, 600, 10 * [0])],
+    ids=["crash loop", "no progress", "stable"],
+)
+def test_a_killed_node_is_restarted_by_the_restart_policy(trains: bool, lifetime_s: int, pauses_s: list[int]) -> None:
+    node = first_seen(0, Sighting(), 0.0)
+    now = 0
+    pauses = []
+    while len(node.starts) <= 10 and (actions := reconcile(RUN, Observed(now, [node], True))) != [Step.FINISH]:
+        if not actions:
+            now += 1
+            continue
+        assert isinstance(actions[0], Start)
+        pauses.append(now - node.since)
+        node = after_sighting(after_action(node, actions[0], None, now), Sighting(Stage.TRAINING), now)
+        if trains:
+            node = after_row(node, frozenset(), now)
+        now += lifetime_s
+        node = after_sighting(node, Sighting(Stage.ENDED), now)
+    assert pauses[1:] == pauses_s
 
 
 def test_the_smaller_of_two_groups_that_never_met_is_stopped() -> None:

@@ -229,7 +229,7 @@ class SlurmRun:
         plan = self._plan
         command = self._command
         (run / FOLDER).mkdir(0o755, exist_ok=True)
-        for rank in self.submission.ids:  # Its count of fruitless starts begins anew.
+        for rank in self.submission.ids:  # Its count of failed starts begins anew.
             job_file(run, rank, ".json").unlink(missing_ok=True)
         write_atomically(run / "hosts.txt", self._facts.hosts_text)
         write_atomically(run / UNFETCHED, "\n".join(self.display.nodes) + "\n")

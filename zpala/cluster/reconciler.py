@@ -18,14 +18,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
 
+from zpala.cluster.restart_policy import RESTARTS_MAX, plan_restart
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, Unknown
 from zpala.gossip.membership import ENDED, Phase
 from zpala.gossip.messages import Status
 from zpala.gossip.settings import DRAIN_S
 
-# The pauses before the restarts of a node within ``RESTARTS_S``. There are no more than these.
-PAUSES_S = (1.0, 5.0, 25.0)
-RESTARTS_S = 3600.0
 ABSENT_S = 1800.0  # longest wait while no machine of a running node can be reached
 ENDING_S = 30.0  # longest such wait once the run is over, and longest wait after SIGKILL
 REPORT_S = 120.0  # longest wait for the problems of further machines, once a start must fail
@@ -156,6 +154,7 @@ class Seen:
     used: bool = False  # The node may have trained on its machine, and left files there.
     was_alive: bool = False  # This command has seen the node train, or has started it.
     starts: tuple[float, ...] = ()  # the times at which this command has started it
+    attempts: int = 0  # see ``plan_restart``
     late: bool = False  # Its last start was a restart, or came after other nodes had trained.
     probed: bool = False
     failures: tuple[Error, ...] = ()  # errors of its last start, of a stop, or of the last fetch
@@ -188,6 +187,7 @@ class Start:
     rank: int
     late: bool = False
     reason: str = ""
+    attempts: int = 1  # see ``plan_restart``
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,8 +267,8 @@ def submitted(node: Seen, action: NodeAction) -> Seen:
 def after_action(node: Seen, action: NodeAction, error: Error | None, now: float) -> Seen:
     """Returns what is known about ``node`` after ``action``, which may have raised ``error``."""
     if isinstance(action, Start):
-        starts = (*node.starts, now)
-        node = replace(node, starts=starts, late=action.late, since=now, failures=(), probed=False)
+        node = replace(node, starts=(*node.starts, now), attempts=action.attempts, late=action.late, since=now)
+        node = replace(node, failures=(), probed=False)
         node = replace(node, was_alive=node.was_alive or not error, signal=0, dismissed=False)
     elif isinstance(action, Probe):
         node = replace(node, probed=True)
@@ -455,16 +455,17 @@ class _Run:
             if not self._observed.begun or not self._has_trained:
                 return Start(node.rank)
             return Start(node.rank, True, "the node is not running: starting it")
-        restarts = sum(self._now - at < RESTARTS_S for at in node.starts[1:])
+        lifetime_s = node.since - node.starts[-1]
+        restart = plan_restart(node.attempts, made_progress=node.has_joined, crashed_after_s=lifetime_s)
         must_report = self._wanted.goal is Goal.DETACH or not self._observed.begun
-        if restarts >= len(PAUSES_S) or (must_report and node.failures):
+        if restart is None or (must_report and node.failures):
             return None
-        if self._now < node.since + PAUSES_S[restarts]:
+        if self._now < node.since + restart.pause_s:
             return Step.WAIT
         if not self._observed.begun:
-            return Start(node.rank)
-        count = f"{restarts + 1} of at most {len(PAUSES_S)} times within an hour"
-        return Start(node.rank, True, f"starting it again ({count})")
+            return Start(node.rank, attempts=restart.failures + 1)
+        count = f" ({restart.failures} of at most {RESTARTS_MAX} times in a row)" if restart.failures else ""
+        return Start(node.rank, True, f"starting it again{count}", restart.failures + 1)
 
     def _signal(self, node: Seen) -> Signal | None:
         """Returns the signal that asks a living node to end, or None if it shall go on."""

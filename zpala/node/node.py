@@ -476,6 +476,7 @@ class Node:
         """Logs a row if one is due, and records that the learner is still training."""
         self._rows.write_if_due()
         if self._attendance is not None:
+            self._attendance.env_steps = self._progress.env_steps + self._progress.open_env_steps
             self._attendance.cluster_env_steps = self._progress.cluster_env_steps + self._log.saved_new_steps
         self._setup.probe.working()
         run = self._connection.record

@@ -56,6 +56,7 @@ class Entry(BaseModel, frozen=True):
     beat: int = 0  # a counter that grows every ``BEAT_S`` seconds
     answers: bool = False  # whether it has started its simulators, and answers on its port
     has_met: bool = False  # whether it has ever been connected to a peer
+    env_steps: int = 0  # the steps that this process has made itself
     cluster_env_steps: int = 0  # including the steps in its log that await an update
     status: str = Field("", pattern="^([0-9a-f]{2})*$")  # its newest ``Status`` message
     exit_code: int | None = None

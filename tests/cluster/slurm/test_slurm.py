@@ -252,7 +252,7 @@ def test_refusals_leave_nothing_behind_and_failures_are_not_requeued_forever(clu
     unshared = cluster.start(f"zpala launch -n 2 --run-dir {cluster.local}/run --slurm ''")
     dying = cluster.start(f"zpala launch {SMALL} --env-arg dies=[node1] -n 1 --slurm '-w node1'")
     unshared.wait_for("must share that directory")
-    dying.wait_for("3 starts in a row have added no env_steps.*SIGKILL")
+    dying.wait_for("4 starts in a row have added no env_steps.*SIGKILL")
     assert (unshared.end(), dying.end()) == (ExitCode.USAGE, ExitCode.UNEXPECTED)
     wait_until(lambda: not cluster.jobs())
 

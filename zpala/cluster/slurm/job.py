@@ -1,7 +1,8 @@
 """The program in a Slurm job: it runs one node, and sees to it that the node comes back.
 
-A node that is killed or fails is started again in the same job. Before the time limit, the node is
-stopped with a checkpoint, and the job requeues itself. Slurm requeues a job that loses its machine.
+A node that is killed or fails is started again in the same job; ``restart_policy`` sets the limit.
+Before the time limit, the node is stopped with a checkpoint, and the job requeues itself.
+Slurm requeues a job that loses its machine.
 A job whose node can't train where others can goes to another machine, once. One whose port is taken does so, too.
 This program imports no PyTorch, so the system doesn't choose it when memory runs out.
 
@@ -29,6 +30,7 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from zpala.cluster.limits import CHECKPOINT_S
+from zpala.cluster.restart_policy import RESTARTS_MAX, STABLE_S, plan_restart
 from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, Slurm, job_file
 from zpala.cluster.slurm.script import JOB_VARIABLES, ThroughScript
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, Unanswered, describe_status
@@ -41,10 +43,9 @@ from zpala.system.allocation import allocated_bytes
 from zpala.system.signals import ending_signals
 from zpala.system.stdio import print_error
 
-FRUITLESS_MAX = 3  # the most starts in a row that add no env_steps
 MOVES_MAX = 8  # the most machines in a row that a job leaves because its port is taken
 STARTS = "starts the node on"  # Each start of the node puts these words into the job's output.
-RESTART_S = 2.0  # pause before a restart, in which Slurm's own signal may arrive
+RESTART_S = 2.0  # Slurm's own signal may arrive this long after the node's end, which is then no crash.
 ASK_S = 600.0  # pause between two questions for the time limit, which may be changed
 RETRY_S = 10.0
 REQUEUE_S = 600.0  # longest time for which a requeue is tried while Slurm doesn't answer
@@ -56,8 +57,9 @@ class JobNote(BaseModel):
     """What a node's job remembers across its starts, and tells the user."""
 
     job: str = ""
-    fruitless: int = 0  # number of starts in a row that have not got beyond ``furthest``
-    furthest: int = 0  # the env_steps of all nodes at the furthest update that this node has made
+    attempts: int = 0  # see ``plan_restart``
+    crashed_after_s: float | None = None  # the lifetime of the last start, if it has crashed
+    furthest: int = 0  # the env_steps of all nodes that this node had counted before its last start
     moves: int = 0  # the number of machines that the job has left during these starts
     memory_mb: int = 0  # the job's memory, or 0 if Slurm hasn't told it
     is_stopped: bool = False  # ``zpala stop`` has ended the job.
@@ -80,6 +82,15 @@ def write_note(run: Path, rank: int, note: JobNote) -> None:
 def memory_advice(note: JobNote) -> str:
     amount = f"--mem={2 * note.memory_mb}M, twice as much as now," if note.memory_mb else "a larger --mem"
     return f"Repeat the command with {amount} in --slurm, or with fewer simulators."
+
+
+def _describe_failures(note: JobNote) -> str:
+    end = note.last_end or "has lost its machine"
+    advice = f" {memory_advice(note)}" if "out of memory" in end or "memory limit" in end else ""
+    return (
+        f"{RESTARTS_MAX + 1} starts in a row have added no env_steps, or crashed within "
+        f"{STABLE_S / 60:g} minutes. The last one {end}.{advice}"
+    )
 
 
 def is_cancelled(job: Job) -> bool:
@@ -150,18 +161,26 @@ class Supervisor:
         note.exit_code = None
         note.memory_mb = (allocated_bytes() or 0) // 2**20
         while self._comes_back:
-            if self._has_given_up():
-                end = note.last_end or "has lost its machine"
-                advice = f" {memory_advice(note)}" if "out of memory" in end or "memory limit" in end else ""
-                problem = f"{FRUITLESS_MAX} starts in a row have added no env_steps. The last one {end}.{advice}"
-                return self._give_up(ExitCode.UNEXPECTED, problem)
+            entry = self._meeting.newest(self._rank)
+            furthest = max(note.furthest, entry.cluster_env_steps if entry else 0)
+            # A start that only repeats lost env_steps doesn't raise the cluster's count.
+            made_progress = entry is not None and entry.env_steps > 0 and furthest > note.furthest
+            restart = plan_restart(note.attempts, made_progress=made_progress, crashed_after_s=note.crashed_after_s)
+            if restart is None:
+                return self._give_up(ExitCode.UNEXPECTED, _describe_failures(note))
+            if note.attempts and not restart.failures:
+                note.moves = 0
+            self._pause(restart.pause_s)
             if self._is_leaving:
-                return self._requeue()
+                return self._requeue() if self._comes_back else self._end(ExitCode.STOPPED, self._problem)
             variables = {**os.environ, **frozen_variables(self._run), FOLLOWED_VARIABLE: "1"}
-            note.fruitless += 1
+            note.attempts = restart.failures + 1
+            note.furthest = furthest
+            note.crashed_after_s = None
             note.last_end = ""
             self._save()
             logs = [GrowingFile(job_file(self._run, self._rank, ".out")), GrowingFile(self._node / "log.txt")]
+            started_at = time.monotonic()
             exit_code = self._run_node(variables)
             if exit_code == ExitCode.DUPLICATE:  # The files belong to a newer job now.
                 return exit_code
@@ -180,7 +199,7 @@ class Supervisor:
                 return self._end(exit_code, f"{end}.")
             if exit_code == ExitCode.USAGE:
                 return self._give_up(exit_code, f"{end}.")
-            self._pause_after(end)
+            self._record_crash(end, time.monotonic() - started_at)
         return self._end(ExitCode.STOPPED, self._problem)
 
     def _give_up(self, exit_code: int, problem: str) -> int:
@@ -194,7 +213,7 @@ class Supervisor:
     def _move(self, problem: str) -> int:
         self._say(f"{problem} The job leaves {self._machine} for another machine", logging.WARNING)
         self._note.moves += 1
-        self._note.fruitless = 0
+        self._note.attempts = 0
         status = self._requeue(problem)
         with suppress(Error):
             self._slurm.exclude_machine(self._id, self._machine)
@@ -202,15 +221,6 @@ class Supervisor:
 
     def _is_own(self, entry: Entry) -> bool:
         return (entry.job, entry.restarts) == (self._id, self._restarts)
-
-    def _has_given_up(self) -> bool:
-        """Judges the node's last start. One that only repeats lost env_steps adds none."""
-        entry = self._meeting.newest(self._rank)
-        if entry is not None and entry.cluster_env_steps > self._note.furthest:
-            self._note.furthest = entry.cluster_env_steps
-            self._note.fruitless = 0
-            self._note.moves = 0
-        return self._note.fruitless >= FRUITLESS_MAX
 
     def _run_node(self, variables: dict[str, str]) -> int:
         name = node_name(self._rank)
@@ -245,13 +255,18 @@ class Supervisor:
         reason = errors[-1] if errors else describe_status(exit_code)
         return f"ended with exit status {exit_code}: {reason.rstrip('.')}"
 
-    def _pause_after(self, end: str) -> None:
-        restart_at = time.monotonic() + RESTART_S
-        while time.monotonic() < restart_at and not self._is_leaving:
-            self._attend()
+    def _record_crash(self, end: str, lifetime_s: float) -> None:
+        """Records the node's end as a crash, unless Slurm turns out to have caused it."""
+        self._pause(RESTART_S)
         if not self._is_leaving:
             self._note.last_end = end
+            self._note.crashed_after_s = lifetime_s
             self._say(f"the node {end}", logging.WARNING)
+
+    def _pause(self, seconds: float) -> None:
+        until = time.monotonic() + seconds
+        while time.monotonic() < until and not self._is_leaving:
+            self._attend()
 
     def _attend(self) -> None:
         """Waits briefly, and then acts on signals and on the time limit."""

@@ -121,7 +121,7 @@ class Attendance:
     def __init__(self, run: Path, config: Config, environ: Mapping[str, str]) -> None:
         facts = open_meeting(run)
         self.run_id = bytes.fromhex(facts.id)
-        self.cluster_env_steps = 0  # The node sets it while it trains.
+        self.env_steps = self.cluster_env_steps = 0  # The node sets them while it trains; see ``Entry``.
         self.end: Callable[[int, str], None] = _exit  # The node replaces it while it trains.
         self._meeting = Meeting(run, checks=True)
         settings = config.run
@@ -308,8 +308,8 @@ class Attendance:
                 self._table.record(entry, self._entry, time.monotonic())
 
     def _update(self, **fields: object) -> None:
-        fields |= {"beat": self._entry.beat + 1, "cluster_env_steps": self.cluster_env_steps}
-        self._entry = self._entry.model_copy(update=fields)
+        fields |= {"env_steps": self.env_steps, "cluster_env_steps": self.cluster_env_steps}
+        self._entry = self._entry.model_copy(update={**fields, "beat": self._entry.beat + 1})
         self._meeting.write(self._entry)
 
     def _end_once(self, exit_code: int, reason: str) -> None:

@@ -1,0 +1,93 @@
+"""When a Slurm job restarts its node, and when it gives up. Time and the node's process are simulated."""
+
+from __future__ import annotations
+
+import math
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.node.test_attendance import entry
+from zpala.cluster.slurm import job
+from zpala.cluster.slurm.commands import Slurm
+from zpala.cluster.slurm.job import Supervisor, read_note
+from zpala.errors import ExitCode
+from zpala.runs.meeting import Meeting
+
+KILLED = 137
+STARTS_MAX = 10  # The run finishes after this number of starts.
+
+
+class Controller(Slurm):
+    """A Slurm that accepts every command, and lists no job."""
+
+    def call(self, *command: str) -> tuple[str, str]:
+        return "", ""
+
+
+class MachineLost(BaseException):
+    """Ends the job at once, as the loss of its machine does."""
+
+
+@dataclass
+class Scenario:
+    """Every process of the node makes ``env_steps`` and then ends, while the run's count grows by ``growth``."""
+
+    run: Path
+    env_steps: int
+    growth: int
+    crashes_after_s: float  # With inf, the job loses its machine instead.
+    starts: int = 0
+    now: float = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+
+    def run_node(self, variables: dict[str, str]) -> int:
+        meeting = Meeting(self.run)
+        self.starts += 1
+        counts = {"env_steps": self.env_steps, "cluster_env_steps": 500 + self.growth * self.starts}
+        meeting.create(entry(0, start=self.starts, machine=os.uname().nodename, **counts))
+        if self.starts == STARTS_MAX:
+            meeting.finish("budget")
+            return ExitCode.FINISHED
+        if self.crashes_after_s == math.inf:
+            raise MachineLost
+        self.now += self.crashes_after_s
+        return KILLED
+
+
+@pytest.mark.parametrize(
+    ("env_steps", "growth", "crashes_after_s", "starts"),
+    [
+        pytest.param(0, 1000, 10.0, 4, id="it crashes before its first step while a peer trains"),
+        pytest.param(50, 1000, 10.0, 4, id="it crashes after a few steps while a peer trains"),
+        pytest.param(0, 1000, 3600.0, 4, id="it hangs and then crashes while a peer trains"),
+        pytest.param(0, 1000, math.inf, 4, id="its job ends before its first step while a peer trains"),
+        pytest.param(50, 0, math.inf, 5, id="it only repeats the steps that its first start has lost"),
+        pytest.param(50, 50, math.inf, STARTS_MAX, id="its short jobs make progress"),
+        pytest.param(50, 50, 3600.0, STARTS_MAX, id="it trains for an hour between crashes"),
+    ],
+)
+def test_a_node_is_restarted_only_while_it_makes_progress_itself(
+    env_steps: int, growth: int, crashes_after_s: float, starts: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for folder in ("slurm", "meeting"):
+        (tmp_path / folder).mkdir()
+    scenario = Scenario(tmp_path, env_steps, growth, crashes_after_s)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(job, "time", scenario)
+    monkeypatch.setattr(job, "ending_signals", tuple)
+    monkeypatch.setattr(job, "frozen_variables", lambda run: {})
+    monkeypatch.setattr(Supervisor, "_run_node", scenario.run_node)
+    while read_note(tmp_path, 0).exit_code is None:
+        with suppress(MachineLost):  # Slurm requeues the job.
+            Supervisor(tmp_path, 0, 60.0, Controller()).run()
+    expected = ExitCode.FINISHED if starts == STARTS_MAX else ExitCode.UNEXPECTED
+    assert (scenario.starts, read_note(tmp_path, 0).exit_code) == (starts, expected)
