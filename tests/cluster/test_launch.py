@@ -61,7 +61,7 @@ def test_nodes_that_finish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
         assert part in line
     assert "finished: target return 98 reached after" in text
     assert f"zpala eval {tmp_path / 'run'}" in text
-    assert (tmp_path / "run/hosts.txt").read_text().splitlines()[2].startswith("n0 127.0.0.1:")
+    assert (tmp_path / "run/hosts.txt").read_text().startswith("n0 127.0.0.1:")
     assert load_config(tmp_path / "run/config.toml", {}).run.total_env_steps == 2000
 
 

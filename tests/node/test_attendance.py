@@ -93,6 +93,7 @@ def test_a_folder_that_others_can_write_is_refused_and_so_are_other_runs_and_top
         with pytest.raises(SecurityError, match=f"{path}: .*chmod"):
             attend()
     (tmp_path / "run/hosts.txt").write_text("a:1\n")
+    (tmp_path / "run/launch.json").unlink()
     with pytest.raises(RunDirectoryError, match="another directory"):
         attend()
 

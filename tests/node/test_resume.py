@@ -19,7 +19,18 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.setup.resume import Command, choose_run, resumed_launch, starts_anew
 from zpala.runs.checkpoints import CheckpointFolder, Content
-from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, Resume, lock, node_path, write_run_files
+from zpala.runs.directory import (
+    UNFETCHED,
+    Launcher,
+    Resume,
+    RunFacts,
+    create_node_directory,
+    lock,
+    node_path,
+    read_facts,
+    reserve_run,
+    write_run_files,
+)
 from zpala.runs.record import DataFile, Record, SourceFile, add_revision
 
 HOSTS = "n0 10.0.0.1:5670\nn1 10.0.0.2:5670\n"
@@ -42,7 +53,7 @@ def command(node: str | None = "n0", hosts: str = HOSTS, code: str = "first", **
 
 def launch_command(nodes: int = 2, **settings: object) -> Command:
     addresses = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(free_ports(nodes)))
-    return replace(command(None, code="first", hosts=HOSTS, **settings), hosts_text=LAUNCH_HEADER + addresses)
+    return replace(command(None, addresses, "first", **settings), facts=RunFacts(launcher=Launcher.LOCAL))
 
 
 def start_run(
@@ -50,6 +61,7 @@ def start_run(
 ) -> Path:
     """Leaves the files of a node that has trained until ``reason``. ``process`` replaces entries of its run.json."""
     run = choose_run(started, resume)
+    reserve_run(run, started.hosts_text, started.facts)
     write_run_files(run, config_toml=started.config.to_toml(), hosts_text=started.hosts_text)
     node = node_path(run, started.node or "n0")
     node.mkdir(parents=True, exist_ok=True)
@@ -189,13 +201,25 @@ def test_launch_does_not_resume_a_run_of_several_machines() -> None:
         resumed_launch(start_run(command()), {}, trust=True)
 
 
+def test_the_launcher_is_a_fact_of_the_run_and_not_of_its_hosts_file() -> None:
+    launched = start_run(launch_command())
+    hosts = (launched / "hosts.txt").read_text()
+    by_hand = start_run(command(hosts=hosts))
+    reserve_run(by_hand, hosts, RunFacts(launcher=Launcher.SSH))
+    assert read_facts(by_hand).launcher is Launcher.MANUAL
+    create_node_directory(launched, "n2", config_toml="", hosts_text=f"{hosts}n2 a:1\n", resume=True)
+    assert read_facts(launched).launcher is Launcher.LOCAL
+    create_node_directory(launched, "n0", config_toml="", hosts_text=HOSTS, resume=True)
+    assert read_facts(launched).launcher is Launcher.MANUAL
+
+
 def test_a_launch_on_other_machines_returns_to_a_finished_run_until_it_has_all_files() -> None:
-    remote = command(None, PEERS_HEADER + HOSTS)
+    remote = replace(command(None), facts=RunFacts(launcher=Launcher.SSH))
     run = start_run(remote, "budget")
     add_revision(run, remote.record)
     (run / UNFETCHED).touch()
     assert chosen(remote) == run
-    assert chosen(command(None, PEERS_HEADER + HOSTS.replace("10.0.0", "10.0.1"))) != run, (
+    assert chosen(replace(remote, hosts_text=HOSTS.replace("10.0.0", "10.0.1"))) != run, (
         "the old machines may still train"
     )
     (run / UNFETCHED).unlink()

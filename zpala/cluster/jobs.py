@@ -40,9 +40,17 @@ from zpala.cluster.slurm.submission import Submission, sbatch_options
 from zpala.cluster.watch import Watch
 from zpala.errors import ConfigError, RunDirectoryError, Unknown
 from zpala.node.setup.resume import Command
-from zpala.runs.directory import RUNS, UNFETCHED, unwritable, write_atomically, write_run_files
+from zpala.runs.directory import (
+    LAUNCH_FILE,
+    RUNS,
+    UNFETCHED,
+    unwritable,
+    write_atomically,
+    write_facts,
+    write_run_files,
+)
 from zpala.runs.frozen import freeze, protect
-from zpala.runs.meeting import Meeting, RunFacts, hosts_of, node_name, open_meeting
+from zpala.runs.meeting import Meeting, hosts_of, node_name, open_meeting
 from zpala.runs.record import add_revision, newest_record
 
 _log = logging.getLogger(__name__)
@@ -63,7 +71,7 @@ class SlurmRun:
         self._command = command
         self._run = run
         self._machines = machines
-        self._is_new = os.listdir(run) == ["hosts.txt"]
+        self._is_new = set(os.listdir(run)) == {"hosts.txt", LAUNCH_FILE}
         self._is_kept = False
         self._attaches = False
         self.submission = Submission(run, queue_of(run), check)
@@ -75,7 +83,7 @@ class SlurmRun:
         with suppress(OSError):  # ``open_meeting`` says so if it belongs to another user.
             run.chmod(stat.S_IMODE(run.stat().st_mode) & ~0o022)
         earlier_facts = open_meeting(run)
-        self._facts = RunFacts(earlier_facts.id, len(self.display.nodes))
+        self._facts = self._command.facts.model_copy(update={"id": earlier_facts.id})
         plan = find_plan(run) or new_plan(run, remote=True).model_copy(update={"id": self._facts.id})
         if machines.slurm is None and plan.slurm is None:
             raise ConfigError(f"{run}: give the options of its jobs with --slurm.")
@@ -231,7 +239,7 @@ class SlurmRun:
         (run / FOLDER).mkdir(0o755, exist_ok=True)
         for rank in self.submission.ids:  # Its count of failed starts begins anew.
             job_file(run, rank, ".json").unlink(missing_ok=True)
-        write_atomically(run / "hosts.txt", self._facts.hosts_text)
+        write_facts(run, self._facts)
         write_atomically(run / UNFETCHED, "\n".join(self.display.nodes) + "\n")
         if not self._attaches:
             plan.cwd = Path.cwd()
@@ -239,6 +247,6 @@ class SlurmRun:
             Meeting(run).reopen()
             # The directory may be moved between two launches.
             config_toml = command.config.with_run(directory=None).to_toml()
-            write_run_files(run, config_toml=config_toml, hosts_text=self._facts.hosts_text, resume=True)
+            write_run_files(run, config_toml=config_toml, hosts_text="", resume=True)
         protect(run)
         plan.save()

@@ -46,14 +46,15 @@ from zpala.node.setup.resume import Command, choose_run, has_finished
 from zpala.node.start import check_wandb
 from zpala.runs import frozen
 from zpala.runs.directory import (
-    LAUNCH_HEADER,
-    PEERS_HEADER,
     STOP_REQUEST,
     UNFETCHED,
+    Launcher,
     Resume,
+    RunFacts,
     lock,
     reserve_run,
     unwritable,
+    write_facts,
     write_run_files,
 )
 from zpala.runs.meeting import facts_of, hosts_of, new_facts, written_by_owner
@@ -182,7 +183,6 @@ class _Launcher:
             check_wandb(config)
             ports = enumerate(reservations.enter_context(reserved_ports(nodes)))
             lines = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in ports)
-            self._hosts_text = LAUNCH_HEADER + lines
             self._hosts = list(parse_hosts(lines, "hosts.txt"))
         elif self.is_on_slurm:
             check_wandb(config)
@@ -191,7 +191,6 @@ class _Launcher:
             self._hosts = hosts_of((), machines.jobs)
         else:
             self._hosts, self._machines = _hosts_and_data(machines, config, resume)
-            self._hosts_text = PEERS_HEADER + "".join(f"{host.line}\n" for host in self._hosts)
         load_topology(config.gossip.topology, len(self._hosts))
         self._trial: Trial | None = None
         with progress("trying the environment and the network"), _shown_warnings() as self._warned:
@@ -284,8 +283,13 @@ class _Launcher:
         if self._trial is None:  # Only the process of the trial could see these.
             tried = self._findings.record
             record = record.model_copy(update={"task": tried.task, "spaces": tried.spaces, "sources": tried.sources})
-        hosts_text = new_facts(len(self._hosts)).hosts_text if self.is_on_slurm else self._hosts_text
-        command = Command(config, record, hosts_text, node=None, is_seed=self._has_seeds)
+        if self.is_on_slurm:
+            hosts_text = ""
+            run_facts = new_facts(Launcher.SLURM, len(self._hosts))
+        else:
+            hosts_text = "".join(f"{host.line}\n" for host in self._hosts)
+            run_facts = RunFacts(launcher=Launcher.LOCAL if self._is_local else Launcher.SSH)
+        command = Command(config, record, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts)
         with _taken_run(command, _RESUME[resume]) as run:
             facts = list(self._facts)
             used_directories = command.own_directories(run)
@@ -398,7 +402,7 @@ def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
     The nodes' own locks are not enough, because the nodes need seconds to take them.
     """
     run = choose_run(command, resume)
-    reserve_run(run, command.hosts_text)
+    reserve_run(run, command.hosts_text, command.facts)
     try:
         descriptor = lock(run)
     except RunDirectoryError:
@@ -442,6 +446,7 @@ def _local_plan(command: Command, run: Path, resume: bool) -> Iterator[Plan]:
             plan.set_hosts(command.hosts.hosts)
             plan.save()
             write_run_files(run, config_toml=config_toml, hosts_text=plan.hosts_text, resume=True)
+            write_facts(run, RunFacts(launcher=Launcher.LOCAL, id=plan.id))
         except OSError as error:
             raise unwritable(run, error) from None
         yield plan

@@ -38,7 +38,18 @@ from zpala.experience.earlier_runs import step_files
 from zpala.gossip.hosts import Host
 from zpala.node.setup.resume import Command
 from zpala.runs.checkpoints import portable_files
-from zpala.runs.directory import PEERS_HEADER, RUNS, UNFETCHED, unwritable, write_atomically, write_run_files
+from zpala.runs.directory import (
+    LAUNCH_FILE,
+    RUNS,
+    UNFETCHED,
+    Launcher,
+    RunFacts,
+    read_facts,
+    unwritable,
+    write_atomically,
+    write_facts,
+    write_run_files,
+)
 from zpala.runs.record import Record, add_revision, describe_differences, digest, parse_record
 from zpala.runs.trained_models import load_agents
 from zpala.system.tables_and_progress import progress
@@ -57,8 +68,7 @@ class RemoteRun:
         self._display = display
         self._goal = Goal.DETACH if machines.detach else Goal.RUN
         self._is_new = not is_on_machines(run)
-        hosts_text = (run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
-        if not hosts_text.startswith(PEERS_HEADER):
+        if read_facts(run).launcher is not Launcher.SSH:
             raise RunDirectoryError(
                 f"{run}: this run was not started with zpala launch --peers. Give another "
                 "--run-dir; --init-from starts a new run with its weights."
@@ -113,6 +123,7 @@ class RemoteRun:
         with suppress(OSError):  # The folder has other files.
             if (self._run / "hosts.txt").read_text(encoding="utf-8") == self._command.hosts_text:
                 (self._run / "hosts.txt").unlink()
+                (self._run / LAUNCH_FILE).unlink()
                 self._run.rmdir()
                 RUNS.rmdir()
 
@@ -159,6 +170,7 @@ class RemoteRun:
         try:
             plan.save()
             write_run_files(self._run, config_toml=plan.config, hosts_text=plan.hosts_text, resume=True)
+            write_facts(self._run, RunFacts(launcher=Launcher.SSH, id=plan.id))
         except OSError as error:
             raise unwritable(self._run, error) from None
         self._is_new = False

@@ -1,6 +1,6 @@
 """The launcher's private notes about a run: how to reach its machines, and the nodes' secret keys.
 
-They are in ``$XDG_STATE_HOME/zpala/launched/ID``, and the run's hosts.txt has the ID. People send
+They are in ``$XDG_STATE_HOME/zpala/launched/ID``, and the run's launch.json has the ID. People send
 run directories to each other, so these must neither hold secrets nor name programs to execute.
 """
 
@@ -22,10 +22,9 @@ from pydantic import BaseModel
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import Host
 from zpala.network.keys import SUFFIX, new_key, read_key
-from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, directory_name, write_atomically
+from zpala.runs.directory import Launcher, directory_name, read_facts, write_atomically
 from zpala.system.paths import state_folder
 
-_ID_LINE = re.compile(r"^# id ([0-9a-f]{16})$", re.MULTILINE)
 _FILE = "plan.json"
 
 
@@ -70,8 +69,7 @@ class Plan(BaseModel):
 
     @property
     def hosts_text(self) -> str:
-        lines = "".join(f"{host.line} {host.key}\n" for host in self.hosts)
-        return f"{PEERS_HEADER if self.folder else LAUNCH_HEADER}# id {self.id}\n{lines}"
+        return "".join(f"{host.line} {host.key}\n" for host in self.hosts)
 
     def key_file(self, host: Host) -> Path:
         return _folder_of(self.id) / f"{host.rank}{SUFFIX}"
@@ -115,7 +113,8 @@ def new_plan(run: Path, *, remote: bool) -> Plan:
 
 def is_on_machines(run: Path) -> bool:
     """Returns whether ``zpala launch --peers`` has started the run in the directory ``run``."""
-    return _id_of(run, PEERS_HEADER) is not None
+    facts = read_facts(run)
+    return facts.launcher is Launcher.SSH and bool(facts.id)
 
 
 def find_plan(run: Path) -> Plan | None:
@@ -124,8 +123,8 @@ def find_plan(run: Path) -> Plan | None:
     The directory may have been moved. A copy of one that still exists raises RunDirectoryError,
     because a command would act on the nodes of the original.
     """
-    identifier = _id_of(run)
-    if identifier is None:
+    identifier = read_facts(run).id
+    if not identifier:
         return None
     try:
         file = _folder_of(identifier) / _FILE
@@ -134,7 +133,7 @@ def find_plan(run: Path) -> Plan | None:
         plan = Plan.model_validate_json(file.read_bytes())
     except (OSError, ValueError, RunDirectoryError):
         return None
-    if plan.run != run.resolve() and _id_of(plan.run) == plan.id:
+    if plan.run != run.resolve() and read_facts(plan.run).id == plan.id:
         raise copy_error(run, plan.run)
     plan.run = run.resolve()
     return plan
@@ -180,16 +179,6 @@ def exported(names: Sequence[str]) -> dict[str, str]:
             raise ConfigError(f"--export {name}: this shell has no such variable. Write {name}=VALUE.")
         variables[name] = value if has_value else os.environ[name]
     return variables
-
-
-def _id_of(run: Path, header: str = "") -> str | None:
-    """Returns the id in the hosts.txt of ``run``, if it has one and begins with ``header``."""
-    try:
-        text = (run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return None
-    line = _ID_LINE.search(text)
-    return line[1] if line and text.startswith(header) else None
 
 
 def _folder_of(identifier: str) -> Path:

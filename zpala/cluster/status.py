@@ -33,7 +33,7 @@ from zpala.gossip.messages import PeerStatus, Status
 from zpala.network.discovery import read_hosts
 from zpala.network.keys import SecretKey, read_key, secret_keys
 from zpala.network.status_client import ANSWER_S, key_among
-from zpala.runs.directory import LAUNCH_HEADER, PEERS_HEADER, UNFETCHED, node_path
+from zpala.runs.directory import UNFETCHED, Launcher, node_path, read_facts
 from zpala.runs.follower import last_row
 from zpala.runs.meeting import facts_of
 from zpala.runs.metrics_log import format_number, format_training_return, returns_of, summarise, training_return
@@ -111,15 +111,15 @@ class Nodes:
             return
         self.close()
         self._source = None
-        text, hosts = read_hosts(peers / "hosts.txt" if run else peers)
+        _, hosts = read_hosts(peers / "hosts.txt" if run else peers)
+        launcher = read_facts(run).launcher if run else Launcher.MANUAL
         directories = [run and node_path(run, host.name) for host in hosts]
-        if not text.startswith(PEERS_HEADER):  # Its directories are copies of the machines'.
+        if launcher is not Launcher.SSH:  # Its directories are copies of the machines'.
             for directory in filter(None, directories):
                 _refuse_copy(directory)
         keys = self._keys(hosts, run or peers.parent) if hosts.keyed else ()
-        launched = run is not None and text.startswith((LAUNCH_HEADER, PEERS_HEADER))
         self.backends = [
-            PortNode(host, directory, key_among(hosts, keys), self._answer_s, launched=launched)
+            PortNode(host, directory, key_among(hosts, keys), self._answer_s, launched=launcher is not Launcher.MANUAL)
             for host, directory in zip(hosts, directories, strict=True)
         ]
 

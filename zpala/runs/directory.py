@@ -2,6 +2,7 @@
 
 RUN/
   run.json config.toml hosts.txt    written by the first node, or by zpala launch
+  launch.json                       how the run was launched, see ``RunFacts``
   records/                          only with launch --peers or --slurm: the launcher's record
   unfetched                         the nodes on other machines whose end no launcher has seen
   meeting/                          only if no hosts.txt lists the nodes, see ``meeting``
@@ -40,6 +41,8 @@ from enum import StrEnum
 from importlib import metadata
 from pathlib import Path
 
+from pydantic import BaseModel, Field
+
 from zpala.errors import RunDirectoryError, list_names
 from zpala.system.paths import flush_to_disk
 from zpala.version import exact_version
@@ -48,10 +51,7 @@ FORMAT_VERSION = 4  # run.json, records and checkpoints carry this number.
 # run.json records only these environment variables, because others may hold secrets.
 RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")
 RUNS = Path("runs")
-# The hosts.txt of a launched run begins with one of these lines.
-LAUNCH_HEADER = "# Written by zpala launch: all nodes on this machine.\n"
-PEERS_HEADER = "# Written by zpala launch --peers.\n"
-MEETING_HEADER = "# The nodes of this run meet in its folder meeting.\n"
+LAUNCH_FILE = "launch.json"
 # In a run on other machines, this file names the nodes that may run, or have files that are not
 # fetched yet. It doesn't exist if there are none.
 UNFETCHED = "unfetched"
@@ -69,6 +69,25 @@ class Resume(StrEnum):
     UNFINISHED = "unfinished"  # continue the last run with these settings, unless it has finished
     NEVER = "never"
     AUTO = "auto"  # resume from the newest checkpoint in the run directory, if there is one
+
+
+class Launcher(StrEnum):
+    """The mechanism that has started the nodes of a run."""
+
+    MANUAL = "manual"  # zpala node with a hosts.txt
+    DIRECTORY = "directory"  # zpala node with --peers dir: or slurm:
+    LOCAL = "local"  # zpala launch -n
+    SSH = "ssh"  # zpala launch --peers
+    SLURM = "slurm"  # zpala launch --slurm
+
+
+class RunFacts(BaseModel, frozen=True):
+    """The content of a run's launch.json. A run without that file has the defaults."""
+
+    launcher: Launcher = Launcher.MANUAL
+    # It names the launcher's ``Plan``, once that is saved. In a meeting, it is also the protocol's run id.
+    id: str = Field("", pattern="^([0-9a-f]{16})?$")
+    nodes: int = Field(0, ge=0, le=4096)  # the number of jobs that the launcher has submitted to Slurm
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,13 +151,27 @@ def check_run_format(run: Path) -> None:
         check_format(run, facts["format_version"], facts["versions"]["zpala"])
 
 
-def reserve_run(run: Path, hosts_text: str) -> None:
-    """Creates the directory ``run`` with its hosts.txt, unless that file exists.
+def read_facts(run: Path) -> RunFacts:
+    """Returns how ``run`` was launched, or the defaults if it has no valid launch.json."""
+    try:
+        return RunFacts.model_validate_json((run / LAUNCH_FILE).read_bytes())
+    except (OSError, ValueError):
+        return RunFacts()
 
-    If several commands do this at once, even on different machines, only one writes the file.
+
+def write_facts(run: Path, facts: RunFacts) -> None:
+    write_atomically(run / LAUNCH_FILE, facts.model_dump_json())
+
+
+def reserve_run(run: Path, hosts_text: str, facts: RunFacts) -> None:
+    """Creates the directory ``run`` with its launch.json and hosts.txt, unless it has a hosts.txt.
+
+    If several commands do this at once, even on different machines, only one writes each file.
     """
     try:
         run.mkdir(parents=True, exist_ok=True)
+        if facts.launcher is not Launcher.MANUAL and not (run / "hosts.txt").exists():
+            _write_once(run / LAUNCH_FILE, facts.model_dump_json())
         _write_once(run / "hosts.txt", hosts_text)
     except OSError as error:
         raise unwritable(run, error) from None
@@ -181,8 +214,11 @@ def create_node_directory(
         # zpala status reads the addresses from the run's hosts.txt. Nodes may be appended during a
         # run, even after this node has read the file, so a longer version is kept.
         before = (run / "hosts.txt").read_text(encoding="utf-8")
-        if not before.startswith(hosts_text) and (resume or hosts_text.startswith(before)):
+        is_extension = bool(before) and hosts_text.startswith(before)
+        if not before.startswith(hosts_text) and (resume or is_extension):
             write_atomically(run / "hosts.txt", hosts_text)
+            if not is_extension:  # The user continues the run by hand, with other nodes.
+                (run / LAUNCH_FILE).unlink(missing_ok=True)
         write_atomically(path / "config.toml", config_toml)
         write_atomically(path / "run.json", json.dumps(facts, indent=2) + "\n")
     except FileExistsError:

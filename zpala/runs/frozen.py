@@ -13,6 +13,7 @@ import stat
 from pathlib import Path
 
 from zpala.errors import RunDirectoryError
+from zpala.runs.directory import LAUNCH_FILE
 from zpala.runs.meeting import refuse_foreign
 from zpala.runs.record import Record, newest_record
 from zpala.system.user_code.files import FROZEN_VARIABLE, SHIPPED_VARIABLE
@@ -76,4 +77,4 @@ def _checked_record(run: Path) -> Record:
 def _deciding_paths(run: Path) -> list[Path]:
     folders = [run / FOLDER, run / "records"]
     inside = [path for folder in folders for path in folder.rglob("*")]
-    return [run, run / "config.toml", run / "hosts.txt", *folders, *inside]
+    return [run, run / "config.toml", run / LAUNCH_FILE, *folders, *inside]

@@ -28,7 +28,7 @@ from pydantic import BaseModel, Field, IPvAnyAddress, ValidationError
 
 from zpala.errors import RunDirectoryError, SecurityError
 from zpala.gossip.hosts import Host
-from zpala.runs.directory import MEETING_HEADER, reserve_run, unwritable
+from zpala.runs.directory import Launcher, RunFacts, read_facts, reserve_run, unwritable
 
 FOLDER = "meeting"
 RANKS_MAX = 4096
@@ -36,7 +36,6 @@ VISIBLE_S = 120.0  # NFS may hide a new file for a minute.
 BEAT_S = 6.0  # interval between two signs of life of a node
 _NAME = r"n(0|[1-9][0-9]{0,3})"
 _ENTRY = re.compile(rf"{_NAME}\.([1-9][0-9]{{0,8}})")
-_FACTS = re.compile(r"# id ([0-9a-f]{16})\n# ([0-9]{1,3}) nodes\n")
 _FINISHED = "finished-"
 _ENTRY_BYTES_MAX = 100_000
 
@@ -161,49 +160,31 @@ class Meeting:
             path.unlink()
 
 
-class RunFacts(NamedTuple):
-    """A run's id in hex digits, and the number of nodes that a launcher has submitted, or 0."""
-
-    id: str
-    nodes: int
-
-    @property
-    def hosts_text(self) -> str:
-        """The run's hosts.txt, which lists no node."""
-        return f"{MEETING_HEADER}# id {self.id}\n# {self.nodes} nodes\n"
-
-
-def new_facts(nodes: int = 0) -> RunFacts:
-    return RunFacts(secrets.token_hex(8), nodes)
+def new_facts(launcher: Launcher, nodes: int = 0) -> RunFacts:
+    return RunFacts(launcher=launcher, id=secrets.token_hex(8), nodes=nodes)
 
 
 def facts_of(run: Path) -> RunFacts | None:
     """Returns the facts of ``run`` if its nodes meet in its directory, and otherwise None."""
-    try:
-        text = (run / "hosts.txt").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return None
-    match = _FACTS.fullmatch(text.removeprefix(MEETING_HEADER))
-    return RunFacts(match[1], int(match[2])) if match else None
+    facts = read_facts(run)
+    return facts if facts.launcher in (Launcher.DIRECTORY, Launcher.SLURM) else None
 
 
 def open_meeting(run: Path) -> RunFacts:
     """Creates the directory ``run`` and its folder unless they exist, and returns its facts.
 
-    It raises SecurityError if another user could write the folder.
+    Its hosts.txt is empty. It raises SecurityError if another user could write the folder.
     """
     deadline = time.monotonic() + VISIBLE_S
-    while True:
-        reserve_run(run, new_facts().hosts_text)
-        is_written = (run / "hosts.txt").exists() and (run / "hosts.txt").stat().st_size > 0
-        if is_written or time.monotonic() > deadline:
-            break
+    reserve_run(run, "", new_facts(Launcher.DIRECTORY))
+    while (facts := facts_of(run)) is None:  # The files of another machine may become visible late.
+        lists_nodes = (run / "hosts.txt").exists() and (run / "hosts.txt").stat().st_size > 0
+        if lists_nodes or time.monotonic() > deadline:
+            raise RunDirectoryError(
+                f"{run}: the nodes of this run don't meet in its directory. Name another directory; "
+                "--init-from starts a new run with its weights."
+            )
         time.sleep(1.0)
-    if (facts := facts_of(run)) is None:
-        raise RunDirectoryError(
-            f"{run}: the nodes of this run don't meet in its directory. Name another directory; "
-            "--init-from starts a new run with its weights."
-        )
     try:
         (run / FOLDER).mkdir(0o755, exist_ok=True)
         Meeting(run, checks=True).listing()

@@ -17,6 +17,7 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.network.keys import new_key
+from zpala.runs.directory import Launcher, RunFacts, write_facts
 from zpala.runs.record import Record, SourceFile, _at_origin
 from zpala.system.user_code.files import SHIPPED_VARIABLE
 
@@ -111,7 +112,7 @@ def test_a_run_can_be_moved_but_its_copy_does_not_get_its_nodes(tmp_path: Path) 
     plan = new_plan(original, remote=True)
     plan.set_hosts(parse_hosts("kim@a:1 python=/opt/python", "").hosts)
     plan.save()
-    (original / "hosts.txt").write_text(plan.hosts_text)
+    write_facts(original, RunFacts(launcher=Launcher.SSH, id=plan.id))
     assert "kim" not in plan.hosts_text
     assert "python" not in plan.hosts_text, "a run directory names no program"
     copy = shutil.copytree(original, tmp_path / "b")

@@ -21,7 +21,7 @@ import platform
 import shlex
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from zpala.config.sections import Config
@@ -31,16 +31,16 @@ from zpala.gossip.messages import FINISH_REASONS
 from zpala.network.discovery import read_hosts
 from zpala.runs.checkpoints import is_checkpoint, newest_state
 from zpala.runs.directory import (
-    LAUNCH_HEADER,
-    MEETING_HEADER,
-    PEERS_HEADER,
     RUNS,
     UNFETCHED,
+    Launcher,
     Resume,
+    RunFacts,
     check_run_format,
     directory_name,
     is_locked,
     node_path,
+    read_facts,
     reserve_run,
 )
 from zpala.runs.meeting import Meeting, facts_of
@@ -60,6 +60,7 @@ class Command:
     hosts_text: str
     node: str | None  # None stands for ``zpala launch``, which runs all nodes.
     is_seed: bool = False  # One of several seeds takes a finished run, too.
+    facts: RunFacts = field(default_factory=RunFacts)  # A new run gets them as its launch.json.
 
     @property
     def hosts(self) -> HostList:
@@ -68,11 +69,11 @@ class Command:
     @property
     def is_remote(self) -> bool:
         """Whether the command starts nodes on other machines, over ssh or through Slurm."""
-        return self.node is None and self.hosts_text.startswith((PEERS_HEADER, MEETING_HEADER))
+        return self.facts.launcher in (Launcher.SSH, Launcher.SLURM)
 
     @property
     def is_on_slurm(self) -> bool:
-        return self.hosts_text.startswith(MEETING_HEADER)
+        return self.facts.launcher is Launcher.SLURM
 
     @property
     def origin(self) -> str:
@@ -118,7 +119,7 @@ def choose_run(command: Command, resume: Resume) -> Path:
     if resume is Resume.UNFINISHED and (unfinished := _unfinished_run(command, runs)):
         return unfinished
     for run in runs if command.is_on_slurm else ():  # An interrupted submission may have left held jobs.
-        if (facts := facts_of(run)) and facts.nodes and not (run / "records").exists() and not is_locked(run):
+        if read_facts(run).launcher is Launcher.SLURM and not (run / "records").exists() and not is_locked(run):
             return run
     return _new_run(command, stem, runs)
 
@@ -154,8 +155,8 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
 
 
 def _launched_nodes(run: Path) -> int:
-    text, hosts = read_hosts(run / "hosts.txt")
-    if not text.startswith((LAUNCH_HEADER, PEERS_HEADER)):
+    _, hosts = read_hosts(run / "hosts.txt")
+    if read_facts(run).launcher is Launcher.MANUAL:
         raise ConfigError(
             f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}."
         )
@@ -266,7 +267,7 @@ def _new_run(command: Command, stem: str, runs: list[Path]) -> Path:
     while True:
         number += 1
         run = RUNS / f"{stem}__{number:03d}"
-        reserve_run(run, command.hosts_text)
+        reserve_run(run, command.hosts_text, command.facts)
         if _has_same_addresses(command, run):  # Otherwise another command took it first.
             return run
 
@@ -340,15 +341,16 @@ def _has_same_nodes(command: Command, run: Path) -> bool:
     if command.is_on_slurm:
         return facts_of(run) is not None
     try:
-        text, before = read_hosts(run / "hosts.txt")
+        _, before = read_hosts(run / "hosts.txt")
     except ConfigError:
         return False
+    if command.node is not None:
+        return before.discontinued(command.hosts, "") is None
+    if read_facts(run).launcher is not command.facts.launcher:
+        return False
     if command.is_remote:
-        same_entries = [host.line for host in before] == [host.line for host in command.hosts]
-        return text.startswith(PEERS_HEADER) and same_entries
-    if command.node is None:
-        return text.startswith(LAUNCH_HEADER) and len(before) == len(command.hosts)
-    return before.discontinued(command.hosts, "") is None
+        return [host.line for host in before] == [host.line for host in command.hosts]
+    return len(before) == len(command.hosts)
 
 
 def _has_same_addresses(command: Command, run: Path) -> bool:
@@ -357,8 +359,7 @@ def _has_same_addresses(command: Command, run: Path) -> bool:
     If one list is longer, its additional nodes are ignored. On Slurm, the run's id decides.
     """
     if command.is_on_slurm:
-        facts = facts_of(run)
-        return facts is not None and facts.hosts_text == command.hosts_text
+        return read_facts(run) == command.facts
     try:
         _, before = read_hosts(run / "hosts.txt")
     except ConfigError:
