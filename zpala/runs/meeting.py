@@ -78,6 +78,14 @@ class Listing(NamedTuple):
     names: frozenset[str]
     starts: dict[int, int]
 
+    @classmethod
+    def of(cls, names: Collection[str]) -> Listing:
+        starts: dict[int, int] = {}
+        for match in filter(None, map(_ENTRY.fullmatch, names)):
+            if (rank := int(match[1])) < RANKS_MAX:
+                starts[rank] = max(int(match[2]), starts.get(rank, 0))
+        return cls(frozenset(names), starts)
+
     def is_finished(self, goal: str = "") -> bool:
         """Returns whether the run has reached ``goal``, or by default any goal."""
         return any(name.startswith(_FINISHED + goal) for name in self.names)
@@ -101,14 +109,9 @@ class Meeting:
         try:
             if self._checks:
                 refuse_foreign(self.path, os.fstat(descriptor))
-            names = frozenset(os.listdir(descriptor))
+            return Listing.of(os.listdir(descriptor))
         finally:
             os.close(descriptor)
-        starts: dict[int, int] = {}
-        for match in filter(None, map(_ENTRY.fullmatch, names)):
-            if (rank := int(match[1])) < RANKS_MAX:
-                starts[rank] = max(int(match[2]), starts.get(rank, 0))
-        return Listing(names, starts)
 
     def read(self, rank: int, start: int) -> Entry | None:
         """Returns the entry of a process, or None if it is not written or not visible yet."""

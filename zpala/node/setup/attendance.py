@@ -28,7 +28,7 @@ from zpala.network.binding import Claim, listen_anywhere
 from zpala.network.keys import key_in_memory
 from zpala.network.proxy import Proxy
 from zpala.network.topology_files import load_topology
-from zpala.runs.directory import unwritable
+from zpala.runs.directory import RunFacts, unwritable
 from zpala.runs.meeting import BEAT_S, RANKS_MAX, Entry, Listing, Meeting, hosts_of, node_name, open_meeting, rank_of
 from zpala.runs.record import digest
 from zpala.system.stdio import print_error
@@ -111,55 +111,44 @@ def _goes_first(one: Entry, other: Entry) -> bool:
     return (not one.has_met, one.arrival, one.rank) < (not other.has_met, other.arrival, other.rank)
 
 
-class Attendance:
-    """Takes a rank, a free port and a new key in the run directory ``run``, until ``close``.
+class RendezvousClient:
+    """Makes one process's decisions in the rendezvous: its rank, its peers, and when it has to end.
 
-    It raises ``RunIsFinished`` if there is nothing left to do, and ``SecurityError`` if another
-    user could write the folder.
+    It has no thread or socket, gets the time from ``clock``, and reaches the folder only through
+    ``meeting``, so ``tests/sim/rendezvous.py`` can simulate it. Call ``register`` first, and then
+    ``poll`` every ``POLL_S`` seconds. It raises ``RunIsFinished`` if there is nothing left to do.
     """
 
-    def __init__(self, run: Path, config: Config, environ: Mapping[str, str]) -> None:
-        facts = open_meeting(run)
+    def __init__(self, meeting: Meeting, facts: RunFacts, config: Config, clock: Callable[[], float]) -> None:
         self.run_id = bytes.fromhex(facts.id)
         self.env_steps = self.cluster_env_steps = 0  # The node sets them while it trains; see ``Entry``.
-        self.end: Callable[[int, str], None] = _exit  # The node replaces it while it trains.
-        self._meeting = Meeting(run, checks=True)
+        self.end: Callable[[int, str], None] = self.exit_now  # The node replaces it while it trains.
+        self.patience_s = max(2 * config.gossip.start_timeout_s, 3 * BEAT_S)
+        self._meeting = meeting
+        self._clock = clock
         settings = config.run
         goal = [settings.total_env_steps, list(map(str, settings.targets)), settings.eval_patience]
         self._goal = digest(goal)[:12]
-        self._patience_s = max(2 * config.gossip.start_timeout_s, 3 * BEAT_S)
         self._topology = load_topology(config.gossip.topology, max(1, facts.nodes), or_more=True)
-        self._table = PeerTable(facts.nodes, self._patience_s)
+        self._table = PeerTable(facts.nodes, self.patience_s)
         self._lock = threading.Lock()
         self._proxy: Proxy | None = None
         self._hosts: HostList | None = None  # the list that the proxy has
         self._is_ending = False
         self._closed = threading.Event()
-        try:
-            if self._meeting.listing().is_finished(self._goal):
-                raise RunIsFinished
-            listener, addresses = listen_anywhere(config.node.listen)
-            key = key_in_memory()
-            entry = Entry(
-                rank=0,
-                start=0,
-                arrival=0,
-                key=key.public,
-                addresses=addresses,
-                port=listener.getsockname()[1],
-                machine=platform.node(),
-                job=environ.get("SLURM_JOB_ID", ""),
-                restarts=int(environ.get("SLURM_RESTART_COUNT", "0")),
-            )
-            first_rank = facts.nodes + int(environ.get("SLURM_PROCID", "0"))
-            with ExitStack() as on_error:
-                on_error.enter_context(listener)
-                self._entry = self._take_rank(entry, config.node.name, first_rank)
-                on_error.pop_all()
-        except OSError as error:
-            raise unwritable(run, error) from None
-        self.claim = Claim(self._entry.rank, listener, key)
-        threading.Thread(target=self._attend, name="meeting", daemon=True).start()
+        if meeting.listing().is_finished(self._goal):
+            raise RunIsFinished
+
+    def register(self, entry: Entry, name: str | None, first_rank: int) -> Entry:
+        """Announces this process as the node ``name``, or else as a free node, and returns its numbered ``entry``."""
+        listing = self._meeting.listing()
+        for rank, start in self._candidates(entry, name, first_rank, listing):
+            self._grow_topology(rank + 1)  # A node that has no place in the graph must leave no entry.
+            numbers = {"rank": rank, "start": start, "arrival": sum(listing.starts.values())}
+            self._entry = entry.model_copy(update=numbers)
+            if self._meeting.create(self._entry):
+                return self._entry
+        raise ConfigError(f"{self._meeting.path}: all {RANKS_MAX} nodes of this run are in use.")
 
     def hosts(self) -> HostList:
         """Reads all entries, and returns the nodes."""
@@ -195,17 +184,12 @@ class Attendance:
         with self._lock:
             return any(peer.entry.cluster_env_steps for peer in self._table.peers.values())
 
-    def await_checkpoints(self, check: Callable[[], None]) -> None:
-        """Waits for nodes that are just ending, if none trains on. ``check`` may end the wait."""
-        deadline = time.monotonic() + self._patience_s
-        while time.monotonic() < deadline:
-            self.hosts()
-            with self._lock:
-                stepped = [entry for entry in self._table.present() if entry.cluster_env_steps]
-            if not stepped or any(entry.answers for entry in stepped):
-                return
-            check()
-            time.sleep(POLL_S)
+    def is_checkpoint_due(self) -> bool:
+        """Reads all entries, and returns whether nodes with steps are just ending, while none trains on."""
+        self.hosts()
+        with self._lock:
+            stepped = [entry for entry in self._table.present() if entry.cluster_env_steps]
+        return bool(stepped) and not any(entry.answers for entry in stepped)
 
     def connect(self, proxy: Proxy | None) -> None:
         """Keeps ``proxy`` up to date from now on. None says that the node no longer answers."""
@@ -231,15 +215,10 @@ class Attendance:
             with self._lock, suppress(OSError):  # The others notice the silence.
                 self._update(answers=False, exit_code=int(exit_code))
 
-    def _take_rank(self, entry: Entry, name: str | None, first_rank: int) -> Entry:
-        """Returns the entry with which this process is the node ``name``, or else a free node."""
-        listing = self._meeting.listing()
-        for rank, start in self._candidates(entry, name, first_rank, listing):
-            self._grow_topology(rank + 1)  # A node that has no place in the graph must leave no entry.
-            numbers = {"rank": rank, "start": start, "arrival": sum(listing.starts.values())}
-            if self._meeting.create(taken := entry.model_copy(update=numbers)):
-                return taken
-        raise ConfigError(f"{self._meeting.path}: all {RANKS_MAX} nodes of this run are in use.")
+    def exit_now(self, exit_code: int, reason: str) -> NoReturn:
+        """Ends the process without a checkpoint."""
+        print_error(reason)
+        os._exit(exit_code)
 
     def _candidates(
         self, entry: Entry, name: str | None, first_rank: int, listing: Listing
@@ -255,29 +234,13 @@ class Attendance:
             if not start or _has_ended(self._meeting.read(rank, start), entry):
                 yield rank, start + 1
 
-    def _attend(self) -> None:
-        has_warned = False
-        for poll in itertools.count(1):
-            if self._closed.wait(POLL_S):
-                return
-            try:
-                with self._lock:
-                    if not self._closed.is_set():
-                        self._poll(beats=poll % round(BEAT_S / POLL_S) == 0)
-            except SecurityError as error:
-                self._end_once(error.exit_code, str(error))
-            except OSError as error:
-                if not has_warned:
-                    _log.warning("new nodes may not find this one: %s", error)
-                has_warned = True
-
-    def _poll(self, *, beats: bool) -> None:
+    def poll(self, *, beats: bool) -> None:
         """Acts on the folder's news. With ``beats``, it also gives a sign of life."""
         own = self._entry
         listing = self._meeting.listing()
         if listing.starts.get(own.rank, 0) > own.start:
             # A last checkpoint would be written into the directory of the new process.
-            _exit(ExitCode.DUPLICATE, f"a newer process is the node {node_name(own.rank)} now")
+            self.exit_now(ExitCode.DUPLICATE, f"a newer process is the node {node_name(own.rank)} now")
         news = None if self._proxy is None else self._proxy.news()
         has_peer = news is not None and news.has_peer
         if has_peer:
@@ -305,7 +268,7 @@ class Attendance:
             may_change = everything and peer is not None and peer.entry.exit_code is None
             is_due = rank != self._entry.rank and (is_new or may_change)
             if is_due and (entry := self._meeting.read(rank, start)) is not None:
-                self._table.record(entry, self._entry, time.monotonic())
+                self._table.record(entry, self._entry, self._clock())
 
     def _update(self, **fields: object) -> None:
         fields |= {"env_steps": self.env_steps, "cluster_env_steps": self.cluster_env_steps}
@@ -323,10 +286,68 @@ class Attendance:
             for entry in unreachable[:4]
         ]
         return (
-            f"this node has reached none of the live nodes within {self._patience_s:g} s, and "
+            f"this node has reached none of the live nodes within {self.patience_s:g} s, and "
             f"would spend the budget again. It has tried {'; '.join(tried)}. The machines must be "
             "able to connect to each other; --listen chooses an address and a port"
         )
+
+
+class Attendance(RendezvousClient):
+    """Takes a rank, a free port and a new key in the run directory ``run``, until ``close``.
+
+    It raises ``RunIsFinished`` if there is nothing left to do, and ``SecurityError`` if another
+    user could write the folder.
+    """
+
+    def __init__(self, run: Path, config: Config, environ: Mapping[str, str]) -> None:
+        facts = open_meeting(run)
+        try:
+            super().__init__(Meeting(run, checks=True), facts, config, time.monotonic)
+            listener, addresses = listen_anywhere(config.node.listen)
+            key = key_in_memory()
+            entry = Entry(
+                rank=0,
+                start=0,
+                arrival=0,
+                key=key.public,
+                addresses=addresses,
+                port=listener.getsockname()[1],
+                machine=platform.node(),
+                job=environ.get("SLURM_JOB_ID", ""),
+                restarts=int(environ.get("SLURM_RESTART_COUNT", "0")),
+            )
+            first_rank = facts.nodes + int(environ.get("SLURM_PROCID", "0"))
+            with ExitStack() as on_error:
+                on_error.enter_context(listener)
+                self.register(entry, config.node.name, first_rank)
+                on_error.pop_all()
+        except OSError as error:
+            raise unwritable(run, error) from None
+        self.claim = Claim(self._entry.rank, listener, key)
+        threading.Thread(target=self._attend, name="meeting", daemon=True).start()
+
+    def await_checkpoints(self, check: Callable[[], None]) -> None:
+        """Waits for nodes that are just ending, if none trains on. ``check`` may end the wait."""
+        deadline = time.monotonic() + self.patience_s
+        while time.monotonic() < deadline and self.is_checkpoint_due():
+            check()
+            time.sleep(POLL_S)
+
+    def _attend(self) -> None:
+        has_warned = False
+        for poll in itertools.count(1):
+            if self._closed.wait(POLL_S):
+                return
+            try:
+                with self._lock:
+                    if not self._closed.is_set():
+                        self.poll(beats=poll % round(BEAT_S / POLL_S) == 0)
+            except SecurityError as error:
+                self._end_once(error.exit_code, str(error))
+            except OSError as error:
+                if not has_warned:
+                    _log.warning("new nodes may not find this one: %s", error)
+                has_warned = True
 
 
 def _has_ended(earlier: Entry | None, own: Entry) -> bool:
@@ -334,8 +355,3 @@ def _has_ended(earlier: Entry | None, own: Entry) -> bool:
     if earlier is None:
         return False
     return earlier.exit_code is not None or (earlier.job == own.job and earlier.restarts < own.restarts)
-
-
-def _exit(exit_code: int, reason: str) -> NoReturn:
-    print_error(reason)
-    os._exit(exit_code)
