@@ -53,7 +53,7 @@ def command(node: str | None = "n0", hosts: str = HOSTS, code: str = "first", **
 
 def launch_command(nodes: int = 2, **settings: object) -> Command:
     addresses = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(free_ports(nodes)))
-    return replace(command(None, addresses, "first", **settings), facts=RunFacts(launcher=Launcher.LOCAL))
+    return replace(command(None, addresses, "first", **settings), facts=RunFacts(launcher=Launcher.LOCAL, nodes=nodes))
 
 
 def start_run(

@@ -48,6 +48,7 @@ from zpala.runs.directory import (
     write_atomically,
     write_facts,
     write_run_files,
+    writing,
 )
 from zpala.runs.frozen import freeze, protect
 from zpala.runs.meeting import Meeting, hosts_of, node_name, open_meeting
@@ -131,12 +132,10 @@ class SlurmRun:
                 submission.confirm()
         plan.site = slurm.site
         name = submission.patiently(slurm.cluster_name)
-        try:  # If this process is killed, a later one must find the jobs.
+        with writing(self._run):  # If this process is killed, a later one must find the jobs.
             (self._run / FOLDER).mkdir(0o755, exist_ok=True)
             write_atomically(self._run / CLUSTER_FILE, name)
             (find_plan(self._run) or plan).model_copy(update={"site": plan.site}).save()
-        except OSError as error:
-            raise unwritable(self._run, error) from None
         submission.queue = Queue(self._run, slurm)
 
     def script(self, rank: int) -> str:
@@ -183,11 +182,9 @@ class SlurmRun:
 
     def prepare(self) -> None:
         """Freezes the run unless it is under way."""
-        try:
+        with writing(self._run):
             if self._is_new or not self._machines.dry_run:
                 self._save()
-        except OSError as error:
-            raise unwritable(self._run, error) from None
         self._is_kept = self._machines.dry_run
 
     def stop_surplus_jobs(self) -> None:

@@ -53,9 +53,9 @@ from zpala.runs.directory import (
     RunFacts,
     lock,
     reserve_run,
-    unwritable,
     write_facts,
     write_run_files,
+    writing,
 )
 from zpala.runs.meeting import facts_of, hosts_of, new_facts, written_by_owner
 from zpala.runs.record import DataFile, make_record
@@ -288,7 +288,7 @@ class _Launcher:
             run_facts = new_facts(Launcher.SLURM, len(self._hosts))
         else:
             hosts_text = "".join(f"{host.line}\n" for host in self._hosts)
-            run_facts = RunFacts(launcher=Launcher.LOCAL if self._is_local else Launcher.SSH)
+            run_facts = RunFacts(launcher=Launcher.LOCAL if self._is_local else Launcher.SSH, nodes=len(self._hosts))
         command = Command(config, record, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts)
         with _taken_run(command, _RESUME[resume]) as run:
             facts = list(self._facts)
@@ -432,7 +432,7 @@ def _local_plan(command: Command, run: Path, resume: bool) -> Iterator[Plan]:
     config_toml = command.config.to_toml()
     plan = new_plan(run, remote=False)
     try:
-        try:
+        with writing(run):
             for directory in command.own_directories(run):
                 os.close(lock(directory))  # This fails if a node runs, which would read the files.
             for name, text in (("hosts.txt", command.hosts_text), ("config.toml", config_toml)):
@@ -446,9 +446,7 @@ def _local_plan(command: Command, run: Path, resume: bool) -> Iterator[Plan]:
             plan.set_hosts(command.hosts.hosts)
             plan.save()
             write_run_files(run, config_toml=config_toml, hosts_text=plan.hosts_text, resume=True)
-            write_facts(run, RunFacts(launcher=Launcher.LOCAL, id=plan.id))
-        except OSError as error:
-            raise unwritable(run, error) from None
+            write_facts(run, command.facts.model_copy(update={"id": plan.id}))
         yield plan
     finally:
         plan.discard()

@@ -43,12 +43,11 @@ from zpala.runs.directory import (
     RUNS,
     UNFETCHED,
     Launcher,
-    RunFacts,
     read_facts,
-    unwritable,
     write_atomically,
     write_facts,
     write_run_files,
+    writing,
 )
 from zpala.runs.record import Record, add_revision, describe_differences, digest, parse_record
 from zpala.runs.trained_models import load_agents
@@ -167,23 +166,19 @@ class RemoteRun:
 
     def _save(self) -> None:
         plan = self._plan
-        try:
+        with writing(self._run):
             plan.save()
             write_run_files(self._run, config_toml=plan.config, hosts_text=plan.hosts_text, resume=True)
-            write_facts(self._run, RunFacts(launcher=Launcher.SSH, id=plan.id))
-        except OSError as error:
-            raise unwritable(self._run, error) from None
+            write_facts(self._run, self._command.facts.model_copy(update={"id": plan.id}))
         self._is_new = False
         self._display.introduce()
 
     def _save_unfetched(self) -> None:
-        try:
+        with writing(self._run):
             if self._unfetched:
                 write_atomically(self._run / UNFETCHED, "\n".join(sorted(self._unfetched)) + "\n")
             else:
                 (self._run / UNFETCHED).unlink(missing_ok=True)
-        except OSError as error:
-            raise unwritable(self._run, error) from None
 
     def _tidy(self, nodes: Sequence[RemoteNode]) -> None:
         def tidy(node: RemoteNode) -> str:

@@ -462,10 +462,8 @@ class _Run:
             return None
         if self._now < node.since + restart.pause_s:
             return Step.WAIT
-        if not self._observed.begun:
-            return Start(node.rank, attempts=restart.failures + 1)
         count = f" ({restart.failures} of at most {RESTARTS_MAX} times in a row)" if restart.failures else ""
-        return Start(node.rank, True, f"starting it again{count}", restart.failures + 1)
+        return Start(node.rank, self._observed.begun, f"starting it again{count}", restart.failures + 1)
 
     def _signal(self, node: Seen) -> Signal | None:
         """Returns the signal that asks a living node to end, or None if it shall go on."""

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.results.atari_scores import experiment_of, game_name, protocol_of, recorded_environment
-from zpala.runs.directory import directory_name, node_directories
-from zpala.runs.meeting import facts_of, started_runs
+from zpala.runs.directory import directory_name, node_directories, read_facts
+from zpala.runs.meeting import started_runs
 from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.runs.record import Record, read_revisions
 from zpala.system.paths import decode_text
@@ -162,9 +162,8 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
         return RunCurves(name, name, curves)
     hosts = (run / "hosts.txt").read_text(encoding="utf-8") if (run / "hosts.txt").exists() else ""
     host_lines = [line for line in hosts.splitlines() if line.partition("#")[0].strip()]
-    meeting = facts_of(run)
     settings = _learning_settings(records)
-    settings["nodes"] = len(host_lines) or (meeting and meeting.nodes) or len(curves)
+    settings["nodes"] = len(host_lines) or read_facts(run).nodes or len(curves)
     newest = records[-1].settings
     hosts_text = hosts if host_lines else ""
     environments = [recorded_environment(record) for record in records]

@@ -34,7 +34,8 @@ import secrets
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -87,7 +88,7 @@ class RunFacts(BaseModel, frozen=True):
     launcher: Launcher = Launcher.MANUAL
     # It names the launcher's ``Plan``, once that is saved. In a meeting, it is also the protocol's run id.
     id: str = Field("", pattern="^([0-9a-f]{16})?$")
-    nodes: int = Field(0, ge=0, le=4096)  # the number of jobs that the launcher has submitted to Slurm
+    nodes: int = Field(0, ge=0, le=2**16)  # the number of nodes that zpala launch has started
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,13 +169,20 @@ def reserve_run(run: Path, hosts_text: str, facts: RunFacts) -> None:
 
     If several commands do this at once, even on different machines, only one writes each file.
     """
-    try:
+    with writing(run):
         run.mkdir(parents=True, exist_ok=True)
         if facts.launcher is not Launcher.MANUAL and not (run / "hosts.txt").exists():
             _write_once(run / LAUNCH_FILE, facts.model_dump_json())
         _write_once(run / "hosts.txt", hosts_text)
+
+
+@contextmanager
+def writing(path: Path) -> Iterator[None]:
+    """Converts an OSError of the block, which writes ``path`` of a run, into RunDirectoryError."""
+    try:
+        yield
     except OSError as error:
-        raise unwritable(run, error) from None
+        raise unwritable(path, error) from None
 
 
 def unwritable(path: Path, error: OSError) -> RunDirectoryError:
@@ -344,16 +352,16 @@ def node_directories(run: Path) -> list[Path]:
     return nodes
 
 
-def write_atomically(path: Path, content: str | bytes) -> None:
+def write_atomically(path: Path, content: str | bytes, mode: int = 0o666) -> None:
     """Writes ``content`` to a temporary file and renames it, so ``path`` is never half-written."""
     partial = path.with_name(f".{path.name}-{secrets.token_hex(4)}.tmp")
     try:
+        partial.touch(mode, exist_ok=False)
         partial.write_bytes(content if isinstance(content, bytes) else content.encode())
         flush_to_disk(partial)
         os.replace(partial, path)
-    except OSError:
+    finally:
         partial.unlink(missing_ok=True)
-        raise
 
 
 def directory_name(name: str) -> str:

@@ -28,7 +28,7 @@ from pydantic import BaseModel, Field, IPvAnyAddress, ValidationError
 
 from zpala.errors import RunDirectoryError, SecurityError
 from zpala.gossip.hosts import Host
-from zpala.runs.directory import Launcher, RunFacts, read_facts, reserve_run, unwritable
+from zpala.runs.directory import Launcher, RunFacts, read_facts, reserve_run, write_atomically, writing
 
 FOLDER = "meeting"
 RANKS_MAX = 4096
@@ -128,8 +128,8 @@ class Meeting:
         return None
 
     def newest(self, rank: int) -> Entry | None:
-        start = self.listing().starts.get(rank)
-        return None if start is None else self.read(rank, start)
+        """Returns the entry of the node's newest process. No file has the start 0."""
+        return self.read(rank, self.listing().starts.get(rank, 0))
 
     def create(self, entry: Entry) -> bool:
         """Writes the first version of ``entry``. Returns False if another process has its name."""
@@ -141,14 +141,7 @@ class Meeting:
         return True
 
     def write(self, entry: Entry) -> None:
-        partial = self.path / f".{entry.file_name}-{secrets.token_hex(4)}"
-        try:
-            with open(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644), "w") as file:
-                file.write(entry.model_dump_json())
-            os.replace(partial, self.path / entry.file_name)
-        except OSError:
-            partial.unlink(missing_ok=True)
-            raise
+        write_atomically(self.path / entry.file_name, entry.model_dump_json(), 0o644)
 
     def request_stop(self, entry: Entry) -> None:
         (self.path / f"{entry.file_name}.stop").touch(0o644)
@@ -188,11 +181,9 @@ def open_meeting(run: Path) -> RunFacts:
                 "--init-from starts a new run with its weights."
             )
         time.sleep(1.0)
-    try:
+    with writing(run):
         (run / FOLDER).mkdir(0o755, exist_ok=True)
         Meeting(run, checks=True).listing()
-    except OSError as error:
-        raise unwritable(run, error) from None
     return facts
 
 

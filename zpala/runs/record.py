@@ -24,7 +24,7 @@ from pydantic import BaseModel
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
-from zpala.runs.directory import FORMAT_VERSION, check_format, package_versions, unwritable, write_atomically
+from zpala.runs.directory import FORMAT_VERSION, check_format, package_versions, write_atomically, writing
 from zpala.system.user_code.files import original_path, shipped_path, source_bytes
 from zpala.system.user_code.objects import pickle_of
 from zpala.system.user_code.references import Reference, comparable_name
@@ -202,11 +202,9 @@ def add_revision(node: Path, record: Record) -> Record:
         return newest
     added = record.model_copy(update={"revision": number + 1})
     file = node / _RECORDS / f"{added.revision:06d}.toml"
-    try:
+    with writing(file):
         file.parent.mkdir(exist_ok=True)
         write_atomically(file, added.to_toml())
-    except OSError as error:
-        raise unwritable(file, error) from None
     return added
 
 

@@ -109,10 +109,8 @@ def lead_s(node: Path, checkpoint_s: float, limit_s: float) -> float:
     return min(checkpoint_s, limit_s / 4)
 
 
-def _works_elsewhere(entry: Entry | None) -> bool:
-    if entry is None or entry.machine == os.uname().nodename:
-        return False
-    return entry.exit_code is None or entry.cluster_env_steps > 0
+def _works_elsewhere(entry: Entry) -> bool:
+    return entry.machine != os.uname().nodename and (entry.exit_code is None or entry.cluster_env_steps > 0)
 
 
 class Supervisor:
@@ -206,7 +204,7 @@ class Supervisor:
         """Ends the job, unless the cause may be its machine, which would spoil job after job."""
         starts = self._meeting.listing().starts
         entries = [self._meeting.read(rank, start) for rank, start in starts.items()]
-        if self._note.moves or not any(map(_works_elsewhere, entries)):
+        if self._note.moves or not any(map(_works_elsewhere, filter(None, entries))):
             return self._end(exit_code, problem)
         return self._move(problem)
 

@@ -28,7 +28,7 @@ from zpala.network.binding import Claim, listen_anywhere
 from zpala.network.keys import key_in_memory
 from zpala.network.proxy import Proxy
 from zpala.network.topology_files import load_topology
-from zpala.runs.directory import RunFacts, unwritable
+from zpala.runs.directory import RunFacts, writing
 from zpala.runs.meeting import BEAT_S, RANKS_MAX, Entry, Listing, Meeting, hosts_of, node_name, open_meeting, rank_of
 from zpala.runs.record import digest
 from zpala.system.stdio import print_error
@@ -301,7 +301,7 @@ class Attendance(RendezvousClient):
 
     def __init__(self, run: Path, config: Config, environ: Mapping[str, str]) -> None:
         facts = open_meeting(run)
-        try:
+        with writing(run):
             super().__init__(Meeting(run, checks=True), facts, config, time.monotonic)
             listener, addresses = listen_anywhere(config.node.listen)
             key = key_in_memory()
@@ -321,8 +321,6 @@ class Attendance(RendezvousClient):
                 on_error.enter_context(listener)
                 self.register(entry, config.node.name, first_rank)
                 on_error.pop_all()
-        except OSError as error:
-            raise unwritable(run, error) from None
         self.claim = Claim(self._entry.rank, listener, key)
         threading.Thread(target=self._attend, name="meeting", daemon=True).start()
 

@@ -145,22 +145,17 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
             f"{run}: this is no run directory: it has no config.toml. Name the directory that "
             "zpala launch printed, or start a new run with --no-resume."
         )
-    facts = facts_of(run)
-    nodes = _launched_nodes(run) if facts is None else facts.nodes or 1
+    facts = read_facts(run)
+    if facts.launcher is Launcher.MANUAL:
+        _, hosts = read_hosts(run / "hosts.txt")
+        raise ConfigError(
+            f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}."
+        )
     run = run.resolve()  # The link runs/latest may change.
     if run.is_relative_to(Path.cwd()):
         run = run.relative_to(Path.cwd())
     config = settings_for_resuming(run, {**overrides, "run.directory": str(run)}, trust=trust)
-    return config, nodes
-
-
-def _launched_nodes(run: Path) -> int:
-    _, hosts = read_hosts(run / "hosts.txt")
-    if read_facts(run).launcher is Launcher.MANUAL:
-        raise ConfigError(
-            f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}."
-        )
-    return len(hosts)
+    return config, facts.nodes or 1
 
 
 def starts_anew(run: Path, node: str, resume: Resume) -> bool:
@@ -186,8 +181,9 @@ def earlier_record(config: Config, resume: Resume) -> Record | None:
     """
     if resume is Resume.NEVER:
         return None
-    runs = [config.run.directory] if config.run.directory else []
-    if not runs:
+    if config.run.directory:
+        runs = [config.run.directory]
+    else:
         numbered = sorted(RUNS.glob(f"{_stem(config, '')}__*/"), reverse=True)
         runs = [run for run in numbered if not has_finished(run)]
     for node in (node for run in runs for node in _node_directories(run)):
