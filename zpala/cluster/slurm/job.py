@@ -170,7 +170,7 @@ class Supervisor:
                 note.moves = 0
             self._pause(restart.pause_s)
             if self._is_leaving:
-                return self._requeue() if self._comes_back else self._end(ExitCode.STOPPED, self._problem)
+                break
             variables = {**os.environ, **frozen_variables(self._run), FOLLOWED_VARIABLE: "1"}
             note.attempts = restart.failures + 1
             note.furthest = furthest
@@ -192,13 +192,13 @@ class Supervisor:
                 return self._end(exit_code, f"{end}. With --exclusive in --slurm, each job has its own machine.")
             if (entry := self._meeting.newest(self._rank)) and self._is_own(entry) and listing.must_stop(entry):
                 note.is_stopped = True  # ``zpala stop`` couldn't reach the job through Slurm.
-                break
+                return self._end(ExitCode.STOPPED, self._problem)
             if exit_code in FINAL_CODES:
                 return self._end(exit_code, f"{end}.")
             if exit_code == ExitCode.USAGE:
                 return self._give_up(exit_code, f"{end}.")
             self._record_crash(end, time.monotonic() - started_at)
-        return self._end(ExitCode.STOPPED, self._problem)
+        return self._requeue() if self._comes_back else self._end(ExitCode.STOPPED, self._problem)
 
     def _give_up(self, exit_code: int, problem: str) -> int:
         """Ends the job, unless the cause may be its machine, which would spoil job after job."""
