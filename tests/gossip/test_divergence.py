@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from tests.sim.cluster import VirtualCluster
-from zpala.gossip.membership import Phase
 from zpala.gossip.messages import StateData
+from zpala.gossip.phases import Phase
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.snapshots import MAX_DISTANCE
 
@@ -193,7 +193,7 @@ def test_a_peer_that_dies_while_it_gives_its_state_leaves_the_node_with_its_own(
     cluster = two_apart(5)
     cluster.network.bandwidth = 100.0  # a part of 64 bytes takes most of a second
     node = cluster.nodes[1]
-    assert cluster.run(20.0, lambda: node.protocol.phase == Phase.JOINING)
+    assert cluster.run(20.0, lambda: node.protocol.phase == Phase.REJOINING)
     own = node.learner.vector.copy()
     began = node.learner.updates
     cluster.kill(0)
@@ -230,7 +230,7 @@ def test_the_run_may_end_while_a_state_is_adopted() -> None:
     cluster = two_apart(8)
     cluster.network.bandwidth = 100.0
     node = cluster.nodes[1]
-    assert cluster.run(20.0, lambda: node.protocol.phase == Phase.JOINING)
+    assert cluster.run(20.0, lambda: node.protocol.phase == Phase.REJOINING)
     for other in cluster.nodes:
         other.learner.finish("stop")
     assert node.protocol.phase == Phase.FINISHED
@@ -263,11 +263,11 @@ def test_a_running_node_that_adopts_again_is_not_ended_by_a_newcomer_that_disagr
     node = cluster.nodes[1]
     node.learner.vector[:-1] *= -1.0
     cluster.network.bandwidth = 60.0
-    assert cluster.run(20.0, lambda: node.protocol.phase == Phase.JOINING)
+    assert cluster.run(20.0, lambda: node.protocol.phase == Phase.REJOINING)
     cluster.nodes[2].protocol._sessions.agreement["seed"] = "2"
     cluster.nodes[2].run()
     assert cluster.run(3.0, lambda: cluster.nodes[2].fatal is not None and cluster.nodes[2].fatal.exit_code == 2)
-    assert node.protocol.phase == Phase.JOINING
+    assert node.protocol.phase == Phase.REJOINING
     cluster.network.bandwidth = float("inf")
     assert cluster.run(20.0, lambda: node.protocol.phase == Phase.RUNNING)
     assert [other.fatal for other in cluster.nodes[:2]] == [None, None]

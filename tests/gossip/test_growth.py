@@ -12,8 +12,8 @@ from tests.sim.cluster import VirtualCluster, full, ring
 from tests.sim.node import SimulatedNode
 from zpala.gossip.events import Dial, Hangup, Log, SendUp
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Condition, Hello, Progress, Reject, Welcome
+from zpala.gossip.phases import Phase, Trigger
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
 
@@ -254,7 +254,7 @@ def test_two_lists_that_grew_differently_part_company() -> None:
     """Each has appended another node: the next HELLO shows it, and says both."""
     protocol = protocol_of(2)
     protocol.on_up(b"x", hello(agreement=agreement(hosts_of(2), full(2).digest())), 0.2)
-    protocol._node.enter(Phase.RUNNING, 0.3)
+    protocol._node.fire(Trigger.RUN_STARTED, 0.3)
     protocol.on_hosts(hosts_of(3), full(3), 0.4)
     strange = parse_hosts("n0 10.0.0.1:5000\nn1 10.0.0.2:5000\nq 10.0.0.3:5000", "x")
     actions = protocol.on_up(b"x", hello(agreement=agreement(strange, full(3).digest()), condition=RUNNING), 0.5)
@@ -268,7 +268,7 @@ def test_two_graphs_are_compared_once_the_lists_are_equally_long() -> None:
     protocol = protocol_of(2)
     other = agreement(hosts_of(3), ring(3).digest() + "0")
     assert of_type(protocol.on_up(b"x", hello(agreement=other), 0.2), Welcome)
-    protocol._node.enter(Phase.RUNNING, 0.3)
+    protocol._node.fire(Trigger.RUN_STARTED, 0.3)
     asked = of_type(protocol.on_hosts(hosts_of(3), full(3), 0.4), Hello)
     assert all(message.agreement == agreement(hosts_of(3), full(3).digest()) for message in asked)
     (reject,) = of_type(protocol.on_up(b"x", hello(agreement=other), 0.5), Reject)

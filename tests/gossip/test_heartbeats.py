@@ -14,8 +14,9 @@ from zpala.gossip import heartbeats
 from zpala.gossip.events import RunRecord
 from zpala.gossip.heartbeats import FRESH_S, KnownProcesses
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.membership import Membership, NodeState, Phase
+from zpala.gossip.membership import Membership, NodeState
 from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, NO_EPISODES, ProcessEntry
+from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
 
 RUN = b"12345678"
@@ -221,6 +222,6 @@ def test_a_neighbour_that_copies_a_state_stays_live_and_first() -> None:
     ahead.learner.hang()  # The copy lasts until this learner captures its state.
     behind.do(behind.protocol.on_behind(cluster.now))
     cluster.run(2 * cluster.settings.heartbeat_s)
-    assert behind.protocol.phase is Phase.JOINING
+    assert behind.protocol.phase is Phase.REJOINING
     assert ahead.learner.view is not None
     assert (ahead.learner.view.live, ahead.learner.view.first) == (1, False)

@@ -11,7 +11,7 @@ from zpala.gossip import codec, logs
 from zpala.gossip.events import Piece, SendDown, SendUp, StepsArrived, ToLearner
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.logs import LOGS_MAX, NEWS_INTERVAL_S, Logs
-from zpala.gossip.membership import Liveness, Member, Membership, NodeState, Phase
+from zpala.gossip.membership import Liveness, Member, Membership, NodeState
 from zpala.gossip.messages import (
     COUNT_MAX,
     ENTRIES_SENT_MAX,
@@ -25,6 +25,7 @@ from zpala.gossip.messages import (
     StepsData,
     StepsRequest,
 )
+from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import checksum
 from zpala.gossip.store import Store

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from zpala.gossip.membership import Liveness, Member, Membership, Phase
+from zpala.gossip.membership import Liveness, Member, Membership
 from zpala.gossip.messages import Condition, Progress
+from zpala.gossip.phases import Phase
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 
 SETTINGS = GossipSettings()  # suspect 2 s, dead 5 s, heartbeat 0.5 s

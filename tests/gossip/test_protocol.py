@@ -27,7 +27,7 @@ from zpala.gossip.events import (
     View,
 )
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.gossip.membership import Member, Phase
+from zpala.gossip.membership import Member
 from zpala.gossip.messages import (
     Condition,
     Data,
@@ -48,6 +48,7 @@ from zpala.gossip.messages import (
     Welcome,
 )
 from zpala.gossip.partners import BURST_S, DEBT_S, Pacing
+from zpala.gossip.phases import Phase, Trigger
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.sessions import WARNINGS_MAX
 from zpala.gossip.settings import GossipSettings
@@ -140,7 +141,7 @@ def test_log_lines_about_unknown_fields_are_limited() -> None:
     """A stranger chooses how the fields of its agreement are called."""
     protocol = make(2)
     protocol.on_up(b"x", hello(), 0.1)
-    protocol._node.enter(Phase.RUNNING, 0.1)
+    protocol._node.fire(Trigger.RUN_STARTED, 0.1)
     said = [
         [
             action

@@ -13,8 +13,8 @@ from tests.gossip.test_protocol import hello, make
 from tests.sim.cluster import VirtualCluster, ring
 from tests.sim.node import SimulatedNode
 from zpala.gossip.events import StateCaptured
-from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Condition, Hello, Progress, StateData, Welcome
+from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.startup import LiveNode, leads, run_to_join
 

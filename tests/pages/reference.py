@@ -1,4 +1,4 @@
-"""Generates the manual's tables of settings, commands, exit statuses and foreign names from the code.
+"""Generates the manual's tables of settings, commands, exit statuses and foreign names, and its state diagram.
 
 ``python -m tests.pages.reference`` replaces everything below ``MARK`` in their pages. The tables are committed, so that
 the pages can be read without building the site.
@@ -20,6 +20,7 @@ from zpala.config.foreign_names import COUNTERPARTS
 from zpala.config.options import OPTIONS
 from zpala.config.sections import SECTIONS, fields
 from zpala.errors import ExitCode
+from zpala.gossip.phases import TRANSITIONS
 from zpala.rl.registry import ALGORITHMS
 
 DOCS = Path(__file__).resolve().parents[2] / "examples" / "docs"
@@ -97,7 +98,20 @@ def foreign_names() -> list[str]:
     ]
 
 
+def state_diagram() -> list[str]:
+    """Returns a node's state machine as text, because the site loads no script that could draw it."""
+    width = max(map(len, TRANSITIONS))
+    lines = []
+    for phase, transitions in TRANSITIONS.items():
+        lines += ["", phase.value if transitions else f"{phase} (final)"]
+        for number, (trigger, target) in enumerate(transitions.items(), start=1):
+            branch = "└" if number == len(transitions) else "├"
+            lines.append(f"  {branch}─> {target:{width}}  {trigger.value}")
+    return ["", "```text", *lines[1:], "```"]
+
+
 GENERATORS: dict[str, Callable[[], list[str]]] = {
+    "concepts/life-of-a-run.md": state_diagram,
     "reference/settings.md": settings,
     "reference/commands.md": commands,
     "reference/exit-statuses.md": exit_statuses,

@@ -13,7 +13,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from tests.sim.ledger import Process
-from zpala.gossip.membership import Member, Phase
+from zpala.gossip.membership import Member
+from zpala.gossip.phases import COPYING
 from zpala.gossip.settings import GossipSettings
 
 STALL_PERIODS = 20
@@ -38,7 +39,7 @@ class Patience:
         before = self._heard.get(key)
         if before is None or news > before[0] or key in self._joining:
             self._heard[key] = news, now
-        if member.condition.phase == Phase.JOINING:
+        if member.condition.phase in COPYING:
             self._joining.add(key)
         else:
             self._joining.discard(key)

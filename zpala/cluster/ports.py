@@ -12,8 +12,8 @@ from pathlib import Path
 from zpala.cluster.reconciler import NodeAction, Sighting, Stage
 from zpala.errors import Error, NetworkError, RunDirectoryError
 from zpala.gossip.hosts import Host
-from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Status
+from zpala.gossip.phases import Phase
 from zpala.network.keys import SecretKey
 from zpala.network.status_client import Answer, NoAnswer, ask_node, probe
 from zpala.runs.directory import STOP_REQUEST, write_atomically

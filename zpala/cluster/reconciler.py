@@ -20,8 +20,8 @@ from enum import Enum, StrEnum, auto
 
 from zpala.cluster.restart_policy import RESTARTS_MAX, plan_restart
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, Unknown
-from zpala.gossip.membership import ENDED, Phase
 from zpala.gossip.messages import Status
+from zpala.gossip.phases import ENDED, EXITING, Phase
 from zpala.gossip.settings import DRAIN_S
 
 ABSENT_S = 1800.0  # longest wait while no machine of a running node can be reached
@@ -102,7 +102,7 @@ class Sighting:
             return State.QUEUED
         if self.stage is Stage.ENDED:
             return State.FAILED
-        if self.phase in (*ENDED, Phase.LEAVING):
+        if self.phase in ENDED | EXITING:
             return State.FINISHING
         return State.RUNNING if self.phase == Phase.RUNNING else State.STARTING
 

@@ -28,8 +28,9 @@ from zpala.cluster.remote.node import RemoteNode
 from zpala.cluster.slurm.node import Backends
 from zpala.errors import RunDirectoryError, describe_status
 from zpala.gossip.hosts import Host, HostList
-from zpala.gossip.membership import WARM_UPDATES, Liveness, Phase
+from zpala.gossip.membership import WARM_UPDATES, Liveness
 from zpala.gossip.messages import PeerStatus, Status
+from zpala.gossip.phases import Phase
 from zpala.network.discovery import read_hosts
 from zpala.network.keys import SecretKey, read_key, secret_keys
 from zpala.network.status_client import ANSWER_S, key_among

@@ -14,7 +14,7 @@ from zpala.cluster.ports import NodeAbsent
 from zpala.cluster.reconciler import Goal, Seen, Sighting, State, Step, Wanted, reconcile
 from zpala.cluster.status import Nodes, advice_of
 from zpala.errors import RunDirectoryError
-from zpala.gossip.membership import ENDED
+from zpala.gossip.phases import ENDED
 from zpala.runs.directory import STOP_REQUEST, is_locked, lock, write_atomically
 from zpala.simulators.settings import EnvironmentConfig
 from zpala.system.stdio import printable

@@ -15,6 +15,7 @@ from zpala.gossip.exchange import Exchanges
 from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.membership import Liveness, Member, NodeState
 from zpala.gossip.messages import UNNEEDED, Leave
+from zpala.gossip.phases import EXITING
 from zpala.gossip.sessions import Sessions
 from zpala.gossip.startup import DISCOVER_S
 from zpala.gossip.state_transfer import Joiner
@@ -51,7 +52,7 @@ class Bridges:
     def advance(self, now: float) -> None:
         """Applies the rule if a peer has come or gone, and removes the peers that nobody needs."""
         node = self._node
-        if node.stopping:
+        if node.phase in EXITING:
             return
         presence = {member.rank: self._counts_as_live(member, now) for member in node.members}
         if presence != self._presence or not node.sought <= presence.keys():

@@ -27,8 +27,9 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from zpala.gossip.events import DeltaQueued, Payload
-from zpala.gossip.membership import ENDED, Member, NodeState, Phase
+from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import Data, Done, ExchangeId, Offer
+from zpala.gossip.phases import ENDED, EXITING
 from zpala.gossip.schema import Schema
 from zpala.gossip.snapshots import BufferPool, Shadow, Snapshot, Snapshots
 
@@ -139,7 +140,7 @@ class Exchanges:
     def _refusal(self, member: Member, now: float) -> str | None:
         """Returns the reason to decline the peer's offer, or None if there is none."""
         node = self._node
-        if node.phase is Phase.LEAVING or node.stopping:
+        if node.phase in EXITING:
             return "leaving"
         averages = node.averages and member.run_id == node.run_id
         if not averages or not member.session_out or now < member.quarantined_until:

@@ -28,7 +28,7 @@ from typing import NamedTuple
 from zpala.gossip.events import INHERITED, RunRecord, View
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.logs import FIRST_ROUND_TRIP_S, Logs
-from zpala.gossip.membership import ACTIVE, ENDED, Liveness, Member, NodeState, Phase
+from zpala.gossip.membership import Liveness, Member, NodeState
 from zpala.gossip.messages import (
     AGE_UNKNOWN,
     ENTRIES_SENT_MAX,
@@ -40,6 +40,7 @@ from zpala.gossip.messages import (
     ProcessEntry,
     Round,
 )
+from zpala.gossip.phases import ACTIVE, COMMITTED, COPYING, ENDED, EXITING, Phase
 from zpala.gossip.returns import ClusterEpisodes
 
 FRESH_S = 30.0  # A process counts as live for this time after its last sign of life.
@@ -57,8 +58,8 @@ RATE_SAMPLE_S = 0.1
 END_IS_NEAR_S = 2.0
 NEAR_END_S = 0.1
 PHASES = frozenset(Phase)
-PHASES_OUTSIDE_RUN = frozenset({Phase.WAITING, Phase.LEAVING})
-STARTING = frozenset({Phase.WAITING, Phase.JOINING})
+PHASES_OUTSIDE_RUN = EXITING | {Phase.WAITING}
+STARTING = COPYING | {Phase.WAITING}
 _TENTHS_PER_S = 10  # Ages in messages count tenths of a second.
 
 
@@ -265,7 +266,7 @@ class KnownProcesses:
             if rank not in neighbours
         ]
         return [
-            (rank, process) for rank, process in newest if process.heard_at >= since and process.phase != Phase.LEAVING
+            (rank, process) for rank, process in newest if process.heard_at >= since and process.phase not in EXITING
         ]
 
     def unmet(self) -> tuple[int, ...]:
@@ -291,7 +292,7 @@ class KnownProcesses:
                 is_silent = process.heard_at < due_at
             else:
                 is_silent = member.liveness in (Liveness.SUSPECT, Liveness.DEAD)
-            if is_silent and process.phase not in ENDED | {Phase.LEAVING}:
+            if is_silent and process.phase not in ENDED | EXITING:
                 ranks.append(rank)
         return tuple(ranks)
 
@@ -362,11 +363,21 @@ class Heartbeats:
     def __init__(self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, logs: Logs) -> None:
         self.due_at = math.inf
         self._told = _Urgent()
+        self._announced: tuple[object, ...] = ()  # the ``_announcement`` of the last heartbeat
         self._trained_until = -math.inf  # the time of the last heartbeat before the end of the run
         self._logs = logs
         self._node = node
         self._known = known
         self._exchanges = exchanges
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the peers need a heartbeat before it is due."""
+        return self._announcement() != self._announced
+
+    def _announcement(self) -> tuple[object, ...]:
+        node = self._node
+        return node.phase, node.run_id, node.finish_reason, node.progress.learns
 
     def send(self, now: float) -> None:
         node = self._node
@@ -374,7 +385,7 @@ class Heartbeats:
         near_end = node.active and known.budget - known.total < END_IS_NEAR_S * known.rate(now)
         heartbeat_s = node.settings.heartbeat_s
         self.due_at = now + (min(NEAR_END_S, heartbeat_s) if near_end else heartbeat_s)
-        node.announce = False
+        self._announced = self._announcement()
         if not node.finish_reason:
             self._trained_until = now
         self._logs.on_heartbeat(bool(known.others(now)))
@@ -426,7 +437,7 @@ class Heartbeats:
         live = {member.rank for member in node.live()}
         # A neighbour that has made updates goes on learning while it copies a state.
         live |= {member.rank for member in node.in_run() if member.live and member.updates}
-        live |= {rank for rank, process in known.others(now) if process.phase in ACTIVE}
+        live |= {rank for rank, process in known.others(now) if process.phase in COMMITTED}
         averaged = [member for member in node.live_or_drained() if node.averaged_with(member, now)]
         episodes = known.episodes(now)
         view = View(

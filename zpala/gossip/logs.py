@@ -90,7 +90,7 @@ class Logs:
             self._note_growth(log)
         serial = 0 if earlier is None else earlier.serial + 1
         node.rounds[node.rank] = RoundEntry(node.rank, node.incarnation, serial, own_round)
-        self._has_news = node.changed = True
+        self._has_news = True
 
     def on_taken(self) -> None:
         self._learner_is_ready = True
@@ -114,7 +114,6 @@ class Logs:
             if is_newer and entry.rank != node.rank and entry.rank < len(node.hosts):
                 node.rounds.pop(entry.rank, None)  # The newest entries come last.
                 node.rounds[entry.rank] = entry
-                node.changed = True
                 self._has_news |= now < self._relays_until
 
     def on_request(self, member: Member, request: StepsRequest) -> None:
@@ -137,7 +136,6 @@ class Logs:
             self._node.counters["rejected_steps"] += 1
             self._node.members.quarantine(member, now)
             self._node.out.log("warning", f"{self._node.name(member)} has sent damaged steps")
-            self._node.changed = True
             return
         length = self._store.length(log)
         if self._accepts(log):

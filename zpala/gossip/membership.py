@@ -21,6 +21,7 @@ from enum import StrEnum
 from zpala.gossip import messages as m
 from zpala.gossip.events import Fatal, Outbox, Payload, SendDown, SendUp
 from zpala.gossip.hosts import Host, HostList
+from zpala.gossip.phases import ACTIVE, COMMITTED, ENDED, TRANSITIONS, Phase, Trigger
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 
 # The first updates may take long because of compilation. Before a learner has made this many, it
@@ -39,22 +40,6 @@ PERIOD_GROWTH = 4.0
 # A peer is ignored for this time after a bad snapshot. The time doubles with each further bad
 # snapshot, until the peer sends a good one.
 QUARANTINE_S = 1.0
-
-
-class Phase(StrEnum):
-    """The stage that a node has reached, from waiting for other nodes to leaving the run."""
-
-    WAITING = "waiting"  # The node waits for other nodes, before the run.
-    JOINING = "joining"  # The node copies the state of a running node.
-    RUNNING = "running"
-    FINISHED = "finished"  # The node has stopped learning, but still averages.
-    # The node has finished and agrees with its neighbours. It leaves when they are drained, too.
-    DRAINED = "drained"
-    LEAVING = "leaving"
-
-
-ENDED = frozenset({Phase.FINISHED, Phase.DRAINED})
-ACTIVE = ENDED | {Phase.RUNNING}
 
 
 class Liveness(StrEnum):
@@ -323,7 +308,7 @@ class NodeState:
     members: Membership
     rng: random.Random  # the protocol's only source of randomness
     out: Outbox = field(default_factory=Outbox)
-    phase: Phase = Phase.WAITING
+    phase: Phase = Phase.WAITING  # Only ``fire`` changes it.
     started_at: float = 0.0  # the time at which the node began to connect
     since: float = 0.0  # the time at which the phase began
     run_id: bytes = b""  # It is empty in the phase WAITING.
@@ -338,11 +323,6 @@ class NodeState:
     unknown_until: float = -math.inf  # A node that a peer's hosts.txt lacks starts no run.
     refused_at: dict[int, float] = field(default_factory=dict)  # when a rank had other settings, or another run
     sought: set[int] = field(default_factory=set)  # the ranks that this node dials before it starts without them
-    rejoining: bool = False  # whether the node is JOINING again, while its learner continues
-    stopping: bool = False  # whether the node is about to leave, and so begins no exchange
-    halted: bool = False  # whether ``fail`` has stopped the node
-    announce: bool = False  # whether peers and learner need a heartbeat at once
-    changed: bool = True  # whether the eligible peers or the end of the run need a new check
     counters: Counter[str] = field(default_factory=Counter)
 
     @property
@@ -356,8 +336,8 @@ class NodeState:
 
     @property
     def committed(self) -> bool:
-        """Whether this node is active, or only replaces its model with a peer's."""
-        return self.active or self.rejoining
+        """Whether this node has a model of its run."""
+        return self.phase in COMMITTED
 
     @property
     def averages(self) -> bool:
@@ -371,11 +351,14 @@ class NodeState:
     def is_learning(self) -> bool:
         return self.phase is Phase.RUNNING and not self.finish_reason
 
-    def enter(self, phase: Phase, now: float) -> None:
-        self.phase = phase
+    def fire(self, trigger: Trigger, now: float) -> bool:
+        """Makes the transition that ``TRANSITIONS`` has for ``trigger``; returns False if there is none."""
+        if trigger not in TRANSITIONS[self.phase]:
+            return False
+        self.phase = TRANSITIONS[self.phase][trigger]
         self.since = now
         self.sought.clear()
-        self.announce = True
+        return True
 
     def name(self, member: Member) -> str:
         return self.hosts[member.rank].name
@@ -398,8 +381,7 @@ class NodeState:
 
     def fail(self, exit_code: int, text: str) -> None:
         """Stops this node: tells its peers, and makes its learner exit with the error ``text``."""
-        if not self.halted:
-            self.halted = True
+        if self.fire(Trigger.FATAL_ERROR, self.since):  # No timeout counts from the start of HALTED.
             self.leave("fatal")
             self.out.learner(Fatal(exit_code=exit_code, text=text))
 

@@ -221,7 +221,7 @@ class RoundEntry(NamedTuple):
 class Condition:
     """A node's phase and training progress, as it reports them to its peers."""
 
-    phase: Word  # a value of ``membership.Phase``
+    phase: Word  # a value of ``phases.Phase``
     version: Count = 0
     progress: Progress = NO_PROGRESS
     finish_reason: Annotated[Word, AfterValidator(_check_finish_reason)] = ""

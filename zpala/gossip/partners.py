@@ -8,7 +8,8 @@ from __future__ import annotations
 import math
 
 from zpala.gossip.exchange import CONNECTION, TIMEOUT, Exchange, Exchanges
-from zpala.gossip.membership import ACTIVE, ENDED, Member, NodeState
+from zpala.gossip.membership import Member, NodeState
+from zpala.gossip.phases import ACTIVE, ENDED
 from zpala.gossip.startup import Startup
 
 BURST_S = 1.0  # Unused CPU time is saved up for at most this time.
@@ -62,7 +63,7 @@ class Partners:
         """Starts an exchange with a random peer, or sets ``due_at`` if it is too early."""
         node = self._node
         self.due_at = math.inf
-        if not node.averages or node.stopping:
+        if not node.averages:
             return
         if not self._exchanges.can_start:
             return
@@ -122,7 +123,6 @@ class Partners:
             # This node must not wait for a peer that doesn't answer.
             if reason in (TIMEOUT, "late", "not_running"):
                 member.unanswered += 1
-                node.changed = True
             if reason in (TIMEOUT, "late"):
                 back_off_s = AVOID_S * 2 ** min(member.unanswered, 10)
                 member.avoid_until = now + min(AVOID_MAX_S, back_off_s)
@@ -166,5 +166,4 @@ class Partners:
         node.counters["rejoins"] += 1
         for peer in node.members:
             peer.has_diverged = False
-        if not node.stopping:
-            self._startup.rejoin(member, now)
+        self._startup.rejoin(member, now)

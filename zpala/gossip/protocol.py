@@ -40,16 +40,9 @@ from zpala.gossip.exchange import Exchanges
 from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
 from zpala.gossip.hosts import HostList
 from zpala.gossip.logs import PAYLOAD_BYTES, Logs
-from zpala.gossip.membership import (
-    ENDED,
-    WARM_UPDATES,
-    Liveness,
-    Member,
-    Membership,
-    NodeState,
-    Phase,
-)
+from zpala.gossip.membership import WARM_UPDATES, Liveness, Member, Membership, NodeState
 from zpala.gossip.partners import Partners
+from zpala.gossip.phases import ENDED, EXITING, TRANSITIONS, Phase, Trigger
 from zpala.gossip.sessions import Sessions
 from zpala.gossip.shutdown import Shutdown
 from zpala.gossip.snapshots import BufferPool, Shadow
@@ -176,8 +169,7 @@ class Protocol:
     def start(self, now: float) -> list[Action]:
         node = self._node
         self._lend()
-        node.started_at = now
-        node.enter(Phase.WAITING, now)
+        node.started_at = node.since = now
         topology = self._bridges.topology
         degree = len(topology.neighbours(node.rank))
         if topology.name == "full" and degree < topology.size - 1:
@@ -194,7 +186,7 @@ class Protocol:
 
     def deadline(self) -> float:
         """Returns the time by which ``on_timer`` must be called; inf after this node's end."""
-        if self._node.halted or self._node.phase is Phase.LEAVING:
+        if self._has_left:
             return math.inf
         return min(
             self._heartbeats.due_at,
@@ -207,6 +199,11 @@ class Protocol:
         )
 
     @property
+    def _has_left(self) -> bool:
+        """Whether the node is in a final phase."""
+        return not TRANSITIONS[self._node.phase]
+
+    @property
     def _spreads_logs(self) -> bool:
         return self._node.shares_steps and self._node.committed
 
@@ -216,11 +213,10 @@ class Protocol:
         if now - self._now > node.settings.dead_s:
             self._met_at = now
         self._now = now
-        if node.halted:
+        if node.phase is Phase.HALTED:
             return False
         if node.members.detect_pause(now):
             self._exchanges.on_pause_ended(now)
-            node.changed = True
             # An environment that doesn't release the GIL pauses the proxy at every step.
             if self._count_for_log("pauses"):
                 text = "this process was paused or very slow: peer timeouts were reset"
@@ -231,7 +227,7 @@ class Protocol:
         """Lets every part act on the state that an event has left; returns all queued actions."""
         node = self._node
         self._now = now
-        if node.halted or node.phase is Phase.LEAVING:
+        if self._has_left:
             return node.out.take()
         self._bridges.advance(now)
         for _ in range(PHASE_CHANGES_MAX):
@@ -242,24 +238,22 @@ class Protocol:
                 break
         if self._spreads_logs:
             self._logs.advance(now)
-        self._shutdown.check_finish(now)
         if node.active:
             self._donor.advance(now)
         self._partners.offer(now)
         self._shutdown.check_drained(now)
         self._shutdown.check_stop(now)
-        if node.announce:
-            self._send_heartbeats(now)
-        elif node.changed:
-            node.changed = False
-            self._heartbeats.send_view_if_changed(now)
+        if not self._has_left:
+            if self._heartbeats.is_outdated:
+                self._send_heartbeats(now)
+            else:
+                self._heartbeats.send_view_if_changed(now)
         return node.out.take()
 
     def _send_heartbeats(self, now: float) -> None:
         """Acts on silent and dead peers, and then sends heartbeats."""
         node = self._node
         for member in node.members.update_liveness(now):
-            node.changed = True
             if member.liveness is Liveness.DEAD:
                 self._counters["dead"] += 1
                 text = f"{node.name(member)} is dead: nothing heard for {node.settings.dead_s:g} s"
@@ -270,6 +264,7 @@ class Protocol:
                 self._counters["suspects"] += 1
                 node.out.log("info", f"{node.name(member)} is silent")
                 self._exchanges.on_peer_silent(member, now)
+        self._shutdown.check_finish(now)
         self._heartbeats.send(now)
         self._warn_if_isolated(now)
 
@@ -358,7 +353,7 @@ class Protocol:
             node.out.append(SendDown(link, m.Reject(code="stop", mine=clip(reason))))
             return
         node.out.append(SendDown(link, self.status(now)))
-        if node.phase in ENDED or node.phase is Phase.LEAVING:
+        if node.phase in ENDED | EXITING:
             return  # This node exits by itself.
         self._counters["stops"] += 1
         if self._counters["stops"] == 1:
@@ -440,12 +435,9 @@ class Protocol:
         member.has_drained = reason == "drained"
         self._known.record_peer(member, now, Phase.LEAVING)
         node.out.append(Hangup(member.rank))
-        node.changed = True
 
     def _record_message(self, member: Member, now: float) -> None:
         before = self._node.members.record_message(member, now)
-        if before is not member.liveness:
-            self._node.changed = True
         if before is Liveness.UNKNOWN or before is Liveness.DEAD:
             self._met_at = now
             self._node.out.log("info", f"{self._node.name(member)} connected")
@@ -453,7 +445,7 @@ class Protocol:
     def _record_progress(self, member: Member, message: m.Hello | m.Welcome | m.Heartbeat, now: float) -> None:
         self._node.members.record_progress(member, message.condition, message.run_id, now)
         self._known.record_peer(member, now)
-        self._node.changed = True
+        self._shutdown.check_finish(now)
 
     def on_bad_frame(self, rank: int | None, link: bytes | None, error: Exception, now: float) -> list[Action]:
         """Handles an invalid reply of the peer ``rank``, or an invalid request on ``link``."""
@@ -477,7 +469,6 @@ class Protocol:
             if rank is not None and (member := members.get(rank)) is not None:
                 self._sessions.lost(member, now)
                 self._exchanges.on_disconnected(member, now)
-            self._node.changed = True
         return self._advance(now)
 
     def on_sent(self, payload: Payload, now: float) -> list[Action]:
@@ -509,7 +500,6 @@ class Protocol:
             node.hosts = hosts
             self._bridges.change_topology(topology)
             self._sessions.grow(before, topology.digest(), now)
-            node.changed = True
         return self._advance(now)
 
     # ---- from the learner ------------------------------------------------------------------------
@@ -556,20 +546,18 @@ class Protocol:
 
     def _set_progress(self, progress: m.Progress) -> None:
         node = self._node
-        if progress.learns != node.progress.learns:
-            node.announce = True
-            # The peers have learned while this node only simulated, so its model would pull theirs back.
-            if progress.learns and node.is_learning and node.settings.enabled:
-                self._copy_leader(node.version - node.round.size // 2 if node.shares_steps else 0, self._now)
+        # The peers have learned while this node only simulated, so its model would pull theirs back.
+        if progress.learns and not node.progress.learns and node.is_learning and node.settings.enabled:
+            self._copy_leader(node.version - node.round.size // 2 if node.shares_steps else 0, self._now)
         node.progress = progress
         self._known.set_own(progress.env_steps)
-        node.changed = True
+        self._shutdown.check_finish(self._now)
 
     def _copy_leader(self, version_min: int, now: float) -> Member | None:
         """Begins to copy the neighbour that has learned most, and returns it, if it has at least ``version_min``."""
         node = self._node
         leader = node.leader(now)
-        if leader is None or node.version_of(leader) < version_min or node.phase is not Phase.RUNNING or node.stopping:
+        if leader is None or node.version_of(leader) < version_min or node.phase is not Phase.RUNNING:
             return None
         self._startup.rejoin(leader, now)
         return leader
@@ -618,7 +606,6 @@ class Protocol:
         """Ends the run for all nodes with one of the ``FINISH_REASONS``, if this node learns."""
         if self._begin_event(now) and self._node.is_learning:
             self._node.finish_reason = reason
-            self._node.announce = True
         return self._advance(now)
 
     def on_finished(self, reason: str, now: float) -> list[Action]:
@@ -626,15 +613,9 @@ class Protocol:
 
         The learner continues to apply deltas and to publish, until it gets ``Drained``.
         """
-        node = self._node
         if self._begin_event(now):
             self._startup.stay(now)
-            if node.phase is Phase.RUNNING:
-                node.finish_reason = node.finish_reason or reason
-                node.learner_waits = False
-                self._shutdown.finish(now)
-            elif not node.active and node.phase is not Phase.LEAVING:
-                self._shutdown.leave(reason, now)  # There was no run yet.
+            self._shutdown.finish(reason, now)
         return self._advance(now)
 
     def on_state_captured(self, captured: StateCaptured, now: float) -> list[Action]:
@@ -653,5 +634,5 @@ class Protocol:
     def on_stop(self, now: float) -> list[Action]:
         """Makes this node leave within about a second. The other nodes continue."""
         if self._begin_event(now):
-            self._shutdown.stop("leave", now)
+            self._shutdown.stop(Trigger.STOP_REQUESTED, "leave", now)
         return self._advance(now)

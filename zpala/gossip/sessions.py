@@ -23,8 +23,9 @@ from zpala.gossip.codec import clip
 from zpala.gossip.events import Dial, Hangup, SendDown, SendUp
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.hosts import HostList, agreed_node_count
-from zpala.gossip.membership import ACTIVE, Liveness, Member, NodeState
+from zpala.gossip.membership import Liveness, Member, NodeState
 from zpala.gossip.messages import WORD_MAX, Hello, Reject, Welcome
+from zpala.gossip.phases import ACTIVE
 from zpala.gossip.settings import HELLO_S
 from zpala.gossip.startup import Startup
 
@@ -85,7 +86,6 @@ class Sessions:
         self._exchanges.on_disconnected(member, now)
         self._members.remove(member)
         self._node.out.append(Hangup(member.rank))
-        self._node.changed = True
 
     def lost(self, member: Member, now: float) -> None:
         """Drops the session of a broken connection to the peer, and schedules a new HELLO."""
@@ -305,7 +305,6 @@ class Sessions:
             self._counters["renewed"] += 1
             self._node.out.log("info", f"{self._node.name(member)} has restarted")
             self._exchanges.on_disconnected(member, now)
-            self._node.changed = True
         self._members.reset_process(member, incarnation, now)
 
     # ---- answers to HELLO ------------------------------------------------------------------------

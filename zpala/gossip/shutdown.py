@@ -13,8 +13,9 @@ from zpala.gossip.arguments import Goal
 from zpala.gossip.events import Drained
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.heartbeats import FRESH_S, Heartbeats, KnownProcesses
-from zpala.gossip.membership import ENDED, NodeState, Phase
+from zpala.gossip.membership import NodeState
 from zpala.gossip.messages import RETURNS, EndReason
+from zpala.gossip.phases import COPYING, ENDED, Phase, Trigger
 from zpala.gossip.returns import CRASHED_MAX
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.snapshots import Shadow
@@ -40,19 +41,21 @@ class Shutdown:
         self._heartbeats = heartbeats
         self._shadow = shadow
         self._goal = goal
-        self._drain_until = math.inf
-        self._stop_at = math.inf
+        self._due_at = math.inf  # the timeout of the drain, or of the phase STOPPING
         self._stop_reason = ""
 
     def deadline(self) -> float:
-        return min(self._stop_at, self._drain_until)
+        return self._due_at
 
     def check_finish(self, now: float) -> None:
-        """Ends the run if its budget or targets are reached, or a peer has finished."""
+        """Ends the run if its budget or targets are reached, or a peer has finished.
+
+        The means of the targets are too costly for every event, so this runs when progress is reported.
+        """
         node = self._node
         known = self._known
         # A node that is copying a peer's state must learn of the end, too.
-        if not node.committed or node.finish_reason or not node.changed:
+        if not node.committed or node.finish_reason:
             return
         conditions = [member.condition for member in node.live()]
         reasons = [condition.finish_reason for condition in conditions if condition.finish_reason]
@@ -62,7 +65,6 @@ class Shutdown:
             reasons.append(EndReason.TARGET)
         if reasons:
             node.finish_reason = reasons[0]
-            node.announce = True
 
     def _targets_reached(self, now: float) -> bool:
         if not self._goal.targets:
@@ -75,18 +77,21 @@ class Shutdown:
             return False
         return all(_reaches(episodes.metric_mean(index), target) for index, target in enumerate(self._goal.targets))
 
-    def finish(self, now: float) -> None:
-        """Begins the drain, after the learner's last update."""
-        self._node.enter(Phase.FINISHED, now)
-        self._drain_until = now + DRAIN_S
+    def finish(self, reason: str, now: float) -> None:
+        """Begins the drain after the learner's last update. A node without a run leaves instead."""
+        node = self._node
+        if node.fire(Trigger.LEARNER_FINISHED, now):
+            node.finish_reason = node.finish_reason or reason
+            node.learner_waits = False
+            self._due_at = now + DRAIN_S
+        elif not node.committed:
+            self.stop(Trigger.STOP_REQUESTED, reason, now)
 
-    def stop(self, reason: str, now: float) -> None:
+    def stop(self, trigger: Trigger, reason: str, now: float) -> None:
         """Makes this node leave alone, after its current exchange or ``STOP_S``."""
-        if not self._node.stopping:
-            self._node.stopping = True
-            self._stop_at = now + STOP_S
+        if self._node.fire(trigger, now):
+            self._due_at = now + STOP_S
             self._stop_reason = reason
-            self._drain_until = math.inf
 
     def check_drained(self, now: float) -> None:
         """Leaves the run once the parameters of all finished nodes agree, or after a timeout.
@@ -98,18 +103,18 @@ class Shutdown:
         node = self._node
         if node.phase not in ENDED:
             return
-        if now >= self._drain_until:
-            self.stop("timeout", now)
+        if now >= self._due_at:
+            self.stop(Trigger.DRAIN_TIMEOUT, "timeout", now)
             return
         close = not node.settings.enabled or node.has_converged()
         # The node is settled when its last snapshot contains every delta.
         settled = self._exchanges.current is None and not self._shadow.queued
-        if node.phase is Phase.DRAINED and not close:
-            node.enter(Phase.FINISHED, now)
-        elif node.phase is Phase.FINISHED and close and settled:
-            node.enter(Phase.DRAINED, now)
-        if node.phase is Phase.DRAINED and settled and self._all_drained(now):
-            self.leave("drained", now)
+        if not close:
+            node.fire(Trigger.CONVERGENCE_LOST, now)
+        elif settled:
+            node.fire(Trigger.CONVERGED, now)
+            if self._all_drained(now) and node.fire(Trigger.ALL_DRAINED, now):
+                self._leave("drained", now)
 
     def _all_drained(self, now: float) -> bool:
         """Returns whether all other nodes report that their final averaging has converged.
@@ -120,7 +125,7 @@ class Shutdown:
         if self._node.members.is_searching(now):  # The nodes behind a dead one may not know of the end.
             return False
         # A neighbour that is copying a state needs the rest of it, and then the final averaging.
-        if any(member.live and member.condition.phase == Phase.JOINING for member in self._node.in_run()):
+        if any(member.live and member.condition.phase in COPYING for member in self._node.in_run()):
             return False
         neighbours = self._node.live()
         if not neighbours:
@@ -135,14 +140,12 @@ class Shutdown:
         )
 
     def check_stop(self, now: float) -> None:
-        is_due = self._exchanges.current is None or now >= self._stop_at
-        if self._node.stopping and self._node.phase is not Phase.LEAVING and is_due:
-            self.leave(self._stop_reason, now)
+        is_due = self._exchanges.current is None or now >= self._due_at
+        if is_due and self._node.fire(Trigger.EXCHANGE_ENDED, now):
+            self._leave(self._stop_reason, now)
 
-    def leave(self, reason: str, now: float) -> None:
+    def _leave(self, reason: str, now: float) -> None:
         self._exchanges.leave(now)
-        self._node.enter(Phase.LEAVING, now)
-        self._node.announce = False
         self._node.leave(reason)
         self._heartbeats.send_view(now)  # The learner writes its last metrics from this view.
         self._node.out.learner(Drained(reason=reason))

@@ -25,8 +25,9 @@ from zpala.gossip.arguments import History
 from zpala.gossip.events import Start
 from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.hosts import Host, labels_of
-from zpala.gossip.membership import ACTIVE, Member, NodeState, Phase
+from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import StateData
+from zpala.gossip.phases import ACTIVE, COPYING, Phase, Trigger
 from zpala.gossip.state_transfer import Donor, Joiner
 
 # A node looks for a running cluster for at least this time, unless all nodes are connected.
@@ -90,7 +91,7 @@ class Startup:
         self._failures_before = 0  # The count of failed transfers when ``rejoin`` was called.
 
     def deadline(self, now: float) -> float:
-        if self._node.phase is Phase.JOINING:
+        if self._node.phase in COPYING:
             return self._joiner.give_up_at
         if self._node.phase is not Phase.WAITING:
             return math.inf
@@ -101,9 +102,9 @@ class Startup:
     def step(self, now: float) -> None:
         """Advances this node towards RUNNING, unless the learner is copying a state."""
         self._report_earlier_training()
-        if self._node.halted or self._joiner.arrived or self._donor.capturing:
+        if self._joiner.arrived or self._donor.capturing:
             return
-        if self._node.rejoining:
+        if self._node.phase is Phase.REJOINING:
             self._join_again(now)
         elif self._node.phase is Phase.WAITING:
             self._look_for_run(now)
@@ -131,7 +132,7 @@ class Startup:
             node.out.log("info", f"joining run {run_id.hex()}")
             node.run_id = run_id
             self._was_alone = False
-            node.enter(Phase.JOINING, now)
+            node.fire(Trigger.RUN_FOUND, now)
         elif self._has_enough_nodes(len(seen) + 1, now) and leads(node.rank, node.version, seen):
             connected = {node.rank, *(peer.rank for peer in seen)}
             missing = [host for host in self._expected() if host.rank not in connected]
@@ -185,17 +186,12 @@ class Startup:
 
     def captured(self, version: int, now: float) -> None:
         """Starts the run, if this node has only waited for its learner to copy the first state."""
-        if self._node.rejoining:
+        if self._node.phase is Phase.REJOINING:
             self._donor.withdraw()  # The state was requested before this node began to join again.
-        elif self._node.phase is Phase.WAITING:
+        elif self._node.fire(Trigger.RUN_STARTED, now):
             self._node.run_id = self._own_run_id
             self._node.version = version
-            self._start_learning(now)
-
-    def _start_learning(self, now: float) -> None:
-        self._node.changed = True
-        self._node.enter(Phase.RUNNING, now)
-        self._node.out.learner(Start())
+            self._node.out.learner(Start())
 
     # ---- joining ---------------------------------------------------------------------------------
 
@@ -207,7 +203,7 @@ class Startup:
         node.out.log("warning", "all other nodes of the run have left: waiting again")
         self._joiner.reset()
         node.run_id = b""
-        node.enter(Phase.WAITING, now)
+        node.fire(Trigger.DONORS_LOST, now)
 
     def _report_earlier_training(self) -> None:
         """Warns or fails if this node joins a run in which it has trained, without resuming it."""
@@ -241,14 +237,12 @@ class Startup:
         self._donor.hold(state, self._joiner.notes, now)
         self._known.merge(state.processes, state.run_id, now)
         self._report_earlier_training()
-        if node.halted:
-            return
-        if node.rejoining:
-            node.version = max(node.version, state.version)  # A learner's version never falls.
-            self._end_rejoin(now)
-        else:
+        if node.phase is Phase.JOINING:
             node.version = state.version
-            self._start_learning(now)
+            node.out.learner(Start())
+        else:
+            node.version = max(node.version, state.version)  # A learner's version never falls.
+        node.fire(Trigger.STATE_LOADED, now)
 
     # ---- joining again ---------------------------------------------------------------------------
 
@@ -257,8 +251,7 @@ class Startup:
         self._source = source
         self._failures_before = self._node.counters["adoption_failures"]
         self._donor.withdraw()
-        self._node.rejoining = True
-        self._node.enter(Phase.JOINING, now)
+        self._node.fire(Trigger.STATE_OUTDATED, now)
 
     def _merge(self, now: float) -> None:
         """Copies the first peer that learns, if it is ahead. Averaging would set that peer back."""
@@ -303,12 +296,5 @@ class Startup:
 
     def stay(self, now: float) -> None:
         """Cancels joining again, so that this node keeps its own state."""
-        if self._node.rejoining:
+        if self._node.fire(Trigger.COPY_CANCELLED, now):
             self._joiner.reset()
-            self._end_rejoin(now)
-
-    def _end_rejoin(self, now: float) -> None:
-        self._source = None
-        self._node.rejoining = False
-        self._node.changed = True
-        self._node.enter(Phase.RUNNING, now)

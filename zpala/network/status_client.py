@@ -15,8 +15,8 @@ import zmq
 
 from zpala.gossip import codec
 from zpala.gossip.hosts import Host, HostList
-from zpala.gossip.membership import Phase
 from zpala.gossip.messages import Query, Reject, Status, Stop
+from zpala.gossip.phases import Phase
 from zpala.network import dns, sockets
 from zpala.network.authentication import explain_failure
 from zpala.network.keys import SecretKey

@@ -31,8 +31,9 @@ from zpala.errors import (
 )
 from zpala.gossip import codec
 from zpala.gossip.hosts import Host
-from zpala.gossip.membership import Liveness, Phase
+from zpala.gossip.membership import Liveness
 from zpala.gossip.messages import Status
+from zpala.gossip.phases import Phase
 from zpala.runs.follower import GrowingFile, last_lines
 from zpala.runs.meeting import BEAT_S, VISIBLE_S, Entry, Meeting, facts_of, hosts_of
 from zpala.system.stdio import printable

@@ -1,0 +1,128 @@
+"""The state machine of a node: its phases, and all transitions between them.
+
+A node is in exactly one ``Phase``, and reports it to its peers in every heartbeat. The other
+modules detect a ``Trigger`` and pass it to ``NodeState.fire``, which looks the next phase up in
+``TRANSITIONS``. Nothing else changes the phase. A trigger that the current phase doesn't list is
+ignored, because the learner's replies and the peers' messages may arrive late.
+
+The usual path is WAITING, JOINING, RUNNING, FINISHED, DRAINED, LEAVING. The one node that starts
+the run skips JOINING.
+
+The end of the run
+------------------
+A node in a ``COMMITTED`` phase sets its ``finish_reason`` when the budget or the targets are
+reached, or when an ``ACTIVE`` peer reports a reason. That is no transition yet: the learner
+completes its update, and then LEARNER_FINISHED fires. Finished nodes average until their parameters
+agree, which is called the *drain*.
+
+A node that joins while the run ends
+------------------------------------
+Finished nodes are still ``ACTIVE``, so the new node finds their run, and copies a neighbour's state.
+They don't fire ALL_DRAINED while they know of a neighbour that is ``COPYING``. Then one of two
+things happens:
+
+* The copy completes. The node is RUNNING, takes the ``finish_reason`` of its peers at once, and
+  drains with them. DRAINED neighbours return to FINISHED until they agree with it.
+* The peers leave first, by DRAIN_TIMEOUT. DONORS_LOST takes the node back to WAITING, where it
+  behaves like a node that has come after the end: it waits for others, and may start a run.
+
+Adding a phase
+--------------
+Add it to ``Phase``, to ``TRANSITIONS`` and to the sets below whose description it meets. Fire its
+triggers in the module that detects them. ``python -m tests.pages.reference`` redraws the manual's
+diagram.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, StrEnum
+
+
+class Phase(StrEnum):
+    """The state of a node. The values appear in messages and metrics."""
+
+    WAITING = "waiting"  # It has no run yet, and waits for other nodes.
+    JOINING = "joining"  # It copies a peer's state, before its learner starts.
+    RUNNING = "running"  # It learns and averages.
+    REJOINING = "rejoining"  # It copies a peer's state, while its learner continues without averaging.
+    FINISHED = "finished"  # It has stopped learning, but still averages.
+    DRAINED = "drained"  # Its final parameters agree with its neighbours'. It waits for the other nodes.
+    STOPPING = "stopping"  # It completes its current exchange, and begins no other.
+    LEAVING = "leaving"  # It has sent LEAVE to its peers, and its learner exits normally.
+    HALTED = "halted"  # It has sent LEAVE to its peers, and its learner exits with an error.
+
+
+class Trigger(Enum):
+    """A cause of a transition. The values label the arrows of the manual's diagram."""
+
+    # ``startup`` fires these.
+    RUN_STARTED = "it has the best model of the waiting nodes, and starts the run"
+    RUN_FOUND = "a neighbour is already in a run"
+    STATE_LOADED = "the learner has loaded a peer's state"
+    DONORS_LOST = "all neighbours in the run have left or died"
+    STATE_OUTDATED = "its model has diverged or fallen behind, or two runs merge"
+    COPY_CANCELLED = "no peer can send its state, or the learner has finished"
+    # ``shutdown`` fires these.
+    LEARNER_FINISHED = "the run has ended, and the learner has made its last update"
+    CONVERGED = "all neighbours have finished, with nearly its parameters"
+    CONVERGENCE_LOST = "a neighbour has other parameters, or has not finished"
+    ALL_DRAINED = "all nodes are drained, and no neighbour copies a state"
+    DRAIN_TIMEOUT = "the final averaging has timed out"
+    STOP_REQUESTED = "this node alone is stopped, for example by a signal"
+    EXCHANGE_ENDED = "no exchange is open, or the wait for it has timed out"
+    # ``NodeState.fail`` fires this.
+    FATAL_ERROR = "its settings, run or rank conflict with a peer's"
+
+
+_INTERRUPTIONS = {Trigger.STOP_REQUESTED: Phase.STOPPING, Trigger.FATAL_ERROR: Phase.HALTED}
+
+TRANSITIONS: dict[Phase, dict[Trigger, Phase]] = {
+    Phase.WAITING: {
+        Trigger.RUN_STARTED: Phase.RUNNING,
+        Trigger.RUN_FOUND: Phase.JOINING,
+        **_INTERRUPTIONS,
+    },
+    Phase.JOINING: {
+        Trigger.STATE_LOADED: Phase.RUNNING,
+        Trigger.DONORS_LOST: Phase.WAITING,
+        **_INTERRUPTIONS,
+    },
+    Phase.RUNNING: {
+        Trigger.LEARNER_FINISHED: Phase.FINISHED,
+        Trigger.STATE_OUTDATED: Phase.REJOINING,
+        **_INTERRUPTIONS,
+    },
+    Phase.REJOINING: {
+        Trigger.STATE_LOADED: Phase.RUNNING,
+        Trigger.COPY_CANCELLED: Phase.RUNNING,
+        **_INTERRUPTIONS,
+    },
+    Phase.FINISHED: {
+        Trigger.CONVERGED: Phase.DRAINED,
+        Trigger.DRAIN_TIMEOUT: Phase.STOPPING,
+        **_INTERRUPTIONS,
+    },
+    Phase.DRAINED: {
+        Trigger.ALL_DRAINED: Phase.LEAVING,
+        Trigger.CONVERGENCE_LOST: Phase.FINISHED,
+        Trigger.DRAIN_TIMEOUT: Phase.STOPPING,
+        **_INTERRUPTIONS,
+    },
+    Phase.STOPPING: {
+        Trigger.EXCHANGE_ENDED: Phase.LEAVING,
+        Trigger.FATAL_ERROR: Phase.HALTED,
+    },
+    Phase.LEAVING: {},
+    Phase.HALTED: {},
+}
+
+# The node takes part in the drain.
+ENDED = frozenset({Phase.FINISHED, Phase.DRAINED})
+# The node averages, and sends its state to nodes that join.
+ACTIVE = ENDED | {Phase.RUNNING}
+# The node has a model of its run. A peer with other settings causes a warning instead of FATAL_ERROR.
+COMMITTED = ACTIVE | {Phase.REJOINING, Phase.STOPPING}
+# The node downloads a peer's state.
+COPYING = frozenset({Phase.JOINING, Phase.REJOINING})
+# The node declines exchanges, and distant nodes no longer count it as live.
+EXITING = frozenset({Phase.STOPPING, Phase.LEAVING, Phase.HALTED})
