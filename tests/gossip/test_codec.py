@@ -148,7 +148,7 @@ def test_frame_length_limit(message: m.Message, limit: int) -> None:
 
 def test_the_longest_heartbeat_can_be_sent() -> None:
     condition = dataclasses.replace(CONDITION, progress=m.Progress(2**40, 2**50, MOST_EPISODES))
-    entry = m.ProcessEntry(65535, U64_MAX, 2**40, m.AGE_UNKNOWN, "finished", 2**40, MOST_EPISODES)
+    entry = m.ProcessEntry(65535, U64_MAX, 2**40, m.AGE_UNKNOWN, "rejoining", 2**40, MOST_EPISODES, 2**40)
     decision = m.Decision(U64_MAX, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
     assert encode(
         m.Heartbeat(session=U64_MAX, run_id=bytes(8), condition=condition, processes=64 * (entry,), decision=decision)

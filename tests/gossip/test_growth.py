@@ -302,7 +302,7 @@ def test_what_does_not_follow_is_never_taken() -> None:
     for wrong, graph in ((hosts_of(2), full(2)), (hosts_of(4, "x"), full(4)), (hosts_of(4), full(5))):
         with pytest.raises(ValueError, match=r"do not follow|the topology is for"):
             protocol.on_hosts(wrong, graph, 0.1)
-    assert len(protocol._node.members) == 2
+    assert len(list(protocol._node.members)) == 2
 
 
 def test_a_key_that_is_appended_speaks_for_its_line() -> None:

@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.sim.cluster import VirtualCluster, ring
-from zpala.gossip import heartbeats
-from zpala.gossip.events import RunRecord
-from zpala.gossip.heartbeats import FRESH_S, KnownProcesses
+from zpala.gossip.events import INHERITED, RunRecord
+from zpala.gossip.failure_detector import FailureDetector
+from zpala.gossip.heartbeats import ENV_STEPS_MAX, KnownProcesses
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.membership import Membership, NodeState
 from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, NO_EPISODES, ProcessEntry
@@ -30,6 +30,7 @@ _entry = st.builds(
     st.just("running"),
     st.just(0),
     st.just(NO_EPISODES),
+    st.just(0),
 )
 RUNNING, LEAVING, WAITING = Phase.RUNNING, Phase.LEAVING, Phase.WAITING
 
@@ -37,7 +38,7 @@ RUNNING, LEAVING, WAITING = Phase.RUNNING, Phase.LEAVING, Phase.WAITING
 def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> NodeState:
     hosts = parse_hosts("\n".join(f"10.0.0.{i + 1}:5000" for i in range(5)), "memory")
     rules = GossipSettings()
-    members = Membership(rules, 0.0)
+    members = Membership(rules)
     return NodeState(
         rank=rank,
         hosts=hosts,
@@ -49,8 +50,20 @@ def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> Node
     )
 
 
-def made(rank: int = 0, budget: int = 1000, run_id: bytes = RUN) -> KnownProcesses:
-    return KnownProcesses(node_state(rank, run_id), budget, None)
+def table_of(node: NodeState, budget: int = 1000, resumed: RunRecord | None = None) -> KnownProcesses:
+    return KnownProcesses(node, FailureDetector(node.members, node.settings), budget, resumed)
+
+
+def made(rank: int = 0, budget: int = 1000, run_id: bytes = RUN, incarnation: int = 1) -> KnownProcesses:
+    return table_of(node_state(rank, run_id, incarnation), budget)
+
+
+def resume(record: RunRecord, incarnation: int) -> KnownProcesses:
+    state = node_state(record.rank, b"", incarnation)
+    node = table_of(state, resumed=record)
+    state.run_id = RUN
+    node.follow_run()
+    return node
 
 
 def told(rank: int, age: int, phase: str = RUNNING, incarnation: int = 1) -> ProcessEntry:
@@ -58,7 +71,7 @@ def told(rank: int, age: int, phase: str = RUNNING, incarnation: int = 1) -> Pro
 
 
 def live(node: KnownProcesses, now: float) -> list[tuple[int, str]]:
-    return [(rank, process.phase) for rank, process in node.others(now)]
+    return [(entry.rank, entry.phase) for entry in node.detector.others(now)]
 
 
 @QUICK
@@ -89,28 +102,81 @@ def test_the_total_counts_the_own_env_steps_once() -> None:
 
 
 def test_a_long_digest_is_sent_in_turn_and_the_own_entry_every_time() -> None:
-    node = made(7)
+    node = made(107)
     node.set_own(5)
     node.merge((ProcessEntry(rank, 9, rank) for rank in range(100)), RUN, 0.0)
     heard: set[ProcessEntry] = set()
     for _ in range(2):
         entries = node.entries(0.0)
         assert len(entries) == len(set(entries)) == ENTRIES_SENT_MAX
-        assert entries[0][:3] == (7, 1, 5)
+        assert entries[0][:3] == (107, 1, 5)
         heard |= set(entries)
     assert len(heard) == 101
 
 
-def test_absurd_counts_and_endless_restarts_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_absurd_counts_are_rejected() -> None:
     node = made()
-    node.merge([ProcessEntry(1, 1, 2**50), ProcessEntry(1, 2, 2**50 + 1), ProcessEntry(2, 1, 2**64 - 1)], RUN, 0.0)
-    assert (node.total, node._node.counters["counters_refused"]) == (2**50, 2)
-    monkeypatch.setattr(heartbeats, "ENTRIES_MAX", 10)
+    node.merge([ProcessEntry(1, 1, ENV_STEPS_MAX), ProcessEntry(1, 2, 1), ProcessEntry(2, 1, 2**64 - 1)], RUN, 0.0)
+    assert (node.total, node._node.counters["counters_refused"]) == (ENV_STEPS_MAX, 2)
+
+
+def test_restarts_lose_no_steps_and_need_no_further_rows() -> None:
+    node, distant = made(), made(2)
+    node.merge((ProcessEntry(1, incarnation, 10) for incarnation in range(1, 5001)), RUN, 0.0)
+    distant.merge(node.entries(0.0), RUN, 0.0)
+    assert node.total == distant.total == resume(node.run_record(), 2).total == 50_000
+    assert len(node.entries(0.0)) == 2
+
+
+def test_steps_that_are_taken_over_from_another_run_are_no_predecessor() -> None:
+    node, peer = resume(RunRecord(run_id=RUN, rank=0, incarnation=0, counts=((INHERITED, 0, 70),)), 1), made(1)
+    peer.merge(node.entries(0.0), RUN, 0.0)
+    assert node.total == peer.total == resume(node.run_record(), 2).total == 70
+    assert not node.has_predecessor
+    assert live(peer, 0.0) == [(0, WAITING)]
+
+
+def test_a_checkpoint_and_a_peer_that_still_has_a_reaped_process_count_it_once() -> None:
     node = made()
-    node.merge((ProcessEntry(1, incarnation, 1) for incarnation in range(12)), RUN, 0.0)
-    assert (node.total, node._node.counters["counters_refused"]) == (10, 2)
-    node.set_own(5)
-    assert node.total == 15, "the own entry always fits"
+    node.merge([ProcessEntry(1, 1, 100), ProcessEntry(1, 2, 20), told(1, 0, WAITING, incarnation=3)], RUN, 0.0)
+    resumed = resume(node.run_record(), 2)
+    resumed.merge([ProcessEntry(1, 2, 25, earlier_env_steps=100)], RUN, 0.0)
+    assert resumed.total == 125
+
+
+@pytest.mark.parametrize("steps_before", [0, 7])
+def test_a_process_whose_clock_was_set_back_is_counted_and_live(steps_before: int) -> None:
+    node, peer = made(incarnation=50), made(1)
+    peer.merge([ProcessEntry(0, 100, 300, earlier_env_steps=600)], RUN, 0.0)
+    node.set_own(steps_before)
+    node.merge(peer.entries(0.0), RUN, 0.0)
+    node.set_own(steps_before + 10)
+    peer.merge(node.entries(1.0), RUN, 1.0)
+    assert node.total == peer.total == 910
+    assert live(peer, 1.0) == [(0, WAITING)]
+    assert node.run_record().reaped_env_steps == steps_before
+
+
+@QUICK
+@given(st.lists(st.tuples(st.sampled_from(["step", "tell", "restart", "resume"]), *[st.integers(0, 2)] * 2)))
+def test_no_step_counts_twice_whatever_the_order_of_restarts(events: list[tuple[str, int, int]]) -> None:
+    """Every third restart has a clock that was set back."""
+    nodes = [made(rank) for rank in range(3)]
+    made_steps = 0
+    for number, (event, rank, other) in enumerate(events, start=1):
+        node = nodes[rank]
+        incarnation = 1000 * (number if other else 1000 - number)
+        if event == "step":
+            made_steps += 1
+            node.set_own(node._own_env_steps + 1)
+        elif event == "tell":
+            nodes[other].merge(node.entries(0.0), RUN, 0.0)
+        elif event == "restart":
+            nodes[rank] = made(rank, incarnation=incarnation)
+        else:
+            nodes[rank] = resume(node.run_record(), incarnation)
+            assert nodes[rank].total == node.total
+        assert max(node.total for node in nodes) <= made_steps
 
 
 def test_the_rate_is_growth_over_the_last_seconds_and_old_env_steps_are_no_growth() -> None:
@@ -157,9 +223,17 @@ def test_the_younger_news_and_the_newer_process_count() -> None:
     assert live(node, 102.0) == []
     node.merge([told(1, 60, incarnation=2), told(1, 0, LEAVING, incarnation=1)], RUN, 110.0)
     assert live(node, 110.0) == [(1, Phase.RUNNING)]
-    assert live(node, 104.0 + FRESH_S + 0.1) == [], "old news are no sign of life"
+    assert live(node, 104.0 + node.detector.distant_dead_s + 0.1) == [], "old news are no sign of life"
     node.merge([told(0, 0), told(2, AGE_UNKNOWN), told(3, 0, "hibernating")], RUN, 110.0)
     assert live(node, 110.0) == [(1, Phase.RUNNING)]
+
+
+def test_a_pause_of_this_node_is_no_silence_of_distant_nodes() -> None:
+    node = made()
+    node.merge([told(1, 0), told(2, 600)], RUN, 0.0)
+    assert node.detector.detect_pause(100.0, 100.0)
+    assert live(node, 100.0) == [(1, RUNNING)]
+    assert node.entries(100.0)[1].age == 1000, "other nodes get the true age"
 
 
 def test_another_runs_progress_is_not_taken_for_the_own() -> None:
@@ -175,13 +249,14 @@ def test_another_runs_progress_is_not_taken_for_the_own() -> None:
 def test_a_new_run_counts_from_zero_and_a_resumed_one_continues() -> None:
     run = node_state(run_id=b"", incarnation=2)
     record = RunRecord(run_id=RUN, rank=0, incarnation=1, counts=((0, 1, 70), (1, 1, 30)))
-    node = KnownProcesses(run, 1000, record)
+    node = table_of(run, resumed=record)
     run.run_id = RUN
     node.follow_run()
-    assert (node.total, set(node.counts())) == (100, set(record.counts))
+    assert (node.total, set(node.run_record().counts)) == (100, {(0, 0, 70), (0, 2, 0), (1, 1, 30)})
+    assert node.run_record().has_predecessor
     run.run_id = b"87654321"
     node.follow_run()
-    assert (node.total, node.counts()) == (0, ())
+    assert (node.total, node.run_record().counts) == (0, ())
 
 
 @pytest.mark.slow
@@ -194,7 +269,7 @@ def test_one_live_node_is_the_first_also_where_not_all_are_neighbours() -> None:
 
     assert cluster.run(5.0, lambda: first() == [0])
     cluster.kill(0)
-    assert cluster.run(FRESH_S + 20.0, lambda: first() == [1])
+    assert cluster.run(30.0, lambda: first() == [1])
 
 
 @pytest.mark.parametrize(

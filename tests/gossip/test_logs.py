@@ -40,7 +40,7 @@ class Node:
 
     def __init__(self, rank: int, peers: Iterable[int], pieces: Iterable[Piece] = (), held_steps: int = 10**6) -> None:
         settings = GossipSettings()
-        members = Membership(settings, 0.0)
+        members = Membership(settings)
         for peer in peers:
             members.add(peer)
         for member in members:

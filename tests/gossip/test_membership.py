@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.membership import Liveness, Member, Membership
 from zpala.gossip.messages import Condition, Progress
 from zpala.gossip.phases import Phase
@@ -13,7 +14,7 @@ SETTINGS = GossipSettings()  # suspect 2 s, dead 5 s, heartbeat 0.5 s
 
 
 def make(now: float = 0.0) -> tuple[Membership, Member]:
-    membership = Membership(SETTINGS, now)
+    membership = Membership(SETTINGS)
     membership.add(1)
     membership.add(2)
     member = membership.get(1)
@@ -21,7 +22,7 @@ def make(now: float = 0.0) -> tuple[Membership, Member]:
     membership.reset_process(member, 7, now)
     membership.bind(member, b"link", 42)
     member.session_out = 5
-    membership.record_message(member, now)
+    FailureDetector(membership, SETTINGS).record_message(member, now)
     return membership, member
 
 
@@ -33,17 +34,18 @@ def advance(membership: Membership, start: float, end: float) -> list[tuple[floa
     """Judge every half second, as the protocol does; returns when line 1 became what."""
     changes = []
     now = start
+    detector = FailureDetector(membership, SETTINGS)
     while now <= end:
-        membership.detect_pause(now)
-        changes += [(now, member.liveness) for member in membership.update_liveness(now) if member.rank == 1]
+        changes += [(now, member.liveness) for member in detector.update_liveness(now) if member.rank == 1]
         now += 0.5
     return changes
 
 
 def test_silence_makes_suspect_then_dead_and_a_word_makes_alive() -> None:
     membership, member = make()
+    detector = FailureDetector(membership, SETTINGS)
     assert advance(membership, 0.0, 8.0) == [(2.5, Liveness.SUSPECT), (5.5, Liveness.DEAD)]
-    assert membership.record_message(member, 8.0) is Liveness.DEAD
+    assert detector.record_message(member, 8.0) is Liveness.DEAD
     assert member.liveness is Liveness.ALIVE
 
 
@@ -57,20 +59,22 @@ def test_an_unknown_peer_is_neither_suspect_nor_dead() -> None:
 
 def test_after_its_own_pause_a_node_resets_peer_timeouts() -> None:
     membership, member = make()
+    detector = FailureDetector(membership, SETTINGS)
     membership.record_progress(member, running(20), b"", 0.0)
-    assert membership.detect_pause(0.9) is False
-    assert membership.detect_pause(30.0) is True
-    assert membership.update_liveness(30.0) == []
+    assert detector.detect_pause(0.9, 0.9) is False
+    assert detector.detect_pause(29.1, 30.0) is True
+    assert detector.update_liveness(30.0) == []
     assert not membership.is_stalled(member, 30.0)
 
 
 def test_a_node_that_left_returns_only_as_a_new_process() -> None:
     membership, member = make()
+    detector = FailureDetector(membership, SETTINGS)
     membership.record_leave(member)
-    assert membership.record_message(member, 1.0) is Liveness.LEFT
+    assert detector.record_message(member, 1.0) is Liveness.LEFT
     assert not member.live
     membership.reset_process(member, 8, 2.0)
-    assert membership.record_message(member, 2.0) is Liveness.UNKNOWN
+    assert detector.record_message(member, 2.0) is Liveness.UNKNOWN
     assert member.live
 
 
@@ -97,9 +101,10 @@ def test_established_needs_both_directions() -> None:
 
 def test_a_learner_that_counts_no_updates_stalls() -> None:
     membership, member = make()
+    detector = FailureDetector(membership, SETTINGS)
     for k in range(1, 31):
         membership.record_progress(member, running(k), b"", 0.1 * k)
-    membership.record_message(member, 8.0)
+    detector.record_message(member, 8.0)
     assert not membership.is_stalled(member, 8.0)
     assert membership.is_stalled(member, 8.1)
     membership.record_progress(member, running(31), b"", 8.2)
@@ -140,6 +145,7 @@ def test_no_learner_waits_for_a_node_that_does_not_learn(condition: Condition) -
 
 def test_suspects_the_silent_and_the_quarantined_are_not_waited_for() -> None:
     membership, member = make()
+    detector = FailureDetector(membership, SETTINGS)
     membership.record_progress(member, running(50), b"", 0.0)
     assert membership.may_wait_for(member, 0.1)
     member.unanswered = 3
@@ -149,7 +155,7 @@ def test_suspects_the_silent_and_the_quarantined_are_not_waited_for() -> None:
     assert not membership.may_wait_for(member, 1.9)
     assert not membership.can_offer_to(member, 1.9)
     assert membership.may_wait_for(member, 2.0)
-    membership.update_liveness(3.0)
+    detector.update_liveness(3.0)
     assert not membership.may_wait_for(member, 100.0)
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.cluster import VirtualCluster, distance, full, ring
-from zpala.gossip.heartbeats import FRESH_S
 from zpala.gossip.messages import MetricMean
 from zpala.gossip.phases import COPYING
 from zpala.gossip.settings import DRAIN_DISTANCE, DRAIN_S, GossipSettings
+from zpala.gossip.shutdown import FIRST_EPISODES_S
 from zpala.gossip.topology import Topology
 
 PER_UPDATE = 80
@@ -199,7 +199,7 @@ def test_the_target_waits_for_the_first_episodes_of_every_node_but_not_for_ever(
     cluster = VirtualCluster(2, 5, periods=0.2, target_return=475.0)
     cluster.nodes[0].return_mean = 500.0
     cluster.nodes[1].episodes = 0
-    cluster.run(FRESH_S - 1.0)
+    cluster.run(FIRST_EPISODES_S - 1.0)
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {""}
     drained(cluster, 10.0)
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}

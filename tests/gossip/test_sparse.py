@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from tests.sim.cluster import VirtualCluster, ring
-from zpala.gossip.heartbeats import FRESH_S
 from zpala.gossip.messages import MetricMean
 from zpala.gossip.settings import GossipSettings
 from zpala.network.topology_files import load_topology
@@ -71,7 +70,7 @@ def test_a_dead_node_is_no_longer_counted_and_one_that_leaves_at_once() -> None:
     cluster.run(4.0)
     assert {node.learner.view.live for node in cluster.live() if node.learner.view} == {SIZE - 2}
     cluster.kill(4)
-    cluster.run(FRESH_S + 3.0)
+    cluster.run(cluster.nodes[0].protocol._detector.distant_dead_s + 1.0)
     assert {node.learner.view.live for node in cluster.live() if node.learner.view} == {SIZE - 3}
 
 

@@ -13,33 +13,38 @@ from tests.gossip.test_protocol import hello, make
 from tests.sim.cluster import VirtualCluster, ring
 from tests.sim.node import SimulatedNode
 from zpala.gossip.events import StateCaptured
+from zpala.gossip.membership import Member
 from zpala.gossip.messages import Condition, Hello, Progress, StateData, Welcome
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
-from zpala.gossip.startup import LiveNode, leads, run_to_join
+from zpala.gossip.startup import leads, run_to_join
 
 A, B = b"aaaaaaaa", b"bbbbbbbb"
 WAITING, JOINING, RUNNING, FINISHED = Phase.WAITING, Phase.JOINING, Phase.RUNNING, Phase.FINISHED
+
+
+def peer(rank: int, phase: Phase, run_id: bytes, version: int = 0) -> Member:
+    return Member(rank=rank, run_id=run_id, condition=Condition(phase=phase, version=version))
 
 
 @pytest.mark.parametrize(
     ("seen", "run_id"),
     [
         ([], b""),
-        ([LiveNode(1, WAITING, b""), LiveNode(2, JOINING, A)], b""),  # it can't give its state yet
-        ([LiveNode(1, RUNNING, A), LiveNode(2, WAITING, b"")], A),
-        ([LiveNode(1, FINISHED, A)], A),
-        ([LiveNode(1, RUNNING, B), LiveNode(2, RUNNING, A), LiveNode(3, RUNNING, B)], B),
-        ([LiveNode(1, RUNNING, B), LiveNode(2, RUNNING, A)], A),
+        ([peer(1, WAITING, b""), peer(2, JOINING, A)], b""),  # it can't give its state yet
+        ([peer(1, RUNNING, A), peer(2, WAITING, b"")], A),
+        ([peer(1, FINISHED, A)], A),
+        ([peer(1, RUNNING, B), peer(2, RUNNING, A), peer(3, RUNNING, B)], B),
+        ([peer(1, RUNNING, B), peer(2, RUNNING, A)], A),
     ],
 )
-def test_the_run_of_most_nodes_is_joined(seen: list[LiveNode], run_id: bytes) -> None:
+def test_the_run_of_most_nodes_is_joined(seen: list[Member], run_id: bytes) -> None:
     assert run_to_join(seen) == run_id
 
 
 def test_one_node_starts_the_run() -> None:
     versions = [0, 5, 5, 3]
-    nodes = [LiveNode(rank, WAITING, b"", version) for rank, version in enumerate(versions)]
+    nodes = [peer(rank, WAITING, b"", version).entry for rank, version in enumerate(versions)]
     assert [leads(node.rank, node.version, nodes[:i] + nodes[i + 1 :]) for i, node in enumerate(nodes)] == [
         False,
         True,
@@ -47,7 +52,7 @@ def test_one_node_starts_the_run() -> None:
         False,
     ]
     assert leads(0, 0, [])
-    assert not leads(0, 0, [LiveNode(1, JOINING, A)])  # a run has begun somewhere
+    assert not leads(0, 0, [peer(1, JOINING, A).entry])  # a run has begun somewhere
 
 
 # ---- in a cluster ----------------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from zpala.experience.ways.shared_replay import SharedReplay
 from zpala.experience.ways.way import Link, Way
 from zpala.gossip.events import Piece
 from zpala.gossip.exchange import Exchanges, State
+from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.logs import Logs
 from zpala.gossip.membership import Membership
 from zpala.gossip.protocol import Protocol
@@ -102,7 +103,7 @@ def test_blaming_others_for_the_own_pause(monkeypatch: pytest.MonkeyPatch) -> No
     honest = simulate(scenario)
     assert honest.faults["pause"] > 3
     assert honest.counts["pauses"] > 0
-    monkeypatch.setattr(Membership, "detect_pause", lambda self, now: False)
+    monkeypatch.setattr(FailureDetector, "detect_pause", lambda self, gap, now: False)
     assert simulate(scenario).counts["suspects"] > honest.counts["suspects"]
 
 

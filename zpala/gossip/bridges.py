@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from zpala.errors import list_names
 from zpala.gossip.exchange import Exchanges
-from zpala.gossip.heartbeats import KnownProcesses
+from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.membership import Liveness, Member, NodeState
 from zpala.gossip.messages import UNNEEDED, Leave
 from zpala.gossip.phases import EXITING
@@ -29,25 +29,25 @@ class Bridges:
         self,
         node: NodeState,
         topology: Topology,
-        known: KnownProcesses,
+        detector: FailureDetector,
         sessions: Sessions,
         exchanges: Exchanges,
         joiner: Joiner,
     ) -> None:
-        self.topology = topology
         self._node = node
-        self._known = known
+        self._detector = detector
         self._sessions = sessions
         self._exchanges = exchanges
         self._joiner = joiner
         self._needed: set[int] = set()
-        self._presence: dict[int, bool] | None = None  # whether each peer counted as live for ``_needed``
         self._substitutes: set[int] = set()  # the neighbours that the topology itself doesn't have
         self._logged_substitutes: set[int] = set()
+        self.change_topology(topology)
 
     def change_topology(self, topology: Topology) -> None:
         self.topology = topology
-        self._presence = None
+        self._presence: dict[int, bool] | None = None  # whether each peer counted as live for ``_needed``
+        self._detector.set_topology(topology, self._node.rank)
 
     def advance(self, now: float) -> None:
         """Applies the rule if a peer has come or gone, and removes the peers that nobody needs."""
@@ -88,7 +88,7 @@ class Bridges:
         """Dials the nodes that the rule needs. Those without a sign of life count as missing until they answer."""
         node = self._node
         usual = self.topology.neighbours(node.rank)
-        heard_of = {rank for rank, _ in self._known.others(now)}
+        heard_of = {entry.rank for entry in self._detector.others(now)}
         expected = {rank for rank in usual | heard_of if rank not in presence and node.hosts.is_present(rank)}
         live = expected | {rank for rank, is_live in presence.items() if is_live}
         neighbours, missing = self.topology.bridge(node.rank, live)

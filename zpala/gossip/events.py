@@ -126,8 +126,8 @@ class View:
     finish_reason: str = ""  # With one, the learner stops, publishes, and calls ``on_finished``.
 
 
-# No process has this incarnation. Its count has the env_steps that a run has taken over from another run.
-INHERITED = 0
+# This rank is the last possible one, and its count has the env_steps that a run has taken over from another run.
+INHERITED = 2**16 - 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,8 +140,11 @@ class RunRecord:
     run_id: bytes
     rank: int
     incarnation: int
-    counts: tuple[tuple[int, int, int], ...]  # (rank, incarnation, env_steps) of every process
+    # (rank, incarnation, env_steps) of each rank's newest process. The incarnation 0 has the sum of the earlier ones.
+    counts: tuple[tuple[int, int, int], ...]
     decision: Decision = UNDECIDED
+    reaped_env_steps: int = 0  # the steps of this process that are in that sum; see ``KnownProcesses.set_own``
+    has_predecessor: bool = False  # whether an earlier process of this rank has trained in the run
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

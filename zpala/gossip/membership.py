@@ -1,4 +1,4 @@
-"""The phases, sessions, liveness and progress of this node and its peers.
+"""The sessions and progress of this node and its peers.
 
 This module runs in the proxy thread. ``NodeState`` is the record that all parts of the protocol
 share. ``Membership`` holds the peers. These are the nodes that ``bridges`` has dialled, and those
@@ -6,7 +6,7 @@ that have connected to this node. While no node is missing, they are its neighbo
 
 A peer gives three independent signs of life. A session in each direction shows that the connection
 works, any message shows that the process runs, and updates show that the learner runs. Times are
-monotonic seconds, and are passed as arguments.
+monotonic seconds, and are passed as arguments. ``failure_detector`` decides when a peer is dead.
 """
 
 from __future__ import annotations
@@ -116,21 +116,30 @@ class Member(ProcessState):
     def learns(self) -> bool:
         return self.condition.progress.learns
 
+    @property
+    def entry(self) -> m.ProcessEntry:
+        """Its last report about itself as a sign of life, without counts."""
+        return m.ProcessEntry(
+            self.rank,
+            self.incarnation,
+            env_steps=0,
+            age=0,
+            phase=self.condition.phase,
+            version=0 if self.run_id else self.condition.version,
+            episodes=self.condition.progress.episodes,
+        )
+
 
 class Membership:
-    """Holds this node's peers by rank, and tracks their connections, liveness and progress."""
+    """Holds this node's peers by rank, and tracks their connections and progress."""
 
-    def __init__(self, settings: GossipSettings, now: float) -> None:
+    def __init__(self, settings: GossipSettings) -> None:
         self._settings = settings
         self._members: dict[int, Member] = {}
         self._links: dict[bytes, Member] = {}
-        self._last_event_at = now
 
     def __iter__(self) -> Iterator[Member]:
         return iter(self._members.values())
-
-    def __len__(self) -> int:
-        return len(self._members)
 
     def __contains__(self, rank: int) -> bool:
         return rank in self._members
@@ -194,17 +203,6 @@ class Membership:
 
     # ---- messages from peers ---------------------------------------------------------------------
 
-    def record_message(self, member: Member, now: float) -> Liveness:
-        """Marks the peer as alive now, unless it has left; returns its previous liveness."""
-        before = member.liveness
-        # A peer that can only send, as behind a firewall, gets no more time by repeating its HELLO.
-        if member.established or not member.live:
-            member.connect_by = now + self._settings.dead_s
-        member.heard_at = now
-        if before is not Liveness.LEFT:
-            member.liveness = Liveness.ALIVE
-        return before
-
     def record_progress(self, member: Member, condition: m.Condition, run_id: bytes, now: float) -> None:
         """Records the progress that ``member`` reports. A report with fewer updates is ignored."""
         new_updates = condition.progress.updates - member.updates
@@ -236,36 +234,7 @@ class Membership:
             for peer in self:
                 peer.has_converged = False
 
-    # ---- liveness --------------------------------------------------------------------------------
-
-    def detect_pause(self, now: float) -> bool:
-        """Returns whether this process was paused, and then extends the timeouts of all peers.
-
-        Call it at every event. A gap of more than two heartbeats between calls means that *this*
-        process was paused, so the peers are not to blame for their silence.
-        """
-        gap = now - self._last_event_at
-        self._last_event_at = now
-        if gap <= 2 * self._settings.heartbeat_s:
-            return False
-        for member in self:
-            if member.live:
-                member.heard_at = now
-            # Starting anew would make this node wait for a hanging learner again after every pause.
-            member.progress_at += gap
-        return True
-
-    def update_liveness(self, now: float) -> list[Member]:
-        """Marks silent peers as SUSPECT or DEAD; returns the members that changed."""
-        changed = []
-        for member in self:
-            silence = now - member.heard_at
-            if member.live and silence > self._settings.suspect_s:
-                after = Liveness.DEAD if silence > self._settings.dead_s else Liveness.SUSPECT
-                if after is not member.liveness:
-                    member.liveness = after
-                    changed.append(member)
-        return changed
+    # ---- faulty learners -------------------------------------------------------------------------
 
     def is_stalled(self, member: Member, now: float) -> bool:
         """Returns whether the peer's learner hangs. Its proxy may still send heartbeats."""
@@ -350,6 +319,11 @@ class NodeState:
     @property
     def is_learning(self) -> bool:
         return self.phase is Phase.RUNNING and not self.finish_reason
+
+    @property
+    def announcement(self) -> tuple[Phase, bytes, str, bool]:
+        """The facts whose change can't wait for the next heartbeat."""
+        return self.phase, self.run_id, self.finish_reason, self.progress.learns
 
     def fire(self, trigger: Trigger, now: float) -> bool:
         """Makes the transition that ``TRANSITIONS`` has for ``trigger``; returns False if there is none."""

@@ -45,7 +45,8 @@ from typing import Annotated, NamedTuple
 
 from pydantic import AfterValidator, Field
 
-AGE_UNKNOWN = 1023  # This age means that no sign of life of the process is known.
+AGE_UNIT_S = 0.1  # Ages in messages count tenths of a second.
+AGE_UNKNOWN = 2**32 - 1  # This age means that no sign of life of the process is known.
 ENTRIES_SENT_MAX = 64  # The largest number of processes or peers in one message.
 RETURNS = 100  # The number of episodes in the cluster's mean return.
 METRICS_MAX = 15  # The largest number of metrics that targets can use.
@@ -156,7 +157,7 @@ NO_PROGRESS = Progress()
 
 
 class ProcessEntry(NamedTuple):
-    """A report about one process of the run, which heartbeats pass from node to node."""
+    """A report about the newest process of one rank, which heartbeats pass from node to node."""
 
     rank: Rank
     incarnation: Count
@@ -167,6 +168,11 @@ class ProcessEntry(NamedTuple):
     phase: Word = "waiting"
     version: Count = 0  # It is 0 unless the process waits for the start.
     episodes: EpisodeMeans = NO_EPISODES
+    earlier_env_steps: Count = 0  # the sum over the rank's processes with lower incarnations
+
+    @property
+    def total_env_steps(self) -> int:
+        return self.earlier_env_steps + self.env_steps
 
 
 ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]

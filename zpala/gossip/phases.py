@@ -126,3 +126,5 @@ COMMITTED = ACTIVE | {Phase.REJOINING, Phase.STOPPING}
 COPYING = frozenset({Phase.JOINING, Phase.REJOINING})
 # The node declines exchanges, and distant nodes no longer count it as live.
 EXITING = frozenset({Phase.STOPPING, Phase.LEAVING, Phase.HALTED})
+# The node has left the run.
+FINAL = frozenset({Phase.LEAVING, Phase.HALTED})

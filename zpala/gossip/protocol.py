@@ -37,12 +37,13 @@ from zpala.gossip.events import (
     Terminate,
 )
 from zpala.gossip.exchange import Exchanges
+from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
 from zpala.gossip.hosts import HostList
 from zpala.gossip.logs import PAYLOAD_BYTES, Logs
 from zpala.gossip.membership import WARM_UPDATES, Liveness, Member, Membership, NodeState
 from zpala.gossip.partners import Partners
-from zpala.gossip.phases import ENDED, EXITING, TRANSITIONS, Phase, Trigger
+from zpala.gossip.phases import ENDED, EXITING, FINAL, Phase, Trigger
 from zpala.gossip.sessions import Sessions
 from zpala.gossip.shutdown import Shutdown
 from zpala.gossip.snapshots import BufferPool, Shadow
@@ -54,7 +55,6 @@ from zpala.gossip.topology import Topology
 # After a peer has rejected this node's key, this node starts no run for this time. It exceeds the
 # longest pause between two connection attempts.
 DENIED_S = 75.0
-PHASE_CHANGES_MAX = 8  # The largest number of phases that the node can pass through in one event.
 
 
 class Protocol:
@@ -81,7 +81,7 @@ class Protocol:
             hosts=cluster.hosts,
             settings=cluster.settings,
             incarnation=identity.incarnation,
-            members=Membership(cluster.settings, now),
+            members=Membership(cluster.settings),
             rng=rng,
             since=now,
             version=history.version,
@@ -108,12 +108,13 @@ class Protocol:
         self._pool = BufferPool(memory.buffers)
         self._shadow = Shadow(self._pool)
         self._exchanges = Exchanges(node, memory.schema, self._pool, self._shadow)
-        known = self._known = KnownProcesses(node, goal.budget, history.resumed)
+        detector = self._detector = FailureDetector(node.members, node.settings)
+        known = self._known = KnownProcesses(node, detector, goal.budget, history.resumed)
         self._joiner = Joiner(node, memory.state_parts)
         self._donor = Donor(node, memory.state_parts, known)
         self._startup = Startup(node, known, self._joiner, self._donor, identity.run_id, history, cluster.start_limit_s)
         self._sessions = Sessions(node, cluster, self._exchanges, self._startup)
-        self._bridges = Bridges(node, cluster.topology, known, self._sessions, self._exchanges, self._joiner)
+        self._bridges = Bridges(node, cluster.topology, detector, self._sessions, self._exchanges, self._joiner)
         self._partners = Partners(node, self._exchanges, self._startup)
         self._logs = Logs(node, cluster.store or Store(1, 1))
         self._heartbeats = Heartbeats(node, known, self._exchanges, self._logs)
@@ -169,7 +170,7 @@ class Protocol:
     def start(self, now: float) -> list[Action]:
         node = self._node
         self._lend()
-        node.started_at = node.since = now
+        node.started_at = node.since = self._now = now
         topology = self._bridges.topology
         degree = len(topology.neighbours(node.rank))
         if topology.name == "full" and degree < topology.size - 1:
@@ -186,22 +187,17 @@ class Protocol:
 
     def deadline(self) -> float:
         """Returns the time by which ``on_timer`` must be called; inf after this node's end."""
-        if self._has_left:
+        if self._node.phase in FINAL:
             return math.inf
         return min(
             self._heartbeats.due_at,
             self._sessions.deadline(),
             self._exchanges.deadline(),
             self._partners.due_at,
-            self._shutdown.deadline(),
+            self._shutdown.due_at,
             self._startup.deadline(self._now),
             self._logs.deadline() if self._spreads_logs else math.inf,
         )
-
-    @property
-    def _has_left(self) -> bool:
-        """Whether the node is in a final phase."""
-        return not TRANSITIONS[self._node.phase]
 
     @property
     def _spreads_logs(self) -> bool:
@@ -210,12 +206,13 @@ class Protocol:
     def _begin_event(self, now: float) -> bool:
         """Notices a pause of this process; returns False if the node has failed."""
         node = self._node
-        if now - self._now > node.settings.dead_s:
+        gap = now - self._now
+        if gap > node.settings.dead_s:
             self._met_at = now
         self._now = now
         if node.phase is Phase.HALTED:
             return False
-        if node.members.detect_pause(now):
+        if self._detector.detect_pause(gap, now):
             self._exchanges.on_pause_ended(now)
             # An environment that doesn't release the GIL pauses the proxy at every step.
             if self._count_for_log("pauses"):
@@ -226,16 +223,14 @@ class Protocol:
     def _advance(self, now: float) -> list[Action]:
         """Lets every part act on the state that an event has left; returns all queued actions."""
         node = self._node
-        self._now = now
-        if self._has_left:
+        if node.phase in FINAL:
             return node.out.take()
         self._bridges.advance(now)
-        for _ in range(PHASE_CHANGES_MAX):
+        before = None
+        while node.phase is not before:  # One event may cause several transitions.
             before = node.phase
             self._startup.step(now)
             self._known.follow_run()
-            if node.phase is before:
-                break
         if self._spreads_logs:
             self._logs.advance(now)
         if node.active:
@@ -243,17 +238,16 @@ class Protocol:
         self._partners.offer(now)
         self._shutdown.check_drained(now)
         self._shutdown.check_stop(now)
-        if not self._has_left:
-            if self._heartbeats.is_outdated:
-                self._send_heartbeats(now)
-            else:
-                self._heartbeats.send_view_if_changed(now)
+        if node.announcement != self._heartbeats.announced and node.phase not in FINAL:
+            self._send_heartbeats(now)
+        else:
+            self._heartbeats.send_view_if_changed(now)
         return node.out.take()
 
     def _send_heartbeats(self, now: float) -> None:
         """Acts on silent and dead peers, and then sends heartbeats."""
         node = self._node
-        for member in node.members.update_liveness(now):
+        for member in self._detector.update_liveness(now):
             if member.liveness is Liveness.DEAD:
                 self._counters["dead"] += 1
                 text = f"{node.name(member)} is dead: nothing heard for {node.settings.dead_s:g} s"
@@ -433,18 +427,18 @@ class Protocol:
         self._exchanges.on_disconnected(member, now)
         node.members.record_leave(member)
         member.has_drained = reason == "drained"
-        self._known.record_peer(member, now, Phase.LEAVING)
+        self._known.record_sign_of_life(member.entry._replace(phase=Phase.LEAVING), member.run_id, now)
         node.out.append(Hangup(member.rank))
 
     def _record_message(self, member: Member, now: float) -> None:
-        before = self._node.members.record_message(member, now)
+        before = self._detector.record_message(member, now)
         if before is Liveness.UNKNOWN or before is Liveness.DEAD:
             self._met_at = now
             self._node.out.log("info", f"{self._node.name(member)} connected")
 
     def _record_progress(self, member: Member, message: m.Hello | m.Welcome | m.Heartbeat, now: float) -> None:
         self._node.members.record_progress(member, message.condition, message.run_id, now)
-        self._known.record_peer(member, now)
+        self._known.record_sign_of_life(member.entry, member.run_id, now)
         self._shutdown.check_finish(now)
 
     def on_bad_frame(self, rank: int | None, link: bytes | None, error: Exception, now: float) -> list[Action]:

@@ -12,7 +12,7 @@ import math
 from zpala.gossip.arguments import Goal
 from zpala.gossip.events import Drained
 from zpala.gossip.exchange import Exchanges
-from zpala.gossip.heartbeats import FRESH_S, Heartbeats, KnownProcesses
+from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
 from zpala.gossip.membership import NodeState
 from zpala.gossip.messages import RETURNS, EndReason
 from zpala.gossip.phases import COPYING, ENDED, Phase, Trigger
@@ -20,6 +20,8 @@ from zpala.gossip.returns import CRASHED_MAX
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.snapshots import Shadow
 
+# The targets wait at least this long for the first episodes of all nodes.
+FIRST_EPISODES_S = 30.0
 STOP_S = 1.0  # The time that a leaving node has to complete its current exchange.
 
 
@@ -41,11 +43,8 @@ class Shutdown:
         self._heartbeats = heartbeats
         self._shadow = shadow
         self._goal = goal
-        self._due_at = math.inf  # the timeout of the drain, or of the phase STOPPING
+        self.due_at = math.inf  # the timeout of the drain, or of the phase STOPPING
         self._stop_reason = ""
-
-    def deadline(self) -> float:
-        return self._due_at
 
     def check_finish(self, now: float) -> None:
         """Ends the run if its budget or targets are reached, or a peer has finished.
@@ -53,13 +52,11 @@ class Shutdown:
         The means of the targets are too costly for every event, so this runs when progress is reported.
         """
         node = self._node
-        known = self._known
         # A node that is copying a peer's state must learn of the end, too.
         if not node.committed or node.finish_reason:
             return
-        conditions = [member.condition for member in node.live()]
-        reasons = [condition.finish_reason for condition in conditions if condition.finish_reason]
-        if known.total >= known.budget:
+        reasons = [peer.condition.finish_reason for peer in node.live() if peer.condition.finish_reason]
+        if self._known.total >= self._known.budget:
             reasons.append(EndReason.BUDGET)
         elif self._targets_reached(now):
             reasons.append(EndReason.TARGET)
@@ -70,7 +67,8 @@ class Shutdown:
         if not self._goal.targets:
             return False
         # A node that starts or resumes knows its own episodes before those of the others.
-        if now - self._node.since < FRESH_S and not self._known.all_have_episodes(now):
+        wait_s = max(FIRST_EPISODES_S, self._known.detector.distant_dead_s)
+        if now - self._node.since < wait_s and not self._known.all_have_episodes(now):
             return False
         episodes = self._known.episodes(now)
         if episodes.count < RETURNS or episodes.crashed_share() > CRASHED_MAX:
@@ -83,14 +81,14 @@ class Shutdown:
         if node.fire(Trigger.LEARNER_FINISHED, now):
             node.finish_reason = node.finish_reason or reason
             node.learner_waits = False
-            self._due_at = now + DRAIN_S
+            self.due_at = now + DRAIN_S
         elif not node.committed:
             self.stop(Trigger.STOP_REQUESTED, reason, now)
 
     def stop(self, trigger: Trigger, reason: str, now: float) -> None:
         """Makes this node leave alone, after its current exchange or ``STOP_S``."""
         if self._node.fire(trigger, now):
-            self._due_at = now + STOP_S
+            self.due_at = now + STOP_S
             self._stop_reason = reason
 
     def check_drained(self, now: float) -> None:
@@ -103,7 +101,7 @@ class Shutdown:
         node = self._node
         if node.phase not in ENDED:
             return
-        if now >= self._due_at:
+        if now >= self.due_at:
             self.stop(Trigger.DRAIN_TIMEOUT, "timeout", now)
             return
         close = not node.settings.enabled or node.has_converged()
@@ -133,14 +131,13 @@ class Shutdown:
         neighbours_drained = all(member.condition.phase == Phase.DRAINED for member in neighbours)
         if self._node.settings.enabled and not neighbours_drained:
             return False
-        others = self._known.others(now)
+        others = self._known.detector.others(now)
         return (
-            all(process.phase == Phase.DRAINED for _, process in others)
-            or now - self._node.since > self._node.settings.dead_s
+            all(entry.phase == Phase.DRAINED for entry in others) or now - self._node.since > self._node.settings.dead_s
         )
 
     def check_stop(self, now: float) -> None:
-        is_due = self._exchanges.current is None or now >= self._due_at
+        is_due = self._exchanges.current is None or now >= self.due_at
         if is_due and self._node.fire(Trigger.EXCHANGE_ENDED, now):
             self._leave(self._stop_reason, now)
 

@@ -18,7 +18,6 @@ import math
 import re
 from collections import Counter
 from collections.abc import Sequence
-from typing import NamedTuple
 
 from zpala.errors import ExitCode
 from zpala.gossip.arguments import History
@@ -26,7 +25,7 @@ from zpala.gossip.events import Start
 from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.hosts import Host, labels_of
 from zpala.gossip.membership import Member, NodeState
-from zpala.gossip.messages import StateData
+from zpala.gossip.messages import ProcessEntry, StateData
 from zpala.gossip.phases import ACTIVE, COPYING, Phase, Trigger
 from zpala.gossip.state_transfer import Donor, Joiner
 
@@ -40,22 +39,13 @@ RUN_ID_PATTERN = re.compile("[0-9a-f]{16}")
 YOUNG_S = 30.0
 
 
-class LiveNode(NamedTuple):
-    """Another live node, with the facts that decide whether to start a run or join one."""
-
-    rank: int
-    phase: str
-    run_id: bytes
-    version: int = 0
-
-
-def run_to_join(seen: Sequence[LiveNode]) -> bytes:
-    """Returns the id of the run with the most active nodes, in a tie the smallest; else empty."""
-    counts = Counter(node.run_id for node in seen if node.phase in ACTIVE)
+def run_to_join(peers: Sequence[Member]) -> bytes:
+    """Returns the id of the run with the most active peers, in a tie the smallest; else empty."""
+    counts = Counter(peer.run_id for peer in peers if peer.condition.phase in ACTIVE)
     return min(counts, key=lambda run_id: (-counts[run_id], run_id), default=b"")
 
 
-def leads(rank: int, version: int, seen: Sequence[LiveNode]) -> bool:
+def leads(rank: int, version: int, seen: Sequence[ProcessEntry]) -> bool:
     """Returns whether the node ``rank`` should start the run, given the other live nodes."""
     return all(node.phase == Phase.WAITING and (-version, rank) < (-node.version, node.rank) for node in seen)
 
@@ -80,8 +70,7 @@ class Startup:
         self._donor = donor
         # The run gets this id if this node starts it.
         self._own_run_id = new_run_id if history.resumed is None else history.resumed.run_id
-        self._resumed = history.resumed is not None
-        self._starts_anew = history.starts_anew
+        self._history = history
         # Two runs may learn of each other only when the node between them has started.
         self._young_s = YOUNG_S + start_limit_s
         self._predecessor_noticed = False
@@ -118,9 +107,11 @@ class Startup:
     def _look_for_run(self, now: float) -> None:
         """Joins the run of other nodes, or starts one if none exists and enough nodes wait."""
         node = self._node
-        seen = self._live_nodes(now)
-        run_id = run_to_join(seen)
-        if run_id and self._resumed and run_id != self._own_run_id:
+        peers = [peer for peer in node.members if peer.live and peer.established]
+        distant = [entry for entry in self._known.detector.others(now) if entry.phase == Phase.WAITING]
+        seen = [peer.entry for peer in peers] + distant
+        run_id = run_to_join(peers)
+        if run_id and self._history.resumed and run_id != self._own_run_id:
             node.fail(
                 ExitCode.NETWORK,
                 f"the other nodes are in run {run_id.hex()}, and this node's checkpoint is of run "
@@ -148,20 +139,6 @@ class Startup:
             self._was_alone = not seen
             # The state is captured now, so that the others get it even if the first update is slow.
             self._donor.capture()
-
-    def _live_nodes(self, now: float) -> list[LiveNode]:
-        """Returns the connected neighbours, and the waiting nodes known from heartbeats."""
-        neighbours = [
-            LiveNode(peer.rank, peer.condition.phase, peer.run_id, peer.condition.version)
-            for peer in self._node.members
-            if peer.live and peer.established
-        ]
-        others = [
-            LiveNode(rank, process.phase, b"", process.version)
-            for rank, process in self._known.others(now)
-            if process.phase == Phase.WAITING
-        ]
-        return neighbours + others
 
     def _has_enough_nodes(self, connected: int, now: float) -> bool:
         """Returns whether the run can start with ``connected`` nodes, this one included."""
@@ -215,7 +192,7 @@ class Startup:
         names = ", ".join(donor_names) or "other nodes"
         fact = f"run {node.run_id.hex()}, in which this node has trained before, is still running on {names}"
         advice = "For a new run, stop all nodes (zpala stop HOSTS.txt), and start them with --resume never"
-        if self._starts_anew:
+        if self._history.starts_anew:
             node.fail(
                 ExitCode.NETWORK,
                 f"{fact}. {advice}. To rejoin the old run, add --run-dir with its directory, and --resume auto.",
@@ -264,7 +241,6 @@ class Startup:
         if furthest.condition.version > node.version and node.settings.enabled:
             node.out.log("info", f"this node began apart, and copies {node.name(furthest)}'s state")
             self.rejoin(furthest, now)
-            self._join_again(now)
 
     def gives_way(self, run: str, now: float) -> bool:
         """Joins a peer's run and returns True, if that began slightly before this node's run.
@@ -273,7 +249,7 @@ class Startup:
         much older run, which is probably a leftover. ``run`` is the peer's run id in hex digits.
         """
         node = self._node
-        young = node.phase is Phase.RUNNING and now - node.since < self._young_s and not self._resumed
+        young = node.phase is Phase.RUNNING and now - node.since < self._young_s and not self._history.resumed
         if not young or not RUN_ID_PATTERN.fullmatch(run) or run >= node.run_id.hex():
             return False
         older_s = int.from_bytes(node.run_id[:4]) - int(run[:8], 16)

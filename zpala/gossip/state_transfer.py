@@ -23,7 +23,6 @@ from zpala.gossip.events import AdoptState, CaptureState, Payload, StateCaptured
 from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import STEPS_MAX, StateData, StateRequest
-from zpala.gossip.phases import Phase
 from zpala.gossip.snapshots import Vector, checksum
 
 FRESH_S = 1.0  # The longest time for which a state is reused although the learner has a newer one.
@@ -101,7 +100,7 @@ class Joiner:
     def _age_max_s(self, now: float) -> float:
         """Returns how long the donor may have held a state that is no longer its current one."""
         # An older state would undo the updates of a running node. With shared steps, it would be behind at once.
-        if self._node.phase is Phase.REJOINING or self._node.shares_steps:
+        if self._node.committed or self._node.shares_steps:
             return 0.0
         # The nodes that have waited for a run get its first state, and a later node gets a later one.
         return min(now - self._node.started_at, FRESH_S)

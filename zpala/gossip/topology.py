@@ -22,6 +22,15 @@ class Topology:
     def neighbours(self, index: int) -> frozenset[int]:
         return self.adjacency[index]
 
+    def eccentricity(self, rank: int) -> int:
+        """Returns the number of hops from ``rank`` to the farthest node."""
+        hops = 0
+        visited = level = {rank}
+        while level := set().union(*(self.adjacency[other] for other in level)) - visited:
+            visited |= level
+            hops += 1
+        return hops
+
     def bridge(self, rank: int, live: Set[int]) -> tuple[set[int], set[int]]:
         """Returns the neighbours of ``rank`` among the ``live`` nodes, and the missing nodes that decided this.
 

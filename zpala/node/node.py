@@ -427,7 +427,7 @@ class Node:
             _log.info("%s: waiting for the other nodes, at most %g s", self._name, timeout_s)
         with waiting_for("the other nodes"):
             connection.join(timeout_s + JOIN_MARGIN_S)
-        if not self._has_started_before and self._has_predecessor():
+        if not self._has_started_before and connection.record is not None and connection.record.has_predecessor:
             self._has_started_before = True
             _log.info("%s has trained in this run with another directory: its simulators get new seeds", self._name)
             self._restart_environments()
@@ -446,12 +446,6 @@ class Node:
                 )
         self.report.start(time.monotonic())
         self._callbacks.start(self._progress.fraction)
-
-    def _has_predecessor(self) -> bool:
-        """Returns whether the peers know of an earlier process of this node."""
-        run = self._connection.record
-        counts = () if run is None else run.counts
-        return any(run and rank == run.rank and incarnation != run.incarnation for rank, incarnation, _ in counts)
 
     def _after_update(self) -> bool:
         """Runs callbacks, evaluations and checkpoints. Returns whether a callback ends the run."""

@@ -59,7 +59,7 @@ class Weights:
         earlier_id = checkpoint.summary.run.nonce
         env_steps = checkpoint.summary.cluster_env_steps
         run_id = earlier_id[:8] + xxhash.xxh32_hexdigest(f"{earlier_id} {env_steps}".encode())
-        run = {**checkpoint.state["run"], "nonce": run_id, "counts": [[0, INHERITED, env_steps]]}
+        run = {**checkpoint.state["run"], "nonce": run_id, "counts": [[INHERITED, 0, env_steps]]}
         return replace(checkpoint, state={**checkpoint.state, "run": run})
 
     def compare(self, now: Record, parts: Sequence[str]) -> None:

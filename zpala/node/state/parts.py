@@ -66,7 +66,7 @@ class RunState:
             # The proxy's count for this process is as old as the last snapshot.
             this_process = (run.rank, run.incarnation)
             counts = [list(count) for count in run.counts if count[:2] != this_process]
-            counts.append([*this_process, self._progress.env_steps])
+            counts.append([*this_process, self._progress.env_steps - run.reaped_env_steps])
         nonce = "" if run is None else run.run_id.hex()
         return {"nonce": nonce, "version": connection.version, "counts": counts, "decision": connection.decision}
 

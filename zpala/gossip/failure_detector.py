@@ -1,0 +1,159 @@
+"""The failure detector, which alone decides whether a node is alive. It runs in the proxy thread.
+
+A node is suspected, and later dead, when its last sign of life is too old. As in HashiCorp's
+memberlist, the timeouts grow with the heartbeat interval and with the size of the cluster:
+
+================ ======================== ======================== ============================
+node             sign of life             suspected after          dead after
+================ ======================== ======================== ============================
+a neighbour      any message from it      ``suspect_s``            ``dead_s``
+any other node   a relayed heartbeat      ``dead_s`` + relay time  3 ``dead_s`` + relay time
+================ ======================== ======================== ============================
+
+A neighbour is judged by its own connection, because ``bridges`` must replace a broken one. Other
+nodes get more time, because a node in between may have died, and must be detected and bridged first.
+
+The table ``processes`` has one row per rank, for its newest process. A restart reaps the old
+process: its sign of life is dropped, and its environment steps stay in the row.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from zpala.gossip.membership import Liveness, Member, Membership
+from zpala.gossip.messages import AGE_UNIT_S, ENTRIES_SENT_MAX, ProcessEntry
+from zpala.gossip.phases import ENDED, EXITING
+from zpala.gossip.settings import GossipSettings
+from zpala.gossip.topology import Topology
+
+DISTANT_DEAD_FACTOR = 3  # The timeout of a distant node is this many ``dead_s``, plus the relay time.
+DETOUR_FACTOR = 2  # Around a dead node, a path may be this many times as long, as in a ring.
+
+
+@dataclass(slots=True)
+class Process:
+    """The row of one rank: its newest known process, and the steps of all earlier ones."""
+
+    entry: ProcessEntry  # the highest counts and the newest sign of life; ``heard_at`` replaces its age
+    counted: bool = False  # whether any number of env_steps of this process was reported
+    heard_at: float = -math.inf  # the time of its last sign of life, by this node's clock
+    silent_since: float = -math.inf  # ``heard_at``, plus the pauses of this node since then
+
+
+class FailureDetector:
+    """Records the signs of life of all nodes, and judges their silence."""
+
+    def __init__(self, members: Membership, settings: GossipSettings) -> None:
+        self.processes: dict[int, Process] = {}  # The keys are ranks.
+        self._members = members
+        self._settings = settings
+        self._relay_s = 0.0  # the longest time for which a sign of life travels to this node
+
+    def set_topology(self, topology: Topology, rank: int) -> None:
+        """Computes the relay time for the node ``rank``.
+
+        At every hop, an entry waits for the next heartbeat that has room for it, and its age is rounded up.
+        """
+        heartbeats_per_hop = math.ceil((topology.size - 1) / (ENTRIES_SENT_MAX - 1))
+        hop_s = heartbeats_per_hop * self._settings.heartbeat_s + AGE_UNIT_S
+        self._relay_s = DETOUR_FACTOR * topology.eccentricity(rank) * hop_s
+
+    @property
+    def distant_dead_s(self) -> float:
+        """The silence after which a node that is not a neighbour counts as dead."""
+        return DISTANT_DEAD_FACTOR * self._settings.dead_s + self._relay_s
+
+    def newest(self, rank: int, incarnation: int) -> Process:
+        """Returns the row of ``rank``. If ``incarnation`` is newer, the row's process is reaped first."""
+        process = self.processes.get(rank)
+        if process is None or process.entry.incarnation < incarnation:
+            earlier = 0 if process is None else process.entry.total_env_steps
+            process = self.processes[rank] = Process(ProcessEntry(rank, incarnation, 0, earlier_env_steps=earlier))
+        return process
+
+    # ---- signs of life ---------------------------------------------------------------------------
+
+    def record_message(self, member: Member, now: float) -> Liveness:
+        """Marks the peer as alive now, unless it has left; returns its previous liveness."""
+        before = member.liveness
+        # A peer that can only send, as behind a firewall, gets no more time by repeating its HELLO.
+        if member.established or not member.live:
+            member.connect_by = now + self._settings.dead_s
+        member.heard_at = now
+        if before is not Liveness.LEFT:
+            member.liveness = Liveness.ALIVE
+        return before
+
+    def record_entry(self, entry: ProcessEntry, now: float) -> None:
+        """Stores a sign of life, unless a newer one is known or its node has restarted since."""
+        process = self.newest(entry.rank, entry.incarnation)
+        heard_at = now - entry.age * AGE_UNIT_S
+        if entry.incarnation == process.entry.incarnation and heard_at >= process.heard_at:
+            process.entry = process.entry._replace(phase=entry.phase, version=entry.version, episodes=entry.episodes)
+            process.heard_at = heard_at
+            process.silent_since = max(process.silent_since, heard_at)
+
+    def detect_pause(self, gap: float, now: float) -> bool:
+        """Returns whether this process was paused, and then extends the timeouts of all nodes.
+
+        Call it at every event. A ``gap`` of more than two heartbeats since the last one means that *this*
+        process was paused, so the peers are not to blame for their silence.
+        """
+        if gap <= 2 * self._settings.heartbeat_s:
+            return False
+        for member in self._members:
+            if member.live:
+                member.heard_at = now
+            # Starting anew would make this node wait for a hanging learner again after every pause.
+            member.progress_at += gap
+        for process in self.processes.values():
+            # One interval still counts, so that a node with constant pauses detects deaths, too.
+            process.silent_since += gap - self._settings.heartbeat_s
+        return True
+
+    # ---- verdicts --------------------------------------------------------------------------------
+
+    def update_liveness(self, now: float) -> list[Member]:
+        """Marks silent peers as SUSPECT or DEAD; returns the members that changed."""
+        changed = []
+        for member in self._members:
+            silence = now - member.heard_at
+            if member.live and silence > self._settings.suspect_s:
+                after = Liveness.DEAD if silence > self._settings.dead_s else Liveness.SUSPECT
+                if after is not member.liveness:
+                    member.liveness = after
+                    changed.append(member)
+        return changed
+
+    def others(self, now: float) -> list[ProcessEntry]:
+        """Returns the entry of every live node that is not a neighbour."""
+        since = now - self.distant_dead_s
+        return [
+            process.entry
+            for rank, process in self.processes.items()
+            if rank not in self._members and process.silent_since >= since and process.entry.phase not in EXITING
+        ]
+
+    def live(self, neighbours: Iterable[Member], now: float) -> list[ProcessEntry]:
+        """Returns the entries of the live ones among ``neighbours``, and of all live distant nodes."""
+        return [member.entry for member in neighbours if member.live] + self.others(now)
+
+    def lost(self, trained_until: float) -> tuple[int, ...]:
+        """Returns the ranks that are suspected or dead without having finished or left, and so may have trained on.
+
+        After ``trained_until``, the silence of a distant node means nothing, because the nodes in between leave.
+        """
+        since = trained_until - self._settings.dead_s - self._relay_s
+        ranks = []
+        for rank, process in sorted(self.processes.items()):
+            member = self._members.get(rank)
+            if member is None or member.liveness is Liveness.UNKNOWN:
+                is_silent = -math.inf < process.silent_since < since
+            else:
+                is_silent = member.liveness in (Liveness.SUSPECT, Liveness.DEAD)
+            if is_silent and process.entry.phase not in ENDED | EXITING:
+                ranks.append(rank)
+        return tuple(ranks)
