@@ -52,6 +52,9 @@ class Liveness(StrEnum):
     LEFT = "left"  # The peer has sent LEAVE. Only a restart brings it back.
 
 
+LIVE = frozenset({Liveness.ALIVE, Liveness.SUSPECT})
+
+
 @dataclass(slots=True, eq=False)
 class ProcessState:
     """This node's record of a peer's process. A restart of the peer resets it."""
@@ -106,7 +109,7 @@ class Member(ProcessState):
 
     @property
     def live(self) -> bool:
-        return self.liveness is Liveness.ALIVE or self.liveness is Liveness.SUSPECT
+        return self.liveness in LIVE
 
     @property
     def updates(self) -> int:

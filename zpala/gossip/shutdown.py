@@ -131,9 +131,9 @@ class Shutdown:
         neighbours_drained = all(member.condition.phase == Phase.DRAINED for member in neighbours)
         if self._node.settings.enabled and not neighbours_drained:
             return False
-        others = self._known.detector.others(now)
         return (
-            all(entry.phase == Phase.DRAINED for entry in others) or now - self._node.since > self._node.settings.dead_s
+            all(entry.phase == Phase.DRAINED for entry in self._known.detector.others(now))
+            or now - self._node.since > self._node.settings.dead_s
         )
 
     def check_stop(self, now: float) -> None:
