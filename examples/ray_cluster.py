@@ -27,8 +27,8 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import zpala
 from zpala.errors import ExitCode
-from zpala.network.keys import new_key
 from zpala.system.child_process import ChildProcess, run_command
+from zpala.transport.keys import new_key
 
 ZPALA = (sys.executable, "-m", "zpala")
 LOOK_S = 1.0  # interval at which the addresses of the bundles are checked

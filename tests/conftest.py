@@ -15,8 +15,8 @@ import torch
 from zmq.utils import garbage
 
 from tests.end_to_end.processes import Processes
+from tests.environments.pools import OPEN_POOLS
 from tests.ports import RESERVATIONS
-from tests.simulators.pools import OPEN_POOLS
 from tests.waiting import LIMIT_S
 from zpala.system.device_choice import try_device
 from zpala.system.threads import Supervisor

@@ -2,7 +2,7 @@
 
 from contextlib import ExitStack
 
-from zpala.network.binding import reserved_ports
+from zpala.transport.binding import reserved_ports
 
 RESERVATIONS = ExitStack()  # conftest.py ends them after each test.
 

@@ -19,6 +19,8 @@ if typing.TYPE_CHECKING:
     from zpala.api import Run, TrainingFailed, TrainOptions, evaluate, load_policy, plot, plot_episode, train, video
     from zpala.averaging.training_loop import Gossip, rank
     from zpala.callback import Callback
+    from zpala.environments.adapters.instances import Instance
+    from zpala.environments.adapters.loop_env import LoopEnv
     from zpala.errors import (
         ConfigError,
         EnvironmentFailed,
@@ -45,8 +47,6 @@ if typing.TYPE_CHECKING:
     from zpala.rl.models.flat_parameters import FlatParameters
     from zpala.rl.models.networks import ActionValues, ActorCritic, Network, TwinCritics
     from zpala.rl.rollout import PerStep, Rollout
-    from zpala.simulators.kinds.instances import Instance
-    from zpala.simulators.kinds.loop import LoopEnv
 
 
 __all__ = [
@@ -138,8 +138,8 @@ _NAMES_BY_MODULE = {
     "zpala.rl.algorithms.nstep_q": ["NStepQ", "NStepQSettings"],
     "zpala.rl.algorithms.ppo": ["PPO", "PPOSettings"],
     "zpala.rl.algorithms.sac": ["SAC", "SACSettings"],
-    "zpala.simulators.kinds.instances": ["Instance"],
-    "zpala.simulators.kinds.loop": ["LoopEnv"],
+    "zpala.environments.adapters.instances": ["Instance"],
+    "zpala.environments.adapters.loop_env": ["LoopEnv"],
     "zpala.rl.learning.algorithm": ["Algorithm", "Context", "Needs", "Statistics"],
     "zpala.rl.learning.hyperparameters": ["AlgorithmSettings", "Schedule"],
     "zpala.rl.learning.off_policy": ["OffPolicy", "ReplaySettings"],

@@ -20,11 +20,11 @@ from zpala.config.python_values import as_settings, to_builtin_types
 from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError, Error, ExitCode, describe_status
 from zpala.node.setup.resume import resumed_launch
-from zpala.results.episode import draw_episode
+from zpala.results.episode_plot import draw_episode
 from zpala.results.evaluate import Evaluation, PlayOptions, evaluate_runs
 from zpala.results.plot import plot_runs
 from zpala.results.policy import Policy
-from zpala.results.steps import read_steps
+from zpala.results.step_table import read_steps
 from zpala.results.video import record_video
 from zpala.runs.checkpoints import result_path
 from zpala.runs.directory import node_directories

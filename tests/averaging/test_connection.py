@@ -16,16 +16,16 @@ from tests.averaging.vector_model import VectorModel
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.averaging.connection import Connection
-from zpala.averaging.threads import ProcessControl
+from zpala.averaging.transport_threads import ProcessControl
 from zpala.errors import Interrupted
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import Progress, Round
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 from zpala.gossip.store import Store
-from zpala.network.binding import claim_rank
-from zpala.network.topology_files import load_topology
 from zpala.system.threads import Supervisor
+from zpala.transport.binding import claim_rank
+from zpala.transport.topology_files import load_topology
 
 NUMEL = 1024
 

@@ -24,7 +24,7 @@ from zpala.cluster.reconciler import Sighting, Stage
 from zpala.cluster.status import NodeReport, Nodes
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import Condition, EpisodeMeans, Progress, Status
-from zpala.node.reporting import probe
+from zpala.node.reporting import liveness_probe
 from zpala.results.curves import CLUSTER_RETURN, NODE_RETURN, RunCurves, curve
 from zpala.runs.metrics_log import read_rows, returns_of
 
@@ -137,22 +137,22 @@ def test_new_rows_are_read_although_the_clock_of_another_machine_is_ahead(tmp_pa
 
 
 def test_silent_connections_take_few_threads_of_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(probe, "CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(liveness_probe, "CONNECTIONS_MAX", 1)
     listener = socket.create_server(("127.0.0.1", 0))
-    server = probe._Server(listener, probe.Probe(None, ""))
+    server = liveness_probe._Server(listener, liveness_probe.Probe(None, ""))
     with ExitStack() as stack:
         stack.callback(server.server_close)
         stack.callback(server.shutdown)
         threading.Thread(target=server.serve_forever).start()
         _, second = (stack.enter_context(socket.create_connection(listener.getsockname())) for _ in range(2))
-        second.settimeout(probe.REQUEST_S / 2)
+        second.settimeout(liveness_probe.REQUEST_S / 2)
         assert second.recv(1) == b"", "it should be closed at once"
 
 
 def test_a_node_that_hangs_is_not_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    health = probe.Probe(None, "127.0.0.1", start_limit_s=3000.0)
+    health = liveness_probe.Probe(None, "127.0.0.1", start_limit_s=3000.0)
     assert health.answer("/healthz")[0] == 200
     health.working()
     now += 2999

@@ -15,9 +15,9 @@ import pytest
 
 from tests.cluster import fake_node
 from tests.node.test_resume import launch_command, start_run
-from tests.runs.test_record import untrained
+from tests.runs.test_manifest import untrained
 from tests.waiting import LIMIT_S
-from zpala.cluster import children, limits, loop, reconciler, restart_policy
+from zpala.cluster import action_executor, local_backend, reconciler, restart_policy, timeouts
 from zpala.cluster import launch as launching
 from zpala.cluster.launch import choose_nodes, launch
 from zpala.cluster.plan import Machines
@@ -30,8 +30,9 @@ from zpala.runs.directory import Resume, lock
 
 @pytest.fixture(autouse=True)
 def _fake_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(children, "_run_node", fake_node.main)
-    monkeypatch.setattr("zpala.cluster.watch.SAME_SIGNAL_S", LIMIT_S)  # A busy machine delays the echo of Ctrl-C.
+    monkeypatch.setattr(local_backend, "_run_node", fake_node.main)
+    # A busy machine delays the echo of Ctrl-C.
+    monkeypatch.setattr("zpala.cluster.control_loop.SAME_SIGNAL_S", LIMIT_S)
 
 
 def configure(tmp_path: Path, **plan: int | str) -> Config:
@@ -103,7 +104,7 @@ def test_nodes_that_never_met_do_not_report_success(tmp_path: Path, monkeypatch:
             (tmp_path / f"n{node.rank}.seen").touch()
         return reconciler.after_sighting(node, sighting, now)
 
-    monkeypatch.setattr(loop, "after_sighting", tell_the_node)
+    monkeypatch.setattr(action_executor, "after_sighting", tell_the_node)
     status, text = start(configure(tmp_path, n0="alone", n1="alone"))
     assert status == ExitCode.NETWORK
     assert re.fullmatch(r"never reached n0 \(127.0.0.1:\d+\), n1 \(127.0.0.1:\d+\)", text.splitlines()[-1])
@@ -197,7 +198,7 @@ def test_a_run_that_another_launch_has_just_taken_is_left_to_it(
 
 @pytest.mark.slow
 def test_a_child_that_does_not_leave_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "CHECKPOINT_S", 0.25)
+    monkeypatch.setattr(timeouts, "CHECKPOINT_S", 0.25)
     config = configure(tmp_path, n0="interrupt", n1="deaf")
     environment = config.environment.model_copy(update={"timeout_s": 0.25})  # Closing a simulator may take this time.
     status, text = start(config.model_copy(update={"environment": environment}))

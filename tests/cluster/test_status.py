@@ -28,9 +28,9 @@ from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import Condition, EpisodeMeans, PeerStatus, Progress, Query, Status
-from zpala.network.keys import new_key
 from zpala.runs.directory import create_node_directory
 from zpala.runs.metrics_log import format_line
+from zpala.transport.keys import new_key
 
 HOST = parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0]
 

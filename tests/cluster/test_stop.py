@@ -14,14 +14,14 @@ import zpala
 from tests.cluster.test_status import HOST, other_program, training, write_facts
 from tests.ports import free_ports
 from tests.waiting import wait_until
-from zpala.cluster import ports as backend
+from zpala.cluster import port_backend as backend
 from zpala.cluster import stop as tool
 from zpala.cluster.reconciler import Signal, Stage
 from zpala.errors import NetworkError
 from zpala.gossip.hosts import Host
-from zpala.network import dns
-from zpala.network.discovery import read_hosts
-from zpala.network.status_client import Answer, probe
+from zpala.transport import dns
+from zpala.transport.discovery import read_hosts
+from zpala.transport.status_client import Answer, probe
 
 
 @pytest.mark.slow
@@ -92,7 +92,7 @@ def test_a_node_has_ended_when_no_node_is_behind_its_open_port(
 
 
 def test_a_node_that_holds_its_port_in_silence_has_not_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zpala.network.status_client.ANSWER_S", 0.01)
+    monkeypatch.setattr("zpala.transport.status_client.ANSWER_S", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         node = told_to_stop(replace(HOST, port=listener.getsockname()[1]), monkeypatch)
         assert node.observe().stage is Stage.TRAINING

@@ -12,8 +12,8 @@ from tests.config.helpers import error_of, write
 from zpala.config.precedence import load_config
 from zpala.config.sections import fields
 from zpala.config.toml_files import preset_names
+from zpala.environments.stepping.preflight import find_format
 from zpala.rl.models.networks import build_network
-from zpala.simulators.stepping.trial import find_format
 
 PRESETS = Path(__file__).parents[2] / "zpala/config/presets"
 

@@ -11,13 +11,13 @@ import pytest
 import torch
 from gymnasium.envs.classic_control import CartPoleEnv
 
-from tests.simulators.pools import environment_spec
+from tests.environments.pools import environment_spec
 from zpala import PPO, ConfigError
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings
-from zpala.simulators.kinds.create import create_simulator
-from zpala.simulators.kinds.instances import Instance
-from zpala.simulators.settings import EnvironmentConfig
+from zpala.environments.adapters.create import create_simulator
+from zpala.environments.adapters.instances import Instance
+from zpala.environments.settings import EnvironmentConfig
 
 
 def cart_pole(**arguments: Any) -> CartPoleEnv:

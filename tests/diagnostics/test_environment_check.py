@@ -16,15 +16,15 @@ import numpy as np
 import pytest
 
 from tests.diagnostics.broken_environments import Walk
-from tests.simulators.pools import started
+from tests.environments.pools import started
 from tests.waiting import LIMIT_S
 from zpala.diagnostics import environment_check
 from zpala.diagnostics.environment_check import examine
 from zpala.diagnostics.environment_report import Examination
+from zpala.environments.settings import EnvironmentConfig
+from zpala.environments.stepping import preflight
+from zpala.environments.stepping.pool import Options
 from zpala.errors import ConfigError, Error
-from zpala.simulators.settings import EnvironmentConfig
-from zpala.simulators.stepping import trial
-from zpala.simulators.stepping.pool import Options
 
 BROKEN = "tests.diagnostics.broken_environments"
 
@@ -172,7 +172,7 @@ def test_a_crash_in_gymnasiums_checker_is_a_warning() -> None:
 def test_a_slow_simulator_starts_once_and_its_findings_are_shown_at_once(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(trial, "SLOW_START_S", 0.1)
+    monkeypatch.setattr(preflight, "SLOW_START_S", 0.1)
     monkeypatch.setattr(environment_check, "SLOW_S", 0.1)
     monkeypatch.setattr(environment_check, "LIMIT_S", 0.1)
     ledger = tmp_path / "ledger"
@@ -216,7 +216,7 @@ def test_it_says_that_it_has_seen_no_end_unless_it_waits_for_one(monkeypatch: py
 def steps(env_id: str) -> bool:
     """Can a run step the environments?"""
     try:
-        list(islice(trial.random_steps(started(env_id, 2, options=Options(strict=True))), 100))
+        list(islice(preflight.random_steps(started(env_id, 2, options=Options(strict=True))), 100))
     except Error:
         return False
     return True

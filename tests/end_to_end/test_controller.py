@@ -11,7 +11,7 @@ import pytest
 
 import zpala
 from tests.end_to_end.processes import Processes
-from tests.simulators import tank
+from tests.environments import tank
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
 

@@ -8,14 +8,14 @@ import signal
 import pytest
 
 from tests.end_to_end.processes import Processes, alive
+from tests.environments.pools import specification
 from tests.runs.evaluations import evaluation_json
-from tests.simulators.pools import specification
 from tests.waiting import wait_until
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, load_checkpoint
+from zpala.runs.manifest import make_record
 from zpala.runs.metrics_log import read_rows
-from zpala.runs.record import make_record
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ import pytest
 
 import zpala
 from tests.end_to_end.processes import ZPALA, Process, Processes, vector
-from tests.simulators import tank
+from tests.environments import tank
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint

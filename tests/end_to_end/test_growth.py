@@ -10,7 +10,7 @@ import pytest
 from tests.end_to_end.processes import Processes, column
 from tests.ports import free_ports
 from zpala.errors import ExitCode
-from zpala.network.keys import new_key
+from zpala.transport.keys import new_key
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from tests.end_to_end.processes import PACED, SMALL, Processes, column, spread
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
-from zpala.network.keys import SecretKey, new_key
+from zpala.transport.keys import SecretKey, new_key
 
 BUDGET = 20_000
 

@@ -22,14 +22,14 @@ from tests.end_to_end.processes import ZPALA, Process, Processes, column
 from tests.faults import machines
 from tests.faults.machines import PORT, Computer, Site, make_key, site
 from tests.faults.namespaces import run
-from tests.runs.test_record import untrained
+from tests.runs.test_manifest import untrained
 from tests.waiting import wait_until
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.experience.files import log_files
-from zpala.network.keys import new_key, read_key
 from zpala.rl.seeding import environment_seeds
 from zpala.runs.checkpoints import load_checkpoint
+from zpala.transport.keys import new_key, read_key
 
 OBSTACLE = machines.obstacle()
 ODD_NAME = 'it\'s `touch executed` "$here"'

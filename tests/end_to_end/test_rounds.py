@@ -14,18 +14,18 @@ import torch
 import zpala
 from tests.end_to_end.processes import Process, Processes
 from tests.end_to_end.shared_task import SHUFFLING_SEED
+from tests.environments.pools import specification
 from tests.faults.bad_link import BadLink
 from tests.ports import free_ports
-from tests.simulators.pools import specification
 from tests.waiting import wait_until
 from zpala.config.precedence import load_config
+from zpala.environments.adapters.instances import BLOCK
 from zpala.errors import ExitCode
-from zpala.experience.ways.shared_batch import POLICY_AGE_MAX
+from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX
 from zpala.node.setup.build import create_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
-from zpala.simulators.kinds.instances import BLOCK
 
 pytestmark = pytest.mark.slow
 

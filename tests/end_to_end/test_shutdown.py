@@ -31,8 +31,8 @@ from zpala.cluster.plan import load_plan
 from zpala.cluster.status import Nodes
 from zpala.cluster.stop import stop
 from zpala.errors import ExitCode, RunDirectoryError
-from zpala.network.discovery import read_hosts
 from zpala.runs.checkpoints import load_checkpoint
+from zpala.transport.discovery import read_hosts
 
 HERE = Path(__file__).parent
 LONG = ("--total-env-steps", "2_000_000")  # Only the event ends it, but a process that is left behind ends, too.

@@ -18,11 +18,11 @@ from tests.end_to_end.processes import SMALL, ZPALA, Processes, column, spread
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.diagnostics.environment_check import examine
+from zpala.environments.settings import EnvironmentConfig
 from zpala.gossip.hosts import parse_hosts
-from zpala.network.binding import PORTS, is_own_address
 from zpala.results.evaluate import PlayOptions, evaluate_runs
 from zpala.runs.metrics_log import read_rows
-from zpala.simulators.settings import EnvironmentConfig
+from zpala.transport.binding import PORTS, is_own_address
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"

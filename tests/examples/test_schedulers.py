@@ -21,8 +21,8 @@ from tests.faults.namespaces import Host, run
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
-from zpala.network.discovery import read_hosts
-from zpala.network.keys import secret_keys
+from zpala.transport.discovery import read_hosts
+from zpala.transport.keys import secret_keys
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
@@ -243,7 +243,7 @@ def test_the_image_gets_all_files_that_the_package_needs(tmp_path: Path) -> None
     command = (
         "-P",
         "-c",
-        "from zpala.network.topology_files import load_topology; print(load_topology('ring', 4).name)",
+        "from zpala.transport.topology_files import load_topology; print(load_topology('ring', 4).name)",
     )
     done = subprocess.run(
         [ZPALA[0], *command], cwd=tmp_path, env={**os.environ, "PYTHONPATH": "site"}, capture_output=True, text=True

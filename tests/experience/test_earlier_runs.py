@@ -10,10 +10,11 @@ import numpy as np
 import pytest
 import torch
 
+from tests.environments.pools import started
 from tests.node.test_collectors import Node
-from tests.results.test_steps import IMAGES, quarter, simulate
-from tests.simulators.pools import started
+from tests.results.test_step_table import IMAGES, quarter, simulate
 from zpala.config.precedence import load_config
+from zpala.environments.spaces.formats import Format
 from zpala.errors import Error
 from zpala.experience.earlier_runs import step_files
 from zpala.experience.log import Log
@@ -27,13 +28,12 @@ from zpala.node.setup.experience import (
     read_earlier_steps,
     restore_steps,
 )
-from zpala.results.steps import read_steps, units_of
+from zpala.results.step_table import read_steps, units_of
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
-from zpala.simulators.spaces.formats import Format
 
 ARGS = {"observations": "floats", "actions": "integers"}
-DIARIST = "tests.results.test_steps:Diarist"
+DIARIST = "tests.results.test_step_table:Diarist"
 
 
 def read(*runs: Path, task: str = "", args: Any = ARGS, **settings: Any) -> dict[Path, Steps]:

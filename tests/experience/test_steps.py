@@ -17,21 +17,21 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.node.test_collectors import Idle
+from zpala.environments.spaces.formats import spec_of
 from zpala.experience.log import Log
 from zpala.experience.progress import Progress
 from zpala.experience.replay import LogReplay
 from zpala.experience.steps import COLUMN, EPISODE, NEXT, STEP, VERSION, Packer, StepFormat, Steps
-from zpala.experience.ways.new_steps import ALL_COLUMNS
-from zpala.experience.ways.shared_batch import SharedBatch
-from zpala.experience.ways.shared_replay import SharedReplay
-from zpala.experience.ways.way import Rules
+from zpala.experience.strategies.pending_steps import ALL_COLUMNS
+from zpala.experience.strategies.shared_batch import SharedBatch
+from zpala.experience.strategies.shared_replay import SharedReplay
+from zpala.experience.strategies.strategy import Rules
 from zpala.gossip.events import Piece
 from zpala.gossip.messages import LogId
 from zpala.gossip.store import Store
 from zpala.rl.learning.replay_buffer import EmptyReplayError, FrameReplay, Replay
 from zpala.rl.observations import unpack
 from zpala.rl.rollout import PerStep, Rollout
-from zpala.simulators.spaces.formats import spec_of
 
 OBSERVATIONS = spaces.Dict({"count": spaces.Discrete(3), "position": spaces.Box(-1.0, 1.0, (2,))})
 PLAIN = spec_of("Test", OBSERVATIONS, spaces.Discrete(3))

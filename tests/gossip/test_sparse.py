@@ -10,7 +10,7 @@ import pytest
 from tests.sim.cluster import VirtualCluster, ring
 from zpala.gossip.messages import MetricMean
 from zpala.gossip.settings import GossipSettings
-from zpala.network.topology_files import load_topology
+from zpala.transport.topology_files import load_topology
 
 SIZE = 8
 PERIOD_S = 0.4

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from zpala.config.sections import Config
-from zpala.experience.ways.way import Way
+from zpala.experience.strategies.strategy import Way
 from zpala.node.callbacks import Callbacks
 from zpala.node.reporting.metrics import Report
-from zpala.node.state.parts import RunState, training_state
-from zpala.node.state.simulators import SimulatorStates
+from zpala.node.state.entries import RunState, training_state
+from zpala.node.state.environment_states import SimulatorStates
 from zpala.rl.learning.algorithm import Algorithm
 
 

@@ -10,19 +10,18 @@ import msgpack
 import pytest
 import torch
 
+from tests.environments.pools import specification
 from tests.rl.rollouts import act_everywhere, fill_with_noise
-from tests.simulators.pools import specification
 from tests.system.stored_names import name_of
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.gossip.codec import UP_MAX
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import ENTRIES_SENT_MAX, WORD_MAX
-from zpala.network.topology_files import load_topology
 from zpala.node.setup.build import agreement, check_parts, create_algorithm
-from zpala.node.setup.environments import check_environment
 from zpala.node.setup.experience import open_log
-from zpala.node.state.peers import LiveModel
+from zpala.node.setup.preflight import check_environment
+from zpala.node.state.averaged_model import LiveModel
 from zpala.node.state.training_state import TrainingState
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.cuda_graphs import Graphs
@@ -30,6 +29,7 @@ from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.registry import ALGORITHMS
 from zpala.rl.rollout import Rollout
 from zpala.runs.directory import Resume
+from zpala.transport.topology_files import load_topology
 
 HOSTS = "127.0.0.1:5670\n127.0.0.1:5671\n"
 

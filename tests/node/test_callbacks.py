@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 import pytest
 
+from zpala.environments.stepping.episodes import Episode
+from zpala.environments.wrapping.attributes import Arguments
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.events import View
 from zpala.gossip.messages import UNDECIDED, Decision
 from zpala.node.callbacks import Callbacks, find_callback
-from zpala.simulators.stepping.episodes import Episode
-from zpala.simulators.wrapping.attributes import Arguments
 
 CODE = """
 import numpy as np

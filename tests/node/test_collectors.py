@@ -14,14 +14,17 @@ import numpy as np
 import pytest
 import torch
 
-from tests.simulators.pools import environment_spec, started
+from tests.environments.pools import environment_spec, started
 from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
+from zpala.environments.adapters.instances import Instance
+from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.wrapping.attributes import Argument
 from zpala.experience.log import Log
 from zpala.experience.steps import COLUMN, NEXT, STEP
-from zpala.experience.ways import way
-from zpala.experience.ways.new_steps import ALL_COLUMNS
+from zpala.experience.strategies import strategy
+from zpala.experience.strategies.pending_steps import ALL_COLUMNS
 from zpala.gossip.events import DeltaQueued, Piece, View
 from zpala.gossip.messages import LogId, Round
 from zpala.node.loop import collectors
@@ -38,9 +41,6 @@ from zpala.rl.learning.policy_gradient import LOG_PROBABILITIES, VALUES
 from zpala.rl.learning.replay_buffer import FrameReplay
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
-from zpala.simulators.kinds.instances import Instance
-from zpala.simulators.stepping.pool import Options, Pool
-from zpala.simulators.wrapping.attributes import Argument
 
 EPISODE_STEPS = 7
 NUM_STEPS = 6
@@ -51,7 +51,7 @@ ENVS: list[Numbered] = []  # the environments of the running test
 @pytest.fixture(autouse=True)
 def short_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes columns contain the steps of several environments, as those of long rollouts do."""
-    monkeypatch.setattr(way, "SEGMENT_STEPS", 2)
+    monkeypatch.setattr(strategy, "SEGMENT_STEPS", 2)
 
 
 class Numbered(gymnasium.Env[Any, Any]):
@@ -192,7 +192,7 @@ def check_step(rollout: Rollout, t: int, n: int, env: Numbered, step: int) -> No
 def test_every_step_is_in_one_rollout_with_its_action_and_results(
     monkeypatch: pytest.MonkeyPatch, algorithm: str, segment_steps: int
 ) -> None:
-    monkeypatch.setattr(way, "SEGMENT_STEPS", segment_steps)
+    monkeypatch.setattr(strategy, "SEGMENT_STEPS", segment_steps)
     node = node_for(algorithm)
     seen: list[list[int]] = [[] for _ in STEP_S]
     splits = 0
@@ -395,7 +395,7 @@ def test_stacked_frames_of_uneven_environments_are_stored_about_once(monkeypatch
 
 
 def test_the_buffer_of_large_images_gets_the_steps_of_a_copied_model_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zpala.node.setup.choice.LOGGED_OBSERVATION_BYTES", 0)
+    monkeypatch.setattr("zpala.node.setup.strategy_choice.LOGGED_OBSERVATION_BYTES", 0)
     node = node_for("dqn")
     log, algorithm = node.log, node.algorithm
     assert isinstance(algorithm, DQN)

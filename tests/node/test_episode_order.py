@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 
+from zpala.environments.stepping.episodes import Episode
 from zpala.node.loop.episode_order import HELD_MAX, EpisodeOrder
-from zpala.simulators.stepping.episodes import Episode
 
 
 def test_short_successes_do_not_raise_the_success_rate() -> None:

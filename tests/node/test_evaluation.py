@@ -24,7 +24,7 @@ from zpala.node.reporting.evaluation import Evaluations
 from zpala.results.evaluate import Evaluation, PlayOptions, Score
 from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint
 from zpala.runs.directory import NodeDirectory
-from zpala.runs.record import make_record
+from zpala.runs.manifest import make_record
 from zpala.system.child_process import start_fork_server
 
 

@@ -15,20 +15,20 @@ import numpy as np
 import pytest
 import torch
 
+from tests.environments.pools import environment_spec
 from tests.rl.rollouts import spec as spec_with
-from tests.simulators.pools import environment_spec
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.experience.files import PIECE_BYTES, Header, Writer, fields_of
 from zpala.experience.log import Log
 from zpala.experience.steps import COLUMN, STEP, VERSION, StepFormat
-from zpala.experience.ways.new_steps import ALL_COLUMNS
+from zpala.experience.strategies.pending_steps import ALL_COLUMNS
 from zpala.gossip.events import Piece
 from zpala.gossip.messages import LogId
 from zpala.gossip.store import Store
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm
-from zpala.node.setup.choice import why_no_log
 from zpala.node.setup.experience import open_log, read_earlier_steps, restore_steps
+from zpala.node.setup.strategy_choice import why_no_log
 
 
 def log_for(settings: dict[str, object], env: str = "CartPole-v1", node: Path | None = None, task: str = "") -> Log:

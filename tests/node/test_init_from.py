@@ -8,12 +8,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.environments.pools import environment_spec
 from tests.rl.rollouts import network_of, spec
-from tests.simulators.pools import environment_spec
 from zpala.errors import ConfigError
 from zpala.node.state.init_from import Weights
 from zpala.rl.models.networks import Network
-from zpala.runs.record import Record
+from zpala.runs.manifest import Record
 
 RECORD = Record(task="", settings={}, spaces={}, versions={}, sources={}, objects={})
 CRITIC = "critic.hidden.0,critic.hidden.1"

@@ -12,30 +12,30 @@ import numpy as np
 import pytest
 import torch
 
+from tests.environments.pools import specification, started
 from tests.node.recording import Call, Recorder
 from tests.node.states import State
 from tests.ports import free_ports
-from tests.simulators.pools import specification, started
 from tests.waiting import LIMIT_S
 from zpala.averaging.connection import Connection
-from zpala.averaging.threads import ProcessControl
+from zpala.averaging.transport_threads import ProcessControl
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
+from zpala.environments.stepping.pool import Options
 from zpala.errors import Interrupted
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.network.binding import claim_rank
-from zpala.network.topology_files import load_topology
 from zpala.node.loop.learner import Learner
-from zpala.node.loop.link import PeerLink
+from zpala.node.loop.peer_link import PeerLink
 from zpala.node.loop.updates import Updates, _save_batch
 from zpala.node.setup.build import build_collector, create_algorithm
 from zpala.node.setup.experience import open_log
-from zpala.node.state.peers import LiveModel
+from zpala.node.state.averaged_model import LiveModel
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds
-from zpala.simulators.stepping.pool import Options
 from zpala.system.threads import Supervisor
+from zpala.transport.binding import claim_rank
+from zpala.transport.topology_files import load_topology
 
 SMALL: dict[str, object] = {
     "algorithm.name": "tests.node.recording:Recorder",

@@ -8,14 +8,14 @@ from unittest import mock
 
 import pytest
 
-from zpala.config.measures import Measure
+from zpala.config.score_metrics import Measure
+from zpala.environments.stepping.episodes import Episode
 from zpala.experience.progress import Progress
 from zpala.gossip.events import View
 from zpala.gossip.messages import EpisodeMeans
 from zpala.node.reporting.metrics import Report, Row, gossip_row
 from zpala.rl.learning.algorithm import Statistics
 from zpala.runs.metrics_log import format_line
-from zpala.simulators.stepping.episodes import Episode
 
 BUDGET = 10_000
 STATISTICS = Statistics(True, {"policy_loss": 0.5, "entropy": 1.5, "of_mine": 7.0})

@@ -13,12 +13,12 @@ from gymnasium import spaces
 from tests.rl.rollouts import act_everywhere
 from zpala.config.precedence import load_config
 from zpala.config.toml_files import preset_names
+from zpala.environments.spaces.formats import spec_of
 from zpala.errors import ConfigError
 from zpala.node.setup.build import check_parts, create_algorithm
 from zpala.node.setup.ignored_settings import describe_flattened_images
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.rollout import Rollout
-from zpala.simulators.spaces.formats import spec_of
 
 SCREEN = spaces.Box(0, 255, (40, 50, 3), np.uint8)
 VECTOR = spaces.Box(-1.0, 1.0, (2,))

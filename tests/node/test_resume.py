@@ -31,7 +31,7 @@ from zpala.runs.directory import (
     reserve_run,
     write_run_files,
 )
-from zpala.runs.record import DataFile, Record, SourceFile, add_revision
+from zpala.runs.manifest import DataFile, Record, SourceFile, add_revision
 
 HOSTS = "n0 10.0.0.1:5670\nn1 10.0.0.2:5670\n"
 MORE_HOSTS = HOSTS + "n2 10.0.0.3:5670\n"

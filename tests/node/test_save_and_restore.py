@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from zpala.config.precedence import load_config
-from zpala.node.state.sources import warn_of_jumps
+from zpala.node.state.restore import warn_of_jumps
 
 
 def test_a_new_budget_names_every_schedule_that_jumps(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

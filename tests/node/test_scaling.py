@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from tests.simulators.pools import environment_spec
+from tests.environments.pools import environment_spec
 from zpala.config.precedence import load_config
 from zpala.node.loop.scaling import own_environments
 

@@ -13,29 +13,29 @@ import pytest
 import torch
 from safetensors.torch import save
 
+from tests.environments.pools import started
 from tests.node.states import State
 from tests.ports import free_ports
-from tests.simulators.pools import started
 from zpala.averaging.connection import Connection
-from zpala.averaging.threads import ProcessControl
+from zpala.averaging.transport_threads import ProcessControl
 from zpala.config.precedence import load_config
+from zpala.environments.wrapping.wrapper_state import decoded
 from zpala.errors import ConfigError
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.hosts import parse_hosts
-from zpala.network.binding import claim_rank
-from zpala.network.topology_files import load_topology
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience import open_log
+from zpala.node.state.averaged_model import LiveModel
 from zpala.node.state.init_from import weights
-from zpala.node.state.peers import LiveModel
+from zpala.node.state.restore import restore
 from zpala.node.state.saver import content_of
-from zpala.node.state.sources import restore
 from zpala.node.state.training_state import Scope
 from zpala.rl.algorithms.dqn import DQN
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, load_checkpoint
-from zpala.runs.record import make_record
-from zpala.simulators.wrapping.wrapper_state import decoded
+from zpala.runs.manifest import make_record
 from zpala.system.threads import Supervisor
+from zpala.transport.binding import claim_rank
+from zpala.transport.topology_files import load_topology
 
 TRAINED = 7  # Every entry of a trained node has this value.
 VECTORS = {"parameters", "optimizer"}

@@ -16,8 +16,8 @@ from typing import Any, Literal, get_args, get_origin
 from typer.main import get_command
 
 from zpala.cli.commands import app
-from zpala.config.foreign_names import COUNTERPARTS
 from zpala.config.options import OPTIONS
+from zpala.config.sb3_cleanrl_names import COUNTERPARTS
 from zpala.config.sections import SECTIONS, fields
 from zpala.errors import ExitCode
 from zpala.gossip.phases import TRANSITIONS

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.processes import Processes
+from tests.environments.pools import started
 from tests.pages.markdown import MANUAL, block_commands, blocks
-from tests.simulators.pools import started
 
 FILE_NAME = re.compile(r"# (\w+\.(?:py|toml))\n")
 CODE = [block for page in MANUAL.values() for language in ("python", "toml") for block in blocks(page, language)]
@@ -85,7 +85,7 @@ def test_no_code_is_left_out() -> None:
 
 def test_the_controller_of_the_guide_reaches_its_target(tmp_path: Path) -> None:
     controller = f"{tmp_path}/control.py:PI(gain=0.5)"
-    pool = started("tests.simulators.tank:Tank", 1, controller=controller)
+    pool = started("tests.environments.tank:Tank", 1, controller=controller)
     errors = []
     for _ in range(9):
         pool.step(pool.format.spec.controller_actions(pool.row.next_observation))

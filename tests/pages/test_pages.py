@@ -15,16 +15,16 @@ import pytest
 from typer.main import get_command
 
 import zpala
+from tests.environments.pools import environment_spec
 from tests.pages.markdown import DOCS, MANUAL, PAGES, ROOT, blocks, commands
 from tests.pages.reference import GENERATORS, page
 from tests.rl.rollouts import network_of
-from tests.simulators.pools import environment_spec
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.config.toml_files import preset_names
 from zpala.gossip.hosts import parse_hosts
-from zpala.network.topology_files import shipped_topologies
 from zpala.rl.models.settings import NETWORK_NAMES
+from zpala.transport.topology_files import shipped_topologies
 
 COMMAND = get_command(app)
 

@@ -12,14 +12,14 @@ from tests.results.test_evaluate import parameters_of, save
 from tests.results.test_plot import make_run
 from tests.results.test_video import untrained
 from zpala.config.precedence import load_config
+from zpala.environments.adapters import atari
+from zpala.environments.settings import EnvironmentConfig
 from zpala.errors import RunDirectoryError
 from zpala.results.atari_scores import ATARI_5, game_name, human_normalized, summarize
 from zpala.results.curves import read_runs
 from zpala.results.evaluate import PlayOptions, evaluate_runs
 from zpala.results.games import evaluate_games
 from zpala.results.plot import plot_runs
-from zpala.simulators.kinds import atari
-from zpala.simulators.settings import EnvironmentConfig
 
 IDS = ["ALE/BattleZone-v5", "ALE/DoubleDunk-v5", "ALE/NameThisGame-v5", "ALE/Phoenix-v5", "ALE/Qbert-v5"]
 CLEANRL_PPO = [24283.75, -6.81, 5750.00, 14474.11, 17246.27]

@@ -13,15 +13,15 @@ import pytest
 from typer.testing import CliRunner
 
 import zpala
+from tests.environments.tank import STEPS
 from tests.results.test_evaluate import parameters_of, save
-from tests.simulators.tank import STEPS
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.results.comparison import compare, t_quantile
 from zpala.results.evaluate import PlayOptions, evaluate_runs
 from zpala.runs.ranking import Outcome
 
-TANK = "tests.simulators.tank"
+TANK = "tests.environments.tank"
 
 
 def untrained(run: Path, controller: str = "steady", *, compare_only: bool = True, **args: object) -> Path:
@@ -139,7 +139,7 @@ def test_a_noisy_controller_differs_from_itself_in_a_twentieth_of_the_trials(tmp
     ("settings", "last_names"),
     [
         (
-            {"id": "tests.simulators.test_controller:tanks", "args": {"mode": "SAME_STEP"}},
+            {"id": "tests.environments.test_controller:tanks", "args": {"mode": "SAME_STEP"}},
             ["action", "reward", "info.target"],
         ),
         (

@@ -24,6 +24,9 @@ from tests.waiting import LIMIT_S
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
+from zpala.environments.adapters.instances import FIRST_OF_COMMANDS, Instance
+from zpala.environments.stepping.episodes import Episode
+from zpala.environments.stepping.preflight import find_format
 from zpala.errors import ConfigError, EnvironmentFailed, RunDirectoryError
 from zpala.node.state.init_from import weights
 from zpala.results import evaluate
@@ -32,12 +35,9 @@ from zpala.rl.models.networks import build_network
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.checkpoints import CheckpointFolder, Content, load_checkpoint
 from zpala.runs.directory import create_node_directory, node_directories
-from zpala.runs.record import add_revision, make_record
+from zpala.runs.manifest import add_revision, make_record
 from zpala.runs.trained_models import load_agents, load_trained, record_of
 from zpala.runs.trust import note_as_trusted
-from zpala.simulators.kinds.instances import FIRST_OF_COMMANDS, Instance
-from zpala.simulators.stepping.episodes import Episode
-from zpala.simulators.stepping.trial import find_format
 
 LENGTHS = "tests.results.test_evaluate:Lengths"
 
@@ -523,7 +523,7 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(
 
 
 def test_an_evaluation_replaces_a_simulator_that_crashes() -> None:
-    config = configure("tests.simulators.fragile:Buggy", chance=0.05, length=5)
+    config = configure("tests.environments.fragile:Buggy", chance=0.05, length=5)
     games = play(config, parameters_of(config, 0), episodes=40)
     assert {game.crashed for game in games} == {False, True}
     assert all(game.crashed == (game.length < 5) for game in games)

@@ -16,12 +16,12 @@ from tests.results.test_evaluate import save
 from tests.results.weights import varying_parameters
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
+from zpala.environments.spaces.actions import sizes
 from zpala.errors import ConfigError
 from zpala.results.agent import load_agent
 from zpala.results.export import export
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.runs.checkpoints import CheckpointFolder, load_checkpoint
-from zpala.simulators.spaces.actions import sizes
 
 onnxruntime = pytest.importorskip("onnxruntime")
 pytestmark = [

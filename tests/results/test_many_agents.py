@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 import zpala
+from tests.environments.test_multi_agent import RETURN, SCRIPTED
 from tests.results.test_evaluate import save
 from tests.results.weights import varying_parameters
-from tests.simulators.test_agents import RETURN, SCRIPTED
 from zpala.config.precedence import load_config
 from zpala.errors import UnsupportedEnvironment
 from zpala.results.export import export

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.simulators.pools import environment_spec
+from tests.environments.pools import environment_spec
 from zpala.cli import commands as cli
 from zpala.cluster.dashboard import chart_lines
 from zpala.config.precedence import load_config
@@ -21,7 +21,7 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import POINTS_MAX, SPS, csv_text, curve, iqm_curve, mean_curve, read_runs, title
 from zpala.results.plot import plot_runs
 from zpala.runs.directory import create_node_directory
-from zpala.runs.record import add_revision, make_record
+from zpala.runs.manifest import add_revision, make_record
 
 SPEC = environment_spec("CartPole-v1")
 HEADER = "label,run,node,time_s,env_steps,cluster_env_steps,return,return_count,cluster_return,sps\n"

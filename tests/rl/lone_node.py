@@ -8,7 +8,8 @@ from typing import cast
 import torch
 
 from zpala.config.sections import Config
-from zpala.experience.ways.way import Link
+from zpala.environments.stepping.pool import Pool
+from zpala.experience.strategies.strategy import Link
 from zpala.node.loop.collectors import LockStep
 from zpala.node.loop.updates import Updates
 from zpala.node.reporting.metrics import Report
@@ -16,7 +17,6 @@ from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience import open_log
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.rollout import Rollout
-from zpala.simulators.stepping.pool import Pool
 
 
 class LoneNode:

@@ -8,11 +8,11 @@ import gymnasium
 import numpy as np
 from gymnasium import spaces
 
+from tests.environments.pools import started
 from tests.rl.rollouts import (
     network_of,
     optimizer_of,
 )
-from tests.simulators.pools import started
 from zpala.rl.learning.algorithm import Context
 from zpala.rl.learning.policy_gradient import PolicyGradient
 from zpala.rl.models.flat_parameters import FlatParameters

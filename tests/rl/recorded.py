@@ -13,11 +13,11 @@ from gymnasium import spaces
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 from numpy.typing import NDArray
 
+from tests.environments.pools import started_vector
 from tests.rl.rollouts import spec
 from tests.rl.scripted import Game
-from tests.simulators.pools import started_vector
+from zpala.environments.stepping.pool import Pool
 from zpala.rl.spec import EnvironmentSpec
-from zpala.simulators.stepping.pool import Pool
 
 
 class Told(NamedTuple):

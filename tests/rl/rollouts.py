@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from zpala.environments.stepping.pool import Pool
 from zpala.node.state.training_state import Scope, TrainingState
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.learning.algorithm import Algorithm, Context, learn_from, reseed
@@ -21,7 +22,6 @@ from zpala.rl.models.networks import Heads, Network, build_network
 from zpala.rl.models.settings import NetworkConfig
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
-from zpala.simulators.stepping.pool import Pool
 
 
 def spec(shape: tuple[int, ...] = (3,), dtype: str = "float32", num_actions: int = 2) -> EnvironmentSpec:

@@ -15,6 +15,7 @@ from tests.rl.learning.test_cuda_graphs import BOX, CASES, GROUPS, STEPS, Case, 
 from tests.rl.pretended_cuda import CPU, CUDA, PretendedCuda, install
 from tests.rl.rollouts import spec
 from zpala.config.precedence import load_config
+from zpala.environments.stepping.preflight import find_format
 from zpala.node.setup.build import create_algorithm
 from zpala.results.agent import load_agent
 from zpala.rl.action_spaces import Box
@@ -22,7 +23,6 @@ from zpala.rl.learning.cuda_graphs import CudaRecorder
 from zpala.rl.models.distributions import SquashedGaussian
 from zpala.rl.models.normalizer import Normalizer
 from zpala.rl.spec import EnvironmentSpec
-from zpala.simulators.stepping.trial import find_format
 
 UPDATES = 3  # without an end of an episode in time, with some, and with reset steps
 

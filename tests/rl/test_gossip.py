@@ -9,6 +9,7 @@ import pytest
 import torch
 import xxhash
 
+from tests.environments.pools import started
 from tests.rl.rollouts import (
     assert_views,
     first_rollout,
@@ -18,7 +19,6 @@ from tests.rl.rollouts import (
 from tests.sim.cluster import VirtualCluster
 from tests.sim.learner import Learner
 from tests.sim.node import SimulatedNode
-from tests.simulators.pools import started
 from zpala.config.precedence import load_config
 from zpala.rl.learning.algorithm import Algorithm, Context, learn_from
 from zpala.rl.models.flat_parameters import FlatParameters

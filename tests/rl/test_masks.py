@@ -13,6 +13,7 @@ from gymnasium import spaces
 from gymnasium.vector import AsyncVectorEnv, AutoresetMode
 from numpy.typing import NDArray
 
+from tests.environments.pools import environment_spec, started
 from tests.rl.connect_four import COLUMNS, ROWS, ConnectFour
 from tests.rl.models.test_inputs import PACKED
 from tests.rl.models.test_inputs import rows as rows_of_parts
@@ -23,7 +24,6 @@ from tests.rl.rollouts import (
     play,
     spec,
 )
-from tests.simulators.pools import environment_spec, started
 from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.action_spaces import MultiDiscrete
 from zpala.rl.learning.algorithm import Algorithm, Context, learn_from

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.config.measures import Measure
+from zpala.config.score_metrics import Measure
 from zpala.runs.ranking import Outcome, best_of
 
 FIRST, SECOND = Path("first"), Path("second")

@@ -14,23 +14,23 @@ import torch
 import zpala
 from tests.node.states import State
 from tests.results.test_evaluate import change_record
-from tests.runs.test_record import SOURCE, configure, untrained
+from tests.runs.test_manifest import SOURCE, configure, untrained
 from tests.system.stored_names import name_of
 from zpala.config.toml_files import toml_document
+from zpala.environments.stepping.preflight import find_format
 from zpala.errors import ExitCode, RunDirectoryError
-from zpala.network.topology_files import load_topology
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience import open_log
 from zpala.node.state.init_from import weights
-from zpala.node.state.sources import restore
+from zpala.node.state.restore import restore
 from zpala.node.state.training_state import Scope
 from zpala.runs import trust
 from zpala.runs.checkpoints import Checkpoint
-from zpala.runs.record import SourceFile, make_record
+from zpala.runs.manifest import SourceFile, make_record
 from zpala.runs.trained_models import load_trained
 from zpala.runs.trust import settings_for_resuming
-from zpala.simulators.stepping.trial import find_format
 from zpala.system.stdio import print_error
+from zpala.transport.topology_files import load_topology
 
 # Each of these settings needs trust. The file leaves a marker when it is imported.
 PLAYING: list[tuple[str, object]] = [

@@ -16,7 +16,7 @@ from tests.sim.node import SimulatedNode
 from tests.sim.patience import Patience
 from tests.sim.round_learner import Disk, RoundLearner, Training
 from tests.sim.step_ledger import StepLedger, numbers_in
-from zpala.experience.ways.shared_batch import POLICY_AGE_MAX, SharedBatch
+from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX, SharedBatch
 from zpala.gossip.arguments import BUFFERS_MIN
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.protocol import Protocol

@@ -25,7 +25,7 @@ from tests.sim.cluster import VirtualCluster
 from zpala.gossip.messages import Data, StateData
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.topology import Topology
-from zpala.network.topology_files import load_topology, shipped_topologies
+from zpala.transport.topology_files import load_topology, shipped_topologies
 
 NAMES = (*shipped_topologies(), "random", "random")
 PERIOD_S = 1.0  # the mean time of an update

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tests.sim.node import SimulatedNode
 
 RECONNECT_S = 0.1
-TCP_LIMIT_S = 10.0  # as TCP_MAXRT in network/sockets.py
+TCP_LIMIT_S = 10.0  # as TCP_MAXRT in transport/sockets.py
 REMEMBERED = 64  # messages that can be replayed
 
 

@@ -31,9 +31,9 @@ from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.gossip.hosts import Host
 from zpala.gossip.settings import DRAIN_S
-from zpala.node.setup.attendance import POLL_S
+from zpala.node.setup.rendezvous_client import POLL_S
 from zpala.runs.directory import Launcher, RunFacts
-from zpala.runs.meeting import BEAT_S
+from zpala.runs.rendezvous import BEAT_S
 
 FAULTS = ("kill", "preemption", "lost machine", "frozen machine")
 KILLED = 137

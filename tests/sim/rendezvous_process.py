@@ -25,10 +25,10 @@ from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
-from zpala.network.links import REDIAL_MAX_S, REDIAL_S
-from zpala.network.proxy import News, Proxy
-from zpala.node.setup.attendance import POLL_S, RendezvousClient, RunIsFinished
-from zpala.runs.meeting import BEAT_S, Entry
+from zpala.node.setup.rendezvous_client import POLL_S, RendezvousClient, RunIsFinished
+from zpala.runs.rendezvous import BEAT_S, Entry
+from zpala.transport.links import REDIAL_MAX_S, REDIAL_S
+from zpala.transport.proxy import News, Proxy
 
 if TYPE_CHECKING:
     from tests.sim.rendezvous import Job, World
@@ -43,7 +43,9 @@ NUMEL = 4
 
 @dataclass
 class Link:
-    """An outgoing connection to the address and key that ``host`` had when it was dialled; see ``network/links.py``."""
+    """An outgoing connection to the address and key that ``host`` had when it was dialled; see
+    ``transport/links.py``.
+    """
 
     host: Host
     failing_since: float

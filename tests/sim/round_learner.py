@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from tests.sim.learner import Learner
 from tests.sim.step_ledger import RECORD
 from zpala.experience.progress import Progress
-from zpala.experience.ways.new_steps import Batch, Step
-from zpala.experience.ways.own_rollouts import OwnRollouts
-from zpala.experience.ways.shared_batch import SharedBatch
-from zpala.experience.ways.shared_replay import SharedReplay
-from zpala.experience.ways.way import Link, Rules, Way
+from zpala.experience.strategies.own_rollouts import OwnRollouts
+from zpala.experience.strategies.pending_steps import Batch, Step
+from zpala.experience.strategies.shared_batch import SharedBatch
+from zpala.experience.strategies.shared_replay import SharedReplay
+from zpala.experience.strategies.strategy import Link, Rules, Way
 from zpala.gossip.events import AdoptState, DeltaQueued, Piece, Start, StepsArrived, View
-from zpala.gossip.logs import PAYLOAD_BYTES
+from zpala.gossip.log_replication import PAYLOAD_BYTES
 from zpala.gossip.messages import LogId, Round
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.store import Store
@@ -141,7 +141,8 @@ class RoundLearner(Learner):
     def violation(self, text: str) -> None:
         self.node.cluster.violation(f"node {self.node.rank} {text}")
 
-    # ---- the calls that ``way.py`` prescribes ------------------------------------------------------------------------
+    # ---- the calls that ``strategy.py`` prescribes
+    # ------------------------------------------------------------------------
 
     def _train(self) -> Iterator[None]:
         """Yields whenever virtual time has to pass. ``update`` continues it."""

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from tests.sim.clock import Clock
 from zpala.gossip.arguments import History
-from zpala.runs.meeting import Entry, Listing, Meeting
+from zpala.runs.rendezvous import Entry, Listing, Meeting
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from tests.sim.round_learner import Training
 from zpala.gossip.arguments import BUFFERS_MIN
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import DRAIN_S, GossipSettings
-from zpala.network.topology_files import load_topology
+from zpala.transport.topology_files import load_topology
 
 PERIOD_S = 1.5  # mean time of an update, so about one exchange per second and node
 SLOW_ROUND_S = 6.0  # Rounds take many messages, so those of long scenarios take this time.

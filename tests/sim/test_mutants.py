@@ -10,15 +10,15 @@ import pytest
 from tests.sim import missing_nodes
 from tests.sim.cluster import VirtualCluster
 from tests.sim.simulation import LOGS, OWN_ROLLOUTS_SEED, ROUNDS_EVERY, Scenario, simulate
-from zpala.experience.ways.new_steps import ALL_COLUMNS
-from zpala.experience.ways.own_rollouts import OwnRollouts
-from zpala.experience.ways.shared_batch import POLICY_AGE_MAX
-from zpala.experience.ways.shared_replay import SharedReplay
-from zpala.experience.ways.way import Link, Way
+from zpala.experience.strategies.own_rollouts import OwnRollouts
+from zpala.experience.strategies.pending_steps import ALL_COLUMNS
+from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX
+from zpala.experience.strategies.shared_replay import SharedReplay
+from zpala.experience.strategies.strategy import Link, Way
 from zpala.gossip.events import Piece
 from zpala.gossip.exchange import Exchanges, State
 from zpala.gossip.failure_detector import FailureDetector
-from zpala.gossip.logs import Logs
+from zpala.gossip.log_replication import Logs
 from zpala.gossip.membership import Membership
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings

@@ -11,12 +11,12 @@ import pytest
 
 from tests.sim.rendezvous import FAULTS, Violation, World
 from zpala.errors import ExitCode
-from zpala.node.setup import attendance
-from zpala.node.setup.attendance import PeerTable, RendezvousClient
+from zpala.node.setup import rendezvous_client
+from zpala.node.setup.rendezvous_client import PeerTable, RendezvousClient
 
 # Each mutant replaces a piece of one function's source. The last field is a seed that catches it quickly.
 MUTANTS = {
-    "takes the rank of a live process": (attendance, "_has_ended", "earlier.exit_code is not None", "True", 3),
+    "takes the rank of a live process": (rendezvous_client, "_has_ended", "earlier.exit_code is not None", "True", 3),
     "ignores a lost race for a rank": (
         RendezvousClient,
         "register",
@@ -56,7 +56,7 @@ def test_the_simulation_catches_a_mutant(mutant: str, monkeypatch: pytest.Monkey
     source = textwrap.dedent(inspect.getsource(getattr(owner, name)))
     assert source.count(old) == 1
     definitions: dict[str, Any] = {}
-    exec(source.replace(old, new), vars(attendance), definitions)  # noqa: S102
+    exec(source.replace(old, new), vars(rendezvous_client), definitions)  # noqa: S102
     monkeypatch.setattr(owner, name, definitions[name])
     with pytest.raises(Violation):  # A change of the protocol changes the course of a seed, so others follow.
         _ = [World(seed).run() for seed in range(first_seed, first_seed + 100)]

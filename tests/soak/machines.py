@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.end_to_end.processes import ZPALA, Processes
 from tests.end_to_end.test_machines import Desk, captured, parameters_in, survive_everything
 from tests.faults.machines import Computer, Site, site
-from tests.runs.test_record import untrained
+from tests.runs.test_manifest import untrained
 from tests.waiting import wait_until
 
 LIMIT_S = 400.0

@@ -36,8 +36,8 @@ import zpala
 from tests.cluster.slurm.cluster import ROOT, SlurmCluster
 from tests.waiting import wait_until
 from zpala.runs.checkpoints import newest_state
-from zpala.runs.meeting import Meeting
 from zpala.runs.metrics_log import read_rows
+from zpala.runs.rendezvous import Meeting
 
 BUDGET = 120_000
 TRIAL_BUDGET = 16_000

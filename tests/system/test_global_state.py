@@ -17,17 +17,17 @@ import torch
 from gymnasium import spaces
 
 from tests.cases import slow_except
+from tests.environments.pools import started
 from tests.rl.rollouts import act_everywhere, fill_with_noise, network_of, optimizer_of, spec
-from tests.simulators.pools import started
+from zpala.environments.adapters.create import create_simulator
+from zpala.environments.adapters.instances import Instance
+from zpala.environments.settings import EnvironmentConfig
 from zpala.rl.action_spaces import Box
 from zpala.rl.learning.algorithm import Context, learn_from
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
-from zpala.simulators.kinds.create import create_simulator
-from zpala.simulators.kinds.instances import Instance
-from zpala.simulators.settings import EnvironmentConfig
 from zpala.system import global_state
 
 

@@ -13,11 +13,11 @@ import pytest
 
 from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError
-from zpala.network.discovery import read_hosts
-from zpala.network.hosts_watcher import HostsFile
-from zpala.network.keys import new_key, read_key
-from zpala.network.topology_files import load_topology
 from zpala.system.user_code.files import forget_edited_files, import_file
+from zpala.transport.discovery import read_hosts
+from zpala.transport.hosts_watcher import HostsFile
+from zpala.transport.keys import new_key, read_key
+from zpala.transport.topology_files import load_topology
 
 
 @pytest.fixture(autouse=True)

@@ -10,8 +10,8 @@ import gymnasium
 import pytest
 
 from tests.system.stored_names import name_of
-from zpala.simulators.settings import EnvironmentConfig
-from zpala.simulators.stepping.trial import try_environment
+from zpala.environments.settings import EnvironmentConfig
+from zpala.environments.stepping.preflight import try_environment
 from zpala.system.user_code.imports import load
 from zpala.system.user_code.sources import checksum, source_files
 

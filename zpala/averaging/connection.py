@@ -18,16 +18,16 @@ from dataclasses import replace
 from pathlib import Path
 from queue import Empty
 
-from zpala.averaging.handover import Handover
 from zpala.averaging.model import Model
-from zpala.averaging.threads import NetworkThreads, ProcessControl
+from zpala.averaging.model_buffers import Handover
+from zpala.averaging.transport_threads import NetworkThreads, ProcessControl
 from zpala.errors import Error, Interrupted, NetworkError
 from zpala.gossip import events
 from zpala.gossip.arguments import Cluster, Goal, History, Identity
 from zpala.gossip.messages import UNDECIDED, Decision, Progress, Round
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.staleness import StalenessLimit
-from zpala.network.binding import Claim
+from zpala.transport.binding import Claim
 
 WAIT_SLICE_S = 0.1  # longest wait between two checks for signals and failed threads
 # A joining node waits this much longer than gossip.start_timeout_s, because a running node sends

@@ -21,7 +21,7 @@ from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
 from zpala.averaging.seed_check import SeedCheck
 from zpala.averaging.slurm_tasks import step_hosts
-from zpala.averaging.threads import ProcessControl
+from zpala.averaging.transport_threads import ProcessControl
 from zpala.errors import ConfigError, Error
 from zpala.gossip.arguments import Cluster, Goal, History
 from zpala.gossip.codec import shortened
@@ -29,12 +29,12 @@ from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.messages import Progress
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
-from zpala.network.binding import Claim, claim_rank
-from zpala.network.discovery import SLURM, read_hosts
-from zpala.network.keys import secret_keys
-from zpala.network.topology_files import load_topology
 from zpala.system.paths import user_path
 from zpala.system.threads import Supervisor
+from zpala.transport.binding import Claim, claim_rank
+from zpala.transport.discovery import SLURM, read_hosts
+from zpala.transport.keys import secret_keys
+from zpala.transport.topology_files import load_topology
 
 NO_END = 2**62  # a number of steps that is never reached: the training loop decides when it ends
 FROZEN = "frozen"  # name of the state vector that holds the checksum of the frozen parameters

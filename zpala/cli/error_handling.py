@@ -57,7 +57,7 @@ class Command(TyperCommand):
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
-        from zpala.system.allocation import hide_job_layout
+        from zpala.system.slurm_allocation import hide_job_layout
         from zpala.system.torch_variables import prepare_import
 
         separate_output()

@@ -27,7 +27,7 @@ def new(
 
     The secret key goes into a private file, and the public key is printed for hosts.txt.
     """
-    from zpala.network.keys import default_folder, new_key
+    from zpala.transport.keys import default_folder, new_key
 
     key = new_key(folder, name)
     key_advice = ""
@@ -48,7 +48,7 @@ def show(
     as_json: Json = False,
 ) -> None:
     """Print the public keys that belong to your secret keys."""
-    from zpala.network.keys import default_folder, secret_keys
+    from zpala.transport.keys import default_folder, secret_keys
 
     keys = secret_keys(location)
     if not keys:

@@ -163,7 +163,7 @@ def plot(
         if len(runs) > 1 or labels or metric or baseline is not None or sps:
             raise ConfigError("--episode draws one run, without --label, --metric, --baseline and --sps. Use --show.")
         with progress("loading PyTorch"):
-            from zpala.results.episode import draw_episode
+            from zpala.results.episode_plot import draw_episode
             from zpala.runs.checkpoints import result_path
         out = out or result_path(runs[0], "episode.png")
         overrides = _overrides(env_arg, controller)

@@ -52,7 +52,7 @@ def node(
       zpala node --peers hosts.txt --preset cartpole
       zpala node --peers hosts.txt --env my_env.py:make --algorithm ppo
     """
-    from zpala.runs.frozen import load_frozen_objects
+    from zpala.runs.code_snapshot import load_frozen_objects
 
     load_frozen_objects()
     settings = load_config(run_file, overrides)

@@ -23,8 +23,6 @@ from zpala.cluster.reconciler import State
 from zpala.cluster.status import NodeReport, Nodes, metrics_of
 from zpala.errors import ConfigError, NetworkError, RunDirectoryError
 from zpala.gossip.membership import Liveness
-from zpala.network.discovery import read_hosts
-from zpala.network.topology_files import load_topology, shipped_topologies
 from zpala.results.curves import (
     CLUSTER_RETURN,
     CRASHED,
@@ -41,9 +39,11 @@ from zpala.results.curves import (
     read_run,
 )
 from zpala.runs.directory import directory_name
-from zpala.runs.meeting import facts_of
 from zpala.runs.metrics_log import EVAL, EVAL_RETURN
+from zpala.runs.rendezvous import facts_of
 from zpala.system.stdio import print_result
+from zpala.transport.discovery import read_hosts
+from zpala.transport.topology_files import load_topology, shipped_topologies
 
 HOST = "127.0.0.1"
 PAUSE_S = 1.0  # shortest pause between two queries of the nodes, or two readings of the metrics

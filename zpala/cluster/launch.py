@@ -1,6 +1,6 @@
 """``zpala launch``: checks a run, chooses its directory, and hands its nodes to the reconciler.
 
-The nodes of ``-n`` are children of this process; see ``children``. The nodes of ``--peers`` run on
+The nodes of ``-n`` are children of this process; see ``local_backend``. The nodes of ``--peers`` run on
 the machines of a hosts.txt, and outlive this process; see ``zpala.cluster.remote``. Those of
 ``--slurm`` are jobs; see ``zpala.cluster.slurm``.
 """
@@ -20,31 +20,28 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zpala.cluster.children import ChildNode
-from zpala.cluster.jobs import SlurmRun
+from zpala.cluster.action_executor import Loop
+from zpala.cluster.control_loop import Watch, signals
 from zpala.cluster.launch_display import Display, zpala_executable
-from zpala.cluster.limits import stop_limit_s
-from zpala.cluster.loop import Loop
-from zpala.cluster.machines import RemoteRun
+from zpala.cluster.local_backend import ChildNode
 from zpala.cluster.plan import Machines, Plan, exported, find_plan, is_on_machines, load_plan, new_plan
+from zpala.cluster.preflight import Findings, try_as_in_a_job, try_here
 from zpala.cluster.preload import preload_nodes
 from zpala.cluster.reconciler import Goal, Sighting, Wanted
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.shipping import data_files
 from zpala.cluster.slurm.commands import Slurm
 from zpala.cluster.slurm.submission import JobLimit, release_all, sbatch_options
-from zpala.cluster.trial import Findings, try_as_in_a_job, try_here
-from zpala.cluster.watch import Watch, signals
+from zpala.cluster.slurm_launch import SlurmRun
+from zpala.cluster.ssh_launch import RemoteRun
+from zpala.cluster.timeouts import stop_limit_s
 from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
-from zpala.network.binding import reserved_ports
-from zpala.network.discovery import read_hosts
-from zpala.network.topology_files import load_topology
 from zpala.node.setup.ignored_settings import advice_on_algorithm
 from zpala.node.setup.resume import Command, choose_run, has_finished
 from zpala.node.start import check_wandb
-from zpala.runs import frozen
+from zpala.runs import code_snapshot
 from zpala.runs.directory import (
     STOP_REQUEST,
     UNFETCHED,
@@ -57,15 +54,18 @@ from zpala.runs.directory import (
     write_run_files,
     writing,
 )
-from zpala.runs.meeting import facts_of, hosts_of, new_facts, written_by_owner
-from zpala.runs.record import DataFile, make_record
+from zpala.runs.manifest import DataFile, make_record
+from zpala.runs.rendezvous import facts_of, hosts_of, new_facts, written_by_owner
 from zpala.runs.trust import note_as_trusted
 from zpala.system.signals import exit_status_after, signal_name
 from zpala.system.stdio import own_stdout, print_result
 from zpala.system.tables_and_progress import progress
+from zpala.transport.binding import reserved_ports
+from zpala.transport.discovery import read_hosts
+from zpala.transport.topology_files import load_topology
 
 if TYPE_CHECKING:
-    from zpala.simulators.stepping.trial import Trial
+    from zpala.environments.stepping.preflight import Trial
 
 _RESUME = {None: Resume.UNFINISHED, True: Resume.AUTO, False: Resume.NEVER}
 
@@ -328,7 +328,7 @@ def _check_node_settings(config: Config, *, is_local: bool) -> None:
 
 def _refuse_foreign_files(run: Path) -> None:
     """Raises RunDirectoryError if a new run on other machines would replace files in its directory."""
-    for path in (run / "config.toml", run / frozen.FOLDER):
+    for path in (run / "config.toml", run / code_snapshot.FOLDER):
         if path.exists():
             raise RunDirectoryError(f"{path} exists, and a new run would replace it. Give another --run-dir.")
 

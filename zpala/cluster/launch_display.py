@@ -51,7 +51,7 @@ from zpala.runs.metrics_log import (
     read_rows,
     summarise,
 )
-from zpala.runs.node_state import ProcessFacts
+from zpala.runs.process_status import ProcessFacts
 from zpala.system.stdio import discard_output, printable
 from zpala.system.tables_and_progress import console_for, in_notebook
 from zpala.system.waiting import FIRST_NOTICE_S, NOTICE_INTERVAL_S, NOTICE_PREFIX

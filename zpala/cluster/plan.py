@@ -21,9 +21,9 @@ from pydantic import BaseModel
 
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import Host
-from zpala.network.keys import SUFFIX, new_key, read_key
 from zpala.runs.directory import Launcher, directory_name, read_facts, write_atomically
 from zpala.system.paths import state_folder
+from zpala.transport.keys import SUFFIX, new_key, read_key
 
 _FILE = "plan.json"
 

@@ -1,6 +1,6 @@
 """Decides what a launcher does next, as a pure function of what it wants and what it has seen.
 
-This module has no I/O, threads or clocks. ``loop.py`` performs its actions through one backend per
+This module has no I/O, threads or clocks. ``action_executor.py`` performs its actions through one backend per
 node, and ``tests/cluster/simulation.py`` performs them on simulated machines. Launching, returning
 to a run, ``--detach`` and ``zpala stop`` differ only in ``Wanted``.
 

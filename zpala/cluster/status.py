@@ -20,27 +20,27 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from zpala.cluster.loop import Backend, at_once, close_all, sight
+from zpala.cluster.action_executor import Backend, at_once, close_all, sight
 from zpala.cluster.plan import copy_error, find_plan, is_on_machines, load_plan
-from zpala.cluster.ports import PortNode
+from zpala.cluster.port_backend import PortNode
 from zpala.cluster.reconciler import Sighting, State
-from zpala.cluster.remote.node import RemoteNode
-from zpala.cluster.slurm.node import Backends
+from zpala.cluster.remote.backend import RemoteNode
+from zpala.cluster.slurm.backends import Backends
 from zpala.errors import RunDirectoryError, describe_status
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import WARM_UPDATES, Liveness
 from zpala.gossip.messages import PeerStatus, Status
 from zpala.gossip.phases import Phase
-from zpala.network.discovery import read_hosts
-from zpala.network.keys import SecretKey, read_key, secret_keys
-from zpala.network.status_client import ANSWER_S, key_among
 from zpala.runs.directory import UNFETCHED, Launcher, node_path, read_facts
 from zpala.runs.follower import last_row
-from zpala.runs.meeting import facts_of
 from zpala.runs.metrics_log import format_number, format_training_return, returns_of, summarise, training_return
-from zpala.runs.node_state import read_process_facts
+from zpala.runs.process_status import read_process_facts
+from zpala.runs.rendezvous import facts_of
 from zpala.system.stdio import own_stdout, print_result, printable
 from zpala.system.tables_and_progress import render_table
+from zpala.transport.discovery import read_hosts
+from zpala.transport.keys import SecretKey, read_key, secret_keys
+from zpala.transport.status_client import ANSWER_S, key_among
 
 WATCH_S = 2.0
 _TEXT_COLUMNS = ("node", "state", "job", "machine", "not heard")  # All others are aligned right.

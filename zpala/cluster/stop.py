@@ -8,15 +8,15 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from zpala.cluster.limits import REPLAY_CHECKPOINT_S
-from zpala.cluster.loop import TICK_S, Loop
-from zpala.cluster.ports import NodeAbsent
+from zpala.cluster.action_executor import TICK_S, Loop
+from zpala.cluster.port_backend import NodeAbsent
 from zpala.cluster.reconciler import Goal, Seen, Sighting, State, Step, Wanted, reconcile
 from zpala.cluster.status import Nodes, advice_of
+from zpala.cluster.timeouts import REPLAY_CHECKPOINT_S
+from zpala.environments.settings import EnvironmentConfig
 from zpala.errors import RunDirectoryError
 from zpala.gossip.phases import ENDED
 from zpala.runs.directory import STOP_REQUEST, is_locked, lock, write_atomically
-from zpala.simulators.settings import EnvironmentConfig
 from zpala.system.stdio import printable
 
 START_S = 15.0  # A starting node may need this long to answer, because it loads PyTorch.

@@ -12,7 +12,7 @@ from datetime import date, time
 from pathlib import Path
 from typing import Any, NamedTuple, get_origin
 
-from zpala.config.measures import AT_LEAST, AT_MOST, RETURN
+from zpala.config.score_metrics import AT_LEAST, AT_MOST, RETURN
 from zpala.config.sections import fields
 from zpala.config.source import Source
 from zpala.config.toml_files import restore_none

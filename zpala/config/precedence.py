@@ -90,7 +90,7 @@ def _is_plain_atari(sources: Sequence[Source]) -> bool:
     env_id = values.get("environment.id")
     if values.keys() & {"preset", "algorithm.name", "network.name"} or not isinstance(env_id, str):
         return False
-    from zpala.simulators.names import is_atari
+    from zpala.environments.registry import is_atari
 
     return is_atari(env_id)
 
@@ -104,7 +104,7 @@ def _adapt_atari_preset(sources: Sequence[Source], algorithm: type[Algorithm]) -
     preset = sources[-1]
     if not any(preset.values.get(key) for key in _ATARI_ONLY):
         return preset
-    from zpala.simulators.names import is_atari
+    from zpala.environments.registry import is_atari
 
     chosen = ChainMap(*(dict(source.values) for source in sources))
     if is_atari(str(chosen["environment.id"])):

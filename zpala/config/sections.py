@@ -1,7 +1,7 @@
 """The settings of a run, with their defaults and descriptions.
 
 Each section of the run file has one class, and ``Config`` combines them. Four sections are
-declared elsewhere: ``[environment]`` in ``zpala/simulators/settings.py``, ``[gossip]`` in
+declared elsewhere: ``[environment]`` in ``zpala/environments/settings.py``, ``[gossip]`` in
 ``zpala/gossip/settings.py``, ``[network]`` in ``zpala/rl/models/settings.py``, and ``[algorithm]``
 by the algorithm that it names, in ``zpala/rl/algorithms/``.
 
@@ -19,8 +19,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
-from zpala.config.measures import RETURN, Measure, Target, parse_bound, parse_measure, parse_target
+from zpala.config.score_metrics import RETURN, Measure, Target, parse_bound, parse_measure, parse_target
 from zpala.config.toml_files import toml_document, toml_source
+from zpala.environments.settings import EnvironmentConfig
 from zpala.gossip.hosts import NODE_ENVS_MAX
 from zpala.gossip.messages import METRICS_MAX
 from zpala.gossip.settings import GossipSettings
@@ -28,7 +29,6 @@ from zpala.gossip.topology import FILE_SUFFIXES
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.models.settings import NetworkConfig, Patterns
 from zpala.settings_base import Section
-from zpala.simulators.settings import EnvironmentConfig
 from zpala.system.paths import user_path
 from zpala.system.user_code.files import absolute_file, shipped_path
 from zpala.system.user_code.references import Reference

@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping, Sequence
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from zpala.config.foreign_names import COUNTERPARTS, translation
 from zpala.config.options import table_of
+from zpala.config.sb3_cleanrl_names import COUNTERPARTS, translation
 from zpala.config.sections import SECTIONS, fields
 from zpala.config.source import Source
 from zpala.config.toml_files import toml_document

@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Any
 from zpala.config.sections import Config, RunConfig
 from zpala.errors import Error, ExitCode
 from zpala.gossip.hosts import parse_hosts
-from zpala.network.binding import reserved_ports
 from zpala.runs.directory import process_facts
 from zpala.system.cgroups import available_cores, cpu_name
 from zpala.system.memory import used_bytes
 from zpala.system.stdio import print_result
 from zpala.system.waiting import waiting_for
+from zpala.transport.binding import reserved_ports
 
 if TYPE_CHECKING:
     from zpala.node.reporting.metrics import Totals

@@ -22,19 +22,19 @@ from numpy.typing import NDArray
 
 from zpala.config.sections import Config
 from zpala.diagnostics.environment_report import Examination
+from zpala.environments.adapters.base import MASK_METHOD, Simulator, SingleSimulator, mask_of
+from zpala.environments.adapters.create import has_step_limit, is_vector
+from zpala.environments.registry import resolve
+from zpala.environments.settings import EnvironmentConfig
+from zpala.environments.stepping.actor import Actor
+from zpala.environments.stepping.episodes import Episode
+from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.preflight import first_results, is_shipped, random_steps, trial_pool, try_environment
 from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.node.setup.build import check_parts
 from zpala.rl.action_spaces import Box
 from zpala.rl.observations import is_image, unpack
 from zpala.rl.spec import MASK, EnvironmentSpec
-from zpala.simulators.kinds.create import has_step_limit, is_vector
-from zpala.simulators.kinds.simulator import MASK_METHOD, Simulator, SingleSimulator, mask_of
-from zpala.simulators.names import resolve
-from zpala.simulators.settings import EnvironmentConfig
-from zpala.simulators.stepping.actor import Actor
-from zpala.simulators.stepping.episodes import Episode
-from zpala.simulators.stepping.pool import Options, Pool
-from zpala.simulators.stepping.trial import first_results, is_shipped, random_steps, trial_pool, try_environment
 from zpala.system.cgroups import available_cores
 from zpala.system.tables_and_progress import progress
 

@@ -86,7 +86,7 @@ class Header(BaseModel, frozen=True):
     format: Literal["zpala steps 1"] = "zpala steps 1"
     log: LogId
     first: int = Field(0, ge=0, le=STEPS_MAX)  # the position of the file's first step in its log
-    task: str  # the checksum of the environment's settings and code; see ``runs/record.py``
+    task: str  # the checksum of the environment's settings and code; see ``runs/manifest.py``
     # The name, NumPy type and shape of each field of a record, in their order and without padding.
     fields: list[tuple[str, _NumberType, tuple[NonNegativeInt, ...]]]
     units: Units = Units()

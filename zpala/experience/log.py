@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from zpala.experience.files import PIECE_BYTES, Writer
 from zpala.experience.replay import LogReplay
 from zpala.experience.steps import COLUMN, IMPORTED, VERSION, Numbers, Packer, StepFormat, Steps, places_of_whole_pieces
-from zpala.experience.ways.new_steps import Batch, Step
-from zpala.experience.ways.way import Way
+from zpala.experience.strategies.pending_steps import Batch, Step
+from zpala.experience.strategies.strategy import Way
 from zpala.gossip.events import Piece
 from zpala.gossip.messages import LogId
 from zpala.gossip.store import Store

@@ -24,10 +24,11 @@ from collections import Counter, deque
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from zpala.gossip.episode_statistics import ClusterEpisodes
 from zpala.gossip.events import RunRecord, View
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.failure_detector import FailureDetector
-from zpala.gossip.logs import FIRST_ROUND_TRIP_S, Logs
+from zpala.gossip.log_replication import FIRST_ROUND_TRIP_S, Logs
 from zpala.gossip.membership import NodeState
 from zpala.gossip.messages import (
     AGE_UNIT_S,
@@ -41,7 +42,6 @@ from zpala.gossip.messages import (
     Round,
 )
 from zpala.gossip.phases import ACTIVE, COMMITTED, COPYING, EXITING, TRANSITIONS, Phase
-from zpala.gossip.returns import ClusterEpisodes
 
 # The largest count of one rank. The sum over 2**16 ranks still fits into 64 bits.
 ENV_STEPS_MAX = 2**46

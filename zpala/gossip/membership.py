@@ -290,7 +290,7 @@ class NodeState:
     finish_reason: str = ""
     learner_waits: bool = False  # whether the learner is at its staleness limit
     has_notes: bool = False  # whether a state has notes besides its vectors; see ``state_transfer``
-    shares_steps: bool = False  # whether every node learns from the steps of all; see ``logs``
+    shares_steps: bool = False  # whether every node learns from the steps of all; see ``log_replication``
     rounds: dict[int, m.RoundEntry] = field(default_factory=dict)  # the newest of each rank
     unknown_until: float = -math.inf  # A node that a peer's hosts.txt lacks starts no run.
     refused_at: dict[int, float] = field(default_factory=dict)  # when a rank had other settings, or another run

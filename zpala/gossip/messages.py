@@ -53,7 +53,7 @@ METRICS_MAX = 15  # The largest number of metrics that targets can use.
 TEXT_MAX_BYTES = 256
 WORD_MAX = 32  # The longest ``Word``, in characters.
 ARGUMENTS_MAX_BYTES = 1024
-UNNEEDED = "unneeded"  # The reason of a LEAVE that ends only the connection; see ``bridges``.
+UNNEEDED = "unneeded"  # The reason of a LEAVE that ends only the connection; see ``overlay_repair``.
 
 
 class EndReason(StrEnum):
@@ -128,7 +128,7 @@ class MetricMean(NamedTuple):
 
 
 class EpisodeMeans(NamedTuple):
-    """The means over a node's share of the cluster's last 100 episodes; see ``returns``."""
+    """The means over a node's share of the cluster's last 100 episodes; see ``episode_statistics``."""
 
     return_mean: Finite = 0.0
     return_count: Episodes = 0
@@ -204,7 +204,7 @@ class LogLength(NamedTuple):
 
 
 class Round(NamedTuple):
-    """A node's progress towards its next update; see ``experience/ways/``."""
+    """A node's progress towards its next update; see ``experience/strategies/``."""
 
     log: Count = 0  # the number of the log that it writes
     columns: Columns = 0

@@ -1,7 +1,7 @@
 """The entry point of the protocol: every call takes an event and the time, and returns actions.
 
 The protocol has no sockets, threads or clock, so equal inputs give equal outputs.
-``network/proxy.py`` connects it to real ones, and the simulator to virtual ones. This module passes
+``transport/proxy.py`` connects it to real ones, and the simulator to virtual ones. This module passes
 each event to the part that handles it, and then lets all parts act on the changes. The parts share
 one ``NodeState``.
 
@@ -24,7 +24,6 @@ from dataclasses import replace
 
 from zpala.gossip import messages as m
 from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
-from zpala.gossip.bridges import Bridges
 from zpala.gossip.codec import clip
 from zpala.gossip.events import (
     Action,
@@ -40,8 +39,9 @@ from zpala.gossip.exchange import Exchanges
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
 from zpala.gossip.hosts import HostList
-from zpala.gossip.logs import PAYLOAD_BYTES, Logs
+from zpala.gossip.log_replication import PAYLOAD_BYTES, Logs
 from zpala.gossip.membership import WARM_UPDATES, Liveness, Member, Membership, NodeState
+from zpala.gossip.overlay_repair import Bridges
 from zpala.gossip.partners import Partners
 from zpala.gossip.phases import ENDED, EXITING, FINAL, Phase, Trigger
 from zpala.gossip.sessions import Sessions

@@ -10,13 +10,13 @@ from __future__ import annotations
 import math
 
 from zpala.gossip.arguments import Goal
+from zpala.gossip.episode_statistics import CRASHED_MAX
 from zpala.gossip.events import Drained
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
 from zpala.gossip.membership import NodeState
 from zpala.gossip.messages import RETURNS, EndReason
 from zpala.gossip.phases import COPYING, ENDED, Phase, Trigger
-from zpala.gossip.returns import CRASHED_MAX
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.snapshots import Shadow
 

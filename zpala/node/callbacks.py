@@ -16,10 +16,10 @@ from pydantic import TypeAdapter
 
 from zpala.averaging.connection import Connection
 from zpala.callback import Callback, FinishedEpisode
+from zpala.environments.wrapping.attributes import Argument, Arguments
+from zpala.environments.wrapping.wrapper_state import decoded, encoded
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.messages import ARGUMENTS_MAX_BYTES, Decision
-from zpala.simulators.wrapping.attributes import Argument, Arguments
-from zpala.simulators.wrapping.wrapper_state import decoded, encoded
 from zpala.system.global_state import preserve_global_state
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import load, raised_at

@@ -18,23 +18,23 @@ from functools import partial
 from torch import Tensor
 
 from zpala.averaging.connection import JOIN_MARGIN_S, Connection
-from zpala.averaging.threads import ProcessControl
+from zpala.averaging.transport_threads import ProcessControl
 from zpala.config.sections import Config
+from zpala.environments.adapters.instances import BLOCK, numbered_instances
+from zpala.environments.stepping.pool import Options, Pool
 from zpala.errors import FINISHED_CODES, EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.arguments import Cluster, Goal
 from zpala.gossip.codec import shortened
 from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.gossip.settings import GossipSettings
 from zpala.node.loop.learner import Learner
-from zpala.node.loop.link import PeerLink
+from zpala.node.loop.peer_link import PeerLink
 from zpala.node.reporting.console import Console
 from zpala.node.reporting.episode_budget import EpisodeBudget
 from zpala.node.reporting.evaluation import Evaluations
 from zpala.node.reporting.metrics import Report, Totals
-from zpala.node.reporting.rows import Rows
-from zpala.node.setup.attendance import Attendance
+from zpala.node.reporting.metrics_writer import Rows
 from zpala.node.setup.build import agreement, build_collector, build_updates
-from zpala.node.setup.choice import why_no_log
 from zpala.node.setup.experience import (
     import_earlier_runs,
     new_log_id,
@@ -43,31 +43,31 @@ from zpala.node.setup.experience import (
     restore_steps,
 )
 from zpala.node.setup.preparation import Peers, Setup
+from zpala.node.setup.rendezvous_client import Attendance
+from zpala.node.setup.strategy_choice import why_no_log
 from zpala.node.shutdown import Ending, exit_code_of, log_error
-from zpala.node.state.parts import RunState, training_state
-from zpala.node.state.peers import LiveModel
-from zpala.node.state.replay_keeping import ReplayKeeping
-from zpala.node.state.saver import Saver, content_of
-from zpala.node.state.simulators import SimulatorStates
-from zpala.node.state.sources import (
+from zpala.node.state.averaged_model import LiveModel
+from zpala.node.state.entries import RunState, training_state
+from zpala.node.state.environment_states import SimulatorStates
+from zpala.node.state.replay_checkpoints import ReplayKeeping
+from zpala.node.state.restore import (
     all_checkpoints,
     furthest_checkpoint,
     restore,
 )
+from zpala.node.state.saver import Saver, content_of
 from zpala.node.state.training_state import Scope
-from zpala.results.steps import units_of
+from zpala.results.step_table import units_of
 from zpala.rl.learning.algorithm import reseed
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.rl.seeding import environment_seeds, seed_process
 from zpala.runs.checkpoints import CheckpointFolder, Content
 from zpala.runs.directory import STOP_REQUEST, Resume, create_node_directory
 from zpala.runs.log_file import FOLLOWED_VARIABLE
+from zpala.runs.manifest import add_revision, newest_record
 from zpala.runs.metrics_log import MetricsLog
-from zpala.runs.record import add_revision, newest_record
 from zpala.runs.trust import note_as_trusted
 from zpala.runs.wandb_upload import WandbUpload
-from zpala.simulators.kinds.instances import BLOCK, numbered_instances
-from zpala.simulators.stepping.pool import Options, Pool
 from zpala.system.logging_guard import restore_loggers
 from zpala.system.signals import SAME_SIGNAL_S
 from zpala.system.threads import Supervisor

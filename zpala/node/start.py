@@ -9,17 +9,17 @@ from pathlib import Path
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode
-from zpala.network.discovery import meeting_place, read_hosts
-from zpala.network.topology_files import load_topology
-from zpala.node.setup.attendance import Attendance, RunIsFinished
+from zpala.node.setup.rendezvous_client import Attendance, RunIsFinished
 from zpala.runs.directory import Resume
 from zpala.runs.log_file import FOLLOWED_VARIABLE
-from zpala.runs.meeting import written_by_owner
-from zpala.runs.record import digest, newest_record
+from zpala.runs.manifest import digest, newest_record
+from zpala.runs.rendezvous import written_by_owner
 from zpala.system.child_process import start_fork_server
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import print_result
 from zpala.system.user_code.files import FROZEN_VARIABLE
+from zpala.transport.discovery import meeting_place, read_hosts
+from zpala.transport.topology_files import load_topology
 
 
 def start_node(
@@ -90,7 +90,7 @@ def _preload_workers(config: Config) -> None:
     # A launcher has made the trial, unless the node runs frozen code.
     has_trial = FOLLOWED_VARIABLE in os.environ and FROZEN_VARIABLE not in os.environ
     if is_user_code and config.environment.workers != 0 and not has_trial:
-        start_fork_server("zpala.simulators.stepping.worker")
+        start_fork_server("zpala.environments.stepping.worker")
 
 
 def check_wandb(config: Config) -> None:

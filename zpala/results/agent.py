@@ -12,6 +12,12 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.config.sections import Config
+from zpala.environments.adapters.create import is_vector, takes_num_envs
+from zpala.environments.adapters.instances import EVALUATION_MAX, Instance, temporary_instances
+from zpala.environments.settings import EnvironmentConfig
+from zpala.environments.stepping.episodes import Episode
+from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.preflight import is_shipped
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.optimizers import build_optimizer
@@ -19,14 +25,8 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import build_algorithm, find_algorithm
 from zpala.rl.spec import EnvironmentSpec
-from zpala.runs.record import Record, check_observation_parts, make_record, warn_of_changes
+from zpala.runs.manifest import Record, check_observation_parts, make_record, warn_of_changes
 from zpala.runs.trained_models import Parameters
-from zpala.simulators.kinds.create import is_vector, takes_num_envs
-from zpala.simulators.kinds.instances import EVALUATION_MAX, Instance, temporary_instances
-from zpala.simulators.settings import EnvironmentConfig
-from zpala.simulators.stepping.episodes import Episode
-from zpala.simulators.stepping.pool import Options, Pool
-from zpala.simulators.stepping.trial import is_shipped
 from zpala.system.global_state import network_lock, preserved_random_states
 
 

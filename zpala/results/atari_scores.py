@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
-from zpala.runs.record import Record
-from zpala.simulators.kinds.atari_arguments import atari_arguments, atari_protocol
-from zpala.simulators.names import AtariGame, is_atari, resolve
-from zpala.simulators.settings import EnvironmentConfig
+from zpala.environments.adapters.atari_arguments import atari_arguments, atari_protocol
+from zpala.environments.registry import AtariGame, is_atari, resolve
+from zpala.environments.settings import EnvironmentConfig
+from zpala.runs.manifest import Record
 
 # The weights of Aitchison et al. 2023, "Atari-5: Distilling the Arcade Learning Environment down to Five Games"
 # (arXiv 2210.02019).

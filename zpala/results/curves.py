@@ -17,9 +17,9 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.results.atari_scores import experiment_of, game_name, protocol_of, recorded_environment
 from zpala.runs.directory import directory_name, node_directories, read_facts
-from zpala.runs.meeting import started_runs
+from zpala.runs.manifest import Record, read_revisions
 from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
-from zpala.runs.record import Record, read_revisions
+from zpala.runs.rendezvous import started_runs
 from zpala.system.paths import decode_text
 from zpala.system.user_code.files import file_label
 

@@ -21,17 +21,26 @@ import torch
 from rich import box
 from rich.table import Table
 
-from zpala.config.measures import RETURN
+from zpala.config.score_metrics import RETURN
 from zpala.config.sections import Config
+from zpala.environments.adapters.create import has_step_limit, is_vector, takes_num_envs
+from zpala.environments.adapters.episode_metrics import MetricFilter, metric_means
+from zpala.environments.adapters.instances import EVALUATION_MAX, Instance, numbered_instances, temporary_instances
+from zpala.environments.registry import AtariGame, resolve
+from zpala.environments.settings import EnvironmentConfig
+from zpala.environments.stepping.episodes import Episode
+from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.preflight import time_limit_of
+from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError
 from zpala.results.agent import Turn, compare_with_training, controller_turns, load_agent, playing_pool, turns
 from zpala.results.atari_scores import game_name, human_normalized, protocol_of, recorded_environment
 from zpala.results.comparison import Comparison, compare
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
+from zpala.runs.manifest import Record
 from zpala.runs.metrics_log import format_number, format_return
 from zpala.runs.ranking import Outcome
-from zpala.runs.record import Record
 from zpala.runs.trained_models import (
     Parameters,
     are_separate_runs,
@@ -42,15 +51,6 @@ from zpala.runs.trained_models import (
     wrapper_states_of,
 )
 from zpala.runs.trust import settings_for_comparing
-from zpala.simulators.kinds.create import has_step_limit, is_vector, takes_num_envs
-from zpala.simulators.kinds.episode_metrics import MetricFilter, metric_means
-from zpala.simulators.kinds.instances import EVALUATION_MAX, Instance, numbered_instances, temporary_instances
-from zpala.simulators.names import AtariGame, resolve
-from zpala.simulators.settings import EnvironmentConfig
-from zpala.simulators.stepping.episodes import Episode
-from zpala.simulators.stepping.pool import Options, Pool
-from zpala.simulators.stepping.trial import time_limit_of
-from zpala.simulators.wrapping.wrapper_state import WrapperState
 from zpala.system.cgroups import available_cores
 from zpala.system.device_choice import try_device
 from zpala.system.global_state import torch_threads

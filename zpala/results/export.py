@@ -22,6 +22,10 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.onnx.errors import OnnxExporterError
 
+from zpala.environments.spaces.action_memory import PART
+from zpala.environments.spaces.actions import sizes, starts
+from zpala.environments.spaces.formats import Format
+from zpala.environments.spaces.observations import SINGLE_PART, Choices, Leaf, Numbers
 from zpala.errors import ConfigError
 from zpala.results.agent import load_agent
 from zpala.results.output import writing
@@ -30,10 +34,6 @@ from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
 from zpala.rl.spec import CONTROLLER_ACTION, MASK
 from zpala.runs.trained_models import load_trained
-from zpala.simulators.spaces.action_memory import PART
-from zpala.simulators.spaces.actions import sizes, starts
-from zpala.simulators.spaces.formats import Format
-from zpala.simulators.spaces.observations import SINGLE_PART, Choices, Leaf, Numbers
 from zpala.system.global_state import torch_threads
 
 OBSERVATIONS = 200  # number of observations for the comparison with PyTorch

@@ -20,7 +20,7 @@ from zpala.results.atari_scores import (
 )
 from zpala.results.evaluate import Evaluation, PlayOptions, evaluate_runs
 from zpala.runs.checkpoints import refers_to_best
-from zpala.runs.record import Record
+from zpala.runs.manifest import Record
 from zpala.runs.trained_models import are_separate_runs, load_agents, load_seeds, record_of
 
 

@@ -16,14 +16,14 @@ import torch
 from gymnasium.vector import VectorEnv
 from numpy.typing import NDArray
 
+from zpala.environments.adapters.base import Simulator
+from zpala.environments.registry import Factory, resolve
+from zpala.environments.settings import EnvironmentConfig
+from zpala.environments.stepping.pool import Options, Pool
 from zpala.errors import ConfigError
 from zpala.results.agent import compare_with_training, load_agent, recording_pool, turns
 from zpala.results.output import writing
 from zpala.runs.trained_models import load_trained
-from zpala.simulators.kinds.simulator import Simulator
-from zpala.simulators.names import Factory, resolve
-from zpala.simulators.settings import EnvironmentConfig
-from zpala.simulators.stepping.pool import Options, Pool
 from zpala.system.global_state import default_variables
 from zpala.system.tables_and_progress import progress
 from zpala.system.user_code.imports import describe

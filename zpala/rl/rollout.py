@@ -1,7 +1,7 @@
 """The rollout buffer of a node. Actors write their columns of it, and the learner reads all.
 
 Messages between their threads determine which thread may access which rows (see
-``simulators/stepping/actor.py``).
+``environments/stepping/actor.py``).
 """
 
 from __future__ import annotations

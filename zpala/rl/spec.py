@@ -39,7 +39,7 @@ class EnvironmentSpec:
     """
 
     id: str  # the environment's name, as the user gave it
-    observation_shape: tuple[int, ...]  # as it is stored; see ``simulators/spaces/observations.py``
+    observation_shape: tuple[int, ...]  # as it is stored; see ``environments/spaces/observations.py``
     observation_dtype: np.dtype[Any]
     actions: ActionSpace
     frame_skip: int  # frames per env_step, which is 1 except for Atari games

@@ -52,7 +52,7 @@ from pydantic import BaseModel, Field
 from safetensors import SafetensorError
 from safetensors.numpy import load_file, save, save_file
 
-from zpala.config.measures import RETURN, Measure, parse_measure
+from zpala.config.score_metrics import RETURN, Measure, parse_measure
 from zpala.errors import RunDirectoryError
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.runs.directory import FORMAT_VERSION, REPLAY_FILE, check_format

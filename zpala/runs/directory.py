@@ -5,13 +5,13 @@ RUN/
   launch.json                       how the run was launched, see ``RunFacts``
   records/                          only with launch --peers or --slurm: the launcher's record
   unfetched                         the nodes on other machines whose end no launcher has seen
-  meeting/                          only if no hosts.txt lists the nodes, see ``meeting``
-  code/  slurm/                     only with launch --slurm, see ``frozen`` and ``cluster.slurm``
+  rendezvous/                       only if no hosts.txt lists the nodes, see ``rendezvous``
+  code/  slurm/                     only with launch --slurm, see ``code_snapshot`` and ``cluster.slurm``
   stop                              written by zpala stop, for a launcher that watches the run
   nodes/<name>/
     run.json                        command, versions, host, start and end, see ``node_state``
     config.toml                     the node's resolved settings
-    records/                        see ``zpala.runs.record``
+    records/                        see ``zpala.runs.manifest``
     metrics.jsonl  tb/  log.txt
     stop                            written by zpala stop if the node doesn't answer on its port
     checkpoints/                    see ``zpala.runs.checkpoints``

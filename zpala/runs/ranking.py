@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
 
-from zpala.config.measures import Measure
-from zpala.gossip.returns import CRASHED_MAX
+from zpala.config.score_metrics import Measure
+from zpala.gossip.episode_statistics import CRASHED_MAX
 
 # One episode of an evaluation: "return", "crashed", and the environment's metrics such as
 # "env/is_success".

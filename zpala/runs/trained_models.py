@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from zpala.config.sections import Config, RunConfig
+from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.messages import FINISH_REASONS
-from zpala.network.discovery import read_hosts
 from zpala.runs.checkpoints import (
     BEST,
     Checkpoint,
@@ -27,10 +27,10 @@ from zpala.runs.checkpoints import (
     refers_to_best,
 )
 from zpala.runs.directory import directory_name, node_directories
-from zpala.runs.meeting import facts_of, started_runs
-from zpala.runs.record import Record, describe_differences, parse_record
+from zpala.runs.manifest import Record, describe_differences, parse_record
+from zpala.runs.rendezvous import facts_of, started_runs
 from zpala.runs.trust import settings_of_agent
-from zpala.simulators.wrapping.wrapper_state import WrapperState
+from zpala.transport.discovery import read_hosts
 
 LATE_S = 600.0  # a checkpoint may be this much later than planned, besides the wait for an update
 Parameters = Mapping[str, NDArray[np.float32]]

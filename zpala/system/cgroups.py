@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from zpala.system.allocation import allocated_cores
+from zpala.system.slurm_allocation import allocated_cores
 
 
 def available_cores(root: Path = Path("/")) -> int:

@@ -38,7 +38,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, BinaryIO, Literal, NamedTuple
 
-from zpala.system.locks import ForkSafeLock
+from zpala.system.fork_safe_lock import ForkSafeLock
 from zpala.system.signals import end_on_signals, ending_signals
 from zpala.system.stdio import STDERR, STDOUT, reopen_standard_streams
 from zpala.system.torch_variables import torch_variables

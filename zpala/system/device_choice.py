@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 
 from zpala.errors import Error
-from zpala.system.allocation import lacks_gpu
+from zpala.system.slurm_allocation import lacks_gpu
 
 _CPU = torch.device("cpu")
 

@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 import numpy as np
 import torch
 
-from zpala.system.locks import ForkSafeLock
+from zpala.system.fork_safe_lock import ForkSafeLock
 from zpala.system.logging_guard import restore_loggers
 from zpala.system.search_path import note_added_folders
 

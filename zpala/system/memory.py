@@ -9,8 +9,8 @@ from pathlib import Path
 
 import psutil
 
-from zpala.system.allocation import allocated_bytes
 from zpala.system.cgroups import group_folders
+from zpala.system.slurm_allocation import allocated_bytes
 
 POLL_INTERVAL_S = 1.0
 STOP_SHARE = 0.9  # fraction of the available memory that may be used without a limit in MB

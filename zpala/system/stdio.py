@@ -19,7 +19,7 @@ import unicodedata
 from contextlib import suppress
 from typing import IO, NamedTuple, NoReturn
 
-from zpala.system.locks import ForkSafeLock
+from zpala.system.fork_safe_lock import ForkSafeLock
 
 STDOUT, STDERR = 1, 2  # file descriptors
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import sys
 
-from zpala.system.allocation import allocated_cores
 from zpala.system.cgroups import available_cores, cpu_quota
+from zpala.system.slurm_allocation import allocated_cores
 
 
 def torch_variables() -> dict[str, str]:

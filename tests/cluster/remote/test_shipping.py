@@ -16,10 +16,10 @@ from zpala.cluster.remote.shipping import Shipment, data_files
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
-from zpala.network.keys import new_key
 from zpala.runs.directory import Launcher, RunFacts, write_facts
-from zpala.runs.record import Record, SourceFile, _at_origin
+from zpala.runs.manifest import Record, SourceFile, _at_origin
 from zpala.system.user_code.files import SHIPPED_VARIABLE
+from zpala.transport.keys import new_key
 
 needs_ssh = pytest.mark.skipif(shutil.which("ssh") is None, reason="needs the package openssh-client")
 

@@ -26,16 +26,16 @@ from unittest.mock import patch
 
 from tests.cluster.simulation import require
 from zpala.cluster import reconciler
-from zpala.cluster.loop import sight
+from zpala.cluster.action_executor import sight
 from zpala.cluster.reconciler import Goal, Observed, State, Step, Wanted
-from zpala.cluster.slurm import commands, node, submission
+from zpala.cluster.slurm import backends, commands, submission
 from zpala.cluster.slurm.commands import CLUSTER_FILE, LIMIT_S, Slurm, job_file
 from zpala.cluster.slurm.job import JobNote
 from zpala.cluster.stop import _outcome
 from zpala.errors import Error, ExitCode, Unanswered
-from zpala.runs.meeting import BEAT_S, Entry, Meeting, hosts_of
+from zpala.runs.rendezvous import BEAT_S, Entry, Meeting, hosts_of
 
-MODULES = {"commands": commands, "node": node, "submission": submission}
+MODULES = {"commands": commands, "node": backends, "submission": submission}
 FAULTS = ("lost request", "lost answer", "late effect", "outage", "killed launcher", "other login machine", "job limit")
 HOME = "home"  # the cluster that gets the jobs
 NODES = 2
@@ -318,7 +318,7 @@ def simulate(seed: int, **mutants: ModuleType) -> Counter[str]:
         stack.callback(logging.disable, logging.NOTSET)
         runs = [folder / f"seed-{number}" for number in range(world.random.randint(1, 2))]
         for run in runs:
-            (run / "meeting").mkdir(parents=True)
+            (run / "rendezvous").mkdir(parents=True)
             (run / "slurm").mkdir()
             (run / CLUSTER_FILE).write_text(HOME)
         user = User(world, runs, modules)

@@ -9,18 +9,18 @@ import pytest
 
 from tests.cluster.slurm.simulation import HOME, SimulatedJob, SimulatedSlurm, World
 from tests.waiting import LIMIT_S
+from zpala.cluster.slurm.backends import SlurmNode
 from zpala.cluster.slurm.commands import Queue, Slurm, job_file, parse_job
 from zpala.cluster.slurm.job import STARTS, JobNote, is_cancelled, lead_s, write_note
-from zpala.cluster.slurm.node import SlurmNode
 from zpala.cluster.slurm.script import PREPARES, preparation_lines
 from zpala.cluster.slurm.submission import sbatch_options
 from zpala.errors import ConfigError, ExitCode, Unknown
-from zpala.runs.meeting import hosts_of
+from zpala.runs.rendezvous import hosts_of
 
 
 def node_after(run: Path, output: str, note: JobNote, *listed: SimulatedJob) -> SlurmNode:
     """Returns the backend of a node whose job has left ``output`` and ``note``."""
-    for folder in ("slurm", "meeting"):
+    for folder in ("slurm", "rendezvous"):
         (run / folder).mkdir()
     job_file(run, 0, ".out").write_text(f"{output}\n")
     write_note(run, 0, note)

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.test_attendance import entry
+from tests.node.test_rendezvous_client import entry
 from zpala.cluster.slurm import job
 from zpala.cluster.slurm.commands import Slurm
 from zpala.cluster.slurm.job import Supervisor, read_note
 from zpala.errors import ExitCode
-from zpala.runs.meeting import Meeting
+from zpala.runs.rendezvous import Meeting
 
 KILLED = 137
 STARTS_MAX = 10  # The run finishes after this number of starts.
@@ -78,7 +78,7 @@ class Scenario:
 def test_a_node_is_restarted_only_while_it_makes_progress_itself(
     env_steps: int, growth: int, crashes_after_s: float, starts: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for folder in ("slurm", "meeting"):
+    for folder in ("slurm", "rendezvous"):
         (tmp_path / folder).mkdir()
     scenario = Scenario(tmp_path, env_steps, growth, crashes_after_s)
     monkeypatch.setenv("SLURM_JOB_ID", "7")

@@ -17,7 +17,7 @@ import pytest
 from tests.cluster.slurm import mpi_solver
 from tests.cluster.slurm.cluster import ROOT, SlurmCluster, obstacle
 from tests.end_to_end import test_controller
-from tests.simulators import tank
+from tests.environments import tank
 from tests.waiting import wait_until
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import newest_state

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from tests.cases import slow_except
+from tests.environments.pools import started
 from tests.rl.rollouts import (
     first_rollout,
     network_of,
@@ -15,14 +16,13 @@ from tests.rl.rollouts import (
     resume_from,
     train,
 )
-from tests.simulators.pools import started
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
+from zpala.environments.stepping.pool import Pool
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.registry import ALGORITHMS, build_algorithm
-from zpala.simulators.stepping.pool import Pool
 
 NAMES = sorted(ALGORITHMS)
 LR = 3e-3

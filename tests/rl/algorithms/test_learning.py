@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 import torch
 
+from tests.environments.pools import started
 from tests.rl.marks import agent_for
 from tests.rl.rollouts import (
     agent_of,
     spec,
     train,
 )
-from tests.simulators.pools import started
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
 from zpala.rl.algorithms.ppo import PPO, PPOSettings

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import torch
 
+from tests.environments.pools import started
 from tests.rl.lone_node import LoneNode
 from tests.rl.rollouts import agent_of, noisy_rollout, spec
-from tests.simulators.pools import started
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.node.setup.build import create_algorithm

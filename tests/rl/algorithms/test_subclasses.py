@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import torch
 
+from tests.environments.pools import started
 from tests.rl.lone_node import LoneNode
 from tests.rl.rollouts import spec
-from tests.simulators.pools import started
 from zpala import A2C, DQN, SAC, Algorithm, Needs, Rollout, Statistics
 from zpala.config.precedence import load_config
 

@@ -9,7 +9,7 @@ from torch import nn
 from tests.rl.pretended_cuda import CPU, CUDA, install
 from tests.rl.rollouts import agent_of, resume_from
 from zpala import A2C, Context
-from zpala.node.state.peers import LiveModel
+from zpala.node.state.averaged_model import LiveModel
 from zpala.node.state.training_state import TrainingState
 
 

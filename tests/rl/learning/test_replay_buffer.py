@@ -15,13 +15,13 @@ import torch
 from gymnasium.vector import AutoresetMode
 from numpy.typing import NDArray
 
+from tests.environments.pools import started
 from tests.rl.recorded import Told, digest, recorded, spec_of
 from tests.rl.rollouts import spec
 from tests.rl.scripted import Game
-from tests.simulators.pools import started
+from zpala.environments.stepping.pool import Pool
 from zpala.rl.learning.replay_buffer import FrameReplay, Transitions, bytes_needed
 from zpala.rl.rollout import Rollout
-from zpala.simulators.stepping.pool import Pool
 
 MODES = [AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP]
 

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from tests.environments.pools import started
 from tests.rl.rollouts import (
     assert_views,
     first_rollout,
@@ -17,7 +18,7 @@ from tests.rl.rollouts import (
     play,
     spec,
 )
-from tests.simulators.pools import started
+from zpala.environments.stepping.pool import Pool
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.ppo import PPO, Minibatch, PPOLoss, PPOSettings, ppo_loss
 from zpala.rl.learning.algorithm import Context
@@ -29,7 +30,6 @@ from zpala.rl.models.lstm import LSTM
 from zpala.rl.models.networks import ActorCritic
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
-from zpala.simulators.stepping.pool import Pool
 
 KINDS: list[tuple[type[PolicyGradient], object]] = [
     (A2C, A2CSettings(gamma=0.9, gae_lambda=0.9)),

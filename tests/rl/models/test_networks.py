@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from tests.environments.pools import started
 from tests.rl.rollouts import assert_views, network_of
-from tests.simulators.pools import started
 from zpala.gossip.schema import Schema
 from zpala.rl.action_spaces import Box, Discrete
 from zpala.rl.models.flat_parameters import FlatParameters

@@ -14,11 +14,11 @@ from gymnasium import spaces
 from torch import Tensor, nn
 
 from tests.rl.rollouts import network_of, spec
+from zpala.environments.spaces.observations import Packing
 from zpala.rl.action_spaces import Box
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActorCritic, Network, TwinCritics
 from zpala.rl.spec import EnvironmentSpec
-from zpala.simulators.spaces.observations import Packing
 
 SEEN: list[Any] = []
 

@@ -24,13 +24,13 @@ from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
 
-from zpala.cluster.limits import CLOSE_S
 from zpala.cluster.remote import messages
+from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import ConfigError, Error, ExitCode, NetworkError, SecurityError
 from zpala.gossip.hosts import LOOPBACK, Host, HostList, parse_hosts
-from zpala.network.binding import Machine
-from zpala.network.dns import is_numeric, look_up_all
 from zpala.system.stdio import printable
+from zpala.transport.binding import Machine
+from zpala.transport.dns import is_numeric, look_up_all
 from zpala.version import exact_version
 
 LOGIN_S = 15.0  # timeout of the ssh login

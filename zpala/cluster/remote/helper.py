@@ -26,23 +26,23 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from zpala.cluster.limits import CLOSE_S
-from zpala.cluster.ports import PortNode
+from zpala.cluster.port_backend import PortNode
 from zpala.cluster.reconciler import Stage
 from zpala.cluster.remote import messages
 from zpala.cluster.remote.files import PARTIAL, Folder, digest_of, node_files
 from zpala.cluster.remote.messages import NodeAnswer, NodeView, Place, Reply
+from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import Error, NetworkError
 from zpala.gossip import codec
 from zpala.gossip.hosts import Host, parse_hosts
-from zpala.network.binding import PortInUse, claim_rank
-from zpala.network.keys import read_key
 from zpala.runs.checkpoints import newest_state
 from zpala.runs.directory import EVALUATION_LOG, STOP_REQUEST, directory_name, is_locked, lock, node_path
-from zpala.runs.node_state import read_process_facts
+from zpala.runs.process_status import read_process_facts
 from zpala.system.line_buffer import PIPE_BYTES
 from zpala.system.stdio import STDERR, STDOUT
 from zpala.system.watchdog import MARK
+from zpala.transport.binding import PortInUse, claim_rank
+from zpala.transport.keys import read_key
 from zpala.version import exact_version
 
 IDLE_S = 30  # The helper stops serving after this much silence; sshd may need hours to notice a dead link.
@@ -177,7 +177,7 @@ class Helper:
     def start(self, cwd: str, variables: Mapping[str, str]) -> None:
         """Starts the node's process. It checks this machine, and trains after ``release``."""
         folder = self._folder
-        command = [sys.executable, "-P", "-m", "zpala.cluster.remote.checked_node", "zpala", "node"]
+        command = [sys.executable, "-P", "-m", "zpala.cluster.remote.bootstrap", "zpala", "node"]
         command += ["--peers", str(folder / messages.HOSTS), str(folder / messages.CONFIG)]
         command += ["--name", self._name, "--resume", "auto"]
         # The shell and the node inherit the lock, so there are never two processes of a node.

@@ -23,7 +23,7 @@ from zpala.errors import ConfigError, list_names
 from zpala.gossip.hosts import Host
 from zpala.runs.directory import RUNS
 from zpala.runs.log_file import FOLLOWED_VARIABLE
-from zpala.runs.record import DataFile, Record, parse_record
+from zpala.runs.manifest import DataFile, Record, parse_record
 from zpala.system.user_code.files import SHIPPED_VARIABLE, import_root
 from zpala.system.user_code.references import Reference
 

@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeVar
 
 from zpala.errors import ConfigError, NetworkError, Unanswered, Unknown
 from zpala.runs.follower import last_lines
-from zpala.runs.meeting import Entry, Meeting, node_name, rank_of
+from zpala.runs.rendezvous import Entry, Meeting, node_name, rank_of
 from zpala.system.stdio import printable
 from zpala.system.torch_variables import torch_variables
 

@@ -29,18 +29,18 @@ from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
 
-from zpala.cluster.limits import CHECKPOINT_S
 from zpala.cluster.restart_policy import RESTARTS_MAX, STABLE_S, plan_restart
 from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, Slurm, job_file
 from zpala.cluster.slurm.script import JOB_VARIABLES, ThroughScript
+from zpala.cluster.timeouts import CHECKPOINT_S
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, Unanswered, describe_status
+from zpala.runs.code_snapshot import frozen_variables
 from zpala.runs.directory import REPLAY_FILE, node_path, unwritable, write_atomically
 from zpala.runs.follower import GrowingFile
-from zpala.runs.frozen import frozen_variables
 from zpala.runs.log_file import FOLLOWED_VARIABLE, FORMATTER, parse_log_line
-from zpala.runs.meeting import VISIBLE_S, Entry, Meeting, node_name, written_by_owner
-from zpala.system.allocation import allocated_bytes
+from zpala.runs.rendezvous import VISIBLE_S, Entry, Meeting, node_name, written_by_owner
 from zpala.system.signals import ending_signals
+from zpala.system.slurm_allocation import allocated_bytes
 from zpala.system.stdio import print_error
 
 MOVES_MAX = 8  # the most machines in a row that a job leaves because its port is taken

@@ -19,7 +19,7 @@ from zpala.cluster.plan import has_submitted
 from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, Slurm, call_patiently
 from zpala.cluster.slurm.job import read_note
 from zpala.errors import ConfigError, Error, NetworkError, RunDirectoryError, Unanswered, Unknown
-from zpala.runs.meeting import BEAT_S, Entry, Meeting, node_name
+from zpala.runs.rendezvous import BEAT_S, Entry, Meeting, node_name
 
 PATIENCE_S = 300.0  # longest time for which one step is repeated
 SEE_SINFO = "sinfo lists the partitions, with their time limits and machines."

@@ -16,18 +16,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from zpala.environments.stepping.episodes import Episode
+from zpala.environments.stepping.pool import Group, Pool
 from zpala.experience.log import Log
 from zpala.experience.steps import STAMP
-from zpala.experience.ways.new_steps import Batch
-from zpala.experience.ways.way import Link
+from zpala.experience.strategies.pending_steps import Batch
+from zpala.experience.strategies.strategy import Link
 from zpala.node.loop.episode_order import EpisodeOrder
 from zpala.node.loop.updates import Updates
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.rollout import NO_STEP, Rollout
 from zpala.rl.spec import EnvironmentSpec
-from zpala.simulators.stepping.episodes import Episode
-from zpala.simulators.stepping.pool import Group, Pool
 from zpala.system.threads import POLL_INTERVAL_S
 
 LOG_INTERVAL_S = 0.5  # ``LockStep`` logs its steps this often during a long rollout.

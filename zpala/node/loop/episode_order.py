@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Sequence
 
-from zpala.simulators.stepping.episodes import Episode
+from zpala.environments.stepping.episodes import Episode
 
 # At most this many episodes per environment are held back for an earlier one. Beyond that, the
 # running episodes are less than 1 % of them.

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from zpala.gossip.messages import EndReason
 from zpala.node.loop.collectors import Collector
-from zpala.node.loop.link import PeerLink
+from zpala.node.loop.peer_link import PeerLink
 from zpala.node.loop.updates import Updates
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.waiting import reminders
@@ -22,7 +22,7 @@ class _RoundAbandonedError(Exception):
 
 
 class Learner:
-    """Runs the same loop for every algorithm, and for every way to learn together (``experience/ways/``).
+    """Runs the same loop for every algorithm, and for every way to learn together (``experience/strategies/``).
 
     ``report_work`` is called after every update, and several times a second during a long rollout or update.
     """

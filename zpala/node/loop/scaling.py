@@ -1,7 +1,7 @@
 """Adapts own rollouts to the number of nodes (``algorithm.scale_with_nodes``).
 
 A2C and n-step Q-learning step fewer environments (``own_environments``), and ``StepScaling`` raises the learning rate.
-``experience/ways/own_rollouts.py`` gives the reason.
+``experience/strategies/own_rollouts.py`` gives the reason.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import math
 import torch
 
 from zpala.config.sections import Config
-from zpala.experience.ways.way import Link
-from zpala.gossip.step_factor import StepFactor
+from zpala.experience.strategies.strategy import Link
+from zpala.gossip.learning_rate_factor import StepFactor
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec

@@ -30,6 +30,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from zpala.config.sections import Config, RunConfig
+from zpala.environments.adapters.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, numbered_instances
 from zpala.errors import RunDirectoryError
 from zpala.node.reporting.evaluation_history import History
 from zpala.node.reporting.metrics import Row
@@ -44,6 +45,7 @@ from zpala.runs.checkpoints import (
     evaluated_score,
 )
 from zpala.runs.directory import EVALUATION_LOG, NodeDirectory, write_atomically
+from zpala.runs.manifest import Record, digest, newest_record
 from zpala.runs.metrics_log import (
     CONTROLLER_METRICS,
     EVAL,
@@ -53,8 +55,6 @@ from zpala.runs.metrics_log import (
     format_evaluation,
 )
 from zpala.runs.ranking import best_of, is_measured
-from zpala.runs.record import Record, digest, newest_record
-from zpala.simulators.kinds.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, numbered_instances
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod, start_fork_server
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.waiting import Notices

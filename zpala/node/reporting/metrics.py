@@ -15,13 +15,13 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from zpala.averaging.connection import Connection
-from zpala.config.measures import RETURN, Measure
+from zpala.config.score_metrics import RETURN, Measure
+from zpala.environments.adapters.episode_metrics import MetricFilter, metric_means
+from zpala.environments.stepping.episodes import Episode
 from zpala.experience.progress import Progress
 from zpala.gossip.messages import EpisodeMeans, MetricMean
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.rollout import Rollout
-from zpala.simulators.kinds.episode_metrics import MetricFilter, metric_means
-from zpala.simulators.stepping.episodes import Episode
 from zpala.system.memory import used_bytes
 
 EPISODES = 100  # returns are means over the last 100 finished episodes

@@ -15,7 +15,7 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.experience.log import Log
 from zpala.experience.replay import LogReplay
-from zpala.experience.ways.way import Way
+from zpala.experience.strategies.strategy import Way
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import WORD_MAX
@@ -25,9 +25,9 @@ from zpala.node.loop.collectors import Collector, FirstReady, LockStep, LockStep
 from zpala.node.loop.compiler import build_compiler
 from zpala.node.loop.updates import ReplayUpdates, Updates
 from zpala.node.reporting.metrics import Report
-from zpala.node.setup.choice import steps_unevenly, why_no_log_replay
 from zpala.node.setup.experience import log_replay_bytes
 from zpala.node.setup.ignored_settings import refuse_unusable_network
+from zpala.node.setup.strategy_choice import steps_unevenly, why_no_log_replay
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs

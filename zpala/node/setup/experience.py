@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from zpala.config.sections import Config
+from zpala.environments.spaces.formats import Format
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.experience.earlier_runs import Imported, read_runs
 from zpala.experience.files import PIECE_BYTES, Header, Part, Units, Writer, fields_of, read_file, read_files
@@ -23,20 +24,19 @@ from zpala.experience.log import Log
 from zpala.experience.progress import Progress
 from zpala.experience.replay import LogReplay
 from zpala.experience.steps import IMPORTED, VERSION, StepFormat, Steps
-from zpala.experience.ways.own_rollouts import OwnRollouts
-from zpala.experience.ways.sharing import Sharing
-from zpala.experience.ways.way import Rules, Way
+from zpala.experience.strategies.own_rollouts import OwnRollouts
+from zpala.experience.strategies.sharing import Sharing
+from zpala.experience.strategies.strategy import Rules, Way
 from zpala.gossip.events import Piece
 from zpala.gossip.messages import LogId
 from zpala.gossip.store import INDEX_BYTES, Store
 from zpala.node.loop.scaling import StepScaling
-from zpala.node.setup.choice import choose_way, why_no_log, why_no_log_replay
-from zpala.results.steps import units_of
+from zpala.node.setup.strategy_choice import choose_way, why_no_log, why_no_log_replay
+from zpala.results.step_table import units_of
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.directory import check_run_format
-from zpala.simulators.spaces.formats import Format
 from zpala.system.user_code.files import original_path
 
 AUTO_BYTES = 250_000_000  # the limit of a log, unless a replay buffer needs more

@@ -14,6 +14,7 @@ from operator import attrgetter
 from zpala.config.sections import Config, fields
 from zpala.config.source import Source
 from zpala.config.toml_files import preset_source
+from zpala.environments.stepping.preflight import is_shipped
 from zpala.errors import ConfigError
 from zpala.gossip.hosts import HostList
 from zpala.rl.action_spaces import Box
@@ -26,7 +27,6 @@ from zpala.rl.models.trunks import IMAGE_TRUNKS, MLP
 from zpala.rl.observations import IMAGE_MIN, is_image
 from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
-from zpala.simulators.stepping.trial import is_shipped
 
 _log = logging.getLogger(__name__)
 

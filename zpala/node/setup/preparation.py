@@ -14,18 +14,15 @@ from pathlib import Path
 import torch
 
 from zpala.config.sections import Config
+from zpala.environments.adapters.atari_arguments import describe_atari
+from zpala.environments.registry import resolve
+from zpala.environments.stepping.preflight import WORKER_BYTES, Trial
 from zpala.errors import ConfigError, Error
 from zpala.gossip.hosts import HostList
-from zpala.network.binding import Claim, Machine, claim_rank
-from zpala.network.keys import secret_keys
-from zpala.network.status_client import ask
-from zpala.network.topology_files import load_topology
 from zpala.node.callbacks import Callbacks
 from zpala.node.loop.scaling import own_environments
-from zpala.node.reporting.probe import Probe
-from zpala.node.setup.attendance import Attendance
+from zpala.node.reporting.liveness_probe import Probe
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm, describe_controller
-from zpala.node.setup.environments import check_environment, given_environments, inherited_trials
 from zpala.node.setup.experience import read_earlier_runs
 from zpala.node.setup.ignored_settings import (
     advice_on_algorithm,
@@ -33,24 +30,27 @@ from zpala.node.setup.ignored_settings import (
     describe_flattened_images,
     warn_of_ignored_settings,
 )
+from zpala.node.setup.preflight import check_environment, given_environments, inherited_trials
+from zpala.node.setup.rendezvous_client import Attendance
 from zpala.node.setup.resume import Command, choose_run, known_nodes, starts_anew
 from zpala.node.shutdown import Ending
 from zpala.node.state.init_from import weights
-from zpala.node.state.sources import all_checkpoints, find_checkpoint
+from zpala.node.state.restore import all_checkpoints, find_checkpoint
 from zpala.node.state.training_state import Source
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.directory import Resume, node_path
-from zpala.runs.record import make_record
-from zpala.simulators.kinds.atari_arguments import describe_atari
-from zpala.simulators.names import resolve
-from zpala.simulators.stepping.trial import WORKER_BYTES, Trial
-from zpala.system.allocation import allocated_cores, lacks_gpu
+from zpala.runs.manifest import make_record
 from zpala.system.child_process import stop_fork_server
 from zpala.system.device_choice import choose_device
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
+from zpala.system.slurm_allocation import allocated_cores, lacks_gpu
 from zpala.system.tuning import prepare_process, share_of_cores
 from zpala.system.waiting import waiting_for
+from zpala.transport.binding import Claim, Machine, claim_rank
+from zpala.transport.keys import secret_keys
+from zpala.transport.status_client import ask
+from zpala.transport.topology_files import load_topology
 
 _log = logging.getLogger(__name__)
 

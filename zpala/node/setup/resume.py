@@ -28,7 +28,6 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import FINISH_REASONS
-from zpala.network.discovery import read_hosts
 from zpala.runs.checkpoints import is_checkpoint, newest_state
 from zpala.runs.directory import (
     RUNS,
@@ -43,10 +42,11 @@ from zpala.runs.directory import (
     read_facts,
     reserve_run,
 )
-from zpala.runs.meeting import Meeting, facts_of
-from zpala.runs.node_state import read_process_facts
-from zpala.runs.record import Differences, Record, describe_differences, newest_record, task_checksum
+from zpala.runs.manifest import Differences, Record, describe_differences, newest_record, task_checksum
+from zpala.runs.process_status import read_process_facts
+from zpala.runs.rendezvous import Meeting, facts_of
 from zpala.runs.trust import settings_for_resuming
+from zpala.transport.discovery import read_hosts
 
 _log = logging.getLogger(__name__)
 

@@ -11,19 +11,19 @@ import torch
 import xxhash
 from numpy.typing import NDArray
 
+from zpala.environments.registry import is_atari, resolve
+from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError, Error
 from zpala.gossip.events import INHERITED
-from zpala.node.state.simulators import WRAPPERS
-from zpala.node.state.sources import check_resumable
+from zpala.node.state.environment_states import WRAPPERS
+from zpala.node.state.restore import check_resumable
 from zpala.node.state.training_state import Scope, Source
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
 from zpala.rl.models.normalizer import STATISTICS, Background
 from zpala.runs.checkpoints import Checkpoint, load_checkpoint, refers_to_best
-from zpala.runs.record import Record, check_observation_parts, warn_of_changes
+from zpala.runs.manifest import Record, check_observation_parts, warn_of_changes
 from zpala.runs.trained_models import load_with_warnings, mean_parameters, record_of, wrapper_states_of
-from zpala.simulators.names import is_atari, resolve
-from zpala.simulators.wrapping.wrapper_state import WrapperState
 
 
 @dataclass(frozen=True, slots=True)

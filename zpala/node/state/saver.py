@@ -22,14 +22,14 @@ import torch
 from zpala.config.sections import RunConfig
 from zpala.experience.progress import Progress
 from zpala.gossip.messages import EndReason
-from zpala.node.state.replay_keeping import ReplayKeeping
-from zpala.node.state.simulators import WRAPPERS
+from zpala.node.state.environment_states import WRAPPERS
+from zpala.node.state.replay_checkpoints import ReplayKeeping
 from zpala.node.state.training_state import Scope, TrainingState
 from zpala.runs.checkpoints import (
     CheckpointFolder,
     Content,
 )
-from zpala.runs.record import Record
+from zpala.runs.manifest import Record
 from zpala.system.waiting import waiting_for
 
 WRITE_LIMIT_S = 12.0  # timeout of the last checkpoint

@@ -1,6 +1,6 @@
 """The one training state of a node: all that a checkpoint keeps, and all that a late node copies.
 
-Each part of the node registers a function that gives its state, and one that takes it (``parts.py`` lists them).
+Each part of the node registers a function that gives its state, and one that takes it (``entries.py`` lists them).
 A checkpoint, another node's checkpoint, a live peer and ``run.init_from`` are all a ``Source`` for ``load``.
 """
 

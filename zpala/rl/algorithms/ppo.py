@@ -19,7 +19,7 @@ blog track), with these differences:
 * An update stops early when the KL divergence exceeds 1.5 times ``target_kl``, as in
   stable-baselines3.
 
-With many environments, a rollout also has reused steps (``experience/ways/``). ``reevaluate``
+With many environments, a rollout also has reused steps (``experience/strategies/``). ``reevaluate``
 then computes all values and log-probabilities again, so the ratio is clipped around the current
 policy. A weight corrects for the older policy that has acted. This is the decoupled objective of
 Hilton et al. 2022 (arXiv 2110.00641), with truncated weights; compare Queeney et al. 2021

@@ -34,13 +34,13 @@ from zpala.rl.learning.hyperparameters import Schedule
 from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.replay_buffer import Transitions
-from zpala.rl.models.correction import CorrectedGaussian
 from zpala.rl.models.networks import TwinCritics
+from zpala.rl.models.residual_policy import CorrectedGaussian
 from zpala.rl.rollout import Rollout
 
 # Scaled rewards have this root mean square. With a discount factor of 0.99, values are then about 3 or less.
 SCALED_REWARD = 0.03
-# These apply to a policy that corrects a controller (``models/correction.py``).
+# These apply to a policy that corrects a controller (``models/residual_policy.py``).
 PENALTY_WEIGHT = 4.0
 INITIAL_TEMPERATURE_MAX = 0.01  # A higher one would drown the controller's action in noise.
 CENTRED_REWARD = 0.1  # Centred rewards add up to smaller values, so they get a larger root mean square.

@@ -20,8 +20,8 @@ from zpala.rl.learning.algorithm import Algorithm, Context, Needs
 from zpala.rl.learning.executor import Fixed
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, Weight, value_at
 from zpala.rl.learning.returns import Batch, ValueInputs, batch_of, mean_weights
-from zpala.rl.models.correction import CorrectedGaussian
 from zpala.rl.models.networks import ActorCritic, Output
+from zpala.rl.models.residual_policy import CorrectedGaussian
 from zpala.rl.rollout import PerStep, Rollout
 
 # Names of the tensors that ``act`` stores in ``rollout.extra`` if ``per_step`` lists them.

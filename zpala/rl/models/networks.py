@@ -2,7 +2,7 @@
 
 Policy-gradient algorithms use ``ActorCritic``, Q-learning uses ``ActionValues``, and SAC uses
 ``TwinCritics``. The first two apply the action masks that come with observations, so algorithms
-need no code for them. A controller's action comes in the same way (``correction.py``).
+need no code for them. A controller's action comes in the same way (``residual_policy.py``).
 
 Networks are initialised from one seed with a separate generator, so that all nodes start with equal
 parameters. Unless a trunk adjusts them, biases are 0 and weights are orthogonal, with the gain 0.01
@@ -21,12 +21,12 @@ from torch import Tensor, nn
 
 from zpala.rl.action_spaces import Box, Discrete
 from zpala.rl.models.activation_cache import Activations, Scaling
-from zpala.rl.models.correction import ControllerInput
 from zpala.rl.models.critics import Critics, TwinMLP
 from zpala.rl.models.distributions import Distribution, Gaussian, SquashedGaussian, distribution_for
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.lstm import LSTM
 from zpala.rl.models.normalizer import STATISTICS, Background, Normalizer
+from zpala.rl.models.residual_policy import ControllerInput
 from zpala.rl.models.settings import NETWORK_NAMES, NetworkConfig
 from zpala.rl.models.trunks import (
     MLP,

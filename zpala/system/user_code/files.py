@@ -25,7 +25,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from zpala.errors import ConfigError
-from zpala.system.locks import ForkSafeLock
+from zpala.system.fork_safe_lock import ForkSafeLock
 from zpala.system.paths import user_path
 from zpala.system.user_code.references import Reference
 
@@ -34,7 +34,7 @@ SCRIPT = sys.modules["__main__"]  # the main module of the program that imports 
 # user's files were copied to. Below that folder, they have their original paths.
 SHIPPED_VARIABLE = "SHIPPED_BY_ZPALA"
 # In a job of ``zpala launch --slurm``, this one names the folder with the copies whose text runs in
-# place of the originals'; see ``zpala.runs.frozen``.
+# place of the originals'; see ``zpala.runs.code_snapshot``.
 FROZEN_VARIABLE = "FROZEN_BY_ZPALA"
 PACKAGE = Path(__file__).resolve().parents[2]
 

@@ -1,0 +1,72 @@
+"""Snapshots, deltas and states between a model and the proxy's arrays."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+
+from tests.averaging.vector_model import VectorModel
+from zpala.averaging.model_buffers import ALONE_S, PUBLISH_SHARE, Handover
+from zpala.gossip.events import AdoptState, DeltaQueued
+
+COPY_S = 0.001
+
+
+@dataclass
+class Clock:
+    """Advances by ``COPY_S`` at every reading, so that a copy between two readings takes that long."""
+
+    now: float = 100.0
+
+    def __call__(self) -> float:
+        self.now += COPY_S
+        return self.now
+
+
+def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely() -> None:
+    clock = Clock()
+    handover = Handover(VectorModel(torch.zeros(16)), clock)
+
+    def publishes_after(seconds: float, *, alone: bool) -> bool:
+        clock.now += seconds
+        handover.lent_buffer = 0
+        handover.updated()
+        return handover.snapshot(urgent=False, alone=alone) is not None
+
+    assert publishes_after(0.001, alone=True)
+    assert 15 <= sum(publishes_after(ALONE_S / 5, alone=True) for _ in range(100)) <= 25
+    interval_s = COPY_S / PUBLISH_SHARE
+    assert [publishes_after(factor * interval_s, alone=False) for factor in (2.0, 0.5, 1.1)] == [True, False, True]
+
+
+def test_a_state_that_is_copied_during_a_shared_update_is_the_one_before_it() -> None:
+    parameters = torch.zeros(16)
+    model = VectorModel(parameters, b"old")
+    handover = Handover(model)
+    handover.keep_state()
+    model.notes = b"new"
+    parameters.add_(1.0)
+    handover.wanted_state_id = 1
+    assert handover.capture() == 1
+    assert not handover.memory.state_parts["parameters"].any()
+    assert handover.notes == b"old"
+    handover.updated()
+    handover.wanted_state_id = 2
+    assert handover.capture() == 2
+    assert handover.memory.state_parts["parameters"].all()
+    assert handover.notes == b"new"
+
+
+def test_a_state_that_has_arrived_is_not_overwritten_and_replaces_the_queued_deltas() -> None:
+    parameters = torch.zeros(16)
+    handover = Handover(VectorModel(parameters))
+    handover.memory.buffers[0][:] = 1.0
+    handover.deltas.append(DeltaQueued(sequence=1, buffer=0, rank=1, peer_version=0, distance=0.1))
+    handover.memory.state_parts["parameters"][:] = 5.0
+    handover.adoption = AdoptState(version=3, optimizer_steps=3)
+    handover.wanted_state_id = 1
+    assert handover.capture() is None
+    assert handover.adopt() is not None
+    assert (handover.add_deltas(), handover.applied_through) == ([], 1)
+    assert parameters.tolist() == 16 * [5.0]

@@ -1,0 +1,167 @@
+"""Nodes that meet in the run directory: who takes which rank, who counts as present, and who gives up."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from zpala.config.precedence import load_config
+from zpala.errors import ConfigError, RunDirectoryError, SecurityError
+from zpala.node.setup.rendezvous_client import Attendance, PeerTable, RunIsFinished
+from zpala.runs.rendezvous import Entry, Listing, Meeting
+
+Attend = Callable[..., Attendance]
+PATIENCE_S = 100.0
+
+
+def entry(rank: int, **fields: object) -> Entry:
+    known = {
+        "start": 1,
+        "arrival": rank,
+        "key": f"{rank:064x}",
+        "addresses": ["10.0.0.1"],
+        "port": 5000,
+        "machine": "m",
+        "answers": True,
+    }
+    return Entry.model_validate({"rank": rank, **known, **fields})
+
+
+@pytest.fixture
+def attend(tmp_path: Path) -> Iterator[Attend]:
+    made: list[Attendance] = []
+
+    def make(settings: dict[str, object] | None = None, **environ: str) -> Attendance:
+        made.append(
+            Attendance(tmp_path / "run", load_config(None, {"node.listen": "127.0.0.1", **(settings or {})}), environ)
+        )
+        return made[-1]
+
+    yield make
+    for attendance in made:
+        attendance.close(0)
+        attendance.claim.close()
+
+
+def test_a_rank_is_free_once_its_process_has_ended_or_its_job_was_requeued(attend: Attend, tmp_path: Path) -> None:
+    first, second = attend(SLURM_JOB_ID="7"), attend(SLURM_JOB_ID="8")
+    assert (first.claim.rank, second.claim.rank) == (0, 1)
+    assert first.run_id == second.run_id
+    assert [host.key for host in first.hosts()] == [
+        node.claim.key and node.claim.key.public for node in (first, second)
+    ]
+    assert attend(SLURM_JOB_ID="7", SLURM_PROCID="5").claim.rank == 5
+    second.close(75)
+    assert attend().claim.rank == 1
+    first.close(75)  # Otherwise it would end this process, as one that is replaced.
+    Meeting(tmp_path / "run").write(entry(0, job="7"))
+    assert attend(SLURM_JOB_ID="7").claim.rank == 2
+    assert attend(SLURM_JOB_ID="7", SLURM_RESTART_COUNT="1").claim.rank == 0
+    assert first.claim.key is not None
+    assert not any(first.claim.key.secret.hex() in path.read_text() for path in tmp_path.rglob("*") if path.is_file())
+
+
+def test_processes_that_see_none_of_each_others_files_get_different_ranks(
+    attend: Attend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Meeting, "listing", lambda self: Listing(frozenset(), {}))
+    assert [attend().claim.rank for _ in range(3)] == [0, 1, 2]
+
+
+def test_a_finished_run_takes_a_node_only_with_another_goal(attend: Attend) -> None:
+    attend().finish()
+    with pytest.raises(RunIsFinished):
+        attend()
+    assert attend({"run.total_env_steps": 2_000_000}).claim.rank == 1
+
+
+def test_a_folder_that_others_can_write_is_refused_and_so_are_other_runs_and_topologies(
+    attend: Attend, tmp_path: Path
+) -> None:
+    umask = os.umask(0)
+    try:
+        attend().close(0)
+    finally:
+        os.umask(umask)
+    folder = tmp_path / "run/rendezvous"
+    assert not any(path.stat().st_mode & 0o022 for path in (folder, *folder.iterdir()))
+    for path in (folder / "n0.1", folder):
+        path.chmod(0o775)
+        with pytest.raises(SecurityError, match=f"{path}: .*chmod"):
+            attend()
+    (tmp_path / "run/hosts.txt").write_text("a:1\n")
+    (tmp_path / "run/launch.json").unlink()
+    with pytest.raises(RunDirectoryError, match="another directory"):
+        attend()
+
+
+def test_the_topology_grows_to_the_next_size_that_it_allows(attend: Attend) -> None:
+    first = attend({"gossip.topology": "hypercube"})
+    sizes = []
+    for _ in range(4):
+        attend({"gossip.topology": "hypercube"})
+        sizes.append(first.topology(first.hosts()).size)
+    assert sizes == [2, 4, 4, 8]
+
+
+def test_a_node_without_a_place_in_the_graph_is_refused_until_the_file_has_one(attend: Attend, tmp_path: Path) -> None:
+    edges = tmp_path / "graph.edges"
+    edges.write_text("0 1\n")
+    settings = {"gossip.topology": str(edges)}
+    first = attend(settings)
+    attend(settings)
+    with pytest.raises(ConfigError, match=r"graph\.edges: not connected for 3 nodes"):
+        attend(settings)
+    assert len(first.hosts()) == 2
+    edges.write_text("0 1\n1 2\n")
+    assert attend(settings).claim.rank == 2
+    edges.unlink()
+    assert first.topology(first.hosts()).size == 2
+
+
+def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
+    own = entry(1)
+    table = PeerTable(size=8, patience_s=PATIENCE_S)
+    for other in (entry(0), entry(3), entry(9)):
+        table.record(other, own, now=1000.0)
+    hosts = table.hosts(own)
+    assert (len(hosts), hosts.present) == (10, frozenset({0, 1, 3, 9}))
+    for other in (entry(0, beat=1), entry(3), entry(9, beat=1, exit_code=75)):
+        table.record(other, own, now=1001.0 + PATIENCE_S)
+    assert table.hosts(own).present == frozenset({0, 1})
+    table.record(entry(3, start=2), own, now=1002.0 + PATIENCE_S)
+    assert table.hosts(own).present == frozenset({0, 1, 3})
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "lives", "gives_up"),
+    [
+        (entry(1), entry(0), True, True),
+        (entry(0), entry(1), True, False),
+        (entry(0), entry(1, has_met=True), True, True),
+        (entry(1, has_met=True), entry(0), True, False),
+        (entry(1), entry(0), False, False),
+        (entry(1), entry(0, answers=False), True, False),
+        (entry(1, answers=False), entry(0), True, False),
+    ],
+    ids=[
+        "later",
+        "earlier",
+        "the other has a peer",
+        "this one has a peer",
+        "killed",
+        "the other starts",
+        "this one starts",
+    ],
+)
+def test_of_two_live_nodes_that_never_connect_exactly_one_gives_up(
+    own: Entry, other: Entry, lives: bool, gives_up: bool
+) -> None:
+    table = PeerTable(size=2, patience_s=PATIENCE_S)
+    for beat, now in enumerate((0.0, PATIENCE_S - 1, PATIENCE_S + 1)):
+        assert not table.unreachable()
+        table.record(other.model_copy(update={"beat": beat if lives else 0}), own, now)
+    assert bool(table.unreachable()) == table.hosts(own).awaits_peer == gives_up

@@ -1,0 +1,60 @@
+"""The threads of a ``Connection``: the proxy with its protocol, and the watcher of hosts.txt."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from zpala.errors import Error
+from zpala.gossip.arguments import Cluster
+from zpala.gossip.protocol import Protocol
+from zpala.system.threads import Supervisor, Worker
+from zpala.transport.binding import Claim
+from zpala.transport.hosts_watcher import POLL_INTERVAL_S, HostsFile
+from zpala.transport.proxy import Proxy
+from zpala.transport.sockets import DEAD_LINK_S
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessControl:
+    """The hooks by which a ``Connection`` notices failures and signals, and can end its process."""
+
+    supervisor: Supervisor
+    interrupted: Callable[[], bool] = lambda: False  # True ends any wait with ``Interrupted``.
+    terminate: Callable[[], None] | None = None  # Without it, ``zpala stop`` is rejected.
+
+
+class NetworkThreads:
+    """Runs ``protocol`` in a proxy, and tells it of nodes that are appended to ``hosts_file``."""
+
+    def __init__(
+        self, protocol: Protocol, claim: Claim, cluster: Cluster, control: ProcessControl, hosts_file: Path | None
+    ) -> None:
+        dead_link_s = max(DEAD_LINK_S, 2.0 * cluster.settings.exchange_timeout_s)
+        terminate = control.terminate or (lambda: None)
+        self.proxy = Proxy(control.supervisor, protocol, cluster.hosts, claim, dead_link_s, terminate)
+        self._hosts_file: HostsFile | None = None
+        if hosts_file is not None:
+            self._hosts_file = HostsFile(hosts_file, cluster.hosts, cluster.topology)
+        # The watcher has its own thread, because a file system may hang.
+        self._watcher = Worker("hosts file", self._watch_hosts, control.supervisor)
+
+    def start(self) -> None:
+        self.proxy.start()
+        if self._hosts_file is not None:
+            self._watcher.start()
+
+    def stop(self) -> None:
+        self._watcher.stopping.set()
+        self.proxy.stop()
+        # While the watcher runs, it keeps the protocol's buffers in memory.
+        with suppress(Error):
+            self._watcher.join(1.0)
+
+    def _watch_hosts(self, worker: Worker) -> None:
+        worker.ready()
+        while not worker.stopping.wait(POLL_INTERVAL_S):
+            if self._hosts_file is not None and (grown := self._hosts_file.poll()) is not None:
+                self.proxy.change_hosts(*grown)

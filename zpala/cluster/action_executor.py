@@ -1,0 +1,174 @@
+"""Performs the reconciler's actions, with one thread per node.
+
+A thread does one thing at a time with its node's backend: an action, or else a look at the node.
+Only the command's own thread keeps what has been seen, and calls ``reconcile``.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+import time
+from collections.abc import Callable, Container, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import NamedTuple, Protocol, TypeVar
+
+from zpala.cluster.reconciler import NodeAction, Observed, Sighting, after_action, after_sighting, first_seen, submitted
+from zpala.cluster.timeouts import CLOSE_S
+from zpala.errors import Error, SecurityError
+from zpala.gossip.hosts import Host
+
+TICK_S = 0.25  # usual pause between two calls of ``reconcile``
+RETRY_S = 3.0  # pause between two attempts to connect
+REFUSED_RETRY_S = 180.0  # pause after a refused login; many machines ban clients that retry fast
+
+B = TypeVar("B", bound="Backend")
+T = TypeVar("T")
+
+
+class Backend(Protocol):
+    """Observes and controls one node. Its methods raise ``Error``; any thread may close it."""
+
+    host: Host
+    poll_s: float  # pause between two looks at the node
+
+    def observe(self) -> Sighting: ...
+
+    def perform(self, action: NodeAction) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class Report(NamedTuple):
+    """A new sighting of a node, and the action that preceded it with its error, if any."""
+
+    rank: int
+    sighting: Sighting
+    action: NodeAction | None
+    error: Error | None
+
+
+class Loop:
+    """Keeps observing the ``backends`` after their first ``sightings``, and hands them actions.
+
+    ``used`` names the nodes that may have left files on their machines.
+    """
+
+    def __init__(
+        self,
+        backends: Sequence[Backend],
+        sightings: Sequence[Sighting],
+        *,
+        begun: bool = True,
+        used: Container[str] = (),
+    ) -> None:
+        now = time.monotonic()
+        self.nodes = [
+            first_seen(backend.host.rank, sighting, now, used=backend.host.name in used)
+            for backend, sighting in zip(backends, sightings, strict=True)
+        ]
+        self.begun = begun
+        self._backends = backends
+        self._tick_s = max(TICK_S, backends[0].poll_s / 2)  # A shared disk must not be read often.
+        self._reports: queue.SimpleQueue[Report | Exception] = queue.SimpleQueue()
+        self._has_news = threading.Event()
+        self._inboxes: list[queue.SimpleQueue[NodeAction | None]] = []
+        self._threads = []
+        for backend in backends:
+            self._inboxes.append(queue.SimpleQueue())
+            arguments = (backend, self._inboxes[-1], self.nodes[backend.host.rank].last)
+            self._threads.append(threading.Thread(target=self._serve, args=arguments, daemon=True))
+            self._threads[-1].start()
+
+    @property
+    def observed(self) -> Observed:
+        return Observed(time.monotonic(), tuple(self.nodes), self.begun)
+
+    def submit(self, action: NodeAction) -> None:
+        self.nodes[action.rank] = submitted(self.nodes[action.rank], action)
+        self._inboxes[action.rank].put(action)
+
+    def collect(self) -> list[Report]:
+        """Waits briefly for news, updates ``nodes``, and returns the reports that have arrived."""
+        time.sleep(TICK_S / 10)  # A busy machine must not make the command spin.
+        self._has_news.wait(self._tick_s)
+        self._has_news.clear()
+        reports = []
+        for _ in range(self._reports.qsize()):
+            report = self._reports.get()
+            if isinstance(report, Exception):
+                raise report
+            node = self.nodes[report.rank]
+            now = time.monotonic()
+            if report.action is not None:
+                node = after_action(node, report.action, report.error, now)
+            self.nodes[report.rank] = after_sighting(node, report.sighting, now)
+            reports.append(report)
+        return reports
+
+    def stop(self, limit_s: float = TICK_S * 4) -> None:
+        """Ends the threads, and waits up to ``limit_s`` seconds for those in a backend's call."""
+        for inbox in self._inboxes:
+            inbox.put(None)
+        deadline = time.monotonic() + limit_s
+        for thread in self._threads:
+            thread.join(max(deadline - time.monotonic(), 0.0))
+
+    def close(self) -> None:
+        self.stop(0.0)
+        close_all(self._backends)  # This ends the calls that wait for a machine.
+        self.stop(CLOSE_S)
+
+    def _serve(self, backend: Backend, inbox: queue.SimpleQueue[NodeAction | None], last: Sighting) -> None:
+        """Performs the actions in ``inbox``, and observes the node in between, until None comes."""
+        try:
+            while True:
+                action = None
+                with suppress(queue.Empty):
+                    if (action := inbox.get(timeout=_pause_s(backend, last))) is None:
+                        return
+                error = None
+                try:
+                    if action is not None:
+                        backend.perform(action)
+                except Error as raised:
+                    error = raised
+                    time.sleep(backend.poll_s)
+                sighting = sight(backend)
+                self._reports.put(Report(backend.host.rank, sighting, action, error))
+                if action is not None or sighting.stage is not last.stage:
+                    self._has_news.set()
+                last = sighting
+        except Exception as bug:  # The command must not wait for a thread that has ended.
+            self._reports.put(bug)
+
+
+def _pause_s(backend: Backend, last: Sighting) -> float:
+    if isinstance(last.problem, SecurityError):
+        return REFUSED_RETRY_S
+    return RETRY_S if last.problem else backend.poll_s
+
+
+def sight(backend: Backend) -> Sighting:
+    """Observes a node. An error becomes the sighting's ``problem``."""
+    try:
+        return backend.observe()
+    except Error as error:
+        return Sighting(problem=error)
+
+
+def at_once(backends: Sequence[B], work: Callable[[B], T]) -> list[T]:
+    """Calls ``work`` for all ``backends`` in parallel, and returns the results in order."""
+    with ThreadPoolExecutor(min(len(backends), 128) or 1) as pool:
+        try:
+            return list(pool.map(work, backends))
+        except BaseException:  # After Ctrl-C, only this ends the threads that wait for a machine.
+            close_all(backends)
+            raise
+
+
+def close_all(backends: Sequence[Backend]) -> None:
+    """Closes ``backends`` at the same time, because a dead connection takes seconds."""
+    with ThreadPoolExecutor(len(backends) or 1) as pool:
+        list(pool.map(lambda backend: backend.close(), backends))

@@ -1,0 +1,225 @@
+"""The loop of ``zpala launch``: asks the reconciler what to do, and shows what the nodes do.
+
+The display is fed from the nodes' files in the run directory, metrics.jsonl and log.txt. A node's
+stderr has the output of environments, and the log lines that are not in log.txt.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from types import FrameType
+
+from zpala.cluster.action_executor import Loop, Report
+from zpala.cluster.launch_display import Display
+from zpala.cluster.local_backend import ChildNode
+from zpala.cluster.reconciler import (
+    Action,
+    Goal,
+    Observed,
+    Seen,
+    Signal,
+    Stage,
+    Start,
+    State,
+    Step,
+    Wanted,
+    after_row,
+    exit_status,
+    is_apart,
+    is_fetched,
+    is_finished,
+    never_reached,
+    reconcile,
+)
+from zpala.cluster.remote.backend import RemoteNode
+from zpala.cluster.slurm.backends import SlurmNode
+from zpala.cluster.status import advice_of
+from zpala.errors import ExitCode
+from zpala.gossip.hosts import labels_of
+from zpala.runs.directory import STOP_REQUEST, node_path
+from zpala.runs.follower import NodeFollower
+from zpala.runs.log_file import parse_log_line
+from zpala.runs.process_status import read_process_facts
+from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_after, signal_name
+
+_TRYING_AGAIN = "Trying again; a running node continues meanwhile."
+
+
+class Watch:
+    """Drives the nodes of a launch towards ``wanted``, which signals and ``zpala stop`` change."""
+
+    def __init__(
+        self,
+        run: Path,
+        backends: Sequence[ChildNode | RemoteNode | SlurmNode],
+        wanted: Wanted,
+        display: Display,
+        before_action: Callable[[Action], None] = lambda action: None,
+        *,
+        received: list[int] | None = None,
+    ) -> None:
+        self.wanted = wanted
+        self._run = run
+        self._backends = backends
+        self._display = display
+        self._before_action = before_action
+        self._names = [backend.host.name for backend in backends]
+        self._files = [NodeFollower(node_path(run, name)) for name in self._names]
+        self._is_remote = not isinstance(backends[0], ChildNode)
+        self._received = [] if received is None else received  # The runs of several seeds share their signals.
+        self._told = dict.fromkeys(self._names, "")  # the last problem that was shown of each node
+
+    def run(self, loop: Loop) -> Observed:
+        """Performs the reconciler's actions until it finishes, and returns what was seen."""
+        with signals(self._received):
+            for node in loop.nodes if loop.begun else ():  # They may all have ended already.
+                loop.nodes[node.rank] = self._show_node(node, begun=True)
+                self._show_problem(node, None)
+            while True:
+                self._update_goal()
+                for action in reconcile(self.wanted, loop.observed):
+                    self._before_action(action)
+                    if action is Step.FINISH:
+                        return loop.observed
+                    if isinstance(action, Step):
+                        loop.begun = True
+                        absent = [node.rank for node in loop.nodes if node.last.problem]
+                        self._display.tell(self._labels(absent, "starting without "))
+                        continue
+                    if isinstance(action, Start | Signal) and action.reason and loop.begun:
+                        self._display.note(self._names[action.rank], action.reason)
+                    loop.submit(action)
+                reports = loop.collect()
+                results = {report.rank: report for report in reports if report.action}
+                for node in loop.nodes:
+                    loop.nodes[node.rank] = self._show_node(node, loop.begun)
+                    if loop.begun:
+                        self._show_problem(node, results.get(node.rank))
+                self._display.refresh()
+
+    def cancelled(self) -> int:
+        """Returns the exit status if a signal or ``zpala stop`` has ended the watch, or else 0."""
+        if self._received:
+            return exit_status_after(self._received[0])
+        return ExitCode.STOPPED if self.wanted.goal is Goal.STOP else 0
+
+    def summarise(self, observed: Observed) -> int:
+        """Prints how the run has ended, and returns the launcher's exit status."""
+        last_line = self._labels(never_reached(observed), "never reached ")
+        is_running = any(node.last.is_alive for node in observed.nodes)
+        detaches = self.wanted.goal is Goal.DETACH and is_running and not is_finished(observed)
+        if detaches or self.wanted.goal is Goal.LEAVE:
+            self._display.leave(last_line)
+            return self.cancelled()
+        status = exit_status(observed)
+        if not any(node.was_alive or node.used for node in observed.nodes):
+            status = self.cancelled() or status
+        stopped_by = None
+        if self._received and (status or not is_finished(observed)):
+            status = self.cancelled()
+            stopped_by = signal_name(self._received[0])
+        elif status == ExitCode.STOPPED and not is_finished(observed):
+            is_slurm = isinstance(self._backends[0], SlurmNode)
+            stopped_by = "Slurm or zpala stop" if is_slurm else signal_name(signal.SIGTERM)
+        for node in observed.nodes:
+            shown = self._display.nodes[self._names[node.rank]]
+            shown.end(read_process_facts(node_path(self._run, shown.name)))
+            shown.is_fetched = is_fetched(node)
+            shown.is_apart = is_apart(node, observed)
+        self._display.summarise(status, stopped_by, last_line)
+        return status
+
+    def _update_goal(self) -> None:
+        """Only Ctrl-C stops remote nodes, because a laptop that shuts down sends SIGTERM."""
+        received = self._received
+        wanted = self.wanted
+        if received[1:] and received[-1] == signal.SIGINT:
+            wanted = replace(wanted, goal=Goal.KILL)
+        elif received[:1] == [signal.SIGINT] and wanted.goal is not Goal.KILL:
+            wanted = replace(wanted, goal=Goal.STOP, stop_signal=signal.SIGINT)
+        elif wanted.goal in (Goal.RUN, Goal.DETACH):
+            if received:
+                wanted = replace(wanted, goal=Goal.LEAVE if self._is_remote else Goal.STOP)
+            elif (self._run / STOP_REQUEST).exists():
+                wanted = replace(wanted, goal=Goal.STOP)
+        if wanted.goal is not self.wanted.goal:
+            self.wanted = replace(wanted, since=time.monotonic())
+
+    def _show_node(self, node: Seen, begun: bool) -> Seen:
+        """Shows a node's new output, metrics and state. Returns what is known after its metrics."""
+        name = self._names[node.rank]
+        shown = self._display.nodes[name]
+        output = self._backends[node.rank].output
+        while output:  # The output of environments is always shown.
+            self._display.log(name, parse_log_line(output.popleft(), logging.WARNING))
+        if node.last.stage is not Stage.TRAINING:
+            shown.phase = ""
+        lines = self._files[node.rank].take_log_lines()
+        rows = self._files[node.rank].take_rows()
+        for line in lines if begun else ():  # Earlier lines are those of an earlier launch.
+            self._display.log(name, line)
+        for row in rows if begun else ():
+            outdated = self._is_remote and row is not rows[-1]  # Hours of rows may arrive at once.
+            self._display.take_row(name, row, outdated=outdated)
+            ranks = re.findall(r"\b[0-9]{1,5}\b", str(row.get("gossip/unmet", "")))
+            node = after_row(node, frozenset(map(int, ranks)), time.monotonic())
+        shown.state = replace(node.last, phase=shown.phase).state
+        if node.busy and shown.state is State.NOT_STARTED:
+            shown.state = State.STARTING
+        if node.dismissed and shown.state is State.FAILED:
+            shown.state = State.STOPPED
+        shown.exit_code = node.last.exit_code
+        shown.queue_reason = node.last.reason
+        return node
+
+    def _show_problem(self, node: Seen, result: Report | None) -> None:
+        """Tells the user once that a node has failed or is lost, and when it is back."""
+        name = self._names[node.rank]
+        text = str(result.error) if result and result.error else advice_of(node.last)
+        if node.last.problem:
+            text = f"{str(node.last.problem).rstrip('.')}. {_TRYING_AGAIN}"
+        elif self._told[name].endswith(_TRYING_AGAIN):
+            self._display.note(name, "connected again")
+            self._told[name] = ""
+        was_signalled = node.signal and node.last.stage is Stage.ENDED
+        if was_signalled and (node.dismissed or node.last.was_killed):
+            return
+        if text and text != self._told[name]:
+            self._display.note(name, text)
+        if text or (result and isinstance(result.action, Start)):
+            self._told[name] = text
+
+    def _labels(self, ranks: Sequence[int], prefix: str) -> str:
+        return prefix + labels_of([self._backends[rank].host for rank in ranks]) if ranks else ""
+
+
+@contextmanager
+def signals(received: list[int]) -> Iterator[None]:
+    """Appends the signals that would end this process to ``received``, in the main thread only.
+
+    Signals within ``SAME_SIGNAL_S`` count as one.
+    """
+    last = 0.0
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        nonlocal last
+        now = time.monotonic()
+        if not received or now - last > SAME_SIGNAL_S:
+            received.append(number)
+            last = now
+
+    numbers = ending_signals() if threading.current_thread() is threading.main_thread() else ()
+    before = {number: signal.signal(number, handle) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)

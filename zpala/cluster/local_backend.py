@@ -1,0 +1,129 @@
+"""The backend of ``zpala launch -n``: a node that is a child process of the launcher.
+
+If the launcher is killed, the node ends with a checkpoint; see ``ChildProcess``.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+from zpala.cluster.plan import Plan
+from zpala.cluster.preload import preload_nodes
+from zpala.cluster.reconciler import NodeAction, Sighting, Signal, Stage, Start, ended
+from zpala.cluster.timeouts import stop_limit_s
+from zpala.config.sections import Config
+from zpala.errors import Error, ExitCode
+from zpala.gossip.hosts import Host
+from zpala.runs.directory import node_path
+from zpala.runs.log_file import FOLLOWED_VARIABLE
+from zpala.runs.process_status import ProcessFacts, read_process_facts
+from zpala.system.child_process import ChildProcess, run_command
+from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
+
+if TYPE_CHECKING:
+    from zpala.environments.stepping.preflight import Trial
+
+
+class ChildNode:
+    """Starts, signals and observes the node ``host`` of ``plan`` on this machine.
+
+    ``trial`` is the launcher's test of the environment, which the node needn't repeat. ``resume``
+    says whether the first process continues the node's directory. Later ones always do.
+    """
+
+    poll_s = 0.1
+
+    def __init__(self, plan: Plan, host: Host, config: Config, run: Path, trial: Trial, *, resume: bool) -> None:
+        self.host = host
+        self.output: deque[str] = deque()  # the lines of its stderr that nobody has taken yet
+        self._directory = node_path(run, host.name)
+        self._stop_s = stop_limit_s(config)
+        self._trial = trial
+        self._arguments = ["node", "--peers", str(run / "hosts.txt"), str(run / "config.toml")]
+        self._arguments += ["--name", host.name, "--run-dir", str(run)]
+        self._arguments += ["--key", str(plan.key_file(host))]
+        if config.node.probe_port is not None:
+            port = config.node.probe_port + host.rank
+            self._arguments += ["--set", f"node.probe_port={port}"]
+        self._resume = resume
+        self._lock = threading.Lock()  # ``close`` may come while the process starts or ends.
+        self._process: ChildProcess | None = None
+        self._ended = Sighting()
+        self._limiter = ProcessOutput()
+        self._reader = threading.Thread()
+        self._earlier_facts: ProcessFacts | None = None
+
+    def observe(self) -> Sighting:
+        with self._lock:
+            if self._process is None:
+                return self._ended
+            exit_code = self._process.poll()
+            if exit_code is None:
+                return Sighting(Stage.TRAINING)
+            self._end_process()
+        facts = read_process_facts(self._directory)
+        has_reason = facts is not None and facts != self._earlier_facts and facts.reason is not None
+        self._ended = ended(exit_code, has_reason=has_reason)
+        if self._ended.exit_code not in (ExitCode.FINISHED, ExitCode.STOPPED):
+            self.output.extend(self._limiter.last_hidden())
+        return self._ended
+
+    def perform(self, action: NodeAction) -> None:
+        with self._lock:
+            if isinstance(action, Start):
+                self._start()
+            elif isinstance(action, Signal) and self._process is not None:
+                self._process.send_signal(action.number)
+
+    def close(self) -> None:
+        with self._lock:
+            self._end_process()
+
+    def _start(self) -> None:
+        self._earlier_facts = read_process_facts(self._directory)
+        try:
+            self._process = ChildProcess(
+                _run_node,
+                self._trial,
+                [*self._arguments, "--resume", "auto"] if self._resume else self._arguments,
+                start_method=preload_nodes(),
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.PIPE,
+                variables={FOLLOWED_VARIABLE: "1"},
+                grace_s=self._stop_s,
+            )
+        except OSError as error:
+            raise Error(f"can't start its process ({error}). Start fewer nodes.") from None
+        self._resume = True
+        self._reader = threading.Thread(target=self._read, args=[self._process.stderr], daemon=True)
+        self._reader.start()
+
+    def _read(self, pipe: BinaryIO) -> None:
+        """Empties the node's stderr at once, so that a talkative simulator never waits for it."""
+        with suppress(OSError, ValueError):  # The pipe is closed.
+            while data := pipe.read(PIPE_BYTES):
+                self.output.extend(self._limiter.take(data, time.monotonic()))
+        self.output.extend(self._limiter.take(b"", time.monotonic()))
+
+    def _end_process(self) -> None:
+        """Kills the process and the programs that it has left, and reads the rest of its stderr."""
+        if self._process is not None:
+            self._process.kill()
+            self._reader.join(1.0)  # A program that has escaped may still hold the pipe.
+            self._process.close()
+            self._process = None
+
+
+def _run_node(connection: Connection, trial: Trial, arguments: Sequence[str]) -> None:
+    from zpala.node.setup.preflight import inherited_trials
+
+    inherited_trials.append(trial)
+    run_command(connection, arguments)

@@ -1,0 +1,144 @@
+"""The backend of ``zpala status`` and ``zpala stop`` for a node that another command has started.
+
+It asks the node on its port. The node's directory, if there is one, tells the rest: whether a
+silent node is starting or finishing, and how a process has ended.
+"""
+
+from __future__ import annotations
+
+import platform
+from pathlib import Path
+
+from zpala.cluster.reconciler import NodeAction, Sighting, Stage
+from zpala.errors import Error, NetworkError, RunDirectoryError
+from zpala.gossip.hosts import Host
+from zpala.gossip.messages import Status
+from zpala.gossip.phases import Phase
+from zpala.runs.directory import STOP_REQUEST, write_atomically
+from zpala.runs.process_status import ProcessFacts, read_process_facts
+from zpala.transport.keys import SecretKey
+from zpala.transport.status_client import Answer, NoAnswer, ask_node, probe
+
+
+class NodeAbsent(NetworkError):
+    """No node is behind a node's port, and no files tell why."""
+
+
+class PortNode:
+    """Observes and stops the node ``host``, whose ``directory`` the user may have named.
+
+    ``launched`` says that ``zpala launch`` has started the run, so that its directory is complete.
+    """
+
+    poll_s = 0.2
+
+    def __init__(
+        self, host: Host, directory: Path | None, key: SecretKey | None, answer_s: float, *, launched: bool = False
+    ) -> None:
+        self.host = host
+        self._directory = directory
+        self._key = key
+        self._answer_s = answer_s
+        self._launched = launched
+        self._is_stopping = False
+        self._has_left_file = False
+
+    def observe(self) -> Sighting:
+        facts = self._facts()
+        if facts is None and self._launched:
+            return Sighting(Stage.IDLE)
+        if facts is not None and facts.alive and _is_silent(facts):
+            return Sighting(Stage.TRAINING, phase=Phase.LEAVING if facts.reason else "")
+        # Another program may have the port of an ended node. Files from elsewhere may be outdated.
+        is_current = facts is not None and (self._launched or facts.host == platform.node())
+        if facts is not None and is_current and facts.exit_code is not None:
+            return Sighting(Stage.ENDED, facts.exit_code)
+        if self._has_left_file and facts is not None and not _is_silent(facts):
+            self._stop()  # The node has begun to answer, and may not have seen the file.
+        if self._is_stopping:
+            return self._while_stopping()
+        answer = ask_node(self.host, self._key, self._answer_s)
+        if (status := answer.status) is not None:
+            if facts is not None and is_current and _is_replaced(facts, status):
+                return Sighting(Stage.ENDED)
+            phase = status.condition.phase
+            return Sighting(Stage.TRAINING, phase=phase, status=status, round_trip_s=answer.round_trip_s)
+        return self._without_answer(answer, self._facts())  # It may have ended meanwhile.
+
+    def _while_stopping(self) -> Sighting:
+        """Observes a node that was told to stop. It no longer answers, but holds its port until it has ended."""
+        answer = probe(self.host)
+        if answer is None:
+            return Sighting(Stage.TRAINING, phase=Phase.LEAVING)
+        if answer.is_absent:
+            return Sighting(Stage.ENDED)
+        # A container's name and address may vanish with its node, but so they do if the network fails.
+        raise NetworkError(f"it has accepted the request to stop, but its end was not seen: {answer.advice}")
+
+    def _without_answer(self, answer: Answer, facts: ProcessFacts | None) -> Sighting:
+        """Returns what the files tell about a node that hasn't answered, or raises the problem."""
+        error_type = NodeAbsent if answer.is_absent else NetworkError
+        error = error_type(f"{answer.problem}: {answer.advice}")
+        if facts is None:
+            raise error
+        if facts.alive and (answer.is_absent or facts.reason):
+            return Sighting(Stage.TRAINING, phase=Phase.LEAVING)
+        if facts.exit_code is not None:
+            return Sighting(Stage.ENDED, facts.exit_code)
+        has_no_keys = self._launched and self._key is None  # They go when a launch has ended.
+        if facts.host != platform.node() and self.host.address.startswith("127."):
+            raise NetworkError(
+                f"it was started on {facts.host}, and only programs there can connect to it: run this command there"
+            )
+        if answer.is_absent or (has_no_keys and not facts.alive):
+            return Sighting(Stage.ENDED)
+        raise error
+
+    def perform(self, action: NodeAction) -> None:
+        """Asks the node to stop, which is the only action that its port allows."""
+        self._stop()
+
+    def _stop(self) -> None:
+        facts = self._facts()
+        self._has_left_file = False
+        if self._directory is not None and facts and facts.alive and _is_silent(facts):
+            try:
+                write_atomically(self._directory / STOP_REQUEST, "")
+            except OSError as error:
+                text = f"can't write into {self._directory} ({error.strerror}). Send it SIGTERM."
+                raise RunDirectoryError(text) from None
+            self._has_left_file = True
+        else:
+            answer = ask_node(self.host, self._key, self._answer_s, stop=self._run_id())
+            if answer.problem is NoAnswer.REJECTED:
+                raise Error(f"refused: {answer.advice}")
+            if answer.problem is not None:
+                raise NetworkError(f"{answer.problem}: {answer.advice}")
+        self._is_stopping = True
+
+    def close(self) -> None:
+        pass
+
+    def _facts(self) -> ProcessFacts | None:
+        return None if self._directory is None else read_process_facts(self._directory)
+
+    def _run_id(self) -> bytes:
+        """Returns the id of the run in the directory. Only a hosts.txt stands for any run, b""."""
+        if self._directory is None:
+            return b""
+        own = self._facts()
+        if own is not None and own.alive:  # This very process has the directory.
+            return b""
+        nodes = filter(None, map(read_process_facts, self._directory.parent.glob("*/")))
+        known = [facts for facts in nodes if facts.run]
+        return bytes.fromhex(max(known, key=lambda facts: facts.started).run) if known else bytes(8)
+
+
+def _is_replaced(facts: ProcessFacts, status: Status) -> bool:
+    """Returns whether the process of ``facts`` has gone, and ``status`` comes from a node of another run."""
+    return not facts.alive and bool(facts.run and status.run_id) and facts.run != status.run_id.hex()
+
+
+def _is_silent(facts: ProcessFacts) -> bool:
+    """Returns whether a node is starting its simulators or has ended its training."""
+    return not facts.answers or facts.reason is not None

@@ -1,0 +1,172 @@
+"""Tries a run before any node starts: in the launcher, or in a process that is prepared like a Slurm job."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from pydantic import BaseModel, ValidationError
+
+from zpala.cluster.plan import Plan
+from zpala.cluster.slurm.script import fixed_variables, preparation_lines, python_command, shell_line
+from zpala.config.precedence import load_config
+from zpala.config.sections import Config
+from zpala.config.toml_files import toml_source
+from zpala.errors import ConfigError, Error, ExitCode
+from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
+from zpala.runs.directory import Resume
+from zpala.runs.manifest import Record, make_record
+from zpala.system.child_process import end_programs_with_this_process
+from zpala.system.global_state import torch_threads
+from zpala.system.stdio import STDERR, STDOUT, end_process
+from zpala.system.torch_variables import prepare_import
+from zpala.system.user_code.objects import add_pickles
+from zpala.version import exact_version
+
+if TYPE_CHECKING:
+    from zpala.environments.stepping.preflight import Trial
+
+NO_TRIAL = "If it can run only on the nodes' machines, or only after their --setup, add --no-trial."
+
+
+class Request(BaseModel):
+    """The run that the prepared process shall try."""
+
+    config: str  # in TOML
+    record: Record
+    resume: Resume
+    version: str
+    variables: dict[str, str]  # A container may remove or replace those of --export.
+
+
+class Findings(BaseModel):
+    """The run's record with the spaces of its environment, and lines for the user. Or the error of the trial."""
+
+    record: Record
+    facts: list[str] = []
+    option: str = ""  # see ``better_option``
+    error: str = ""
+    exit_code: int = 0
+
+
+def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Trial, Findings]:
+    """Raises early if the environment, controller, neural network, callbacks or earlier run would fail a node.
+
+    It also checks that ``local_nodes`` fit into this machine's memory.
+    """
+    from zpala.environments.adapters.atari_arguments import describe_atari
+    from zpala.environments.stepping.preflight import try_environment
+    from zpala.node.callbacks import find_callback
+    from zpala.node.setup.build import check_memory, check_parts, describe_controller
+    from zpala.node.setup.experience import describe_earlier_runs, read_earlier_runs
+    from zpala.node.setup.ignored_settings import better_option, describe_flattened_images
+    from zpala.node.setup.preflight import check_environment
+    from zpala.node.state.init_from import weights
+    from zpala.node.state.restore import check_resumable
+    from zpala.system.memory import free_bytes
+
+    try:
+        trial = check_environment(config, 0, resume, nodes_here=local_nodes or 1)
+        if config.environment.compare_only:  # No step of that trial has asked the controller.
+            try_environment(config.with_workers(trial.workers).environment.with_controller_in_loop())
+    except Error as error:
+        if not local_nodes:
+            error.args = (f"{error}\nThe environment was tried on this machine. {NO_TRIAL}",)
+        raise
+    spec = trial.spec
+    # With more threads, a worker that is forked later would wait forever for its parent's OpenMP
+    # threads.
+    with torch_threads(1):
+        network = check_parts(config, spec)
+    for callback in config.run.callbacks:
+        find_callback(callback)
+    record = make_record(config, spec)
+    if config.run.init_from is not None and resume is not Resume.AUTO:
+        trained = weights(config.run.init_from)
+        if config.run.init_state:
+            trained.whole_state(record, network)
+        trained.chosen(network, config.run.init_parts)
+    imported = {} if resume is Resume.AUTO else read_earlier_runs(config, trial.format, record.task)
+    # Check this now, before config.toml gets settings that the nodes would refuse.
+    if resume is Resume.AUTO and config.run.directory is not None:
+        folders = sorted(config.run.directory.glob("nodes/*/checkpoints"))
+        if saved := next(filter(checkpoint_paths, folders), None):
+            check_resumable(load_checkpoint(saved.parent), record, network)
+    if local_nodes:
+        check_memory(config, spec, local_nodes, free_bytes())
+    images = "images " if spec.images else ""
+    spaces = f"observations {images}{spec.observation()}, actions {spec.actions.describe()}"
+    facts = [
+        spaces,
+        *describe_flattened_images(config, spec),
+        *describe_atari(config.environment),
+        *describe_controller(config),
+        *describe_earlier_runs(imported),
+    ]
+    return trial, Findings(record=record, facts=facts, option=better_option(config, spec))
+
+
+def try_as_in_a_job(config: Config, resume: Resume, plan: Plan) -> Findings:
+    """Makes the trial of ``try_here`` with the ``--export``, ``--setup`` and ``--python`` of ``plan``."""
+    python = [*python_command(plan.python or sys.executable), "-P", "-m", "zpala.cluster.preflight"]
+    lines = [*preparation_lines(plan.variables, plan.setup), f"exec {shlex.join(python)}"]
+    request = Request(
+        config=config.to_toml(),
+        record=make_record(config, None),
+        resume=resume,
+        version=exact_version(),
+        variables=plan.variables,
+    )
+    limit_s = config.environment.start_limit_s + config.environment.outage_limit_s
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8") as script:  # Arguments would show the variables to all.
+        print(*lines, sep="\n", file=script, flush=True)
+        command = [*shell_line(plan.setup).removeprefix("#!").split(), script.name]
+        try:
+            result = subprocess.run(
+                command, input=request.model_dump_json().encode(), stdout=subprocess.PIPE, timeout=limit_s, check=False
+            )
+        except subprocess.TimeoutExpired:
+            raise ConfigError(f"the trial has not ended within {limit_s:g} s.") from None
+    for line in reversed(result.stdout.splitlines()):  # A login shell or a container may print further lines.
+        with suppress(ValidationError):
+            findings = Findings.model_validate_json(line)
+            if findings.error:
+                error_type = ConfigError if findings.exit_code == ExitCode.USAGE else Error
+                raise error_type(findings.error, findings.exit_code)
+            return findings
+    raise ConfigError(
+        f"the trial with --setup and --python has ended with exit status {result.returncode}; any output is above. "
+        f"That Python must have zpala {exact_version()}. {NO_TRIAL}"
+    )
+
+
+def main() -> None:
+    """Reads a ``Request`` from stdin, and writes the ``Findings`` to stdout."""
+    end_programs_with_this_process()
+    prepare_import()
+    request = Request.model_validate_json(sys.stdin.buffer.read())
+    os.environ.update(request.variables | dict(os.environ) | fixed_variables(request.variables))
+    answers = os.fdopen(os.dup(STDOUT), "w", encoding="utf-8")
+    os.dup2(STDERR, STDOUT)  # The simulator may print.
+    try:
+        if request.version != exact_version():
+            raise ConfigError(
+                f"{sys.executable} has zpala {exact_version()}, and this command is {request.version}. "
+                "Install the same version in both."
+            )
+        add_pickles(request.record.pickles())
+        config = load_config(toml_source(request.config, "the settings"), {})
+        _, findings = try_here(config, request.resume)
+    except Error as error:
+        findings = Findings(record=request.record, error=str(error), exit_code=error.exit_code)
+    print(f"\n{findings.model_dump_json()}", file=answers, flush=True)
+    end_process(0)
+
+
+if __name__ == "__main__":
+    main()

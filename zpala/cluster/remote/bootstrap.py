@@ -1,0 +1,99 @@
+"""The program that the helper starts: it checks the machine, waits, and then is ``zpala node``.
+
+Only importing the user's code and creating the environment tells whether a machine can train.
+That takes as long as the start of a node, so the node does it in its own process and keeps the
+result. It writes a line to stdout when the checks have passed, and goes on after a line on stdin.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import signal
+import sys
+from base64 import b64decode
+from contextlib import suppress
+from pathlib import Path
+
+from zpala.cluster.remote import messages
+from zpala.config.precedence import load_config
+from zpala.errors import ConfigError, Error
+from zpala.runs.directory import Resume
+from zpala.runs.manifest import Record, make_record, parse_record
+from zpala.system.child_process import end_programs_with_this_process, start_fork_server
+from zpala.system.signals import end_on_signals
+from zpala.system.stdio import STDERR, STDOUT, end_process, print_error
+from zpala.system.torch_variables import prepare_import
+from zpala.system.user_code.objects import add_pickles
+from zpala.transport.discovery import read_hosts
+
+
+def check(folder: Path, name: str) -> None:
+    """Raises the errors that the node ``name`` would raise, with its files in ``folder``."""
+    file = folder / messages.RECORD
+    shipped = parse_record(file.read_text(encoding="utf-8"), file)
+    if ":" in shipped.settings["environment.id"] and shipped.settings["environment.workers"] != 0:
+        start_fork_server("zpala.environments.stepping.worker")  # it imports PyTorch while this process does
+    from zpala.node.callbacks import find_callback
+    from zpala.node.setup.build import check_parts
+    from zpala.node.setup.preflight import check_environment, inherited_trials
+    from zpala.node.start import check_wandb
+
+    add_pickles({label: b64decode(pickle) for label, pickle in shipped.objects.items()})
+    config = load_config(folder / messages.CONFIG, {})
+    check_wandb(config)
+    _, hosts = read_hosts(folder / messages.HOSTS)
+    host = next(host for host in hosts if host.name == name)
+    trial = check_environment(config, host.rank, Resume.AUTO, num_envs=host.num_envs, keep=True)
+    check_parts(config, trial.spec)
+    for callback in config.run.callbacks:
+        find_callback(callback)
+    _refuse_other_code(shipped, make_record(config, trial.spec))
+    inherited_trials.append(trial)
+
+
+def _refuse_other_code(shipped: Record, here: Record) -> None:
+    """Raises ConfigError if a source file that was imported ``here`` differs from the shipped one.
+
+    That happens if the code imports from an absolute path, where this machine has an older copy.
+    """
+    for name, file in here.sources.items():
+        if name in shipped.sources and file.text != shipped.sources[name].text:
+            raise ConfigError(
+                f"the run imports this machine's own {file.path}, which differs from the shipped "
+                "file. Let your code find it by a path relative to __file__, or update it there."
+            )
+
+
+def main(arguments: list[str]) -> None:
+    """Runs ``zpala <arguments>`` after the checks and a line on stdin. It dies if stdin closes."""
+    end_on_signals()
+    end_programs_with_this_process()
+    prepare_import()
+    os.environ.setdefault("SDL_NO_SIGNAL_HANDLERS", "1")  # pygame would ignore SIGTERM
+    from_helper = os.dup(0)
+    to_helper = os.dup(STDOUT)
+    null = os.open(os.devnull, os.O_RDWR)
+    os.dup2(null, 0)
+    os.dup2(STDERR, STDOUT)
+    folder = Path(arguments[arguments.index("--peers") + 1]).parent
+    try:
+        check(folder, arguments[arguments.index("--name") + 1])
+    except Error as error:
+        print_error(str(error))
+        end_process(error.exit_code)
+    with suppress(BrokenPipeError):  # the helper may have released this node and ended
+        os.write(to_helper, b"\n")
+    if not os.read(from_helper, 1):
+        os.killpg(0, signal.SIGKILL)  # with the shell, so that this start leaves no exit status
+    os.close(from_helper)
+    os.close(to_helper)
+    sys.stdout.flush()
+    os.dup2(null, STDOUT)  # the launcher reads the rows from metrics.jsonl
+    sys.argv = ["zpala", *arguments]
+    sys.orig_argv = [sys.executable, "-m", "zpala", *arguments]  # run.json records it
+    runpy.run_module("zpala", run_name="__main__")
+
+
+if __name__ == "__main__":
+    main(sys.argv[2:])  # the first is the word zpala, so that ps shows "zpala node"

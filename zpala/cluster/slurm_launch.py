@@ -1,0 +1,249 @@
+"""A launch on Slurm: submits the jobs of a run or finds them again, and watches them.
+
+The jobs are released when Slurm has accepted all of them and the run is
+frozen. So a refusal leaves nothing behind, and changes nothing in a run that exists.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import shlex
+import shutil
+import stat
+import sys
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from zpala.cluster.action_executor import Loop, sight
+from zpala.cluster.control_loop import Watch
+from zpala.cluster.launch_display import Display
+from zpala.cluster.plan import Machines, find_plan, new_plan
+from zpala.cluster.reconciler import Goal, Sighting, Stage, Wanted
+from zpala.cluster.slurm.backends import SlurmNode, queue_of
+from zpala.cluster.slurm.commands import CLUSTER_FILE, FOLDER, Queue, Slurm, job_file
+from zpala.cluster.slurm.script import (
+    ANNOUNCEMENT,
+    preparation_lines,
+    program_lines,
+    python_command,
+    server_lines,
+    shell_line,
+)
+from zpala.cluster.slurm.submission import Submission, sbatch_options
+from zpala.cluster.ssh_launch import changed_settings, check_changes
+from zpala.cluster.timeouts import checkpoint_limit_s, stop_limit_s
+from zpala.errors import ConfigError, RunDirectoryError, Unknown
+from zpala.node.setup.resume import Command
+from zpala.runs.code_snapshot import freeze, protect
+from zpala.runs.directory import (
+    LAUNCH_FILE,
+    RUNS,
+    UNFETCHED,
+    unwritable,
+    write_atomically,
+    write_facts,
+    write_run_files,
+    writing,
+)
+from zpala.runs.manifest import add_revision, newest_record
+from zpala.runs.rendezvous import Meeting, hosts_of, node_name, open_meeting
+
+_log = logging.getLogger(__name__)
+
+
+class SlurmRun:
+    """Runs ``command`` as Slurm jobs, in the locked directory ``run``.
+
+    Call ``open``, ``submit`` for every rank, and ``prepare``. Then release its ``submission``, and ``watch``.
+    Before that release, ``close`` cancels the new jobs, and deletes the directory of a new run.
+    ``check`` may raise to end a wait for Slurm.
+    """
+
+    def __init__(
+        self, command: Command, run: Path, machines: Machines, display: Display, check: Callable[[], None]
+    ) -> None:
+        self.display = display
+        self._command = command
+        self._run = run
+        self._machines = machines
+        self._is_new = set(os.listdir(run)) == {"hosts.txt", LAUNCH_FILE}
+        self._is_kept = False
+        self._attaches = False
+        self.submission = Submission(run, queue_of(run), check)
+
+    def open(self) -> None:
+        """Finds the run's jobs, and decides whether the command returns to them or starts anew."""
+        run = self._run
+        machines = self._machines
+        with suppress(OSError):  # ``open_meeting`` says so if it belongs to another user.
+            run.chmod(stat.S_IMODE(run.stat().st_mode) & ~0o022)
+        earlier_facts = open_meeting(run)
+        self._facts = self._command.facts.model_copy(update={"id": earlier_facts.id})
+        plan = find_plan(run) or new_plan(run, remote=True).model_copy(update={"id": self._facts.id})
+        if machines.slurm is None and plan.slurm is None:
+            raise ConfigError(f"{run}: give the options of its jobs with --slurm.")
+        earlier_options = plan.slurm
+        plan.take_options(machines)
+        self._plan = plan
+        self._options = sbatch_options(plan.slurm or "")
+        self._warn_of_options()
+        if not self._is_new:
+            self.submission.find_existing(earlier_facts.nodes, self._facts.nodes)
+        existing = self.submission.existing
+        if not (existing or machines.dry_run):
+            self._choose_cluster()
+        if existing and earlier_options not in (None, plan.slurm):
+            text = "the jobs that exist keep their options (%s). To change them, stop the run first"
+            _log.warning(text, earlier_options)
+        before = newest_record(run)
+        changes = "" if before is None else changed_settings(before, self._command.record)
+        self._is_finished = not changes and Meeting(run).listing().is_finished()
+        self._attaches = before is not None and (bool(existing) or self._is_finished)
+        if before is not None:
+            check_changes(run, changes, before, self._command.record, attaches=self._attaches)
+
+    def _warn_of_options(self) -> None:
+        """Says where the jobs differ from the command line."""
+        if ignored := ", ".join(self._options.ignored):
+            _log.warning("zpala ignores %s in --slurm. The jobs' output is in %s", ignored, self._run / FOLDER)
+        machines = self._machines
+        options = {"--setup": (machines.setup, self._plan.setup), "--python": (machines.python, self._plan.python)}
+        for option, (given, kept) in options.items():
+            if kept and given is None and machines.slurm is not None:
+                _log.warning("the run keeps the %s of an earlier command. To remove it, add %s ''", option, option)
+
+    def _choose_cluster(self) -> None:
+        """Takes the cluster that ``--slurm`` or its shell names, and otherwise keeps that of the run."""
+        plan = self._plan
+        submission = self.submission
+        slurm = submission.queue.slurm
+        if self._machines.slurm is not None:
+            slurm = Slurm.of_this_shell(self._options.cluster, plan.site)
+        if re.search("^all$|,", slurm.site.get("SLURM_CLUSTERS", "")):
+            raise ConfigError("the nodes of a run must be on one cluster. Name it in --slurm: -M NAME.")
+        if not self._is_new and slurm.site != submission.queue.slurm.site:
+            with suppress(Unknown):  # Held jobs of an earlier attempt would stay on the other cluster.
+                submission.confirm()
+        plan.site = slurm.site
+        name = submission.patiently(slurm.cluster_name)
+        with writing(self._run):  # If this process is killed, a later one must find the jobs.
+            (self._run / FOLDER).mkdir(0o755, exist_ok=True)
+            write_atomically(self._run / CLUSTER_FILE, name)
+            (find_plan(self._run) or plan).model_copy(update={"site": plan.site}).save()
+        submission.queue = Queue(self._run, slurm)
+
+    def script(self, rank: int) -> str:
+        plan = self._plan
+        config = self._command.config
+        output = str(job_file(self._run, rank, ".out")).replace("%", "%%")
+        job = ["-P", "-m", "zpala.cluster.slurm.job", self._run.resolve(), rank, checkpoint_limit_s(config)]
+        command = [*python_command(plan.python or sys.executable), *job, *plan.variables]
+        options = ["--export=ALL", *self._options.arguments]
+        if self._options.cluster:
+            options += ["-M", self._options.cluster]
+        lines = [
+            shell_line(plan.setup),
+            f"#SBATCH --job-name=zpala-s{config.run.seed}-{node_name(rank)}",
+            f"#SBATCH --output={shlex.quote(output)}",
+            "#SBATCH --open-mode=append",
+            "#SBATCH --requeue",
+            *([f"#SBATCH {shlex.join(options)}"] if self._machines.dry_run else []),
+            ANNOUNCEMENT,
+            f"cd {shlex.quote(str(plan.cwd if self._attaches else Path.cwd()))} || exit",
+            *preparation_lines(plan.variables, plan.setup),
+            server_lines(),
+            program_lines(list(map(str, command))),
+        ]
+        return "\n".join(lines) + "\n"
+
+    def submit(self, rank: int) -> None:
+        """Submits the job of the node ``rank`` on hold, unless it has one or the run is over."""
+        if rank in self.submission.existing or self._is_finished or self._machines.dry_run:
+            return
+        script = job_file(self._run, rank, ".sh")
+        try:
+            script.parent.mkdir(0o755, exist_ok=True)
+            script.touch(0o600)  # The lines of --setup and --export may hold secrets.
+            script.write_text(self.script(rank), encoding="utf-8")
+            # The trial had this shell's variables, but a site may make sbatch withhold them.
+            notices = self.submission.submit(rank, ["--export=ALL", *self._options.arguments, str(script)])
+        except OSError as error:
+            raise unwritable(self._run, error) from None
+        finally:
+            with suppress(OSError):
+                script.unlink()  # Slurm has its own copy.
+        self.display.note(node_name(rank), notices)
+
+    def prepare(self) -> None:
+        """Freezes the run unless it is under way."""
+        with writing(self._run):
+            if self._is_new or not self._machines.dry_run:
+                self._save()
+        self._is_kept = self._machines.dry_run
+
+    def stop_surplus_jobs(self) -> None:
+        queue = self.submission.queue
+        meeting = Meeting(self._run)
+        for rank, job in self.submission.existing.items():
+            if rank >= self._facts.nodes:
+                self.submission.patiently(partial(queue.slurm.stop_job, job, meeting, meeting.newest(rank)))
+        queue.forget()
+
+    def watch(self, goal: Goal, received: list[int]) -> int:
+        """Follows the jobs, and returns the exit status. It obeys the signals in ``received``, and adds new ones."""
+        nodes = [SlurmNode(self._run, host, self.submission.queue) for host in hosts_of((), self._facts.nodes)]
+        wanted = Wanted(goal, time.monotonic(), stop_limit_s(self._command.config), starts=False)
+        sightings = list(map(sight, nodes))
+        for rank in self.submission.ids.keys() | self.submission.existing.keys():
+            if rank < len(nodes) and sightings[rank].problem:  # Its job exists, even if Slurm is silent now.
+                sightings[rank] = Sighting(Stage.QUEUED)
+        watch = Watch(self._run, nodes, wanted, self.display, received=received)
+        with self.display, closing(Loop(nodes, sightings)) as loop:
+            for rank in self.submission.ids:
+                loop.nodes[rank] = replace(loop.nodes[rank], starts=(wanted.since,))
+            self.display.introduce()
+            observed = watch.run(loop)
+            if not any(node.last.is_alive or node.last.problem for node in observed.nodes):
+                with suppress(OSError):
+                    (self._run / UNFETCHED).unlink()
+            return watch.summarise(observed)
+
+    def close(self) -> None:
+        if self._is_kept or self.submission.may_have_started:
+            return
+        if not self.submission.withdraw():
+            _log.warning("Slurm may have held jobs of this attempt. To cancel them: zpala stop %s", self._run)
+        elif self._is_new:
+            with suppress(RunDirectoryError):
+                if (plan := find_plan(self._run)) is not None:
+                    plan.discard()
+            shutil.rmtree(self._run, ignore_errors=True)
+            with suppress(OSError):
+                if not (RUNS / "latest").exists():
+                    (RUNS / "latest").unlink(missing_ok=True)
+                RUNS.rmdir()
+
+    def _save(self) -> None:
+        run = self._run
+        plan = self._plan
+        command = self._command
+        (run / FOLDER).mkdir(0o755, exist_ok=True)
+        for rank in self.submission.ids:  # Its count of failed starts begins anew.
+            job_file(run, rank, ".json").unlink(missing_ok=True)
+        write_facts(run, self._facts)
+        write_atomically(run / UNFETCHED, "\n".join(self.display.nodes) + "\n")
+        if not self._attaches:
+            plan.cwd = Path.cwd()
+            freeze(run, add_revision(run, command.record))
+            Meeting(run).reopen()
+            # The directory may be moved between two launches.
+            config_toml = command.config.with_run(directory=None).to_toml()
+            write_run_files(run, config_toml=config_toml, hosts_text="", resume=True)
+        protect(run)
+        plan.save()

@@ -1,0 +1,232 @@
+"""A launch on the machines of hosts.txt: starts a run there, or finds its nodes there again.
+
+The problems of all machines are reported together, and a start that fails leaves nothing behind.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import shlex
+import time
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+
+from zpala.cluster.action_executor import Loop, at_once, close_all, sight
+from zpala.cluster.control_loop import Watch
+from zpala.cluster.launch_display import Display
+from zpala.cluster.plan import Machines, is_on_machines, load_plan, new_plan
+from zpala.cluster.reconciler import (
+    Action,
+    Goal,
+    Observed,
+    Release,
+    Sighting,
+    Stage,
+    Step,
+    Wanted,
+    is_fetched,
+    is_finished,
+    must_attach,
+    renewed,
+)
+from zpala.cluster.remote.backend import RemoteNode
+from zpala.cluster.timeouts import stop_limit_s
+from zpala.errors import ConfigError, Error, ExitCode, NetworkError, RunDirectoryError, list_names
+from zpala.experience.earlier_runs import step_files
+from zpala.gossip.hosts import Host
+from zpala.node.setup.resume import Command
+from zpala.runs.checkpoints import portable_files
+from zpala.runs.directory import (
+    LAUNCH_FILE,
+    RUNS,
+    UNFETCHED,
+    Launcher,
+    read_facts,
+    write_atomically,
+    write_facts,
+    write_run_files,
+    writing,
+)
+from zpala.runs.manifest import Record, add_revision, describe_differences, digest, parse_record
+from zpala.runs.trained_models import load_agents
+from zpala.system.tables_and_progress import progress
+
+_log = logging.getLogger(__name__)
+
+
+class RemoteRun:
+    """Runs ``command`` on the machines ``hosts``, with ``run`` as the locked run directory."""
+
+    def __init__(
+        self, command: Command, run: Path, hosts: Sequence[Host], machines: Machines, display: Display
+    ) -> None:
+        self._command = command
+        self._run = run
+        self._display = display
+        self._goal = Goal.DETACH if machines.detach else Goal.RUN
+        self._is_new = not is_on_machines(run)
+        if read_facts(run).launcher is not Launcher.SSH:
+            raise RunDirectoryError(
+                f"{run}: this run was not started with zpala launch --peers. Give another "
+                "--run-dir; --init-from starts a new run with its weights."
+            )
+        plan = self._plan = new_plan(run, remote=True) if self._is_new else load_plan(run)
+        self._earlier_hosts = plan.hosts
+        before = [host.name for host in plan.hosts]
+        if [host.name for host in hosts][: len(before)] != before:
+            raise ConfigError(
+                f"--peers: the file must begin with the nodes of {run}: {', '.join(before)}. "
+                "You can append lines, and change the address of a line that has a name."
+            )
+        plan.take_options(machines)
+        plan.set_hosts(hosts)
+        self._unfetched: set[str] = set()
+        with suppress(OSError, ValueError):
+            self._unfetched = set((run / UNFETCHED).read_text(encoding="utf-8").split())
+        self._nodes = [RemoteNode(plan, host, run) for host in plan.hosts]
+
+    def run(self) -> int:
+        """Starts or finds the nodes, watches them, and returns the launcher's exit status."""
+        with progress("connecting to the machines"):
+            sightings = at_once(self._nodes, sight)
+        attaches = self._attaches(sightings)
+        if not attaches:
+            self._renew_plan()
+            sightings = list(map(renewed, sightings))
+        config = self._command.config
+        wait_for = config.gossip.wait_for
+        needed = len(sightings) if wait_for == "all" else min(wait_for, len(sightings))
+        wanted = Wanted(self._goal, time.monotonic(), stop_limit_s(config), wait_for=needed)
+        watch = Watch(self._run, self._nodes, wanted, self._display, self._before_action)
+        if attaches:
+            self._save()
+        with self._display, closing(Loop(self._nodes, sightings, begun=attaches, used=self._unfetched)) as loop:
+            observed = watch.run(loop)
+            if not observed.begun:
+                return watch.cancelled() or self._raise_problems(observed)
+            self._unfetched = {self._nodes[node.rank].host.name for node in observed.nodes if not is_fetched(node)}
+            self._save_unfetched()
+            loop.stop()
+            if is_finished(observed) and not self._unfetched:
+                self._tidy([self._nodes[node.rank] for node in observed.nodes if not node.last.problem])
+            return watch.summarise(observed)
+
+    def close(self) -> None:
+        """Closes the ssh connections. If a new run never began, deletes its directory and keys."""
+        close_all(self._nodes)
+        if not self._is_new:
+            return
+        self._plan.discard()
+        with suppress(OSError):  # The folder has other files.
+            if (self._run / "hosts.txt").read_text(encoding="utf-8") == self._command.hosts_text:
+                (self._run / "hosts.txt").unlink()
+                (self._run / LAUNCH_FILE).unlink()
+                self._run.rmdir()
+                RUNS.rmdir()
+
+    def _attaches(self, sightings: Sequence[Sighting]) -> bool:
+        """Returns whether to follow the nodes of an earlier command, instead of starting them.
+
+        Raises RunDirectoryError if they still run, and this command would change the run.
+        """
+        if self._is_new:
+            return False
+        before = parse_record(self._plan.record, self._run)
+        changes = changed_settings(before, self._command.record)
+        if [host.line for host in self._earlier_hosts] != [host.line for host in self._plan.hosts]:
+            changes = "it has another hosts.txt"
+        attaches = must_attach(sightings, may_fetch=bool(self._unfetched) and not changes)
+        check_changes(self._run, changes, before, self._command.record, attaches=attaches)
+        return attaches
+
+    def _renew_plan(self) -> None:
+        """Puts the current settings, code and data into the plan, before all nodes start."""
+        plan = self._plan
+        config = self._command.config
+        if self._is_new and config.run.init_from is not None:
+            checkpoints, _ = load_agents([config.run.init_from])
+            plan.init_files = [file for old in checkpoints for file in portable_files(old.path)]
+        if self._is_new:
+            plan.step_files = [file for run in config.run.steps_from for file in step_files(run)]
+        plan.cwd = Path.cwd()
+        plan.config = config.to_toml()
+        plan.record = self._command.record.to_toml()
+        plan.launch = f"{digest([plan.record, plan.hosts_text])} {secrets.token_hex(4)}"
+
+    def _before_action(self, action: Action) -> None:
+        """Saves what a later command must know of ``action``, in case this one is killed."""
+        if action is Step.BEGIN:
+            add_revision(self._run, self._command.record)
+            self._save()
+        elif isinstance(action, Release):
+            self._unfetched.add(self._nodes[action.rank].host.name)
+            self._save_unfetched()
+
+    def _save(self) -> None:
+        plan = self._plan
+        with writing(self._run):
+            plan.save()
+            write_run_files(self._run, config_toml=plan.config, hosts_text=plan.hosts_text, resume=True)
+            write_facts(self._run, self._command.facts.model_copy(update={"id": plan.id}))
+        self._is_new = False
+        self._display.introduce()
+
+    def _save_unfetched(self) -> None:
+        with writing(self._run):
+            if self._unfetched:
+                write_atomically(self._run / UNFETCHED, "\n".join(sorted(self._unfetched)) + "\n")
+            else:
+                (self._run / UNFETCHED).unlink(missing_ok=True)
+
+    def _tidy(self, nodes: Sequence[RemoteNode]) -> None:
+        def tidy(node: RemoteNode) -> str:
+            try:
+                folder = node.tidy()
+            except Error as error:
+                return f"its copy of the run is not deleted: {error}"
+            return folder and f"{folder} keeps the files that are not fetched, such as those of your code"
+
+        for node, text in zip(nodes, at_once(nodes, tidy), strict=True):
+            self._display.note(node.host.name, text)
+
+    def _raise_problems(self, observed: Observed) -> int:
+        """Raises one error that lists the problems of all machines."""
+        if any(node.last.stage is Stage.TRAINING for node in observed.nodes):
+            raise NetworkError("a machine has answered late, and the run goes on there. Repeat the command.")
+        labels: dict[str, list[str]] = {}  # the nodes, by error message
+        errors = []
+        for node in observed.nodes:
+            for error in filter(None, (*node.failures, node.last.problem)):
+                errors.append(error)
+                labels.setdefault(str(error), []).append(self._nodes[node.rank].host.label)
+        lines = ["no node was started, because of these problems:"]
+        lines += [f"* {', '.join(names)}: {text}" for text, names in labels.items()]
+        if not errors:
+            raise NetworkError("no node was started, because the connections kept breaking.")
+        ready = sum(not node.last.problem for node in observed.nodes)
+        if ready and all(isinstance(error, NetworkError) for error in errors):
+            lines.append(f"--wait-for {ready} starts without these machines. They can join later.")
+        error_type = NetworkError if errors[0].exit_code == ExitCode.NETWORK else type(errors[0])
+        raise error_type("\n".join(lines), errors[0].exit_code)
+
+
+def changed_settings(before: Record, now: Record) -> str:
+    """Describes what differs between two records of a run besides files, or returns ""."""
+    differences = before.differences(now)
+    files = before.checksums().keys() | now.checksums().keys()
+    return describe_differences({name: differences[name] for name in differences.keys() - files})
+
+
+def check_changes(run: Path, changes: str, before: Record, now: Record, *, attaches: bool) -> None:
+    """Refuses ``changes`` to a run that is still running, and warns of edited files."""
+    if changes and attaches:
+        raise RunDirectoryError(
+            f"{run}: this run is still running, and the command changes it: "
+            f"{changes}. Stop it first: zpala stop {shlex.quote(str(run))}"
+        )
+    files = before.checksums().keys() | now.checksums().keys()
+    if edited := sorted(before.differences(now).keys() & files):
+        version = "The nodes keep the earlier version" if attaches else "The run goes on with it"
+        _log.warning("%s changed since the last start. %s", list_names(edited, 5), version)

@@ -1,0 +1,190 @@
+"""Atari games, in ALE's vector environment or one by one, with the same frames, lost lives and time limits."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import gymnasium
+import numpy as np
+from ale_py import Action
+from ale_py.env import AtariEnv
+from ale_py.vector_env import AtariVectorEnv
+from gymnasium.vector import AutoresetMode, VectorEnv
+from gymnasium.wrappers import AtariPreprocessing, FrameStackObservation, TimeLimit
+from numpy.typing import NDArray
+
+from zpala.environments.adapters.atari_arguments import AtariArguments, atari_arguments
+from zpala.environments.adapters.base import Outcome, SingleSimulator
+from zpala.environments.adapters.vector import VectorSimulator
+from zpala.environments.settings import EnvironmentConfig
+from zpala.environments.wrapping.wrappers import wrap
+from zpala.errors import UnsupportedEnvironment
+from zpala.rl.rollout import StepRow
+
+FRAMES_PER_S = 60
+# Many games wait for the player without end. Toromanoff et al. 2019 (arXiv 1908.04683) also give up after 5 minutes.
+STUCK_FRAMES = 5 * 60 * FRAMES_PER_S
+STUCK = (
+    "an agent is stuck: it has had no reward and lost no life in 5 minutes of play, so such games are cut off. "
+    "A young agent's best action may never start the game; zpala eval --stochastic samples its actions"
+)
+
+
+class _Referee:
+    """Finds the lost lives and the stuck agents of ``count`` games.
+
+    ALE can't provide these. Its ``episodic_life`` resets the game at every lost life, and its
+    ``life_loss_info`` doesn't distinguish lost lives from ended episodes.
+    """
+
+    def __init__(self, settings: EnvironmentConfig, count: int) -> None:
+        self.idle_steps = np.zeros(count, np.int64)
+        self._life_loss = settings.life_loss
+        self._idle_steps_max = STUCK_FRAMES / atari_arguments(settings).frames_per_step
+        if "max_num_frames_per_episode" in settings.args:  # The user follows a protocol of their own.
+            self._idle_steps_max = math.inf
+
+    def judge(self, row: StepRow, lives_before: Any, lives: Any) -> NDArray[np.bool_]:
+        """Marks both in the step ``row``, and returns which games are stuck."""
+        # When an episode has ended, ``lives`` may already belong to the next one. Some games (Qbert)
+        # have 0 lives for a few frames before the episode ends. That counts as one end, not two, as
+        # in OpenAI baselines' EpisodicLifeEnv.
+        ended = row.terminated | row.truncated
+        lost_life = (lives < lives_before) & (lives > 0) & ~ended
+        self.idle_steps = np.where(ended | lost_life | (row.raw_reward != 0), 0, self.idle_steps + 1)
+        stuck = self.idle_steps >= self._idle_steps_max
+        terminal = lost_life & self._life_loss
+        row.terminated[terminal] = True
+        row.truncated[stuck] = True
+        row.final_observation[terminal | stuck] = row.next_observation[terminal | stuck]
+        return stuck
+
+
+def atari_vector(rom: str, num_envs: int, num_threads: int, settings: EnvironmentConfig) -> VectorEnv[Any, Any, Any]:
+    """Creates ALE's vector environment for the game ``rom``."""
+    env: VectorEnv[Any, Any, Any] = AtariVectorEnv(
+        rom,
+        num_envs,
+        num_threads=num_threads,
+        autoreset_mode=AutoresetMode.SAME_STEP,
+        reward_clipping=False,  # Episode returns need the raw rewards.
+        **atari_arguments(settings).model_dump(exclude={"mode", "difficulty", "obs_type", "render_mode"}),
+    )
+    return env
+
+
+class AtariSimulator(VectorSimulator):
+    """ALE's vector environment. It counts the steps itself, because ALE's time limit includes the initial no-ops."""
+
+    def __init__(self, env: VectorEnv[Any, Any, Any], settings: EnvironmentConfig) -> None:
+        super().__init__(env)
+        self._referee = _Referee(settings, env.num_envs)
+        self._max_episode_steps = settings.max_episode_steps or math.inf
+        self._lengths = np.zeros(env.num_envs, np.int64)
+
+    def reset(self, seeds: Sequence[int] = ()) -> Any:
+        observations, self._info = self.env.reset(seed=np.array(seeds))
+        self._lengths[:] = self._referee.idle_steps[:] = 0
+        return observations
+
+    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+        lives_before = self._info["lives"]
+        outcome = super().step(actions, row)
+        self._lengths = np.where(row.terminated | row.truncated, 0, self._lengths + 1)
+        stuck = self._referee.judge(row, lives_before, self._info["lives"])
+        cut_off = stuck | (self._lengths >= self._max_episode_steps)
+        if not cut_off.any():
+            return outcome
+        row.truncated[cut_off] = True
+        row.final_observation[cut_off] = row.next_observation[cut_off]
+        observations, self._info = self.env.reset(options={"reset_mask": cut_off})
+        for i in np.flatnonzero(cut_off):
+            self.format.pack(observations[i], row.next_observation[i : i + 1])
+        self._observations = observations
+        self._lengths[cut_off] = self._referee.idle_steps[cut_off] = 0
+        ended = {**outcome.ended, **{i: {} for i in np.flatnonzero(cut_off).tolist()}}
+        return outcome._replace(ended=ended, warning=STUCK if stuck.any() else "")
+
+
+class SingleAtariSimulator(SingleSimulator):
+    """One game inside Gymnasium's preprocessing, and then inside the user's wrappers."""
+
+    def __init__(self, rom: str, settings: EnvironmentConfig) -> None:
+        arguments = atari_arguments(settings)
+        game = _Game(rom, arguments)
+        env = game if arguments.obs_type == "ram" else _preprocessed(game, arguments)
+        if settings.max_episode_steps:
+            env = TimeLimit(env, settings.max_episode_steps)
+        super().__init__(wrap(env, settings.wrappers))
+        self._emulator = game.ale
+        self._referee = _Referee(settings, 1)
+
+    def reset(self, seeds: Sequence[int] = ()) -> Any:
+        self._referee.idle_steps[:] = 0
+        return super().reset(seeds)
+
+    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+        lives_before = self._emulator.lives()
+        outcome = super().step(actions, row)
+        if self._referee.judge(row, lives_before, self._emulator.lives()).any():
+            return outcome._replace(ended={0: {}}, warning=STUCK)
+        return outcome
+
+
+class _Game(AtariEnv):
+    """ale-py's environment, whose episodes begin as in its vector environment: with FIRE, and then with no-ops."""
+
+    def __init__(self, rom: str, arguments: AtariArguments) -> None:
+        self._arguments = arguments
+        # The preprocessing can take the maximum of two frames only if it skips the frames itself.
+        self.is_pooled = arguments.maxpool and isinstance(arguments.frameskip, int) and arguments.obs_type != "ram"
+        self.metadata = {**self.metadata, "render_fps": FRAMES_PER_S / arguments.frames_per_step}
+        try:
+            super().__init__(
+                rom,
+                frameskip=1 if self.is_pooled else arguments.frameskip,
+                obs_type="ram" if arguments.obs_type == "ram" else "rgb",
+                mode=arguments.mode,
+                difficulty=arguments.difficulty,
+                render_mode=arguments.render_mode,
+                full_action_space=arguments.full_action_space,
+                continuous=arguments.continuous,
+                continuous_action_threshold=arguments.continuous_action_threshold,
+                repeat_action_probability=arguments.repeat_action_probability,
+                max_num_frames_per_episode=arguments.max_num_frames_per_episode,
+            )
+        except RuntimeError as error:
+            raise UnsupportedEnvironment(
+                f"{error}. This game has the modes {self.ale.getAvailableModes()} "
+                f"and the difficulties {self.ale.getAvailableDifficulties()}"
+            ) from None
+
+    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> Any:
+        _, info = super().reset(seed=seed, options=options)
+        actions = [Action.NOOP] * int(self.np_random.integers(max(1, self._arguments.noop_max)))
+        if self._arguments.use_fire_reset and "FIRE" in self.get_action_meanings():
+            actions[:1] = [Action.FIRE]
+        for action in actions:
+            self.ale.act(action)
+            if self.ale.game_over():
+                self.ale.reset_game()
+        observation = self.ale.getRAM() if self._arguments.obs_type == "ram" else self.ale.getScreenRGB()
+        return observation, {**info, "lives": self.ale.lives()}
+
+
+def _preprocessed(game: _Game, arguments: AtariArguments) -> gymnasium.Env[Any, Any]:
+    try:
+        frames: gymnasium.Env[Any, Any] = AtariPreprocessing(
+            game,
+            noop_max=0,
+            frame_skip=arguments.frames_per_step if game.is_pooled else 1,
+            screen_size=(arguments.img_width, arguments.img_height),
+            grayscale_obs=arguments.grayscale,
+        )
+    except gymnasium.error.DependencyNotInstalled:
+        raise UnsupportedEnvironment(
+            "Gymnasium's preprocessing of Atari games needs OpenCV. Install it: pip install opencv-python-headless"
+        ) from None
+    return FrameStackObservation(frames, arguments.stack_num, padding_type="zero")

@@ -1,0 +1,188 @@
+"""The interface of a simulator, and its form for one Gymnasium environment.
+
+A *simulator* is one object of the user's: a Gymnasium environment, a vector environment
+(``vector.py``) or a PettingZoo ``ParallelEnv`` (``multi_agent.py``). It is the unit that is created,
+replaced and closed.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Hashable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import gymnasium
+import numpy as np
+from numpy.typing import NDArray
+
+from zpala.environments.adapters.episode_metrics import metrics_of
+from zpala.environments.registry import OLD_GYM
+from zpala.environments.spaces.formats import Format
+from zpala.environments.step_validation import NotFinite, finite_reward, values_of
+from zpala.environments.wrapping.attributes import Attributes
+from zpala.environments.wrapping.wrappers import inner_rewards
+from zpala.errors import UnsupportedEnvironment
+from zpala.rl.rollout import StepRow
+from zpala.rl.spec import MASK
+
+MASK_METHOD = "action_masks"  # The method that offers a mask to sb3-contrib's MaskablePPO.
+
+
+class Outcome(NamedTuple):
+    """The results of a step that the rollout doesn't store, for a simulator's n environments."""
+
+    rewards: Any  # the raw rewards, as one number or f64[n]
+    stepped: Any  # whether the step counts, as one value or bool[n]
+    ended: Mapping[int, Mapping[str, float]]  # the metrics of ended episodes, by environment
+    failure: NotFinite | None = None  # A vector environment is replaced, but some steps count.
+    warning: str = ""  # The pool logs each text once.
+
+
+class Simulator(ABC):
+    """Resets and steps one object of the user's, and writes the results as a rollout stores them.
+
+    Methods raise ``UnsupportedEnvironment`` if the results break Gymnasium's interface, and
+    ``NotFinite`` for NaN or infinity.
+    """
+
+    agents: Sequence[Hashable] = ()  # the possible agents of a ``ParallelEnv``
+    format: Format  # It is final after the first reset, which shows any masks.
+    acting: NDArray[np.bool_] | None = None  # whether each agent's next action will be used
+    past_actions: NDArray[np.float32] | None = None  # each column's averages of ``ActionMemory``, after a step
+    resets_itself = False  # whether ``step`` also begins the next episodes
+    claimed_ids: Collection[int] = ()  # No other simulator may use the objects with these ids.
+
+    def __init__(self, env: Any, observation_space: gymnasium.Space[Any], action_space: gymnasium.Space[Any]) -> None:
+        self.env = env
+        self.attributes = Attributes(env)
+        self.observation_space = observation_space
+        self.action_space = action_space
+        self.own_action_space = action_space  # that of the environment without ``environment.wrappers``
+
+    @abstractmethod
+    def reset(self, seeds: Sequence[int] = ()) -> Any:
+        """Begins an episode, and returns the raw result for ``has_mask`` and ``store_first``."""
+
+    @abstractmethod
+    def has_mask(self, first: Any, size: int) -> bool:
+        """Returns whether the result of a reset offers a mask for ``size`` discrete actions."""
+
+    @abstractmethod
+    def store_first(self, first: Any, rows: NDArray[Any]) -> None:
+        """Writes the result of a reset into the observations ``rows``."""
+
+    @abstractmethod
+    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+        """Steps once. It copies the results, because the user's object may reuse its arrays."""
+
+    @abstractmethod
+    def own_observations(self) -> Mapping[int, Any]:
+        """Returns the latest observation of each column whose next action counts, without ``environment.wrappers``."""
+
+    @abstractmethod
+    def step_info(self) -> Any:
+        """Returns the first environment's ``info`` of the latest step."""
+
+    def remember(self, actions: NDArray[Any], row: StepRow) -> None:
+        """Adds the averages of past actions to the observations that ``step`` has written, if the format has them."""
+        memory = self.format.memory
+        if memory is None:
+            return
+        if self.past_actions is None:
+            self.past_actions = np.zeros((len(actions), memory.size), np.float32)
+        averages = memory.after(self.past_actions, actions.reshape(len(actions), -1).astype(np.float32))
+        self.format.past_actions(row.final_observation)[...] = averages
+        averages[row.terminated | row.truncated | ~row.valid] = 0.0
+        self.format.past_actions(row.next_observation)[...] = self.past_actions = averages
+
+    def store(self, observation: Any, mask: Any, rows: NDArray[Any], terminated: bool) -> None:
+        """Writes one observation and its mask into ``rows`` [1, ...].
+
+        A terminal observation may have NaN, because some simulators end an episode when their
+        physics diverges, and its value isn't used.
+        """
+        self.format.pack(observation, rows)
+        if self.format.spec.masked is not None:
+            self.format.pack_mask(rows[0], mask, terminated)
+        if problem := self.format.not_finite(rows):
+            if not terminated:
+                raise NotFinite(problem)
+            self.format.bare(rows)[...] = 0
+
+
+class SingleSimulator(Simulator):
+    """An ordinary Gymnasium environment."""
+
+    def __init__(self, env: gymnasium.Env[Any, Any]) -> None:
+        super().__init__(env, env.observation_space, env.action_space)
+        self._inner_rewards = inner_rewards(env)
+        if self._inner_rewards is not None:
+            self.own_action_space = self._inner_rewards.action_space
+        self._observation: Any = None
+        self._step_info: Any = None
+
+    def reset(self, seeds: Sequence[int] = ()) -> Any:
+        try:
+            first = values_of("reset", self.env.reset(seed=seeds[0]) if seeds else self.env.reset())
+        except TypeError as error:
+            if "argument 'seed'" not in str(error):
+                raise
+            raise UnsupportedEnvironment(
+                f"{error}. Write reset(self, *, seed=None, options=None), or {OLD_GYM}"
+            ) from None
+        if self._inner_rewards is not None:
+            self._inner_rewards.pop_raw_reward()  # A wrapper may have made steps in the reset.
+        return first
+
+    def has_mask(self, first: Any, size: int) -> bool:
+        observation, info = first
+        return (
+            self.env.has_wrapper_attr(MASK_METHOD)
+            or mask_of(None, info) is not None
+            or np.shape(mask_of(observation, None)) == (size,)
+        )
+
+    def store_first(self, first: Any, rows: NDArray[Any]) -> None:
+        observation, info = first
+        self._observation = observation
+        self.store(observation, self._mask(observation, info), rows, terminated=False)
+
+    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+        returned = values_of("step", self.env.step(actions[0]))
+        observation, reward, terminated, truncated, info = returned
+        self._observation = observation
+        self._step_info = info
+        reward = finite_reward(reward, "the step")
+        terminated = bool(terminated)
+        has_ended = terminated or bool(truncated)
+        mask = None if terminated else self._mask(observation, info)
+        rows = row.final_observation if has_ended else row.next_observation
+        self.store(observation, mask, rows, terminated)
+        row.reward[0] = reward
+        row.terminated[0] = terminated
+        row.truncated[0] = bool(truncated)
+        row.valid[0] = True
+        if self._inner_rewards is not None:
+            reward = self._inner_rewards.pop_raw_reward(reward)
+        row.raw_reward[0] = reward
+        return Outcome(reward, True, {0: metrics_of(info)} if has_ended else {})
+
+    def own_observations(self) -> Mapping[int, Any]:
+        return {0: self._observation if self._inner_rewards is None else self._inner_rewards.own_observation}
+
+    def step_info(self) -> Any:
+        return self._step_info
+
+    def _mask(self, observation: Any, info: Any) -> Any:
+        if self.format.spec.masked is None:
+            return None
+        if self.env.has_wrapper_attr(MASK_METHOD):
+            return self.env.get_wrapper_attr(MASK_METHOD)()
+        return mask_of(observation, info)
+
+
+def mask_of(observation: Any, info: Any) -> Any:
+    """Returns the action mask in ``info`` or else in ``observation``, or None."""
+    if isinstance(info, Mapping) and info.get(MASK) is not None:
+        return info[MASK]
+    return observation.get(MASK) if isinstance(observation, Mapping) else None

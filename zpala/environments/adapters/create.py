@@ -1,0 +1,227 @@
+"""Creates a simulator from the settings, and describes its spaces."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any
+
+import gymnasium
+from ale_py import ALEInterface, roms
+from gymnasium.envs.registration import load_env_creator
+from gymnasium.vector import VectorEnv
+from gymnasium.wrappers import TimeLimit
+
+from zpala.environments.adapters.atari import AtariSimulator, SingleAtariSimulator, atari_vector
+from zpala.environments.adapters.atari_arguments import atari_arguments, atari_protocol, beyond_vector
+from zpala.environments.adapters.base import Simulator, SingleSimulator
+from zpala.environments.adapters.instances import PARAMETER, Instance
+from zpala.environments.adapters.multi_agent import AgentsSimulator
+from zpala.environments.adapters.vector import NAME_ONE_ENVIRONMENT, VectorSimulator
+from zpala.environments.registry import OLD_GYM, AtariGame, Factory, resolve
+from zpala.environments.settings import EnvironmentConfig
+from zpala.environments.spaces.formats import Format, spec_of
+from zpala.environments.spaces.observations import describe_spaces
+from zpala.environments.wrapping.unwrap import is_parallel, is_turn_based
+from zpala.environments.wrapping.wrappers import wrap, wrap_agents, wrapper_label
+from zpala.errors import UnsupportedEnvironment
+from zpala.rl.action_spaces import Box
+from zpala.system.global_state import preserve_global_state
+from zpala.system.user_code.objects import registrations_of
+
+
+def is_vector(settings: EnvironmentConfig) -> bool:
+    """Returns whether one vector environment steps all environments, or raises ConfigError.
+
+    Factories that take ``num_envs`` exist only in this form. Atari games and Gymnasium ids use
+    theirs unless the settings need single environments.
+    """
+    named = resolve(settings.id)
+    if isinstance(named, AtariGame):
+        return not beyond_vector(settings)
+    needs_single = bool(settings.wrappers or settings.worker_count)
+    if isinstance(named, str):
+        registered = gymnasium.registry[named]
+        lacks_limit = settings.max_episode_steps and not registered.max_episode_steps
+        needs_seeds = settings.controller is not None  # Agent and controller must play the same episodes.
+        return not (registered.vector_entry_point is None or needs_single or lacks_limit or needs_seeds)
+    if not takes_num_envs(settings.id):
+        return False
+    if needs_single:
+        setting, empty = ("environment.wrappers", "[]") if settings.wrappers else ("environment.workers", "0")
+        raise UnsupportedEnvironment(
+            f"environment {settings.id!r} steps all its environments in one call, "
+            f"so {setting} can't be used. Set it to {empty}, or {NAME_ONE_ENVIRONMENT}"
+        )
+    return True
+
+
+def takes_num_envs(env_id: str) -> bool:
+    """Returns whether ``env_id`` names the user's factory of a vector environment."""
+    named = resolve(env_id)
+    return isinstance(named, Factory) and "num_envs" in inspect.signature(named.make).parameters
+
+
+def has_step_limit(settings: EnvironmentConfig) -> bool:
+    """Returns whether the settings or Gymnasium's registry set ``max_episode_steps``."""
+    named = resolve(settings.id)
+    registered = gymnasium.registry[named].max_episode_steps if isinstance(named, str) else None
+    return bool(settings.max_episode_steps or registered)
+
+
+def takes_instance(env_id: str) -> bool:
+    named = resolve(env_id)
+    if isinstance(named, AtariGame):
+        return False
+    make: Any = named.make if isinstance(named, Factory) else gymnasium.registry[named].entry_point
+    if isinstance(make, str):
+        with _constructing(env_id):
+            make = load_env_creator(make)
+    return make is not None and PARAMETER in inspect.signature(make).parameters
+
+
+def create_simulator(settings: EnvironmentConfig, instance: Instance, num_envs: int = 1, threads: int = 1) -> Simulator:
+    """Creates one simulator inside its wrappers. Call it in the thread that will step it.
+
+    ``num_envs`` is the size of a vector environment, and ``threads`` applies only to Atari games.
+    """
+    named = resolve(settings.id)
+    if isinstance(named, AtariGame):
+        if ALEInterface.isSupportedROM(str(roms.get_rom_path(named.rom))) is None:  # ALE would end the process.
+            raise UnsupportedEnvironment("ale-py has this game's ROM, but can't play it. Choose another game")
+        if settings.action_memory:
+            raise UnsupportedEnvironment("action_memory doesn't work for Atari games, whose frames are stacked instead")
+        if is_vector(settings):
+            return AtariSimulator(atari_vector(named.rom, num_envs, threads, settings), settings)
+        with _constructing(settings.id):
+            return SingleAtariSimulator(named.rom, settings)
+    if settings.life_loss:
+        raise UnsupportedEnvironment(
+            "life_loss works only for Atari games. Set environment.life_loss = false. "
+            "Your own environment can set terminated when a life is lost"
+        )
+
+    args = dict(settings.args)
+    if takes_instance(settings.id):
+        instance.directory.mkdir(parents=True, exist_ok=True)
+        args[PARAMETER] = instance
+    vector = is_vector(settings)
+    step_limit = settings.max_episode_steps
+    if step_limit is not None and (vector or isinstance(named, str)):
+        args["max_episode_steps"] = step_limit
+        step_limit = None
+    if vector:
+        args["num_envs"] = num_envs
+    env: Any
+    with _constructing(settings.id):
+        if isinstance(named, Factory):
+            env = named.make(**args)
+        elif vector:
+            env = gymnasium.make_vec(named, vectorization_mode="vector_entry_point", **args)
+        else:  # zpala has its own checks.
+            env = gymnasium.make(named, **{"disable_env_checker": True, **args})
+    try:
+        return _vector_simulator(env, num_envs) if vector else _wrapped(env, settings, step_limit)
+    except BaseException:
+        with suppress(Exception):  # It may hold a licence that the next attempt needs.
+            env.close()
+        raise
+
+
+def _vector_simulator(env: Any, num_envs: int) -> Simulator:
+    if not isinstance(env, VectorEnv):
+        raise UnsupportedEnvironment(
+            f"a factory that takes num_envs must return a gymnasium.vector.VectorEnv, not {env!r}. "
+            f"Otherwise, {NAME_ONE_ENVIRONMENT}"
+        )
+    simulator = VectorSimulator(env)
+    if env.num_envs != num_envs:
+        raise UnsupportedEnvironment(
+            f"for num_envs={num_envs}, the factory returned {env.num_envs} environments. Return as "
+            f"many as it asks for, or {NAME_ONE_ENVIRONMENT}"
+        )
+    return simulator
+
+
+def _wrapped(env: Any, settings: EnvironmentConfig, step_limit: int | None) -> Simulator:
+    if isinstance(env, gymnasium.Env):
+        env = env if step_limit is None else TimeLimit(env, step_limit)
+        return SingleSimulator(wrap(env, settings.wrappers))
+    if is_parallel(env):
+        env, inner = wrap_agents(env, settings.wrappers)
+        return AgentsSimulator(env, step_limit, inner)
+    if is_turn_based(env):
+        raise UnsupportedEnvironment(
+            "the factory returned an AECEnv, whose agents take turns. Name the module's "
+            "parallel_env instead, or return pettingzoo.utils.aec_to_parallel(env). "
+            "For a game against an opponent, see examples/board_game.py"
+        )
+    if isinstance(env, VectorEnv) or hasattr(env, "step_async"):
+        raise UnsupportedEnvironment(
+            "the factory returned a vector environment, but has no parameter num_envs. Add it, or "
+            f"{NAME_ONE_ENVIRONMENT}"
+        )
+    advice = f". For environments of the older package gym, {OLD_GYM}" if hasattr(env, "step") else ""
+    raise UnsupportedEnvironment(
+        "the factory must return a gymnasium.Env, a gymnasium.vector.VectorEnv or a "
+        f"pettingzoo.ParallelEnv, not {env!r}{advice}"
+    )
+
+
+def describe_simulator(settings: EnvironmentConfig, simulator: Simulator) -> Format:
+    """Returns the format of a simulator without masks, which only its first reset shows."""
+    observation, action = simulator.observation_space, simulator.action_space
+    named = resolve(settings.id)
+    is_atari = isinstance(named, AtariGame)
+    unwrapped = None
+    if isinstance(simulator, SingleSimulator) and not is_atari:
+        # The innermost environment may have no observation space, if a wrapper defines it.
+        unwrapped = getattr(simulator.env.unwrapped, "observation_space", None)
+    spec = replace(
+        spec_of(settings.id, observation, action, action_memory=settings.action_memory),
+        protocol=_protocol(settings),
+        spaces=describe_spaces(observation, action, unwrapped),
+        agents=len(simulator.agents) or 1,
+        parallel=bool(simulator.agents),
+    )
+    if is_atari:
+        arguments = atari_arguments(settings)
+        has_grey_frames = arguments.grayscale and arguments.obs_type != "ram" and not settings.wrappers
+        spec = replace(spec, frame_skip=arguments.frames_per_step, atari=has_grey_frames)
+    return Format(spec, observation, action, simulator.agents)
+
+
+def final_format(settings: EnvironmentConfig, simulator: Simulator, first: Any) -> Format:
+    """Adds room for any controller's action, and for a mask if ``first``, the result of a reset, has one."""
+    format = simulator.format
+    spec = format.spec
+    if not isinstance(spec.actions, Box) and simulator.has_mask(first, sum(spec.actions.sizes)):
+        spec = spec.with_masks()
+    if settings.is_corrected:
+        spec = spec.with_controller(settings.max_correction)
+    return Format(spec, format.observation_space, format.action_space, format.agents)
+
+
+def _protocol(settings: EnvironmentConfig) -> str:
+    """Returns the environment's name and all its settings as one line, which nodes compare."""
+    named = resolve(settings.id)
+    if isinstance(named, AtariGame):
+        return f"atari {named.rom}, {atari_protocol(settings)}, life_loss={settings.life_loss}"
+    words = [named.name if isinstance(named, Factory) else named]
+    words += [f"{key}={settings.args[key]!r}" for key in sorted(settings.args)]
+    if settings.max_episode_steps is not None:
+        words.append(f"max_episode_steps={settings.max_episode_steps}")
+    words += map(wrapper_label, settings.wrappers)
+    return " ".join(words)
+
+
+@contextmanager
+def _constructing(env_id: str) -> Iterator[None]:
+    """Restores the global state that a constructor changes, and explains a missing package."""
+    try:
+        with preserve_global_state(), registrations_of(env_id):
+            yield
+    except gymnasium.error.DependencyNotInstalled as error:
+        raise UnsupportedEnvironment(f"it needs a package that is not installed: {error}") from None

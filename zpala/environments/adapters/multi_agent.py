@@ -1,0 +1,237 @@
+"""Steps simulations with many agents (PettingZoo's ``ParallelEnv``).
+
+All agents share the policy, and each possible agent has its own column in the rollout. The step of
+an absent agent is not valid. It repeats the observation of an active agent, so that networks see
+only observations that the simulator made. An episode ends when no agent is left, and its return is
+the mean of its agents' returns.
+
+An agent may still be in ``env.agents`` after the step that ended it. In some environments it has
+begun a new life. Others keep it there, and report its end again in every step. The next step shows
+which is the case, so until an environment has shown a new life, that step counts only if the agent
+survives it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Any
+
+import gymnasium
+import numpy as np
+from numpy.typing import NDArray
+
+from zpala.environments.adapters.base import Outcome, Simulator, mask_of
+from zpala.environments.adapters.episode_metrics import mean_info, metrics_of
+from zpala.environments.step_validation import NotFinite, finite_reward, values_of
+from zpala.errors import UnsupportedEnvironment
+from zpala.rl.rollout import StepRow
+
+# The SuperSuit wrapper that gives all agents the same space, for error messages.
+_PADDING = {"observation_space": "pad_observations_v0", "action_space": "pad_action_space_v0"}
+ByAgent = Mapping[Hashable, Any]
+
+
+class AgentsSimulator(Simulator):
+    """A ``ParallelEnv``. If it has wrappers, ``inner`` is the ``InnerAgentRewards`` below them."""
+
+    def __init__(self, env: Any, max_episode_steps: int | None = None, inner: Any = None) -> None:
+        self.agents = list(getattr(env, "possible_agents", None) or ())
+        if not self.agents:
+            raise UnsupportedEnvironment(
+                f"{type(env.unwrapped).__name__} has no possible_agents. "
+                "Set it in __init__ to a list of all agents that can ever appear"
+            )
+        observation_space = _shared_space(env, "observation_space")
+        super().__init__(env, observation_space, _shared_space(env, "action_space"))
+        self._max_episode_steps = max_episode_steps
+        self._columns = {agent: column for column, agent in enumerate(self.agents)}
+        self._inner_rewards = inner
+        if inner is not None:
+            own_spaces = [inner.action_space(agent) for agent in inner.possible_agents]
+            self.own_action_space = next((space for space in own_spaces if space != self.action_space), own_spaces[0])
+        self._observations: ByAgent = {}
+        self._step_infos: ByAgent = {}
+        self._active: list[Hashable] = []
+        self._just_ended: set[Hashable] = set()  # the active agents that the last step has ended
+        self._has_new_lives = False
+        # The return of every agent that has been in this episode.
+        self._returns: dict[Hashable, float] = {}
+        self._return = 0.0
+        self._last_infos: dict[Hashable, Any] = {}
+        self._steps = 0
+        self._latest: NDArray[Any]  # each agent's latest stored observation
+
+    def reset(self, seeds: Sequence[int] = ()) -> Any:
+        returned = self.env.reset(seed=seeds[0] if seeds else None)
+        observations, infos = _checked_dictionaries("reset", returned)
+        self._active = [agent for agent in self._listed_agents() if agent in observations]
+        if not self._active:
+            raise UnsupportedEnvironment(
+                "the reset returned no observation for any agent in env.agents. An episode needs at least one"
+            )
+        if self._inner_rewards is not None:
+            self._inner_rewards.pop_raw_rewards({})  # A wrapper may have made steps in the reset.
+        self._just_ended = set()
+        self._returns = dict.fromkeys(self._active, 0.0)
+        self._return = 0.0
+        self._last_infos = {}
+        self._steps = 0
+        return observations, infos
+
+    def has_mask(self, first: Any, size: int) -> bool:
+        observations, infos = first
+        masks = [mask_of(observations[agent], infos.get(agent)) for agent in self._active]
+        return any(mask is not None for mask in masks)
+
+    def store_first(self, first: Any, rows: NDArray[Any]) -> None:
+        if len(rows) != len(self.agents):
+            raise UnsupportedEnvironment(
+                f"it has {len(self.agents)} possible_agents, but another has {len(rows)}. Use one list for all"
+            )
+        self._latest = np.zeros_like(rows)
+        observations, infos = first
+        self._store_agents(self._active, observations, infos, {}, rows)
+
+    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+        returned = self.env.step({agent: actions[self._columns[agent]] for agent in self._listed_agents()})
+        observations, rewards, terminations, truncations, infos = _checked_dictionaries("step", returned)
+        self._step_infos = infos
+        self._steps += 1
+        ended = {agent for agent in self.agents if terminations.get(agent) or truncations.get(agent)}
+        self._has_new_lives |= bool(self._just_ended.intersection(self.env.agents) - ended)
+        dead = set() if self._has_new_lives else self._just_ended
+        acted = [agent for agent in self._active if agent not in dead]
+        listed = [] if self._steps == self._max_episode_steps else self._listed_agents()
+        staying = [agent for agent in listed if agent not in ended]
+        self._active = [agent for agent in staying if agent in observations]
+        self._just_ended = set()
+        if self._active:
+            self._just_ended = ended.intersection(acted, listed, observations)
+            self._active += self._just_ended
+
+        row.reward[...] = 0.0
+        row.valid[...] = row.terminated[...] = row.truncated[...] = False
+        for agent in acted:
+            column = self._columns[agent]
+            row.valid[column] = True
+            row.reward[column] = _reward_of(agent, rewards)
+            if agent not in staying:
+                row.terminated[column] = bool(terminations.get(agent))
+                row.truncated[column] = not terminations.get(agent)
+                info = infos.get(agent)  # It is copied, because an environment may reuse it.
+                self._last_infos[agent] = dict(info) if isinstance(info, Mapping) else {}
+            elif agent not in observations:
+                raise UnsupportedEnvironment(
+                    f"the step returned no observation for the agent {agent!r}, which is still in env.agents"
+                )
+        present = list(dict.fromkeys([*acted, *self._active]))
+        self._store_agents(present, observations, infos, terminations, row.next_observation)
+        row.final_observation[...] = self._latest
+
+        return_change = self._add_to_return(rewards, row.raw_reward)
+        if self._active:
+            return Outcome(return_change, True, {})
+        shared_info = {name: value for name, value in infos.items() if name not in self._columns}
+        metrics = metrics_of(mean_info(self._last_infos.values()) | shared_info)
+        return Outcome(return_change, True, {0: metrics})
+
+    def own_observations(self) -> Mapping[int, Any]:
+        observations = self._observations if self._inner_rewards is None else self._inner_rewards.own_observations
+        dead = set() if self._has_new_lives else self._just_ended
+        living = [agent for agent in self._active if agent in observations and agent not in dead]
+        return {self._columns[agent]: observations[agent] for agent in living}
+
+    def step_info(self) -> Any:
+        """Returns the means of the agents' numbers, and the entries that belong to no agent."""
+        infos = [info for agent, info in self._step_infos.items() if agent in self._columns and info]
+        return mean_info(infos) | {name: value for name, value in self._step_infos.items() if name not in self._columns}
+
+    def _listed_agents(self) -> list[Hashable]:
+        agents = list(self.env.agents)
+        for agent in agents:
+            if agent not in self._columns:
+                raise UnsupportedEnvironment(
+                    f"the agent {agent!r} is not in possible_agents. List all agents that can ever appear there"
+                )
+        return agents
+
+    def _add_to_return(self, rewards: ByAgent, raw_rewards: NDArray[np.float32]) -> float:
+        """Writes the ``raw_rewards``, adds them to each agent's return, and returns the change of their mean."""
+        if self._inner_rewards is not None:
+            rewards = self._inner_rewards.pop_raw_rewards(rewards)
+        for agent in self._active:
+            self._returns.setdefault(agent, 0.0)
+        for agent in self._returns:
+            raw_rewards[self._columns[agent]] = reward = _reward_of(agent, rewards)
+            self._returns[agent] += reward
+        before = self._return
+        self._return = sum(self._returns.values()) / len(self._returns)
+        return self._return - before
+
+    def _store_agents(
+        self,
+        agents: Sequence[Hashable],
+        observations: ByAgent,
+        infos: ByAgent,
+        terminations: ByAgent,
+        rows: NDArray[Any],
+    ) -> None:
+        """Keeps the observations of ``agents``, and writes those of the active ones to ``rows``."""
+        self._observations = observations
+        acting = self.acting = np.zeros(len(self.agents), np.bool_)
+        acting[[self._columns[agent] for agent in self._active]] = True
+        for agent in agents:
+            if observations.get(agent) is None:  # An agent that has left may have none.
+                continue
+            column = self._columns[agent]
+            mask = mask_of(observations[agent], infos.get(agent))
+            has_left = not acting[column]
+            if has_left and mask is None and self.format.spec.masked is not None:
+                mask = np.ones(self.format.spec.masked.mask.shape)
+            is_terminal = has_left and bool(terminations.get(agent))
+            try:
+                self.store(observations[agent], mask, self._latest[column : column + 1], is_terminal)
+            except (UnsupportedEnvironment, NotFinite) as error:
+                raise type(error)(f"agent {agent!r}: {error}") from None
+        rows[...] = self._latest
+        if self._active:
+            rows[~acting] = rows[acting.argmax()]
+
+
+def _shared_space(env: Any, method: str) -> gymnasium.Space[Any]:
+    """Returns the agents' common space. ``method`` is "observation_space" or "action_space"."""
+    first, *others = env.possible_agents
+    space_of = getattr(env, method)
+    space = space_of(first) if callable(space_of) else None
+    if not isinstance(space, gymnasium.Space):
+        raise UnsupportedEnvironment(
+            f"{method} must be a method that takes an agent and returns a space of gymnasium.spaces"
+        )
+    for agent in others:
+        if space_of(agent) != space:
+            raise UnsupportedEnvironment(
+                f"all agents share one policy, but the {method} of {first!r} is {space}, "
+                f"and that of {agent!r} is {space_of(agent)}. "
+                "Pad them with SuperSuit: pip install supersuit, "
+                f"and add --wrapper supersuit:{_PADDING[method]}"
+            )
+    return space
+
+
+def _checked_dictionaries(call: str, returned: Any) -> list[ByAgent]:
+    """Returns the result of PettingZoo's "reset" or "step" as dictionaries by agent."""
+    values = list(values_of(call, returned, "as a ParallelEnv, "))
+    values[-1] = values[-1] or {}  # The infos may be None.
+    for value in values:
+        if not isinstance(value, Mapping):
+            raise UnsupportedEnvironment(
+                f"the {call} returned {value!r}. A ParallelEnv returns dictionaries with the agents as keys"
+            )
+    return values
+
+
+def _reward_of(agent: Hashable, rewards: ByAgent) -> float:
+    try:
+        return finite_reward(rewards.get(agent, 0.0), f"the step of the agent {agent!r}")
+    except NotFinite as error:
+        raise NotFinite(f"agent {agent!r}: {error}") from None

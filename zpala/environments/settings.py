@@ -1,0 +1,167 @@
+"""The settings of ``[environment]``. Importing them loads neither PyTorch nor Gymnasium."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal
+
+from pydantic import Field, field_validator
+
+from zpala.settings_base import Section
+from zpala.system.user_code.files import absolute_file, file_label
+from zpala.system.user_code.references import Reference
+
+WORKERS_MAX = 500  # Each worker needs two of the 1,023 sockets that ZeroMQ allows.
+ControllerSetting = str | float | list[Any]  # the name of the user's code, or a constant action
+
+
+class EnvironmentConfig(Section):
+    """The section ``[environment]``: which environment to train on, and how to step it."""
+
+    id: str = Field(
+        "CartPole-v1",
+        min_length=1,
+        description="Gymnasium id, package:id, Atari id, module:factory or path/to/file.py:factory.",
+    )
+    args: dict[str, Any] = Field(
+        default_factory=dict, description="Keyword arguments of the environment; --env-arg key=value sets one."
+    )
+    wrappers: tuple[str, ...] = Field(
+        (),
+        description="Wrappers of single environments, the innermost first: a name of "
+        "gymnasium.wrappers, module:Class or path/to/file.py:Class, each with arguments if "
+        "needed: FrameStackObservation(stack_size=4). Reported returns stay those of the "
+        "environment without them.",
+    )
+    controller: ControllerSetting | None = Field(
+        None,
+        description="Your own controller, which the agent learns to correct and is compared with: "
+        "path/to/file.py:function, a class with a state for each episode, or a constant action such as 0 or [0,0.5].",
+    )
+    compare_only: bool = Field(False, description="Only compare the agent with the controller; let it act alone.")
+    max_correction: float = Field(
+        1.0,
+        gt=0,
+        le=1,
+        description="Largest correction of the controller's continuous actions, as a share of their range. "
+        "It holds in training, too.",
+    )
+    action_memory: bool = Field(
+        False,
+        description="Give the agent moving averages of its past actions, for simulators in which "
+        "actions take effect only after several steps. The trained policy computes them itself.",
+    )
+    num_envs: int = Field(
+        16,
+        ge=1,
+        le=65_536,
+        description="Number of environments per node. With a2c and nstep_q, if a node would have "
+        "to step them in turns, the nodes divide this number among themselves.",
+    )
+    workers: Annotated[int, Field(ge=0, le=WORKERS_MAX)] | Literal["auto"] = Field(
+        "auto",
+        description="Number of processes that step a node's environments. 0: the node steps them "
+        "itself. auto: one process for each environment if steps are slow.",
+    )
+    cores: int | None = Field(
+        None,
+        ge=1,
+        description="Cores that one simulator keeps busy, with threads or MPI ranks. A node then "
+        "runs only as many simulators as fit its cores, and each worker gets that many threads.",
+    )
+    life_loss: bool = Field(
+        False,
+        description="Atari: treat a lost life as terminated when learning. Reported returns "
+        "still cover whole episodes.",
+    )
+    max_episode_steps: int | None = Field(
+        None, ge=1, description="Truncate episodes after this many env_steps; replaces a registered limit."
+    )
+    timeout_s: float = Field(
+        300.0,
+        gt=0,
+        description="Timeout of one call of a simulator, in seconds. Starting one may take 10 "
+        "times as long, and a node gives up when none has worked for 20 times as long. The "
+        "timeout grows to 4 times the longest call so far.",
+    )
+    crash_penalty: float | None = Field(
+        None,
+        ge=0,
+        allow_inf_nan=False,
+        description="Makes a crash of the simulator a terminal step with the reward "
+        "-crash_penalty, for crashes that actions cause. Without it, the episode is truncated.",
+    )
+
+    @field_validator("id")
+    @classmethod
+    def _make_id_absolute(cls, name: str) -> str:
+        return absolute_file(name)
+
+    @field_validator("wrappers")
+    @classmethod
+    def _check_wrappers(cls, wrappers: tuple[str, ...]) -> tuple[str, ...]:
+        if wrappers:
+            from zpala.environments.wrapping.wrappers import parse_wrapper
+
+            for text in wrappers:
+                parse_wrapper(text)
+        return tuple(map(absolute_file, wrappers))
+
+    @field_validator("controller")
+    @classmethod
+    def _check_controller(cls, controller: ControllerSetting | None) -> ControllerSetting | None:
+        if not isinstance(controller, str):
+            return controller
+        reference = Reference.parse(controller)
+        reference.literals()  # It raises for arguments that can't be read.
+        if not reference.place:
+            raise ValueError("write path/to/file.py:function, module:function, a number, or a list of numbers")
+        return absolute_file(controller)
+
+    @property
+    def is_corrected(self) -> bool:
+        """Whether a controller runs in every step, and the policy corrects its action."""
+        return self.controller is not None and not self.compare_only
+
+    @property
+    def controller_names(self) -> list[str]:
+        """The name of the controller's code, without arguments. A constant action has none."""
+        return [Reference.parse(self.controller).name] if isinstance(self.controller, str) else []
+
+    @property
+    def controller_label(self) -> str:
+        if not isinstance(self.controller, str):
+            return str(self.controller).removesuffix(".0")
+        return file_label(self.controller)
+
+    @property
+    def label(self) -> str:
+        return file_label(self.id)
+
+    @property
+    def worker_count(self) -> int:
+        """The number of worker processes that step environments; 0 while it is still "auto"."""
+        return 0 if self.workers == "auto" else self.workers
+
+    @property
+    def start_limit_s(self) -> float:
+        """The timeout of creating a simulator, and of its first reset."""
+        return 10 * self.timeout_s
+
+    @property
+    def outage_limit_s(self) -> float:
+        """The time after which a command gives up if none of its simulators works."""
+        return 20 * self.timeout_s
+
+    def fitting(self, cores: int) -> int:
+        """Returns how many of the ``num_envs`` environments fit ``cores`` cores, but at least 1."""
+        if self.cores is None:
+            return self.num_envs
+        return max(1, min(self.num_envs, cores // self.cores))
+
+    def with_controller_in_loop(self) -> EnvironmentConfig:
+        """Returns a copy whose observations come with the controller's actions."""
+        return self.model_copy(update={"compare_only": False})
+
+    def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:
+        return self.model_copy(update={"args": {**self.args, **args}})

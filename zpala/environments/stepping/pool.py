@@ -1,0 +1,623 @@
+"""The pool of simulators. Training, evaluation, video, export and the checks all step through it.
+
+The pool divides the simulators into *groups*, one for each actor thread. ``send`` starts a group's
+step, and ``recv`` collects what has finished. The pool also does everything about time and failure:
+
+* **A call that never returns** is found by ``_check_calls``, with the limit of ``Limits.limit_s``.
+  A worker is then killed, and the call counts as a crash. A thread can't be killed, so without
+  workers the command ends.
+* **A crash** is handled by ``_take_crash``. The episode is truncated at its last good observation,
+  or terminated with ``environment.crash_penalty``. ``Life`` decides when the next attempt is due.
+* **While a simulator is down**, its steps are not valid. The first observation of its replacement
+  becomes the next observation of its last step.
+"""
+
+from __future__ import annotations
+
+import _thread
+import logging
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+from itertools import cycle, islice, pairwise
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from zpala.environments.adapters.base import Simulator
+from zpala.environments.adapters.create import is_vector, takes_num_envs
+from zpala.environments.adapters.instances import Instance
+from zpala.environments.settings import EnvironmentConfig
+from zpala.environments.spaces.formats import Format
+from zpala.environments.stepping.actor import Actor, Calling, Threads
+from zpala.environments.stepping.crashes import Crash, CrashMonitor, controller_error
+from zpala.environments.stepping.episodes import Accounts, Episode
+from zpala.environments.stepping.runner import Job, Reply, Request, Start, Started
+from zpala.environments.stepping.timeouts import PATIENCE, Call, Life, Limits, outage_s
+from zpala.environments.stepping.worker import INTERRUPT_S
+from zpala.environments.wrapping.attributes import ANY_NAME, Arguments
+from zpala.environments.wrapping.wrapper_state import WrapperState
+from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
+from zpala.rl.rollout import StepRow
+from zpala.rl.seeding import next_seed
+from zpala.system.threads import POLL_INTERVAL_S
+from zpala.system.waiting import FIRST_NOTICE_S, Notices
+
+_SMOOTHING = 0.1  # The weight of a new duration in a group's mean.
+# Other work may delay a group by this fraction of its mean step time.
+_TOLERATED_DELAY = 0.05
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    """The ways in which commands use a pool differently."""
+
+    workers: int | None = None  # None takes the number from the settings.
+    actors: int = 1  # the number of threads, if there are no workers
+    threads: int = 1  # for Atari games
+    format: Format | None = None  # Without a trial's format, the first simulator finds it.
+    kept: Actor | None = None  # The simulator of a trial's actor becomes the first one.
+    states: Sequence[WrapperState] = ()  # They repeat if there are too few.
+    frozen: bool = False  # whether the wrappers' running statistics stop learning
+    # Every episode gets a seed, so that it doesn't depend on the actions in earlier ones. A vector environment can't.
+    reseeds: bool = False
+    deterministic: bool = False  # Wait for every start, and copy the states after every step.
+    strict: bool = False  # A crash raises its error.
+    is_trial: bool = False  # see ``Request``
+    avoids_main_thread: bool = False  # see ``Job``
+    has_worked: Callable[[], bool] = lambda: False  # see ``CrashMonitor``
+    has_finished: bool = False  # whether an episode has ended without a crash before a resume
+    check: Callable[[], None] = lambda: None  # Every wait calls it, and ends if it raises.
+
+
+@dataclass(slots=True, eq=False)
+class Group:
+    """The simulators of one actor."""
+
+    actor: Actor
+    simulators: range  # their indices in the pool
+    lives: list[Life]
+    columns: slice = field(init=False)  # in the rollout
+    row: StepRow = field(init=False)  # these columns of their last step
+    request: Request | None = None  # The actor is working on it.
+    is_stepping: bool = False  # ``send`` has begun a step that ``recv`` hasn't returned yet.
+    sent_at: float = 0.0
+    step_s: float = 0.0  # the mean duration of a step
+    state: WrapperState = field(default_factory=dict)  # The wrappers get it before the next step.
+    watched: tuple[Calling | None, float] = (None, 0.0)  # a call, and the seconds waited for it
+
+    @property
+    def is_up(self) -> bool:
+        return any(life.is_up for life in self.lives)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether ``send`` would step a simulator."""
+        return self.request is None and self.is_up
+
+
+class Ready(NamedTuple):
+    """The groups whose step is written into its row, and the episodes that have ended."""
+
+    groups: list[Group]
+    episodes: list[Episode]
+
+
+class Pool:
+    """Starts, steps, replaces and closes the simulators of n environments. One thread uses it.
+
+    Every method that waits may raise the errors of ``Options.check``, and
+
+    * ``ConfigError``, if the environment can't be created or breaks Gymnasium's interface,
+    * ``EnvironmentFailed``, if a crash ends the command (see ``crashes.py``) or a thread hangs.
+
+    Each environment has one of the ``instances``, and one of the ``seeds`` in [0, 2**31).
+    """
+
+    format: Format  # ``start`` sets it.
+    row: StepRow  # ``start`` and ``step`` write into it.
+
+    def __init__(
+        self,
+        settings: EnvironmentConfig,
+        instances: Sequence[Instance],
+        seeds: Sequence[int],
+        options: Options = Options(),
+        threads: Threads = Threads(),  # noqa: B008 - it has no state
+    ) -> None:
+        self.num_envs = len(seeds)
+        self.busy_s = 0.0  # the duration of the last request, in a trial
+        self._settings = settings
+        self._instances = instances
+        self._seeds = list(seeds)
+        self._options = options
+        self._threads = threads
+        self._reseeds = options.reseeds and not is_vector(settings)
+        workers = settings.worker_count if options.workers is None else options.workers
+        self.uses_workers = workers > 0
+        actors = min(workers or options.actors, self.num_envs)
+        self._size = 1  # the number of environments in a simulator
+        if is_vector(settings):
+            if takes_num_envs(settings.id) or self.num_envs % actors:
+                actors = 1
+            self._size = self.num_envs // actors
+        count = self.num_envs // self._size
+        self._lives = [Life() for _ in range(count)]
+        self._states = list(islice(cycle(options.states or [{}]), count))
+        self._accounts = Accounts(self.num_envs)
+        self._limits = Limits(settings) if options.kept is None else options.kept.limits
+        self._monitor = CrashMonitor(settings, self.num_envs, options.strict, options.has_worked)
+        self._monitor.has_started = options.format is not None
+        self._monitor.has_finished = options.has_finished
+        self._args: Arguments = {}
+        self._changeable: frozenset[str] = frozenset()
+        self._acting: dict[int, NDArray[np.bool_]] = {}
+        self._placeholder: NDArray[Any] | None = None  # an observation for simulators that are down
+        self._episodes: list[Episode] = []
+        self._answer: Any = None
+        self.warnings: set[str] = set()  # those of the simulators' steps
+        self._notices = Notices()
+        self._checked_at = threads.now()
+        self._idle_s = 0.0  # the time that the caller has waited since the last step that counted
+        self.groups: list[Group] = []
+        for first, last in pairwise(count * number // actors for number in range(actors + 1)):
+            actor = options.kept if first == 0 else None
+            if actor is None:
+                atari_threads = max(1, options.threads // actors)
+                job = Job(settings, last - first, self._size, atari_threads, options.avoids_main_thread)
+                actor = threads.actor(job, self.uses_workers, self._limits)
+            self.groups.append(Group(actor, range(first, last), self._lives[first:last]))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    # ---- stepping --------------------------------------------------------------------------------
+
+    def start(self, args: Arguments | None = None) -> None:
+        """Starts the simulators, and writes their first observations into ``row.next_observation``.
+
+        It returns when one is up, and the others are up, have failed, or are much later.
+        """
+        self._args = args or {}
+        began = self._threads.now()
+        while not any(group.is_up for group in self.groups):
+            self._receive(POLL_INTERVAL_S)
+        deadline = math.inf
+        if self.uses_workers and not self._options.deterministic:
+            # A simulator that the trial has kept is up at once, but its start was measured.
+            start_s = max(self._threads.now() - began, self._limits.longest_s)
+            deadline = began + max(FIRST_NOTICE_S, PATIENCE * start_s)
+        while any(
+            group.request is not None and (group.is_up or self._threads.now() < deadline) for group in self.groups
+        ):
+            self._receive(POLL_INTERVAL_S)
+        self.set_args(self._args)
+
+    def write_into(self, row: StepRow) -> None:
+        """Moves the next observations into ``row``, which then stands for the last step."""
+        for group in self.groups:
+            row.next_observation[group.columns] = group.row.next_observation
+            group.row = row.part(group.columns)
+
+    def send(self, groups: Sequence[Group], actions: NDArray[Any], row: StepRow) -> None:
+        """Begins a step of ``groups``, and returns at once. None of them may be stepping.
+
+        ``actions`` and ``row`` have the columns of all environments. The caller must leave the
+        columns of a group alone until ``recv`` returns it. The steps of a group that isn't ready
+        are marked as invalid, and ``recv`` doesn't return it.
+        """
+        for group in groups:
+            group.row = row.part(group.columns)
+            steps = [number for number, life in enumerate(group.lives) if life.is_up]
+            if not steps or group.request is not None:
+                self._leave_out(group, range(len(group.lives)))
+                continue
+            group.is_stepping = True
+            group.sent_at = self._threads.now()
+            seeds = [self._accounts.next_seed(index) for index in group.simulators] if self._reseeds else []
+            self._request(group, steps=steps, actions=actions[group.columns], next_seeds=seeds, state=group.state)
+            group.state = {}
+
+    def recv(self, wait_s: float = POLL_INTERVAL_S) -> Ready:
+        """Waits at most ``wait_s`` seconds for any actor, and returns what has finished."""
+        groups = self._receive(wait_s)
+        return Ready(groups, self.take_episodes())
+
+    def has_stepped(self, groups: Sequence[Group]) -> bool:
+        """Returns whether ``groups`` have finished their step, and any simulator is up."""
+        for group in groups:
+            if group.request is not None and (self._options.deterministic or group.is_up):
+                return False
+        return any(group.is_up for group in self.groups)
+
+    def step(self, actions: NDArray[Any], row: StepRow | None = None) -> list[Episode]:
+        """Steps all environments together, by default into ``row``; returns the ended episodes."""
+        self.send(self.groups, actions, row or self.row)
+        while not self.has_stepped(self.groups):
+            self._receive(POLL_INTERVAL_S)
+        return self.take_episodes()
+
+    def inspect(self, function: Callable[[Simulator], Any]) -> Any:
+        """Returns ``function(simulator)`` for the first simulator, which must be idle.
+
+        It runs where the simulator does, so it and its result must be picklable.
+        """
+        self._request(self.groups[0], inspect=function)
+        while self.groups[0].request is not None:
+            self._receive(POLL_INTERVAL_S)
+        return self._answer
+
+    def take_last_steps(self) -> list[Group]:
+        """Returns the groups whose step has ended without a crash since ``recv``. Only ``close`` may follow."""
+        stepping = {group.actor: group for group in self.groups if group.is_stepping}
+        finished = []
+        for actor in self._threads.answered(list(stepping), 0.0):
+            with suppress(Exception, KeyboardInterrupt):  # The signal that ends the node may have hit the simulator.
+                reply = actor.take_reply()
+                if not reply.crashes and len(reply.finished) == len(stepping[actor].lives):
+                    finished.append(stepping[actor])
+        return finished
+
+    def close(self) -> bool:
+        """Closes the simulators, and returns False if a thread is still in a call of one."""
+        groups, self.groups = self.groups, []
+        for group in groups:
+            group.actor.stop()
+        began = self._threads.now()
+        have_all_ended = True
+        for group in groups:
+            while not group.actor.has_ended(POLL_INTERVAL_S):
+                now = self._threads.now()
+                calling = group.actor.calling
+                if calling is None:
+                    continue
+                is_closing = calling.call is Call.CLOSE
+                waited_s = now - max(began, calling.since) if is_closing else now - began
+                if waited_s > (self._limits.limit_s(Call.CLOSE) if is_closing else INTERRUPT_S):
+                    if not self.uses_workers:
+                        have_all_ended = False
+                        break
+                    group.actor.abandon(calling, "")
+                if self._notices.is_due(now - began, now):
+                    self._notices.tell(self._describe(group, calling, now), now)
+        return have_all_ended
+
+    def release(self) -> Actor:
+        """Hands over the only actor with its open simulator, for ``Options.kept``."""
+        return self.groups.pop().actor
+
+    # ---- without waiting -------------------------------------------------------------------------
+
+    def take_episodes(self) -> list[Episode]:
+        """Returns the episodes that have ended since they were last returned."""
+        episodes, self._episodes = self._episodes, []
+        return sorted(episodes, key=lambda episode: episode.environment)
+
+    def running(self, environment: int) -> Episode:
+        """Returns the unfinished episode of ``environment``, with its return and length so far."""
+        return self._accounts.running(environment)
+
+    @property
+    def positions(self) -> NDArray[np.int64]:
+        """A view i64[n, 3] of each environment's numbers of restarts, of episodes, and of steps in its episode."""
+        return self._accounts.positions
+
+    def down(self) -> list[int]:
+        """Returns the environments that are in no episode, because their simulator is not up."""
+        return [
+            environment
+            for simulator, life in enumerate(self._lives)
+            if not life.is_up
+            for environment in self._environments(simulator)
+        ]
+
+    def states(self) -> list[WrapperState]:
+        """Returns the newest copy of each simulator's wrapper state, or [] if none has any."""
+        return list(self._states) if any(self._states) else []
+
+    def load_state(self, state: WrapperState) -> None:
+        """Gives the wrappers of every simulator the entries of ``state`` before its next step."""
+        self._states = [{**earlier, **state} for earlier in self._states]
+        for group in self.groups:
+            group.state = state
+
+    def set_args(self, args: Arguments) -> None:
+        """Sets attributes of every simulator at its next reset, or of a vector environment at once.
+
+        An attribute that ``args`` no longer has gets its original value again.
+        """
+        if (unknown := args.keys() - self._changeable) and ANY_NAME not in self._changeable:
+            raise UnsupportedEnvironment(
+                f"environment {self._settings.id!r} has no attribute {min(unknown)!r} that can be "
+                "set. Set it in __init__ of the environment or a wrapper, or give its property a "
+                "setter"
+            )
+        self._args = args
+
+    def time_left(self) -> float:
+        """Estimates the seconds that the caller has for other work until a group needs actions."""
+        stepping = [group for group in self.groups if group.is_stepping]
+        if self._threads.answered([group.actor for group in stepping], 0.0):
+            return 0.0
+        now = self._threads.now()
+        # A step that is overdue is a slow one, and will probably last as long again.
+        estimates = [
+            max(abs(group.sent_at + group.step_s - now), _TOLERATED_DELAY * group.step_s) for group in stepping
+        ]
+        return min(estimates, default=POLL_INTERVAL_S)
+
+    # ---- requests and replies --------------------------------------------------------------------
+
+    def _request(self, group: Group, **work: Any) -> None:
+        options = self._options
+        group.request = Request(self._args, copies_states=options.deterministic, is_trial=options.is_trial, **work)
+        group.actor.send(group.request, group.row if "steps" in work else None)
+
+    def _start_due(self, group: Group, now: float) -> None:
+        """Asks an idle actor to start those of its simulators whose pause is over."""
+        starts = []
+        for number, (simulator, life) in enumerate(zip(group.simulators, group.lives, strict=True)):
+            if life.is_due(now):
+                environments = self._environments(simulator)
+                if life.attempts:  # With the same seed, it might crash in the same way.
+                    for environment in environments:
+                        self._seeds[environment] = next_seed(self._seeds[environment])
+                life.attempts += 1
+                seeds = [self._seeds[environment] for environment in environments]
+                instance = self._instances[environments.start]
+                known_format = self._options.format if self._placeholder is None else self.format
+                state = self._states[simulator]
+                options = self._options
+                starts.append(Start(number, instance, seeds, known_format, state, options.frozen, options.reseeds))
+        if starts:
+            self._request(group, starts=starts)
+
+    def _receive(self, wait_s: float) -> list[Group]:
+        """Makes the attempts that are due, takes the replies, and returns the finished groups."""
+        self._options.check()
+        now = self._threads.now()
+        for group in self.groups:
+            if group.request is None and not group.is_up:
+                self._start_due(group, now)
+        busy = {group.actor: group for group in self.groups if group.request is not None}
+        finished = []
+        for actor in self._threads.answered(list(busy), wait_s):
+            group = busy[actor]
+            try:
+                reply = actor.take_reply()
+            except KeyboardInterrupt:
+                # A solver such as REBOUND replaces the process's handler of Ctrl-C, and raises this
+                # instead. The command's own handler must learn of it, to save a checkpoint.
+                _thread.interrupt_main()
+                self._options.check()
+                raise
+            self._take_reply(group, reply)
+            # A start beside simulators that are up may end their process, which changes the step.
+            if group.is_stepping and not (group.request is not None and group.is_up):
+                group.is_stepping = False
+                finished.append(group)
+        now = self._threads.now()
+        if now - self._checked_at >= POLL_INTERVAL_S:
+            self._check_calls(now)
+        return finished
+
+    def _take_reply(self, group: Group, reply: Reply) -> None:
+        request = group.request
+        assert request is not None  # noqa: S101
+        group.request = None
+        now = self._threads.now()
+        first = group.simulators.start
+        self.busy_s = reply.busy_s
+        if request.inspect is not None:
+            self._answer = reply.answer
+        for warning in reply.warnings:
+            self.warnings.add(warning)
+            _warn_once(f"{self._settings.label}: {warning}")
+        for number, state in reply.states.items():
+            self._states[first + number] = state
+        for number, acting in reply.acting.items():
+            self._acting[first + number] = acting
+        for started in reply.started:
+            self._take_start(group, started, request.args)
+        if request.steps:
+            self._take_steps(group, reply, request.args, now)
+        for crash in reply.crashes:
+            self._take_crash(group, crash, request.args, now)
+        # A group that is up must be ready in time for the next step, so it makes one attempt.
+        if request.steps and (reply.crashes or len(request.steps) < len(group.lives)):
+            self._start_due(group, now)
+
+    def _take_start(self, group: Group, started: Started, args: Arguments) -> None:
+        if self._placeholder is None:
+            self._allocate(started)
+        own_row = self._row_of(group, started.simulator)
+        if started.observations.shape != own_row.next_observation.shape:
+            raise UnsupportedEnvironment(
+                f"environment {self._settings.id!r}: its instances have different observations, "
+                "action masks or possible_agents. Use the same for all"
+            )
+        own_row.next_observation[...] = started.observations
+        simulator = group.simulators[started.simulator]
+        self._lives[simulator].is_up = True
+        self._changeable |= started.changeable
+        self._monitor.has_started = True
+        for environment in self._environments(simulator):
+            self._accounts.started(environment, _values(args), self._seeds[environment] if self._reseeds else None)
+
+    def _allocate(self, started: Started) -> None:
+        """Creates ``row`` and assigns the columns, when the first simulator has started."""
+        self.format = started.format
+        self._placeholder = started.observations[0]
+        self.row = self.format.empty_row(self.num_envs)
+        self.row.next_observation[...] = self._placeholder
+        width = self.format.spec.columns(self._size)
+        for group in self.groups:
+            group.columns = slice(width * group.simulators.start, width * group.simulators.stop)
+            group.row = self.row.part(group.columns)
+
+    def _take_steps(self, group: Group, reply: Reply, args: Arguments, now: float) -> None:
+        first = self._size * group.simulators.start
+        self._accounts.add(slice(first, first + len(reply.stepped)), reply.rewards, reply.stepped)
+        for index, metrics in reply.ended.items():
+            episode = self._accounts.end(first + index, _values(args))
+            self._episodes.append(episode._replace(metrics=metrics))
+            self._monitor.has_finished = True
+        for number in reply.finished:
+            if group.lives[number].failures > 1:
+                _log.info("%s works again", self._name(group.simulators[number]))
+            group.lives[number].failures = 0
+        if reply.finished:
+            self._monitor.has_stepped = True
+            self._idle_s = 0.0
+        if len(reply.finished) < len(group.lives):
+            self._leave_out(group, set(range(len(group.lives))).difference(reply.finished))
+        weight = _SMOOTHING if group.step_s else 1.0
+        group.step_s += weight * (now - group.sent_at - group.step_s)
+
+    def _leave_out(self, group: Group, numbers: range | set[int]) -> None:
+        """Marks the steps of these simulators of ``group`` as not made."""
+        for number in numbers:
+            row = self._row_of(group, number)
+            row.valid[...] = row.terminated[...] = row.truncated[...] = False
+            row.reward[...] = 0.0
+            row.next_observation[...] = row.final_observation[...] = self._placeholder
+
+    # ---- failures --------------------------------------------------------------------------------
+
+    def _take_crash(self, group: Group, crash: Crash, args: Arguments, now: float) -> None:
+        """Ends the episodes that a crash has cut off, and lets its simulators wait."""
+        simulator = group.simulators[crash.simulator]
+        life = self._lives[simulator]
+        where = self._place(simulator, crash)
+        if crash.call is Call.STEP and life.is_up and self._settings.crash_penalty is not None:
+            self._penalise(group, crash, self._settings.crash_penalty)
+        lost = range(len(group.lives)) if crash.ended_worker else [crash.simulator]
+        for number in lost:
+            if group.lives[number].is_up:
+                self._cut_off(group, number, args)
+            group.lives[number].is_up = False
+        life.failed(now)
+        longest = max(self._accounts.longest, int(self._accounts.lengths.max()))
+        self._monitor.judge(crash, where, self._lives, longest, now)
+
+    def _penalise(self, group: Group, crash: Crash, penalty: float) -> None:
+        """Turns the failed step of each culprit into a terminal step, which counts as work."""
+        simulator = group.simulators[crash.simulator]
+        agents = self.format.spec.agents
+        acting = self._acting.get(simulator, True)
+        for index in crash.culprits:
+            row = self._row_of(group, crash.simulator).part(slice(index * agents, (index + 1) * agents))
+            row.valid[...] = row.terminated[...] = acting
+            row.truncated[...] = False
+            row.reward[...] = row.raw_reward[...] = np.where(acting, -penalty, 0.0)
+            row.final_observation[...] = self._placeholder
+            self._accounts.add(self._environments(simulator)[index], -penalty, True)
+            self._lives[simulator].failures = 0
+
+    def _cut_off(self, group: Group, number: int, args: Arguments) -> None:
+        """Ends the running episodes of a simulator that is lost."""
+        if group.is_stepping:
+            row = self._row_of(group, number)
+            row.terminated[~row.valid] = row.truncated[~row.valid] = False
+            # ``Rollout.truncate_before_gaps`` does this for the step before an invalid one.
+            continuing = row.valid & ~row.terminated & ~row.truncated
+            row.truncated[continuing] = True
+            row.final_observation[continuing] = row.next_observation[continuing]
+            row.next_observation[...] = row.final_observation[~row.valid] = self._placeholder
+        for environment in self._environments(group.simulators[number]):
+            episode = self._accounts.end(environment, _values(args))
+            if episode.length:
+                self._episodes.append(episode._replace(crashed=True))
+                self._monitor.episode_crashed(episode.length)
+
+    def _check_calls(self, now: float) -> None:
+        """Gives up each call that is beyond its limit, and tells the user about a long wait."""
+        # A longer gap means that the caller was busy, or that all processes were paused.
+        elapsed_s = min(now - self._checked_at, 5 * POLL_INTERVAL_S)
+        self._checked_at = now
+        self._idle_s += elapsed_s
+        for group in self.groups:
+            calling = group.actor.calling
+            waited_s = group.watched[1] + elapsed_s if calling is group.watched[0] else 0.0
+            group.watched = (calling, waited_s)
+            if calling is None or waited_s <= (limit_s := self._limits.limit_s(calling.call)):
+                continue
+            problem = (
+                f"it has not returned from a call for {limit_s:,.4g} s. If it is just slow, "
+                "increase environment.timeout_s"
+            )
+            if not self.uses_workers:
+                name = self._name(group.simulators[calling.simulator])
+                if calling.call is Call.CONTROL:
+                    raise controller_error(self._settings, problem, name)
+                raise EnvironmentFailed(f"{name}: {problem}. With --workers, a simulator that hangs is replaced.")
+            group.actor.abandon(calling, problem)
+        # Steps of the usual duration need no notice, however slow they are.
+        is_paused = all(group.is_ready for group in self.groups)  # The caller hasn't asked for a step.
+        is_unusual = self._idle_s > 2 * self._limits.longest_step_s and not is_paused
+        if is_unusual and self._notices.is_due(self._idle_s, now):
+            self._notices.tell(self._describe_wait(now), now)
+
+    # ---- names -----------------------------------------------------------------------------------
+
+    def _environments(self, simulator: int) -> range:
+        return range(simulator * self._size, (simulator + 1) * self._size)
+
+    def _row_of(self, group: Group, number: int) -> StepRow:
+        width = self.format.spec.columns(self._size)
+        return group.row.part(slice(number * width, (number + 1) * width))
+
+    def _name(self, simulator: int) -> str:
+        environments = self._environments(simulator)
+        first, last = environments[0], environments[-1]
+        indices = f"environment {first}" if first == last else f"environments {first} to {last}"
+        return f"{indices} ({self._settings.label})"
+
+    def _place(self, simulator: int, crash: Crash) -> str:
+        """Returns the start of a message, such as "environment 3 (CartPole-v1), env_step 12"."""
+        name = self._name(simulator)
+        if crash.call is Call.FIRST_RESET:
+            return f"{name}, the first reset"
+        if crash.call not in (Call.STEP, Call.RESET, Call.CONTROL):
+            return name
+        environment = self._environments(simulator)[min(crash.culprits, default=0)]
+        steps = self._accounts.steps_since_start(environment)
+        if crash.call is Call.RESET:
+            return f"{name}, the reset after env_step {steps:,}"
+        return f"{name}, env_step {steps + 1:,}"
+
+    def _describe_wait(self, now: float) -> str:
+        if failing_s := outage_s(self._lives, now):
+            return (
+                f"a simulator to work again (none has for {failing_s:,.0f} s; the limit is "
+                f"{self._settings.outage_limit_s:,.0f} s)"
+            )
+        for group in sorted(self.groups, key=lambda group: group.watched[1], reverse=True):
+            if (calling := group.watched[0]) is not None:
+                return self._describe(group, calling, now)
+        return "the simulators"
+
+    def _describe(self, group: Group, calling: Calling, now: float) -> str:
+        name = self._name(group.simulators[calling.simulator])
+        limit_s = self._limits.limit_s(calling.call)
+        waited_s = now - calling.since
+        if waited_s < 1.0:  # The wait was for earlier calls, such as those of other simulators in its thread.
+            return "the simulators"
+        return f"{name} {calling.call.value} ({waited_s:,.0f} s; the limit is {limit_s:,.0f} s)"
+
+
+def _values(args: Arguments) -> Mapping[str, Any]:
+    return {name: argument.value for name, argument in args.items()}
+
+
+@cache
+def _warn_once(text: str) -> None:
+    _log.warning("%s", text)

@@ -1,0 +1,298 @@
+"""Tries an environment before a run, to find its spaces and whether it needs worker processes.
+
+The user's environment is tried in a worker, unless the settings rule out workers. When a worker
+ends, so does everything that its simulator has left behind: programs, ports, licences and global
+state. A slow simulator is started once, and makes at most two steps.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import Any
+
+import gymnasium
+import numpy as np
+import psutil
+from gymnasium.wrappers import TimeLimit
+from numpy.typing import NDArray
+
+from zpala.environments.adapters.base import Simulator
+from zpala.environments.adapters.create import is_vector, takes_instance, takes_num_envs
+from zpala.environments.adapters.instances import BLOCK, FIRST_OF_COMMANDS, PARAMETER, TRAINING_MAX, temporary_instances
+from zpala.environments.adapters.loop_env import LoopEnv
+from zpala.environments.registry import AtariGame, resolve
+from zpala.environments.settings import WORKERS_MAX, EnvironmentConfig
+from zpala.environments.spaces.formats import Format
+from zpala.environments.stepping.actor import Actor
+from zpala.environments.stepping.episodes import Episode
+from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.worker import INTERRUPT_S
+from zpala.environments.wrapping.unwrap import layers_of
+from zpala.errors import ConfigError, EnvironmentFailed
+from zpala.rl.spec import EnvironmentSpec
+from zpala.system.memory import free_bytes
+from zpala.system.user_code.references import Reference
+
+# This limit is well above MuJoCo's steps, and above the cost of the messages to a worker.
+SLOW_STEP_S = 0.002
+# A slower start calls for workers: without them, a node's simulators start one after the other.
+SLOW_START_S = 10.0
+STEPS = 200  # The number of steps of a fast simulator.
+COMPARED_STEPS = 100  # The most steps in which two instances show whether they can share a process.
+CONTROLLER_STEPS = 2  # The controller plays these if the trial needs no random steps.
+FIRST_SEED = 1_000
+WORKERS_ALWAYS = 16  # Lack of memory never limits the workers to fewer than this.
+WORKER_BYTES = 100_000_000  # The memory of a worker without its simulator, with a margin.
+
+
+@dataclass(slots=True)
+class Trial:
+    """The findings of a trial."""
+
+    format: Format
+    workers: int
+    reason: str  # It explains ``workers``, and completes a sentence after "because".
+    kept: Actor | None = field(default=None, repr=False)  # see ``Options.kept``
+    start_s: float = 0.0  # the time that the simulator needed to be created and reset
+    failure: str = ""  # the error with which it crashed in the trial's steps
+    time_limit: int | None = None  # the most steps of an episode, if the settings or a wrapper say so
+
+    @property
+    def spec(self) -> EnvironmentSpec:
+        return self.format.spec
+
+    def take_kept(self) -> Actor | None:
+        """Returns the actor with the open simulator, once. The caller must give it to a pool."""
+        kept, self.kept = self.kept, None
+        return kept
+
+    def close(self) -> None:
+        """Closes the simulator that was kept, unless a pool has taken it."""
+        if (kept := self.take_kept()) is not None:
+            kept.stop()
+            kept.has_ended(INTERRUPT_S)
+
+
+@contextmanager
+def trial_pool(
+    settings: EnvironmentConfig,
+    num_envs: int,
+    options: Options,
+    first_index: int = FIRST_OF_COMMANDS,
+    evaluation: bool = False,
+) -> Iterator[Pool]:
+    """Yields a started pool with fixed seeds and temporary folders, in which crashes raise."""
+    seeds = [FIRST_SEED + environment for environment in range(num_envs)]
+    with (
+        temporary_instances(num_envs, first_index, evaluation=evaluation) as instances,
+        Pool(settings, instances, seeds, replace(options, strict=True, is_trial=True)) as pool,
+    ):
+        pool.start()
+        yield pool
+
+
+def random_steps(pool: Pool) -> Iterator[list[Episode]]:
+    """Steps with random legal actions without end, and yields the episodes that each step ends.
+
+    An environment gets the same actions whatever the number of the others.
+    """
+    observations = pool.row.next_observation
+    generators = [np.random.default_rng(column) for column in range(len(observations))]
+    while True:
+        yield pool.step(pool.format.random_actions(observations, generators))
+
+
+def first_results(pool: Pool) -> NDArray[np.float32]:
+    """Returns the first environment's last observation, reward and flags as one vector."""
+    row = pool.row.part(slice(pool.format.spec.agents))
+    results = (row.next_observation, row.reward, row.terminated, row.truncated)
+    return np.concatenate([array.ravel() for array in results], dtype=np.float32)
+
+
+def find_format(
+    settings: EnvironmentConfig,
+    first_index: int = FIRST_OF_COMMANDS,
+    evaluation: bool = False,
+    has_worked: Callable[[], bool] = lambda: False,
+) -> Format:
+    """Starts one simulator briefly, and returns the format of its observations and actions."""
+    with _smallest_pool(settings, first_index, Options(has_worked=has_worked), evaluation) as pool:
+        return pool.format
+
+
+def try_environment(
+    settings: EnvironmentConfig,
+    first_index: int = FIRST_OF_COMMANDS,
+    *,
+    deterministic: bool = False,
+    keep: bool = False,
+    nodes: int = 1,
+    has_worked: Callable[[], bool] = lambda: False,
+) -> Trial:
+    """Starts one simulator with the index ``first_index``, and decides ``workers = "auto"``.
+
+    A ``deterministic`` decision depends on no measured time. With ``keep``, the simulator stays
+    open if training can go on with it. ``nodes`` nodes share this machine's memory.
+
+    Raises:
+        ConfigError: The environment can't be created or is not supported, or the controller fails.
+        EnvironmentFailed: Its first reset fails.
+    """
+    is_numbered = takes_instance(settings.id)
+    if is_numbered and settings.num_envs > TRAINING_MAX:
+        raise ConfigError(
+            f"environment.num_envs: {settings.num_envs} is too many for an environment with the "
+            f"parameter {PARAMETER}, because a node has {TRAINING_MAX} of its {BLOCK} indices for "
+            f"training. Use at most {TRAINING_MAX}, and more nodes."
+        )
+    with _smallest_pool(settings, first_index, Options(has_worked=has_worked)) as pool:
+        trial = Trial(pool.format, settings.worker_count, "the settings say so", start_s=pool.busy_s)
+        fitting = min(WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes() // nodes // WORKER_BYTES))
+        alone: list[NDArray[np.float32]] = []
+        is_decided = True
+        if settings.workers == "auto" and is_vector(settings):
+            trial.reason = "a vector environment steps all its environments itself"
+        elif settings.workers == "auto":
+            try:
+                trial.reason = _need_for_workers(settings, pool, deterministic, alone)
+            except EnvironmentFailed as error:
+                trial.failure = str(error)
+                trial.reason = f"it crashed in the trial: {error}"
+            trial.workers = settings.num_envs if trial.reason else 0
+            is_decided = 0 < trial.workers <= fitting
+        if settings.is_corrected and not (alone or trial.failure):
+            try:
+                for _ in range(CONTROLLER_STEPS):
+                    pool.step(pool.format.spec.controller_actions(pool.row.next_observation))
+            except EnvironmentFailed as error:
+                trial.failure = str(error)
+        if not trial.failure:
+            trial.time_limit = settings.max_episode_steps or pool.inspect(time_limit_of)
+        if is_decided:
+            # A simulator with an instance has a temporary folder, and steps would change a result.
+            is_reusable = pool.uses_workers and not (trial.failure or is_numbered or deterministic)
+            if keep and is_reusable and trial.workers >= settings.num_envs:
+                trial.kept = pool.release()
+            return trial
+
+    # Several simulators would share a process, because they are fast or memory is short.
+    if not is_shipped(settings) and (obstacle := _obstacle_to_sharing(settings, first_index, alone)):
+        if settings.num_envs > WORKERS_MAX:
+            raise ConfigError(
+                f"environment.num_envs: each environment needs a worker, because {obstacle}. Use "
+                f"at most {WORKERS_MAX}, and more nodes."
+            )
+        return replace(trial, workers=settings.num_envs, reason=obstacle)
+    if trial.workers:
+        return replace(trial, workers=fitting)
+    if deterministic:
+        return replace(trial, reason="a deterministic run doesn't depend on a measured speed")
+    return replace(trial, reason=f"a step takes less than {1000 * SLOW_STEP_S:g} ms")
+
+
+def _need_for_workers(
+    settings: EnvironmentConfig, pool: Pool, deterministic: bool, results: list[NDArray[np.float32]]
+) -> str:
+    """Returns why the simulator of ``pool`` needs a worker, or "". ``results`` gets its steps."""
+    if takes_instance(settings.id):
+        return f"the environment takes {PARAMETER}, so it holds resources of its own"
+    if settings.cores is not None:
+        return f"each simulator uses {settings.cores} core(s)"
+    if pool.busy_s > SLOW_START_S and not deterministic:
+        return f"the environment needs {pool.busy_s:.0f} s to start"
+    durations = []
+    has_ended = False
+    for episodes in islice(random_steps(pool), STEPS):
+        results.append(first_results(pool))
+        durations.append(pool.busy_s)
+        has_ended = has_ended or bool(episodes)
+        # The longest call doesn't count, because a simulator may load or compile something once.
+        if sum(durations) - max(durations) > STEPS * SLOW_STEP_S:
+            break
+    else:
+        if not has_ended:
+            durations.append(pool.inspect(_seconds_of_reset))
+            durations.append(pool.inspect(_seconds_of_reset))
+    step_s = (sum(durations) - max(durations)) / (len(durations) - 1)
+    if step_s > SLOW_STEP_S and not deterministic:
+        return f"a step takes about {1000 * step_s:,.0f} ms, resets included"
+    if pool.inspect(_runs_its_own_loop):
+        return "the simulator runs its own loop, which only the end of its process can interrupt"
+    if pool.uses_workers and pool.inspect(_has_programs):
+        return "the environment starts other programs, which end with its worker"
+    return ""
+
+
+def time_limit_of(simulator: Simulator) -> int | None:
+    """Returns the steps after which a ``TimeLimit`` wrapper ends an episode, or None without one."""
+    wrappers = [layer for layer in layers_of(simulator.env) if isinstance(layer, TimeLimit)]
+    return min((int(vars(wrapper)["_max_episode_steps"]) for wrapper in wrappers), default=None)
+
+
+def _seconds_of_reset(simulator: Simulator) -> float:
+    began = time.perf_counter()
+    simulator.reset()
+    return time.perf_counter() - began
+
+
+def _runs_its_own_loop(simulator: Simulator) -> bool:
+    return isinstance(getattr(simulator.env, "unwrapped", None), LoopEnv)
+
+
+def _has_programs(simulator: Simulator) -> bool:
+    return bool(psutil.Process().children())
+
+
+def _obstacle_to_sharing(settings: EnvironmentConfig, first_index: int, alone: list[NDArray[np.float32]]) -> str:
+    """Returns why two instances can't share a thread of one process, or "" if they can.
+
+    The first must give the results that it gave ``alone``, which is played here if it is empty.
+    Only numbers that repeat without a second instance are compared, because others may be noise.
+    """
+    alone = alone[:COMPARED_STEPS]
+    steps = len(alone) or 2
+
+    def play(num_envs: int) -> NDArray[np.float32]:
+        options = Options(workers=1, avoids_main_thread=True)
+        with trial_pool(settings, num_envs, options, first_index) as pool:
+            return np.array([first_results(pool) for _ in islice(random_steps(pool), steps)])
+
+    try:
+        together = play(2)
+        expected: Any = np.array(alone) if alone else play(1)
+        differs = together != expected
+        if differs.any():
+            differs &= (play(1) == expected).all(axis=0)
+    except (ConfigError, EnvironmentFailed) as error:
+        return f"two environments in another thread of one process failed: {error}"
+    if differs.any():
+        return "environments in one process influence each other"
+    return ""
+
+
+def _smallest_pool(
+    settings: EnvironmentConfig, first_index: int, options: Options, evaluation: bool = False
+) -> AbstractContextManager[Pool]:
+    workers = min(1, settings.worker_count)
+    if settings.workers == "auto" and not is_shipped(settings):
+        workers = 1
+    # The user's vector environment may be able to have only the run's size.
+    num_envs = settings.num_envs if takes_num_envs(settings.id) else 1
+    return trial_pool(settings, num_envs, replace(options, workers=workers), first_index, evaluation)
+
+
+def is_shipped(settings: EnvironmentConfig) -> bool:
+    """Returns whether the environment and its wrappers are Gymnasium's own, or an Atari game.
+
+    Their instances can share a process, and leave nothing behind.
+    """
+    named = resolve(settings.id)
+    if any(Reference.parse(wrapper).place for wrapper in settings.wrappers):
+        return False
+    if isinstance(named, str):
+        return str(gymnasium.registry[named].entry_point).startswith("gymnasium.")
+    return isinstance(named, AtariGame)

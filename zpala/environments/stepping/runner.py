@@ -1,0 +1,349 @@
+"""Calls the simulators of one actor, one after the other, in a thread or in a worker process.
+
+A host answers each ``Request`` with one ``Reply``. It announces every call of a simulator, and
+fills the reply as it goes. So if a call never returns, the results of all earlier calls are known.
+"""
+
+from __future__ import annotations
+
+import random
+import resource
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
+
+import numpy as np
+from gymnasium.vector import SyncVectorEnv
+from numpy.typing import NDArray
+
+from zpala.environments.adapters.base import Simulator
+from zpala.environments.adapters.create import create_simulator, describe_simulator, final_format
+from zpala.environments.adapters.instances import Instance
+from zpala.environments.controller import Controller
+from zpala.environments.settings import EnvironmentConfig
+from zpala.environments.spaces.formats import Format
+from zpala.environments.stepping.crashes import Crash
+from zpala.environments.stepping.timeouts import Call
+from zpala.environments.wrapping.attributes import Arguments
+from zpala.environments.wrapping.wrapper_state import WrapperState, is_finite, load_wrapper_state, read_wrapper_state
+from zpala.errors import ConfigError, UnsupportedEnvironment
+from zpala.rl.rollout import StepRow
+from zpala.system.global_state import preserve_global_state, preserved_random_states
+from zpala.system.subprocess_tracker import Programs
+
+STATE_COPY_SHARE = 0.01  # The largest fraction of the time that copying wrappers' states may take.
+# Only Linux counts the resource usage of a single thread.
+_THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
+
+# The simulator that uses each innermost environment, by its id, across all hosts of this process.
+_users: WeakValueDictionary[int, Simulator] = WeakValueDictionary()
+_users_lock = threading.Lock()
+
+# It is called before each call of a simulator, with the simulator's index and the kind of call.
+Announce = Callable[[int, Call], None]
+
+
+class Job(NamedTuple):
+    """The simulators of one host."""
+
+    settings: EnvironmentConfig
+    simulators: int
+    size: int = 1  # the number of environments in each simulator
+    threads: int = 1  # for Atari games
+    avoids_main_thread: bool = False  # A worker calls them in another thread, as an actor would.
+
+
+class Start(NamedTuple):
+    """The order to create a simulator unless it exists, and to begin its first episode."""
+
+    simulator: int
+    instance: Instance
+    seeds: Sequence[int]
+    format: Format | None  # None lets the simulator find it.
+    state: WrapperState
+    frozen: bool  # whether the wrappers' running statistics stop learning
+    reseeds: bool = False  # see ``Options``
+
+
+class Request(NamedTuple):
+    """The work that the pool gives a host: starts, steps, or an inspection.
+
+    In a trial, the host measures ``Reply.busy_s``. It also seeds the global random generators
+    before each call, so that no simulator's draws depend on another's.
+    """
+
+    args: Arguments  # the attributes that the simulators get at their next reset
+    starts: Sequence[Start] = ()
+    steps: Sequence[int] = ()  # the simulators to step
+    actions: NDArray[Any] | None = None  # for all columns of the host
+    next_seeds: Sequence[int | None] = ()  # the seed of each simulator's next episode, with ``Options.reseeds``
+    state: WrapperState | None = None  # The wrappers get it before the steps.
+    inspect: Callable[[Simulator], Any] | None = None  # It gets the first simulator.
+    copies_states: bool = False  # The reply must have the states, however long that takes.
+    is_trial: bool = False
+
+
+class Started(NamedTuple):
+    """The result of a ``Start``: the first observations, and the attributes that can be set."""
+
+    simulator: int
+    format: Format
+    observations: NDArray[Any]
+    changeable: frozenset[str]
+
+
+@dataclass(slots=True)
+class Reply:
+    """The results of a request that the rollout doesn't store, for a host's n environments."""
+
+    rewards: NDArray[np.float64]  # [n], before wrappers have changed them
+    stepped: NDArray[np.bool_]  # [n], whether the step counts
+    finished: list[int] = field(default_factory=list)  # the simulators whose step is usable
+    ended: dict[int, Mapping[str, float]] = field(default_factory=dict)  # metrics by environment
+    started: list[Started] = field(default_factory=list)
+    crashes: list[Crash] = field(default_factory=list)
+    acting: dict[int, NDArray[np.bool_]] = field(default_factory=dict)  # ``Simulator.acting``
+    states: dict[int, WrapperState] = field(default_factory=dict)  # new copies, by simulator
+    warnings: list[str] = field(default_factory=list)
+    answer: Any = None  # the result of ``Request.inspect``
+    busy_s: float = 0.0
+
+    @classmethod
+    def empty(cls, job: Job) -> Reply:
+        count = job.simulators * job.size
+        return cls(np.zeros(count), np.zeros(count, np.bool_))
+
+
+def _claim(simulator: Simulator) -> None:
+    """Raises UnsupportedEnvironment if an innermost environment of ``simulator`` is in use."""
+    env = simulator.env.unwrapped
+    parts = [part.unwrapped for part in env.envs] if isinstance(env, SyncVectorEnv) else [env]
+    ids = {id(part) for part in parts}
+    with _users_lock:
+        if len(ids) < len(parts) or any(key in _users for key in ids):
+            raise UnsupportedEnvironment(
+                f"two environments share the same {type(parts[0]).__name__} object, so each step "
+                "of one changes the other. Create a new object in every call of the factory."
+            )
+        _users.update(dict.fromkeys(ids, simulator))
+    simulator.claimed_ids = ids
+
+
+def _release(simulator: Simulator) -> None:
+    with _users_lock:
+        for key in simulator.claimed_ids:
+            del _users[key]
+
+
+def _seed_global_generators(seed: int) -> None:
+    """Seeds Python and NumPy, because many simulators ignore the seed of their reset."""
+    random.seed(seed)
+    np.random.seed(seed)
+
+
+class Host:
+    """Creates, steps and closes simulators. One thread must make all calls.
+
+    An exception of a simulator becomes a ``Crash`` in the reply. That simulator is closed before
+    its replacement is created.
+    """
+
+    def __init__(self, job: Job, announce: Announce) -> None:
+        self.format: Format | None = None
+        self._job = job
+        self._announce = announce
+        self._simulators: dict[int, Simulator] = {}
+        self._controllers: dict[int, Controller] = {}
+        self._broken: set[int] = set()
+        self._programs = Programs(job.simulators)
+        self._next_copy_at = 0.0
+        self._call = Call.CREATE  # the latest call that was announced
+        self._trial_calls: list[int] | None = None  # each simulator's calls so far, in a trial
+
+    def serve(self, request: Request, row: StepRow | None, reply: Reply) -> None:
+        """Carries out ``request``. It writes steps into ``row``, and all else into ``reply``."""
+        if not request.is_trial:
+            self._trial_calls = None
+            self._serve(request, row, reply)
+            return
+        self._trial_calls = self._trial_calls or [0] * self._job.simulators
+        with preserved_random_states:  # A trial seeds the generators, and may run in the user's program.
+            waits = resource.getrusage(_THIS_THREAD).ru_nvcsw
+            began = time.perf_counter()
+            cpu_began = time.thread_time()
+            self._serve(request, row, reply)
+            # Other busy processes don't increase the CPU time, but it leaves out the waits.
+            has_waited = resource.getrusage(_THIS_THREAD).ru_nvcsw > waits
+            reply.busy_s = time.perf_counter() - began if has_waited else time.thread_time() - cpu_began
+
+    def close(self) -> None:
+        self._trial_calls = None
+        for number in list(self._simulators):
+            with suppress(KeyboardInterrupt):  # Each solver may report the same Ctrl-C.
+                self._close(number)
+
+    def _serve(self, request: Request, row: StepRow | None, reply: Reply) -> None:
+        for start in request.starts:
+            try:
+                self._start(start, request, reply)
+            except (Exception, SystemExit) as error:
+                self._record_crash(start.simulator, error, reply)
+                self._discard(start.simulator)  # It may hold a licence during its pause.
+        if request.actions is not None and row is not None and self.format is not None:
+            actions = self.format.for_simulator(request.actions)
+            width = len(actions) // self._job.simulators
+            for number in request.steps:
+                columns = slice(number * width, (number + 1) * width)
+                try:
+                    self._step(number, actions[columns], row.part(columns), request, reply)
+                except (Exception, SystemExit) as error:
+                    self._record_crash(number, error, reply)
+                    self._copy_state(number, reply)
+            if request.copies_states or time.monotonic() >= self._next_copy_at:
+                self._copy_states(reply)
+        if request.inspect is not None:
+            self._begin_call(0, Call.INSPECT)
+            try:
+                reply.answer = request.inspect(self._simulators[0])
+            except (Exception, SystemExit) as error:
+                self._record_crash(0, error, reply)
+
+    def _start(self, start: Start, request: Request, reply: Reply) -> None:
+        job = self._job
+        number = start.simulator
+        if number in self._broken:
+            self._discard(number)
+        self._begin_call(number, Call.CREATE)
+        if number not in self._simulators:
+            with self._programs.started_by(number):
+                created = create_simulator(job.settings, start.instance, job.size, job.threads)
+            _claim(created)
+            self._simulators[number] = created
+        simulator = self._simulators[number]
+        known_format = start.format or self.format
+        simulator.format = known_format or describe_simulator(job.settings, simulator)
+        load_wrapper_state(simulator.env, start.state, fixed=start.frozen)
+
+        self._begin_call(number, Call.FIRST_RESET)
+        simulator.attributes.update(request.args)
+        if start.reseeds:
+            _seed_global_generators(start.seeds[0] % 2**31)
+        with self._programs.started_by(number), preserve_global_state():
+            first = simulator.reset(start.seeds)
+        if known_format is None:
+            simulator.format = final_format(job.settings, simulator, first)
+        observations = simulator.format.empty_row(job.size).next_observation
+        simulator.store_first(first, observations)
+        simulator.past_actions = None
+        try:
+            reply.states[number] = read_wrapper_state(simulator.env)
+        except UnsupportedEnvironment as error:  # No checkpoint could store it.
+            raise error from None
+        if job.settings.is_corrected:
+            self._propose(number, observations, np.ones(len(observations), np.bool_))
+        self.format = simulator.format
+        changeable = simulator.attributes.changeable()
+        reply.started.append(Started(number, self.format, observations, changeable))
+        if simulator.acting is not None:
+            reply.acting[number] = simulator.acting
+
+    def _step(self, number: int, actions: NDArray[Any], row: StepRow, request: Request, reply: Reply) -> None:
+        simulator = self._simulators[number]
+        self._begin_call(number, Call.STEP)
+        if request.state:
+            load_wrapper_state(simulator.env, request.state)
+        if simulator.resets_itself:
+            simulator.attributes.update(request.args)
+        outcome = simulator.step(actions.copy() if simulator.format.memory else actions, row)  # It may change them.
+        simulator.remember(actions, row)
+        if (controller := self._controllers.get(number)) is not None:
+            controller.repeat(row.final_observation)
+        # A host has either one vector environment, or simulators with one environment each.
+        environments = slice(None) if simulator.resets_itself else number
+        reply.rewards[environments] = outcome.rewards
+        reply.stepped[environments] = outcome.stepped
+        # A vector environment with NaN everywhere has not worked, although its step has returned.
+        if outcome.failure is None or np.any(outcome.stepped):
+            reply.finished.append(number)
+        for index, metrics in outcome.ended.items():
+            reply.ended[number + index] = metrics
+        if outcome.warning:
+            reply.warnings.append(outcome.warning)
+        if outcome.failure is not None:
+            raise outcome.failure
+        if outcome.ended and not simulator.resets_itself:
+            self._begin_call(number, Call.RESET)
+            simulator.attributes.update(request.args)
+            seeds = []
+            if request.next_seeds and (seed := request.next_seeds[number]) is not None:
+                seeds = [seed]
+                _seed_global_generators(seed)
+            # Looking for newly started programs costs 50 microseconds, so most resets skip it.
+            with self._programs.started_by(number) if self._programs.any_started else nullcontext():
+                first = simulator.reset(seeds)
+            simulator.store_first(first, row.next_observation)
+        if simulator.acting is not None:
+            reply.acting[number] = simulator.acting
+        if controller is not None:
+            self._propose(number, row.next_observation, row.terminated | row.truncated | ~row.valid)
+
+    def _propose(self, number: int, rows: NDArray[Any], begins: NDArray[np.bool_]) -> None:
+        """Adds the controller's actions to a simulator's new observations ``rows``."""
+        simulator = self._simulators[number]
+        setting = self._job.settings.controller
+        self._begin_call(number, Call.CONTROL)
+        if number not in self._controllers and setting is not None:
+            if isinstance(setting, str) and simulator.own_action_space != simulator.action_space:
+                raise ConfigError(
+                    f"its actions are {simulator.own_action_space}, but a wrapper changes them to "
+                    f"{simulator.action_space}. Leave out that wrapper, or apply it in the function that creates "
+                    "the environment"
+                )
+            self._controllers[number] = Controller(setting, simulator.format)
+        self._controllers[number].propose(simulator.own_observations(), rows, begins)
+
+    def _begin_call(self, number: int, call: Call) -> None:
+        self._call = call
+        self._announce(number, call)
+        if self._trial_calls is not None:
+            self._trial_calls[number] += 1
+            seed = self._trial_calls[number] * 1000 + number
+            _seed_global_generators(seed)
+
+    def _record_crash(self, number: int, error: BaseException, reply: Reply) -> None:
+        self._broken.add(number)
+        reply.crashes.append(Crash.of(error, number, self._call, is_vector=self._job.size > 1))
+
+    def _copy_states(self, reply: Reply) -> None:
+        began = time.monotonic()
+        for number in self._simulators.keys() - self._broken:
+            self._copy_state(number, reply)
+        self._next_copy_at = began + (time.monotonic() - began) / STATE_COPY_SHARE
+
+    def _copy_state(self, number: int, reply: Reply) -> None:
+        """Adds the state of a simulator's wrappers to the reply, unless a NaN has spoilt it."""
+        try:
+            state = read_wrapper_state(self._simulators[number].env)
+        except Exception as error:  # The user's code can raise anything.
+            reply.warnings.append(f"checkpoints have an older state of the wrappers: {error}")
+            return
+        if number not in self._broken or is_finite(state):
+            reply.states[number] = state
+
+    def _discard(self, number: int) -> None:
+        """Closes a simulator that has crashed, and kills the programs that it leaves behind."""
+        self._broken.discard(number)
+        with self._programs.killed_after(number):
+            self._close(number)
+
+    def _close(self, number: int) -> None:
+        self._controllers.pop(number, None)
+        if (simulator := self._simulators.pop(number, None)) is not None:
+            _release(simulator)
+            self._begin_call(number, Call.CLOSE)
+            with suppress(Exception, SystemExit):  # A broken simulator can raise anything.
+                simulator.env.close()

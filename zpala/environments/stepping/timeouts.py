@@ -1,0 +1,87 @@
+"""The time limits of simulators' calls, and the pauses between attempts. It has no I/O or clock."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import Enum
+
+from zpala.environments.settings import EnvironmentConfig
+from zpala.system.child_process import START_LIMIT_S
+
+PATIENCE = 4.0  # A call may take this multiple of the longest one so far.
+FIRST_PAUSE_S = 0.25
+LONGEST_PAUSE_S = 10.0  # An outage costs at most this time more than it lasts.
+
+
+class Call(Enum):
+    """The kinds of calls whose time is limited. A value completes "waiting for environment 3"."""
+
+    SPAWN = "to get its worker process"
+    CREATE = "to be created"
+    FIRST_RESET = "to finish the first reset"
+    STEP = "to finish a step"
+    RESET = "to reset"
+    CONTROL = "to get an action from the controller"
+    INSPECT = "to answer"
+    CLOSE = "to close"
+
+
+class Limits:
+    """Gives each call its timeout, from ``environment.timeout_s`` and from earlier calls."""
+
+    def __init__(self, settings: EnvironmentConfig) -> None:
+        self._settings = settings
+        self.longest_step_s = 0.0
+        self.longest_s = 0.0
+
+    def returned(self, call: Call, seconds: float) -> None:
+        """Records the duration of a call. Any thread may do this."""
+        if seconds > self.longest_step_s and call is Call.STEP:
+            self.longest_step_s = seconds
+        if seconds > self.longest_s and call is not Call.SPAWN:
+            self.longest_s = seconds
+
+    def limit_s(self, call: Call) -> float:
+        """Returns the seconds after which a call counts as hanging."""
+        settings = self._settings
+        match call:
+            case Call.SPAWN:
+                return START_LIMIT_S
+            case Call.STEP:
+                return max(settings.timeout_s, PATIENCE * self.longest_step_s)
+            case Call.CLOSE | Call.CONTROL:
+                return settings.timeout_s
+            case Call.RESET:  # Many simulators start anew for every episode.
+                return max(settings.timeout_s, PATIENCE * self.longest_s)
+            case _:
+                return max(settings.start_limit_s, PATIENCE * self.longest_s)
+
+
+@dataclass(slots=True)
+class Life:
+    """The state of one simulator, across the instances that replace each other."""
+
+    is_up: bool = False  # whether it is in an episode
+    attempts: int = 0
+    failures: int = 0  # since the last step that counted; a start doesn't reset them
+    failing_since: float = 0.0
+    retry_at: float = -math.inf
+
+    def is_due(self, now: float) -> bool:
+        return not self.is_up and now >= self.retry_at
+
+    def failed(self, now: float) -> None:
+        """Counts a failure. The first attempt follows at once; later pauses double."""
+        self.failures += 1
+        if self.failures == 1:
+            self.failing_since = self.retry_at = now
+        else:
+            doublings = min(self.failures - 2, 16)
+            self.retry_at = now + min(FIRST_PAUSE_S * 2**doublings, LONGEST_PAUSE_S)
+
+
+def outage_s(lives: Iterable[Life], now: float) -> float:
+    """Returns the seconds for which all simulators have been failing, or 0 if any is not."""
+    return now - max(life.failing_since if life.failures else now for life in lives)

@@ -1,0 +1,228 @@
+"""Runs a ``Host`` in another process, called a worker.
+
+Workers are for simulators that are slow, need a process of their own, or may hang or crash in
+native code. An actor sends a ``Request``, and the worker answers with a ``Progress`` before each
+call of a simulator and at the end. So a worker that dies loses only the call that it was making.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import struct
+import threading
+import time
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from typing import Any, NamedTuple
+
+import torch
+from threadpoolctl import threadpool_limits
+
+from zpala.environments.registry import resolve
+from zpala.environments.stepping.runner import Announce, Host, Job, Reply, Request
+from zpala.environments.stepping.timeouts import Call
+from zpala.errors import ConfigError
+from zpala.rl.rollout import StepRow
+from zpala.rl.seeding import seed_process
+from zpala.system.child_process import ChildProcess, start_fork_server
+from zpala.system.signals import ending_signals
+from zpala.system.threads import POLL_INTERVAL_S
+from zpala.system.tuning import flush_denormals
+
+# A simulator that is interrupted in a call has this time to leave it. Then it is given up.
+INTERRUPT_S = 2.0
+_INTERRUPT = signal.SIGUSR2  # It raises KeyboardInterrupt in the worker's call of a simulator.
+_THREAD_VARIABLES = tuple(f"{name}_NUM_THREADS" for name in ("OMP", "OPENBLAS", "MKL", "NUMBA"))
+
+
+class Progress(NamedTuple):
+    """A worker's message about a request."""
+
+    reply: Reply  # the results so far
+    columns: slice  # They belong to the simulator that has just stepped.
+    row: StepRow | None  # the values of these columns
+    next_call: tuple[int, Call] | None  # None means that the reply is complete.
+
+
+class WorkerLost(Exception):
+    """The worker has died, or was given up. The message says how."""
+
+
+class Worker:
+    """The actor's end of a worker process. Every wait ends when ``is_abandoned`` returns True."""
+
+    def __init__(self, job: Job, announce: Announce, is_abandoned: Callable[[], bool]) -> None:
+        self.reply = Reply.empty(job)  # the newest results of the current request
+        self._job = job
+        self._announce = announce
+        self._is_abandoned = is_abandoned
+        self._is_busy = False
+        self._process = ChildProcess(_main, job, start_method=start_fork_server(__name__))
+        _limit_transfers(self._process.connection, job.settings.start_limit_s)
+
+    def serve(self, request: Request, row: StepRow | None) -> None:
+        """Has the worker carry out ``request``, and copies its steps into ``row``.
+
+        After ``WorkerLost``, ``reply`` and ``row`` have the results of the calls that have
+        returned.
+        """
+        self.reply = Reply.empty(self._job)
+        self._is_busy = True
+        with suppress(OSError):  # The worker has ended, and ``_receive`` reports that.
+            self._process.connection.send(request)
+        while self._is_busy:
+            progress = self._receive()
+            self.reply = progress.reply
+            if row is not None and progress.row is not None:
+                for destination, values in zip(row, progress.row, strict=True):
+                    destination[progress.columns] = values
+            if progress.next_call is None:
+                self._is_busy = False
+            else:
+                self._announce(*progress.next_call)
+
+    def close(self) -> None:
+        """Lets the worker close its simulators, and then kills it with all that it has started."""
+        with self._process, suppress(Exception):  # The signal may have cut a message in two.
+            if self._is_busy:
+                self._process.send_signal(_INTERRUPT)
+            self._process.connection.send(None)
+            deadline = time.monotonic() + INTERRUPT_S if self._is_busy else None
+            while True:  # It ends with ``WorkerLost``.
+                next_call = self._receive(deadline).next_call
+                if next_call is not None and next_call[1] is Call.CLOSE:
+                    self._announce(*next_call)
+                    deadline = None
+
+    def _receive(self, deadline: float | None = None) -> Progress:
+        """Returns the next message. The pool limits this wait, by abandoning the call."""
+        connection = self._process.connection
+        has_ended = False
+        with suppress(EOFError, OSError):
+            while not has_ended:
+                if connection.poll(POLL_INTERVAL_S):
+                    progress: Progress = connection.recv()
+                    return progress
+                if self._is_abandoned() or (deadline and time.monotonic() > deadline):
+                    raise WorkerLost("it was given up")
+                # A fork of the worker may keep the connection open after the worker's end.
+                has_ended = self._process.poll() is not None and not connection.poll()
+        status = self._process.wait(5 * POLL_INTERVAL_S)
+        if status is None:
+            raise WorkerLost("its worker no longer answers")
+        if status - 128 in set(signal.Signals):
+            raise WorkerLost(f"its worker was killed by {signal.Signals(status - 128).name}")
+        raise WorkerLost(f"its worker ended with exit status {status}")
+
+
+def _limit_transfers(connection: Connection, limit_s: float) -> None:
+    """Makes ``send`` and ``recv`` raise OSError if a message stalls for ``limit_s`` seconds."""
+    with socket.fromfd(connection.fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as duplicate:
+        duplicate.setblocking(True)  # The user's code may have set a default timeout.
+        timeval = struct.pack("ll", int(min(limit_s + 1, 1e6)), 0)
+        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+            duplicate.setsockopt(socket.SOL_SOCKET, option, timeval)
+
+
+# ---- in the worker -------------------------------------------------------------------------------
+
+
+def _main(actor: Connection, job: Job) -> None:
+    """Prepares the worker's process, and answers requests until the actor sends None."""
+    # Job schedulers send these signals to all processes, but the node decides when a worker ends.
+    for number in ending_signals():
+        signal.signal(number, lambda *_: None)
+    flush_denormals()
+    if (cores := job.settings.cores) is not None:
+        # The variables limit the libraries and programs that the simulator has yet to load.
+        os.environ.update(dict.fromkeys(_THREAD_VARIABLES, str(cores)))
+        threadpool_limits(cores)
+        torch.set_num_threads(cores)
+    server = _Server(actor, job)
+    if job.avoids_main_thread:
+        thread = threading.Thread(target=server.run)
+        server.import_module()
+        thread.start()
+        thread.join()  # The actor limits this wait: it kills the process.
+    else:
+        signal.signal(_INTERRUPT, server.interrupt)
+        server.run()
+
+
+class _Server:
+    """Passes requests to a host, and sends its progress."""
+
+    def __init__(self, actor: Connection, job: Job) -> None:
+        self._actor = actor
+        self._job = job
+        self._host = Host(job, self._announce)
+        self._reply = Reply.empty(job)
+        self._row: StepRow | None = None
+        self._stepping: int | None = None  # the simulator whose step has not been sent yet
+        self._expected: tuple[int, Call] | None = None  # a call that the actor knows already
+        self._is_closing = False
+        warnings.showwarning = self._keep_warning
+
+    def import_module(self) -> None:
+        """Imports the environment's module. Creating a simulator reports any error."""
+        self._announce(0, Call.CREATE)
+        added = []
+        with warnings.catch_warnings(), suppress(ConfigError):
+            warnings.simplefilter("ignore")  # The parent has imported it, and has shown them.
+            filters = list(warnings.filters)
+            resolve(self._job.settings.id)
+            added = [entry for entry in warnings.filters if entry not in filters]
+        warnings.filters = [*added, *warnings.filters]
+
+    def run(self) -> None:
+        """Answers requests, and closes the simulators at the end."""
+        try:
+            with suppress(KeyboardInterrupt, EOFError, OSError):
+                while (request := self._actor.recv()) is not None:
+                    self._serve(request)
+        finally:
+            self._is_closing = True
+            self._host.close()
+            self._actor.close()
+
+    def interrupt(self, *_: object) -> None:
+        """Handles the actor's signal to leave the current call."""
+        if not self._is_closing:
+            raise KeyboardInterrupt
+
+    def _serve(self, request: Request) -> None:
+        self._reply = Reply.empty(self._job)
+        if self._host.format is None:
+            seed_process(request.starts[0].seeds[0])
+            self.import_module()
+        elif self._row is None:
+            self._row = self._host.format.empty_row(self._job.simulators * self._job.size)
+        self._expected = (request.steps[0], Call.STEP) if request.steps else None
+        self._host.serve(request, self._row, self._reply)
+        self._send(None)
+
+    def _announce(self, simulator: int, call: Call) -> None:
+        if (simulator, call) != self._expected:
+            self._send((simulator, call))
+        if call in (Call.STEP, Call.RESET) or (call is Call.CONTROL and self._expected):
+            self._stepping = simulator
+
+    def _send(self, next_call: tuple[int, Call] | None) -> None:
+        columns = slice(0)
+        row = None
+        if self._stepping is not None and self._row is not None:
+            width = len(self._row.valid) // self._job.simulators
+            columns = slice(self._stepping * width, (self._stepping + 1) * width)
+            row = self._row.part(columns)
+            self._stepping = None
+        try:
+            self._actor.send(Progress(self._reply, columns, row, next_call))
+        except OSError:
+            self.interrupt()  # The actor is gone. An OSError would count as the simulator's crash.
+
+    def _keep_warning(self, message: Any, category: type[Warning], *_: Any, **__: Any) -> None:
+        self._reply.warnings.append(f"{category.__name__}: {message}")

@@ -1,0 +1,85 @@
+"""Sets the attributes of an environment or of its wrappers, as a curriculum does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import deepcopy
+from inspect import getattr_static, isroutine
+from typing import Any, NamedTuple
+
+from zpala.environments.wrapping.unwrap import layers_of
+from zpala.environments.wrapping.wrappers import InnerRewards
+
+_MISSING = object()
+ANY_NAME = "*"  # It stands for the names that only a class's own ``__setattr__`` knows.
+
+
+class Argument(NamedTuple):
+    """An attribute that callbacks have set on the environments."""
+
+    value: Any
+    calls: int  # The number of calls that have set it tells that the same value was set again.
+
+
+Arguments = Mapping[str, Argument]
+
+
+class Attributes:
+    """Brings the attributes of one simulator up to date with the callbacks' arguments."""
+
+    def __init__(self, env: Any) -> None:
+        self._env = env
+        self._applied: dict[str, Argument] = {}
+        self._originals: dict[str, Any] = {}
+
+    def update(self, args: Arguments) -> None:
+        """Sets the arguments that are new, and restores the attributes that ``args`` has dropped.
+
+        A missing attribute is left for the next call, because a reset may create it.
+        """
+        if not args and not self._applied:
+            return
+        for name in self._applied.keys() - args.keys():
+            del self._applied[name]
+            setattr(_owner_of(self._env, name), name, self._originals.pop(name))
+        for name, argument in args.items():
+            if self._applied.get(name) == argument:
+                continue
+            owner = _owner_of(self._env, name)
+            if hasattr(owner, name):
+                self._originals.setdefault(name, getattr(owner, name))
+                setattr(owner, name, deepcopy(argument.value))
+                self._applied[name] = argument
+
+    def changeable(self) -> frozenset[str]:
+        """Returns the names of the attributes that can be set. It runs none of their properties."""
+        names = set()
+        for layer in layers_of(self._env):
+            for name in object.__dir__(layer):
+                if _stores(layer, name) and not isroutine(getattr_static(layer, name, None)):
+                    names.add(name)
+            if _has_own_setattr(layer) and hasattr(type(layer), "__getattr__"):
+                names.add(ANY_NAME)
+        return frozenset(names)
+
+
+def _owner_of(env: Any, name: str) -> Any:
+    """Returns the outermost wrapper that stores ``name``, or else the innermost environment."""
+    *wrappers, innermost = layers_of(env)
+    return next((wrapper for wrapper in wrappers if _stores(wrapper, name)), innermost)
+
+
+def _stores(holder: Any, name: str) -> bool:
+    """Returns whether ``holder`` can change ``name``, rather than only show it."""
+    if isinstance(holder, InnerRewards):
+        return False
+    attribute = getattr_static(holder, name, _MISSING)
+    if isinstance(attribute, property):
+        return attribute.fset is not None
+    if attribute is _MISSING:
+        return _has_own_setattr(holder) and hasattr(holder, name)
+    return True
+
+
+def _has_own_setattr(holder: Any) -> bool:
+    return getattr_static(holder, "__setattr__") is not object.__setattr__

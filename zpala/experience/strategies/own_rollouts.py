@@ -1,0 +1,72 @@
+"""Own rollouts with averaging, as in GALA and PALA: each node learns from its own steps, and only models travel.
+
+With 1/N of every batch and sqrt(N) times the learning rate, the average of N nodes makes the same steps as one node
+with the whole batch. ``gossip/learning_rate_factor.py`` estimates that factor from the distance between the nodes.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from zpala.experience.progress import Progress
+from zpala.experience.strategies.pending_steps import Batch
+from zpala.experience.strategies.strategy import TURN_S, Link, Rules, Way, Work
+from zpala.gossip.messages import LogId
+
+
+class Scaling(Protocol):
+    """Adapts the learning rate to the number of nodes; see ``node/loop/scaling.py``."""
+
+    def begin(self, link: Link) -> float:
+        """Begins to measure how far learning moves the parameters, and returns the factor on the learning rate."""
+
+    def end(self) -> None:
+        """Ends the measurement, before averaging moves them."""
+
+    def restart(self) -> None: ...
+
+
+class OwnRollouts(Way):
+    """Updates whenever this node has a whole rollout.
+
+    An algorithm with a replay buffer makes many optimiser steps in a round, so it ``averages_each_step``.
+    """
+
+    NAME = "own rollouts"
+
+    def __init__(
+        self, rules: Rules, log: LogId, progress: Progress, scaling: Scaling, *, averages_each_step: bool = False
+    ) -> None:
+        super().__init__(rules, log, rules.columns, progress)
+        self._scaling = scaling
+        self._averages_each_step = averages_each_step
+        if averages_each_step:  # Steps that wait for their segment would delay their optimiser steps.
+            self._cut_segments(rules.num_steps if rules.stores_frames else 1, shortest=0)
+
+    def begin_round(self, link: Link) -> float:
+        return self._scaling.begin(link)
+
+    def advance(self, work: Work, link: Link) -> bool:
+        if self.is_full:
+            return True
+        work.start_steps()
+        has_learned = work.learn(min(self.steps.waiting.total(), self.needed), work.time_left)
+        work.finish_steps(0.0 if has_learned else TURN_S)
+        return False
+
+    def stepped(self, link: Link) -> None:
+        if self._averages_each_step:
+            self._scaling.end()
+            link.average()
+            self._scaling.begin(link)
+
+    def commit(self, batch: Batch | int, link: Link, learning_s: float) -> None:
+        super().commit(batch, link, learning_s)
+        self._scaling.end()
+        link.updated(0)
+
+    def adopted(self) -> None:
+        self._scaling.restart()
+
+    def run_columns(self, hosts: int) -> int:
+        return hosts * self._columns

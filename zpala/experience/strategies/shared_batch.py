@@ -1,0 +1,146 @@
+"""A shared batch, for PPO: the nodes collect each batch together, and all learn from it.
+
+The first node that sees a whole batch *closes* the round, by telling the length of its log, and every node that hears
+of it does the same. The batch has the oldest new steps within these lengths. A slow node thus brings fewer steps
+instead of delaying the others (compare DD-PPO, Wijmans et al. 2020, arXiv 1911.00357). No node coordinates, and nodes
+needn't agree: steps that come late enter the next batch.
+
+The steps that one simulator brings to a batch are its *piece*. With many simulators, the pieces get too short for
+PPO's advantages. The batch then keeps its new steps, and *reuses* the steps before them to lengthen the pieces. So the
+number of updates doesn't depend on the number of simulators.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+
+from zpala.experience.progress import Progress
+from zpala.experience.strategies.pending_steps import Batch, Step, Stream
+from zpala.experience.strategies.sharing import Decision, Sharing
+from zpala.experience.strategies.strategy import Rules
+from zpala.gossip.messages import LogId, Round
+
+# With peers, no node learns from a step whose action was chosen more than this many rounds ago.
+# If a piece spans W rounds, the limit is W - 1 rounds higher.
+POLICY_AGE_MAX = 4
+
+_log = logging.getLogger(__name__)
+
+
+class SharedBatch(Sharing):
+    """Closes rounds, leaves out steps that are too old, and lengthens short pieces."""
+
+    NAME = "a shared batch"
+
+    def __init__(self, rules: Rules, log: LogId, columns: int, progress: Progress, clock: Callable[[], float]) -> None:
+        self.age_max = 0  # A step is too old when the model has learned from this many env_steps since.
+        self.too_old = 0  # the number of this node's steps that it has left out
+        self._reused_max = 2 * rules.shortest  # a bound on the reused steps in one piece
+        self._used: Batch = {}  # the last steps that are no longer new; the stream that got one last comes last
+        self._closed = self._closed_at = 0
+        self._skipped = 0  # the end of the last round whose update it has left to a neighbour
+        self._has_told_of_memory = False
+        super().__init__(rules, log, columns, progress, clock)
+
+    def _resize(self) -> None:
+        columns = self.run_columns()
+        self.age_max = (math.ceil(self._span() / self.size) - 1 + POLICY_AGE_MAX) * self.size
+        self._cut_segments(max(1, self.size // columns), self.rules.shortest)
+        if columns * self._reused_max > 2 * self.rules.size_max and not self._has_told_of_memory:
+            self._has_told_of_memory = True
+            _log.warning("the pieces of so many simulators stay short for lack of memory. Increase run.experience_mb")
+
+    # ---- closing a round -------------------------------------------------------------------------
+
+    def decide(self) -> Decision:
+        is_full = self.is_full
+        has_peer_closed = any(peer.closed >= self._target for peer in self._peers.values())
+        if self._closed < self._target and (is_full or has_peer_closed):
+            self._closed = self._target
+            self._closed_at = self.steps.lengths[self.log]
+        # After a fault, a neighbour may have a whole batch sooner in every round. Their batches would
+        # differ for ever, unless this node takes over its marks.
+        if self._is_overtaken and not (is_full or self._expects_steps()):
+            self._skipped = self._target
+        return super().decide()
+
+    def _own_round(self) -> Round:
+        return super()._own_round()._replace(closed=self._closed, closed_at=self._closed_at)
+
+    def _is_behind(self) -> bool:
+        return super()._is_behind() or (self._is_overtaken and self._skipped == self._target)
+
+    def _closed_length(self, log: LogId) -> float:
+        if log != self.log and log not in self._peers:
+            return math.inf
+        writer = self._peers.get(log) or self._own_round()
+        return writer.closed_at if writer.closed >= self._target else 0
+
+    def _expects_steps(self) -> bool:
+        """Returns whether a node in this round hasn't closed it, or its steps haven't arrived.
+
+        A node that still learns from the batch before holds nobody, nor one that has copied a later model.
+        """
+        return any(
+            self.steps.lengths[log] < peer.closed_at
+            if peer.closed >= self._target
+            else 2 * abs(self.progress.learned - peer.learned) <= self.size
+            for log, peer in self._peers.items()
+        )
+
+    # ---- the age of steps ------------------------------------------------------------------------
+
+    def _oldest_version(self, log: LogId) -> float:
+        return -math.inf if log == self.log and not self._peers else self.progress.learned - self.age_max
+
+    def _may_wait(self, stream: Stream) -> bool:
+        log, _ = stream
+        stays_young = self.steps.streams[stream][0].version >= self._oldest_version(log) + self.size
+        return stays_young and super()._may_wait(stream)
+
+    def _count_ready(self) -> int:
+        self._drop_old_steps()
+        return super()._count_ready()
+
+    def _drop_old_steps(self) -> None:
+        had_old_steps = self.too_old > 0
+        for stream, steps in list(self.steps.streams.items()):
+            log, _ = stream
+            if steps[0].version < (oldest := self._oldest_version(log)):
+                too_old = [step for step in steps if step.version < oldest]
+                self.steps.mark(stream, too_old[-1].position + 1)
+                self.too_old += len(too_old) if log == self.log else 0
+        if self.too_old and not had_old_steps:
+            _log.warning(
+                "no node learns from some steps of this one, because the others have made more "
+                "than %d updates since their actions were chosen",
+                self.age_max // self.size,
+            )
+
+    # ---- reusing steps ---------------------------------------------------------------------------
+
+    def first_needed(self, log: LogId, columns: int) -> int:
+        return super().first_needed(log, columns) - self._reused_max * columns
+
+    def reused_steps(self, batch: Batch) -> Batch | None:
+        """Lets a piece span whole rounds, so that every step is learned from equally often."""
+        columns = max(len(batch), self.run_columns())  # The batch may have steps of nodes that are gone.
+        rounds = math.ceil(self.rules.shortest * columns / self.size)
+        if rounds <= 1:
+            return None
+        length = min(math.ceil(rounds * self.size / columns), self.rules.num_steps)
+        oldest = self.progress.learned - self.age_max
+        reused = {}
+        for stream, steps in batch.items():
+            recent = [step for step in self._used.get(stream, ()) if step.version >= oldest]
+            reused[stream] = recent[max(0, len(recent) + len(steps) - length) :]
+        return reused
+
+    def _keep_for_reuse(self, stream: Stream, steps: list[Step]) -> None:
+        """Keeps ``steps`` for later pieces. At the limit of memory, it forgets the stream that has rested longest."""
+        if self._reused_max:
+            self._used[stream] = (self._used.pop(stream, []) + steps)[-self._reused_max :]
+        if len(self._used) * self._reused_max > 2 * self.rules.size_max:
+            del self._used[next(iter(self._used))]

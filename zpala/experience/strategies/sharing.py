@@ -1,0 +1,297 @@
+"""The base of the two ways in which every node learns from the steps of all.
+
+A round ends when the model has learned from the next multiple of ``size`` env_steps, whichever nodes made them. A node
+that falls behind copies the state of a neighbour. If that is because it learns too slowly, it *follows*: it only
+simulates and copies.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from abc import abstractmethod
+from collections.abc import Callable
+from enum import Enum, auto
+
+from zpala.experience.progress import Progress
+from zpala.experience.strategies.pending_steps import Batch, Stream
+from zpala.experience.strategies.strategy import TURN_S, Link, Rules, Way, Work
+from zpala.gossip.events import View
+from zpala.gossip.log_replication import NEWS_INTERVAL_S
+from zpala.gossip.messages import LogId, Round
+
+# Simulators pause when no model has learned from this many rounds of steps. A node that is as far
+# behind a neighbour copies that neighbour's state.
+BACKLOG_ROUNDS = 1.5
+OFFER_INTERVAL_S = 1.0  # The peers are offered every step within this time.
+JUDGED_ROUNDS = 5  # The log compares the times of learning and simulating after this many rounds.
+
+_log = logging.getLogger(__name__)
+
+
+class Decision(Enum):
+    """What a node does about its model now."""
+
+    WAIT = auto()
+    UPDATE = auto()
+    COPY = auto()
+
+
+class Sharing(Way):
+    """Exchanges steps with the peers, and keeps this node's model level with theirs. ``clock`` returns seconds."""
+
+    SHARES_STEPS = True
+
+    def __init__(self, rules: Rules, log: LogId, columns: int, progress: Progress, clock: Callable[[], float]) -> None:
+        super().__init__(rules, log, columns, progress)
+        self._clock = clock
+        self._view = View()
+        self._peers: dict[LogId, Round] = {}  # the live nodes, by the logs that they write
+        self._told = Round()
+        self._told_length = 0
+        self._offer_at = -math.inf  # the time by which the peers are offered the newest steps
+        self._copy_at = -math.inf  # the earliest time of the next request for a peer's state
+        self._finish_at = math.inf
+        self._patient_until = math.inf  # the end of the wait for the steps or the state of a peer
+        self._window_ends_at = -math.inf  # A window lasts as long as steps need to reach the peers.
+        self._length_before_window = 0
+        self._paused_at = math.inf
+        # These three measure the learning since this node last copied a state.
+        self._measured_since = clock()
+        self._learning_s = 0.0
+        self._updates = 0
+        self._update_s = 0.0  # the duration of an update before this node began to follow
+        self._has_stepped = False
+        self._total_learning_s = 0.0
+        self._judged_rounds: list[tuple[float, float]] = []  # the end of each, and the seconds of learning until then
+        self._resize()
+
+    # ---- for the training loop -------------------------------------------------------------------
+
+    def join(self, link: Link) -> None:
+        link.offer(Round(self.log.number))
+        link.catch_up()
+
+    def begin_round(self, link: Link) -> float:
+        return 1.0  # Every node makes the update of one machine.
+
+    def advance(self, work: Work, link: Link) -> bool:
+        self.see(link.view)  # Peers may have come or gone during the last update.
+        decision = self.decide()
+        if decision is Decision.UPDATE and not self._owes_learning():
+            self.attend(link)  # The peers may wait for this node to close the round.
+            link.keep_state()
+            return True
+        if may_step := self.may_step():
+            work.start_steps()
+        wait_s = TURN_S if may_step else 0.0
+        if not self.follows and decision is not Decision.COPY:
+            wait_s = self._learn_meanwhile(work, wait_s)
+        work.finish_steps(wait_s)
+        self.attend(link)
+        if decision is Decision.COPY:
+            self._ask_for_state(link)
+        is_idle = not may_step and decision is not Decision.UPDATE
+        link.listen(NEWS_INTERVAL_S if is_idle else 0.0)
+        self.see(link.view)
+        return False
+
+    def stepped(self, link: Link) -> None:
+        self._has_stepped = True
+
+    def attend(self, link: Link) -> None:
+        super().attend(link)
+        now = self._clock()
+        is_overdue = now >= self._offer_at
+        if (is_overdue or link.view.live or link.view.joining) and (own_round := self.news(is_overdue)) is not None:
+            link.offer(own_round)
+            self._offer_at = now + OFFER_INTERVAL_S
+
+    def commit(self, batch: Batch | int, link: Link, learning_s: float) -> None:
+        super().commit(batch, link, learning_s)
+        if not isinstance(batch, int):  # A node in lock step has no peer to keep up with.
+            self._spend(learning_s)
+            self._updates += 1
+            self._tell_of_slow_learning()
+        self._patient_until = math.inf
+        link.updated(self.progress.learned)
+
+    def try_to_finish(self, link: Link) -> bool:
+        """Offers the last steps, and copies a model that is ahead, because this one would pull it back."""
+        self._finish_at = min(self._finish_at, self._clock() + self.rules.wait_s)
+        self._offer_at = -math.inf
+        self.attend(link)
+        self.see(link.view)
+        if not self._is_overtaken or self._clock() >= self._finish_at:
+            return True
+        self._ask_for_state(link)
+        link.listen(NEWS_INTERVAL_S)
+        return False
+
+    def adopted(self) -> None:
+        now = self._clock()
+        if 2 * self._learning_s > now - self._measured_since:  # Learning has taken most of the time.
+            self.follows = True
+            self._update_s = self._learning_s / max(1, self._updates)
+        self._measured_since = now
+        self._learning_s = 0.0
+        self._updates = 0
+        self._patient_until = math.inf
+
+    def count(self, view: View) -> None:
+        # Only the model's count has the steps that a process has logged, but has not lived to report.
+        super().count(view)
+        self.progress.cluster_env_steps = max(self.progress.cluster_env_steps, self.progress.learned)
+
+    def run_columns(self, hosts: int = 0) -> int:
+        return self._columns + sum(peer.columns for peer in self._peers.values())
+
+    def agreement(self, agents: int) -> str:
+        return (
+            f"{self.rules.columns // agents} x {self.rules.num_steps} steps (num_envs x num_steps; "
+            "node.num_envs sets a node's own number of environments)"
+        )
+
+    def first_needed(self, log: LogId, columns: int) -> int:
+        return self.steps.first_new(log)
+
+    @property
+    def needed(self) -> int:
+        """The env_steps of this round. It is ``size``, except once after that has changed."""
+        return self._target - self.progress.learned
+
+    # ---- decisions -------------------------------------------------------------------------------
+
+    def see(self, view: View) -> None:
+        """Takes the protocol's newest view of the other nodes."""
+        if view is not self._view:
+            self._view = view
+            self._peers = {LogId(rank, peer.log): peer for rank, peer in view.rounds}
+            self._resize()
+
+    def decide(self) -> Decision:
+        """Returns whether to update, to copy a state, or to wait."""
+        now = self._clock()
+        is_full = self.is_full
+        # A follower learns again if there is no model to copy, or if it would have made an update by now.
+        if self._view.leading < 0 or now - self._paused_at > self._update_s:
+            self.follows = False
+        is_behind = self._is_behind()
+        if not is_behind and (self.follows or not is_full):
+            self._patient_until = math.inf
+            return Decision.WAIT
+        self._patient_until = min(self._patient_until, now + self.rules.wait_s)
+        if is_full and now >= self._patient_until:
+            self.follows = False
+            return Decision.UPDATE
+        if is_behind:
+            return Decision.COPY
+        return Decision.WAIT if self._expects_steps() else Decision.UPDATE
+
+    def may_step(self) -> bool:
+        """Returns whether the simulators may make another step. Slow ones always may, unless learning is the limit."""
+        now = self._clock()
+        # A neighbour has learned from some of the new steps. They still take memory until its state arrives.
+        learned_elsewhere = min(max(0, self.lead), 2 * self.rules.size_max)
+        if self.ready(at_least=self.size) - learned_elsewhere >= BACKLOG_ROUNDS * self.size:
+            self._paused_at = min(self._paused_at, now)
+            return False
+        self._paused_at = math.inf
+        length = self.steps.lengths[self.log]
+        if now >= self._window_ends_at:
+            self._window_ends_at = now + 2 * self._view.round_trip_s + NEWS_INTERVAL_S
+            self._length_before_window = length
+        # A node makes at most its share of half a batch before the others can have heard of it. A
+        # joining peer counts: it could never catch up with a node that runs at full speed.
+        allowance = self.size * self._columns / (2 * self.run_columns())
+        return not (self._view.live or self._view.joining) or length - self._length_before_window < allowance
+
+    def news(self, is_overdue: bool = False) -> Round | None:
+        """Returns this node's round if the peers need that or its new steps now, and notes that they have both.
+
+        Together, the nodes keep less than half of the missing steps to themselves. So there are few
+        messages, and the count is exact when the batch is nearly complete.
+        """
+        own_round = self._own_round()
+        untold = self.steps.lengths[self.log] - self._told_length
+        missing = self.needed - self.ready(at_least=self.needed)
+        if missing <= 0:  # These steps are for the next round.
+            missing += self.size
+        is_urgent = self._peers and 2 * untold * (1 + len(self._peers)) > missing
+        if own_round == self._told and not (untold and (is_urgent or is_overdue)):
+            return None
+        self._told = own_round
+        self._told_length += untold
+        return own_round
+
+    @property
+    def lead(self) -> int:
+        """The env_steps by which the best neighbour's model is ahead of this node's."""
+        return self._view.leading - self.progress.learned
+
+    @property
+    def _is_overtaken(self) -> bool:
+        return 2 * self.lead > self.size
+
+    @property
+    def _target(self) -> int:
+        """The learned env_steps at the end of this round. A multiple of ``size`` lets nodes that differ agree again."""
+        return (self.progress.learned + self.size // 2) // self.size * self.size + self.size
+
+    def _span(self) -> int:
+        """Returns the env_steps of a batch, or more if only then every simulator has made ``rules.shortest``."""
+        rules = self.rules
+        batch = rules.num_steps * rules.columns
+        columns = self.run_columns()
+        return max(batch, min(rules.shortest * columns, rules.size_max)) if columns > rules.columns else batch
+
+    def _may_wait(self, stream: Stream) -> bool:
+        log, _ = stream
+        if log != self.log:
+            return log in self._peers
+        return bool(self._peers) or super()._may_wait(stream)  # The peers don't know which columns rest.
+
+    def _ask_for_state(self, link: Link) -> None:
+        if (now := self._clock()) >= self._copy_at:
+            self._copy_at = now + NEWS_INTERVAL_S
+            link.copy_leader()
+
+    def _spend(self, learning_s: float) -> None:
+        """Records the duration of optimiser steps that were due."""
+        self._learning_s += learning_s
+        self._total_learning_s += learning_s
+
+    def _tell_of_slow_learning(self) -> None:
+        """Tells the user once if learning limits the speed of several nodes."""
+        judged = self._judged_rounds
+        # The time before the first optimiser step doesn't count, because a replay buffer may fill for long.
+        if len(judged) < JUDGED_ROUNDS and self._view.live and self._has_stepped:
+            now = self._clock()
+            judged.append((now, self._total_learning_s))
+            since, learning_before_s = judged[0]
+            if len(judged) == JUDGED_ROUNDS and 2 * (self._total_learning_s - learning_before_s) > now - since:
+                _log.warning("learning takes longer than simulating, so more nodes gain little speed")
+
+    # ---- for subclasses to override --------------------------------------------------------------
+
+    @abstractmethod
+    def _resize(self) -> None:
+        """Adapts the rounds and the segments to the live nodes."""
+
+    def _own_round(self) -> Round:
+        return Round(self.log.number, self._columns, self.progress.learned, self.size)
+
+    def _is_behind(self) -> bool:
+        return self.lead >= BACKLOG_ROUNDS * self.size or (self._is_overtaken and self.follows)
+
+    def _expects_steps(self) -> bool:
+        """Returns whether a full batch should still wait for the steps of a peer."""
+        return False
+
+    def _owes_learning(self) -> bool:
+        """Returns whether ``_learn_meanwhile`` has more to do before this round ends."""
+        return False
+
+    def _learn_meanwhile(self, work: Work, spare_s: float) -> float:
+        """Lets the algorithm use up to ``spare_s`` seconds, and returns the rest of them."""
+        return spare_s

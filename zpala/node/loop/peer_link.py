@@ -1,0 +1,72 @@
+"""Connects the training loop and its way of learning to the peers."""
+
+from __future__ import annotations
+
+from zpala.averaging.connection import Connection
+from zpala.experience.log import Log
+from zpala.gossip import messages
+from zpala.gossip.events import View
+from zpala.gossip.settings import DRAIN_S
+from zpala.node.loop.updates import Updates
+from zpala.system.waiting import waiting_for
+
+
+class PeerLink:
+    """Is the ``Link`` of ``experience/strategies/strategy.py``: it adds this node's progress to the calls of
+    ``connection``.
+    """
+
+    def __init__(self, connection: Connection, log: Log, updates: Updates) -> None:
+        self.connection = connection
+        self.way = log.way
+        self.applied = connection.applied
+        self.offer = connection.report_round
+        self.copy_leader = connection.copy_leader
+        self.keep_state = connection.keep_state
+        self._log = log
+        self._updates = updates
+        self._report = updates.report
+        self._told = messages.Progress()  # Computing it for every step would slow fast environments down.
+
+    @property
+    def view(self) -> View:
+        return self.connection.view
+
+    def average_between_updates(self) -> None:
+        """Averages with peers. After ``gossip.max_staleness`` updates without their parameters, it waits for one."""
+        with self._report.timed("gossip"):
+            self.way.attend(self)
+            self._report.averaged(staleness=self.connection.boundary(self._refresh()))
+        self.way.count(self.view)
+
+    def serve(self) -> None:
+        self.connection.serve(self._refresh(), self.way.progress.open_env_steps)
+        self.way.attend(self)
+
+    def drain(self, reason: str) -> None:
+        self.connection.drain(reason, self._refresh(), DRAIN_S + 5.0)
+
+    def average(self) -> None:
+        self.connection.average(self._told)
+
+    def listen(self, wait_s: float) -> None:
+        with self._report.timed("gossip"):
+            self.connection.attend(self._told, wait_s)
+            if self._log.has_room and self.connection.confirm_steps():
+                self._log.receive()
+        self.way.count(self.view)
+
+    def catch_up(self) -> None:
+        with waiting_for("the steps of the other nodes"):
+            self.connection.catch_up()
+        self.connection.confirm_steps()
+
+    def updated(self, version: int) -> None:
+        self.connection.updated(self._updates.algorithm.optimizer.steps, version)
+
+    def _refresh(self) -> messages.Progress:
+        progress = self.way.progress
+        episodes = self._report.episode_means(self.view.return_share)
+        learns = not (self._updates.lacks_steps or self.way.follows)
+        self._told = messages.Progress(progress.updates, progress.env_steps, episodes, learns)
+        return self._told

@@ -1,0 +1,105 @@
+"""Tries a node's environment before the run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from zpala.config.sections import Config
+from zpala.environments.adapters.create import is_vector
+from zpala.environments.adapters.instances import BLOCK, TRAINING_MAX
+from zpala.environments.settings import EnvironmentConfig
+from zpala.environments.stepping.preflight import Trial, find_format, try_environment
+from zpala.errors import ConfigError
+from zpala.node.setup.resume import earlier_record
+from zpala.runs.directory import Resume
+from zpala.system.tuning import share_of_cores
+from zpala.system.user_code.imports import load
+
+# A launcher stores its trial here, so that the node in this process needn't repeat it.
+inherited_trials: list[Trial] = []
+
+
+def given_environments(config: Config, in_hosts: int | None, nodes_here: int) -> int | None:
+    """Returns the node's own number of environments, if a setting, hosts.txt or its cores determine one."""
+    settings = config.environment
+    given = config.node.num_envs or in_hosts
+    # The result of a deterministic run must not depend on the machine.
+    if given or settings.cores is None or config.run.deterministic or is_vector(settings):
+        return given
+    return settings.fitting(share_of_cores(nodes_here))
+
+
+def check_environment(
+    config: Config,
+    rank: int,
+    resume: Resume,
+    *,
+    num_envs: int | None = None,
+    nodes_here: int = 1,
+    keep: bool = False,
+    peers_have_stepped: Callable[[], bool] = lambda: False,
+) -> Trial:
+    """Tries the environment, and returns its spaces and the number of workers.
+
+    A run that resumes keeps its number of workers, and waits for a simulator that doesn't start.
+    ``num_envs`` is the number on the node's line of hosts.txt. With ``keep``, this process will
+    train, and continues with the trial's simulator.
+    """
+    for name in config.environment.controller_names:  # The run's record finds its imports only after this.
+        try:
+            load(name)
+        except ConfigError as error:
+            raise ConfigError(f"controller {config.environment.controller_label}: {error}") from error
+    earlier = earlier_record(config, resume)
+    own_envs = given_environments(config, num_envs, nodes_here)
+    if own_envs is not None:
+        config = config.with_num_envs(own_envs)
+    settings = config.environment
+    deciding = ("environment.workers", "environment.num_envs", "run.deterministic")
+    is_decided = (
+        earlier is not None
+        and own_envs is None
+        and settings.workers == "auto"
+        and all(earlier.settings[name] == config.values()[name] for name in deciding)
+    )
+    if earlier is not None and is_decided:
+        settings = config.with_workers(earlier.workers).environment
+
+    def has_worked() -> bool:
+        return earlier is not None or peers_have_stepped()
+
+    trial = try_environment(
+        settings,
+        BLOCK * rank,
+        deterministic=config.run.deterministic,
+        keep=keep and not config.run.eval_args,  # There may be no licence for a second one.
+        nodes=nodes_here,
+        has_worked=has_worked,
+    )
+    if is_decided:
+        trial.reason = "the run began with this number"
+    if config.run.eval_args:
+        settings = config.with_workers(trial.workers).environment.with_args(config.run.eval_args)
+        _check_evaluation(settings, trial, rank, has_worked)
+    return trial
+
+
+def _check_evaluation(settings: EnvironmentConfig, trial: Trial, rank: int, has_worked: Callable[[], bool]) -> None:
+    """Raises ConfigError unless the evaluations' environment starts and has the same spaces."""
+    try:
+        index = BLOCK * rank + TRAINING_MAX
+        spec = find_format(settings, index, evaluation=True, has_worked=has_worked).spec
+    except ConfigError as error:
+        raise ConfigError(f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}") from error
+    spaces = (
+        ("observations", spec.observation(), trial.spec.observation()),
+        ("actions", spec.actions.describe(), trial.spec.actions.describe()),
+    )
+    differences = [
+        f"{name} {evaluated} instead of {trained}" for name, evaluated, trained in spaces if evaluated != trained
+    ]
+    if differences:
+        raise ConfigError(
+            f"run.eval_args: with them, the environment has {'; '.join(differences)}, so the model "
+            "can't be evaluated in it. Use only arguments that keep observations and actions."
+        )

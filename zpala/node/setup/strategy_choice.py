@@ -1,0 +1,84 @@
+"""Chooses how the nodes learn together, and whether they keep a log. These functions depend only on their arguments."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from zpala.config.sections import Config
+from zpala.experience.steps import StepFormat
+from zpala.experience.strategies.own_rollouts import OwnRollouts
+from zpala.experience.strategies.shared_batch import SharedBatch
+from zpala.experience.strategies.shared_replay import SharedReplay
+from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.off_policy import OffPolicy
+from zpala.rl.registry import find_algorithm
+from zpala.rl.spec import EnvironmentSpec
+
+# A log has each observation twice. With larger ones, such as Atari's 28 kB, its default size would hold few steps.
+LOGGED_OBSERVATION_BYTES = 16_000
+
+
+class Choice(NamedTuple):
+    """A way to learn together. It ``is_fallback`` if the algorithm would rather share its steps."""
+
+    way: type[OwnRollouts | SharedBatch | SharedReplay]
+    reason: str
+    is_fallback: bool = False
+
+
+def choose_way(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> Choice:
+    """Returns the same choice on all nodes, if ``environment.num_envs`` is the run's."""
+    name = config.algorithm.label
+    if algorithm.shortest_rollout() is None:
+        return Choice(OwnRollouts, f"{name} learns only from the steps of its current model")
+    if not getattr(config.algorithm, "share_steps", True):
+        return Choice(OwnRollouts, "algorithm.share_steps is false")
+    if not config.gossip.enabled:
+        return Choice(OwnRollouts, "gossip.enabled is false")
+    if config.run.deterministic:
+        return Choice(OwnRollouts, "run.deterministic is true")
+    if not algorithm.NEEDS.uneven_steps:
+        advice = "If these keep all data about a step in rollout.extra, declare uneven_steps=True in its NEEDS"
+        return Choice(OwnRollouts, f"{name} has its own act or begin. {advice}", is_fallback=True)
+    batch = config.algorithm.num_steps * spec.columns(config.environment.num_envs)
+    batch_mb = batch * StepFormat(spec, algorithm.per_step()).dtype.itemsize / 1e6
+    if batch_mb > config.gossip.max_batch_mb:
+        reason = f"a batch has {batch_mb:.3g} MB. To exchange it, increase gossip.max_batch_mb"
+        return Choice(OwnRollouts, reason, is_fallback=True)
+    if isinstance(algorithm, OffPolicy):
+        return Choice(SharedReplay, f"{name} can learn from any step, whichever node has made it")
+    return Choice(SharedBatch, f"{name} can take the {batch:,} env_steps of an update from any nodes")
+
+
+def steps_unevenly(config: Config) -> bool:
+    """Returns whether a node with these settings has simulators that needn't wait for each other."""
+    settings = config.environment
+    return min(settings.worker_count, settings.num_envs) > 1 and not config.run.deterministic
+
+
+def why_too_large(config: Config, spec: EnvironmentSpec) -> str:
+    """Returns why the observations are too large for a log, or "" if they aren't."""
+    size = math.prod(spec.observation_shape) * spec.observation_dtype.itemsize
+    if size <= LOGGED_OBSERVATION_BYTES or config.run.experience_mb not in ("auto", 0):
+        return ""
+    return f"an observation has {size / 1e3:,.0f} kB. To log such large ones, give run.experience_mb a size"
+
+
+def why_no_log(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> str:
+    """Returns why a node doesn't write its steps to the disk, or "" if it does."""
+    if config.run.experience_mb == 0:
+        return "run.experience_mb is 0"
+    if reason := why_too_large(config, spec):
+        return reason
+    # Fast simulators of an algorithm that never returns to its steps shall not wait for a log.
+    if algorithm.shortest_rollout() is None and config.environment.worker_count == 0:
+        return f"{config.algorithm.label} writes one only if its simulators run in workers. Train with --workers 1"
+    return ""
+
+
+def why_no_log_replay(config: Config, spec: EnvironmentSpec) -> str:
+    """Returns why the algorithm doesn't sample its transitions from the log, or "" if it does."""
+    if find_algorithm(config.algorithm.name).update is not OffPolicy.update:
+        return f"{config.algorithm.label} has its own update, which must see every step"
+    return why_too_large(config, spec)

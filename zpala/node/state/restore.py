@@ -1,0 +1,153 @@
+"""Finds the checkpoint from which a node continues, checks it, and loads it into the training state."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from zpala.config.sections import Config
+from zpala.errors import ConfigError, RunDirectoryError
+from zpala.node.state.environment_states import WRAPPERS
+from zpala.node.state.training_state import Scope, Source, TrainingState
+from zpala.rl.learning.hyperparameters import schedules, value_at
+from zpala.rl.models.networks import Network
+from zpala.runs.checkpoints import (
+    Checkpoint,
+    checkpoint_paths,
+    cluster_env_steps_of,
+    load_checkpoint,
+)
+from zpala.runs.directory import Resume, node_path
+from zpala.runs.manifest import Differences, Record, check_observation_parts, describe_differences, warn_of_changes
+from zpala.runs.trained_models import record_of
+from zpala.system.user_code.files import file_label
+
+_log = logging.getLogger(__name__)
+
+
+def _as_tensors(arrays: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+    return {name: torch.from_numpy(array) for name, array in arrays.items()}
+
+
+def all_checkpoints(run: Path) -> list[Path]:
+    return [path for folder in run.glob("nodes/*/checkpoints") for path in checkpoint_paths(folder)]
+
+
+def find_checkpoint(run: Path, node: str, resume: Resume) -> Checkpoint | None:
+    """Loads the checkpoint from which ``node`` resumes. Returns None if it doesn't resume."""
+    path = node_path(run, node)
+    if resume is Resume.NEVER or not checkpoint_paths(path / "checkpoints"):
+        return None
+    return load_checkpoint(path, complete=True)
+
+
+def check_resumable(checkpoint: Checkpoint, record: Record, network: Network) -> None:
+    """Raises ConfigError unless algorithm, optimiser, network and observations are as saved."""
+    trained = record_of(checkpoint)
+    check_observation_parts(trained, record, str(checkpoint.path))
+    for name in ("algorithm.name", "algorithm.optimizer"):
+        before = file_label(trained.settings[name])
+        now = file_label(record.settings[name])
+        if before != now:
+            raise ConfigError(
+                f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}."
+            )
+    if bool(trained.controller) != bool(record.controller):
+        raise ConfigError(
+            f"{checkpoint.path}: a policy can't begin or cease to correct a controller when it resumes. Keep "
+            "--controller and --compare-only as they were, or start a new run, in which sac can use --steps-from."
+        )
+    shapes = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
+    if shapes != {name: array.shape for name, array in checkpoint.model.items()}:
+        changes = _describe_changes(trained.differences(record))
+        raise ConfigError(f"{checkpoint.path}: the checkpoint doesn't match the network's parameters. {changes}")
+
+
+def furthest_checkpoint(run: Path, own: Checkpoint | None) -> Checkpoint | None:
+    """Returns the intact checkpoint of ``run`` with the most env_steps, if it is beyond ``own``."""
+    reached = -1 if own is None else own.state["cluster_env_steps"]
+    env_steps = {path: cluster_env_steps_of(path) for path in all_checkpoints(run)}
+    for path in sorted(env_steps, key=env_steps.__getitem__, reverse=True):
+        if env_steps[path] > reached:
+            with suppress(RunDirectoryError):  # Its node may be writing or removing it.
+                return load_checkpoint(path, complete=True)
+    return None
+
+
+def restore(checkpoint: Checkpoint, scope: Scope, state: TrainingState, config: Config, record: Record) -> None:
+    """Loads this node's ``checkpoint``, or with ``Scope.RUN_FILES`` another's, and logs the settings that have changed.
+
+    It raises ConfigError if the checkpoint belongs to another network or algorithm.
+    """
+    check_resumable(checkpoint, record, state.algorithm.network)
+    trained = record_of(checkpoint)
+    warn_of_changes(trained, record, str(checkpoint.path))
+    changed = trained.differences(record)
+    source = Source(
+        scope,
+        parameters=_as_tensors(checkpoint.model),
+        optimizer=_as_tensors(checkpoint.optimizer),
+        attributes=_as_tensors(checkpoint.local),
+        entries={**checkpoint.state, WRAPPERS: checkpoint.wrapper_states},
+    )
+    try:
+        if missing := state.algorithm.optimizer.state.keys() - source.optimizer.keys():
+            raise ValueError(f"it lacks the optimiser's {', '.join(sorted(missing))}")
+        state.load(source)
+    except ValueError as error:
+        raise ConfigError(
+            f"{checkpoint.path}: the checkpoint doesn't match the settings ({error}). {_describe_changes(changed)}"
+        ) from error
+    summary = checkpoint.summary
+    counted = f"{summary.cluster_env_steps:,} env_steps of all nodes"
+    if scope is Scope.NODE:
+        counted = f"{summary.env_steps:,} env_steps, {summary.updates} updates"
+    _log.info("resuming from %s: %s", checkpoint.path, counted)
+    if changed:
+        _log.info("%s", _describe_changes(changed))
+    if scope is Scope.NODE and config.run.init_state and "run.init_from" in changed:
+        _log.warning("run.init_from has no effect on a run that resumes. To go back to it, give another --run-dir")
+    if "run.total_env_steps" in changed:
+        budget_before, _ = changed["run.total_env_steps"]
+        warn_of_jumps(config, int(str(budget_before)), summary.cluster_env_steps)
+
+
+def warn_of_jumps(config: Config, budget_before: int, cluster_env_steps: int) -> None:
+    """Warns if a resumed run's schedules jump because ``run.total_env_steps`` has changed.
+
+    ``budget_before`` is the old value of that setting. The steps of all nodes so far,
+    ``cluster_env_steps``, are now another fraction of it. The old fraction is not kept, because a
+    finished run would then train on with its last learning rate, which is often 0.
+    """
+    budget = config.run.total_env_steps
+    before = min(cluster_env_steps / budget_before, 1.0)
+    now = min(cluster_env_steps / budget, 1.0)
+    jumps = []
+    for name, schedule in schedules(config.algorithm).items():
+        old, new = value_at(schedule, before), value_at(schedule, now)
+        if old != new:
+            jumps.append(f"algorithm.{name} jumps from {old:.3g} to {new:.3g}")
+    if config.run.callbacks and before != now:
+        jumps.append("callbacks see the new progress")
+    if jumps:
+        _log.warning(
+            "the budget is now %s env_steps instead of %s, so the progress of the run changes "
+            "from %.0f %% to %.0f %%: %s. To keep a value, set it to that number: --set "
+            "algorithm.NAME=VALUE",
+            f"{budget:,}",
+            f"{budget_before:,}",
+            100 * before,
+            100 * now,
+            "; ".join(jumps),
+        )
+
+
+def _describe_changes(changed: Differences) -> str:
+    if not changed:
+        return "No setting has changed since the checkpoint."
+    return f"Changed since the checkpoint: {describe_differences(changed)}."

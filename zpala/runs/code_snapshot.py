@@ -1,0 +1,80 @@
+"""Freezes the user's code in the run directory, for jobs that start hours after their launch.
+
+The copy of /home/me/env.py is RUN/code/home/me/env.py. A node imports the text of the copy in place
+of the original's. So ``__file__`` and the working directory are as at the launch, and the code
+finds its data on the shared disk. If an original is gone, the node imports the copy itself.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from pathlib import Path
+
+from zpala.errors import RunDirectoryError
+from zpala.runs.directory import LAUNCH_FILE
+from zpala.runs.manifest import Record, newest_record
+from zpala.runs.rendezvous import refuse_foreign
+from zpala.system.user_code.files import FROZEN_VARIABLE, SHIPPED_VARIABLE
+from zpala.system.user_code.objects import add_pickles
+
+FOLDER = "code"
+
+
+def freeze(run: Path, record: Record) -> None:
+    """Replaces the frozen code of ``run`` with the source files and the topology of ``record``. Raises OSError."""
+    if (run / FOLDER).is_symlink():
+        (run / FOLDER).unlink()
+    shutil.rmtree(run / FOLDER, ignore_errors=True)
+    (run / FOLDER).mkdir(0o755)
+    contents = {Path(source.path): source.content() for source in record.sources.values()}
+    topology = Path(record.settings["gossip.topology"])
+    if topology.is_absolute() and topology not in contents:
+        contents[topology] = topology.read_bytes()
+    for path, content in contents.items():
+        copy = Path(f"{run / FOLDER}{path}")
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_bytes(content)
+
+
+def protect(run: Path) -> None:
+    """Lets only the owner write the files that decide which code the nodes of ``run`` execute."""
+    for path in _deciding_paths(run):
+        path.chmod(stat.S_IMODE(path.stat().st_mode) & ~0o022)
+
+
+def frozen_variables(run: Path) -> dict[str, str]:
+    """Returns the environment variables with which a node runs the frozen code of ``run``.
+
+    It raises SecurityError if another user could have written the code or the settings, and OSError
+    if a file is missing.
+    """
+    record = _checked_record(run)
+    root = str(run / FOLDER)
+    variables = {FROZEN_VARIABLE: root}
+    gone = [source.path for source in record.sources.values() if not os.path.exists(source.path)]
+    if any(f"{path}:" in str(record.settings) for path in gone):
+        variables[SHIPPED_VARIABLE] = root
+    return variables
+
+
+def load_frozen_objects() -> None:
+    """Makes the run's stored objects, such as lambdas, loadable if this node runs frozen code."""
+    if root := os.environ.get(FROZEN_VARIABLE):
+        record = _checked_record(Path(root).parent)
+        add_pickles(record.pickles())
+
+
+def _checked_record(run: Path) -> Record:
+    for path in _deciding_paths(run):
+        refuse_foreign(path, path.stat())
+    if (record := newest_record(run)) is None:
+        raise RunDirectoryError(f"{run}: the record of the run is missing. Repeat the command.")
+    return record
+
+
+def _deciding_paths(run: Path) -> list[Path]:
+    folders = [run / FOLDER, run / "records"]
+    inside = [path for folder in folders for path in folder.rglob("*")]
+    return [run, run / "config.toml", run / LAUNCH_FILE, *folders, *inside]

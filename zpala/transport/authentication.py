@@ -1,0 +1,89 @@
+"""Accepts only connections with known keys, and counts and logs failed handshakes.
+
+This is a handler for ZAP, ZeroMQ's authentication protocol. It runs in the proxy thread.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from typing import Final
+
+import zmq
+
+from zpala.transport import sockets
+
+ZAP_ADDRESS: Final = "inproc://zeromq.zap.01"  # libzmq expects the context's ZAP handler here
+LOGGED_MAX: Final = 64  # the most distinct rejection messages that are logged
+
+_log = logging.getLogger(__name__)
+
+
+class Rejections:
+    """Counts the failed handshakes of a node's connections, and logs each reason once.
+
+    With ``are_normal``, they are logged only for debugging. In a meeting, a node rejects a new
+    peer until it has read its key, and some of a peer's addresses lead to other machines.
+    """
+
+    def __init__(self, *, are_normal: bool = False) -> None:
+        self._level = logging.DEBUG if are_normal else logging.WARNING
+        self.keys_denied = 0
+        self.handshakes_failed = 0
+        self._logged: set[str] = set()
+
+    def log(self, text: str) -> None:
+        """Logs ``text``, unless it or ``LOGGED_MAX`` other texts have been logged."""
+        if text not in self._logged and len(self._logged) < LOGGED_MAX:
+            self._logged.add(text)
+            _log.log(self._level, "%s", text)
+
+    def note_incoming(self, router: sockets.NetworkSocket, *, keyed: bool) -> None:
+        """Counts and logs the new failed handshakes of connections to this node."""
+        for event, value in router.failed_handshakes():
+            if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # ``Gatekeeper`` has counted it
+                continue
+            self.handshakes_failed += 1
+            if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
+                self.log(f"a connection to this node was rejected: {explain_failure(value, keyed)}")
+
+
+class Gatekeeper:
+    """Answers libzmq's authentication requests, and admits only the public keys in ``allowed``.
+
+    Create it before the ROUTER of the same context, and close its socket after the ROUTER. A ROUTER
+    without a key sends no requests.
+    """
+
+    def __init__(self, context: sockets.Context, rejections: Rejections, allowed: Collection[str | None]) -> None:
+        self.allowed = allowed
+        self.socket = context.socket(zmq.ROUTER)
+        self.socket.bind(ZAP_ADDRESS)
+        self._rejections = rejections
+
+    def answer(self) -> None:
+        """Answers the request that waits in ``socket``; counts and logs it if it is denied."""
+        link, _, version, request_id, _, address, _, _, key = self.socket.recv_multipart()
+        public = key.hex()
+        is_known = public in self.allowed
+        if not is_known:
+            self._rejections.keys_denied += 1
+            self._rejections.log(
+                f"a connection from {address.decode(errors='replace')} was rejected: "
+                f"its key {public} is not in hosts.txt. "
+                "If it belongs to a node, add it to every copy"
+            )
+        # The User-Id becomes a property of all messages of this connection.
+        status = [b"200", b"OK", public.encode()] if is_known else [b"400", b"unknown key", b""]
+        self.socket.send_multipart([link, b"", version, request_id, *status, b""])
+
+
+def explain_failure(value: int, keyed: bool) -> str:
+    """Explains a ``zmq.PROTOCOL_ERROR_*`` to the user. With ``keyed``, this side has a key."""
+    if value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
+        return "the peer expects another key. Check this node's line in every copy of hosts.txt"
+    if value != zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
+        return "the peer does not speak this protocol"
+    if keyed:
+        return "the peer doesn't use keys. Check its copy of hosts.txt"
+    return "the peer uses keys, but this node's hosts.txt has none. Give every node the same hosts.txt"
