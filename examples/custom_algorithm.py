@@ -13,7 +13,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala import ActorCritic, Algorithm, AlgorithmSettings, Needs, Rollout, Schedule, Statistics
+from zpala import ActorCritic, Algorithm, AlgorithmSettings, Capabilities, Rollout, Schedule, Statistics
 
 
 class ReinforceSettings(AlgorithmSettings):
@@ -29,7 +29,8 @@ class Reinforce(Algorithm):
     is not used.
     """
 
-    NEEDS = Needs(uneven_steps=True)  # ``act`` keeps nothing for ``update``, so no environment has to wait for another.
+    # ``act`` keeps nothing for ``update``, so no environment has to wait for another.
+    NEEDS = Capabilities(uneven_steps=True)
     Settings = ReinforceSettings
     network: ActorCritic
 

@@ -10,7 +10,17 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala import Context, Needs, OffPolicy, ReplaySettings, Rollout, Schedule, Statistics, Transitions, TwinCritics
+from zpala import (
+    Capabilities,
+    Context,
+    OffPolicy,
+    ReplaySettings,
+    Rollout,
+    Schedule,
+    Statistics,
+    Transitions,
+    TwinCritics,
+)
 
 POLICY_DELAY = 2
 
@@ -28,7 +38,8 @@ class TD3(OffPolicy):
         tau: float = Field(0.005, gt=0, le=1, description="Weight of the network in each update of its target.")
         noise: float = Field(0.1, ge=0, description="Standard deviation of the noise for exploration.")
 
-    NEEDS = Needs(heads="twin_critics", uneven_steps=True)  # ``act`` keeps nothing, so nodes can share their steps.
+    # ``act`` keeps nothing, so nodes can share their steps.
+    NEEDS = Capabilities(heads="twin_critics", uneven_steps=True)
     network: TwinCritics
     settings: Settings
 

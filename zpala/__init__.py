@@ -38,7 +38,7 @@ if typing.TYPE_CHECKING:
     from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
     from zpala.rl.algorithms.ppo import PPO, PPOSettings
     from zpala.rl.algorithms.sac import SAC, SACSettings
-    from zpala.rl.learning.algorithm import Algorithm, Context, Needs, Statistics
+    from zpala.rl.learning.algorithm import Algorithm, Capabilities, Context, Statistics
     from zpala.rl.learning.hyperparameters import AlgorithmSettings, Schedule
     from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
     from zpala.rl.learning.optimizers import Optimizer, clip_gradient_norm
@@ -60,6 +60,7 @@ __all__ = [
     "Algorithm",
     "AlgorithmSettings",
     "Callback",
+    "Capabilities",
     "Comparison",
     "ConfigError",
     "Context",
@@ -73,7 +74,6 @@ __all__ = [
     "LoopEnv",
     "NStepQ",
     "NStepQSettings",
-    "Needs",
     "Network",
     "NetworkError",
     "OffPolicy",
@@ -140,7 +140,7 @@ _NAMES_BY_MODULE = {
     "zpala.rl.algorithms.sac": ["SAC", "SACSettings"],
     "zpala.environments.adapters.instances": ["Instance"],
     "zpala.environments.adapters.loop_env": ["LoopEnv"],
-    "zpala.rl.learning.algorithm": ["Algorithm", "Context", "Needs", "Statistics"],
+    "zpala.rl.learning.algorithm": ["Algorithm", "Context", "Capabilities", "Statistics"],
     "zpala.rl.learning.hyperparameters": ["AlgorithmSettings", "Schedule"],
     "zpala.rl.learning.off_policy": ["OffPolicy", "ReplaySettings"],
     "zpala.rl.learning.optimizers": ["Optimizer", "clip_gradient_norm"],

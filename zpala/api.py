@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from zpala.callback import Callback
 from zpala.cluster.launch import choose_nodes, launch
-from zpala.cluster.plan import Machines
+from zpala.cluster.plan import RemoteOptions
 from zpala.config.options import OPTIONS
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings, to_builtin_types
@@ -546,7 +546,7 @@ def train(
         config, default_nodes = resumed_launch(file, overrides, trust=trust)
     else:
         config = load_config(file, overrides)
-    machines = Machines(
+    machines = RemoteOptions(
         peers=None if peers is None else user_path(peers),
         python=None if python is None else os.fspath(python),
         setup=setup,

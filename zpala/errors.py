@@ -134,11 +134,11 @@ class NetworkError(Error):
     exit_code = ExitCode.NETWORK
 
 
-class Unknown(NetworkError):
+class SlurmStateUnknown(NetworkError):
     """Slurm can't tell the state of a run's jobs, so they may exist."""
 
 
-class Unanswered(Unknown):
+class SlurmUnanswered(SlurmStateUnknown):
     """A command of Slurm has got no answer from the controller. It may have had its effect."""
 
 

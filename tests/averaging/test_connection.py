@@ -16,14 +16,14 @@ from tests.averaging.vector_model import VectorModel
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.averaging.connection import Connection
-from zpala.averaging.transport_threads import ProcessControl
+from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import Interrupted
-from zpala.gossip.arguments import Cluster, Goal, History
+from zpala.gossip.arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.gossip.messages import Progress, Round
+from zpala.gossip.messages import ProcessProgress, RoundStatus
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
-from zpala.gossip.store import Store
-from zpala.system.threads import Supervisor
+from zpala.gossip.store import StepStore
+from zpala.system.threads import ThreadSupervisor
 from zpala.transport.binding import claim_rank
 from zpala.transport.topology_files import load_topology
 
@@ -41,7 +41,7 @@ class Node:
     budget: int = 600
     agreement: dict[str, str] = field(default_factory=dict)
     start: float = 0.0
-    store: Store | None = None
+    store: StepStore | None = None
     notes: bytes = b""
     interrupt: threading.Event = field(default_factory=threading.Event)
     vector: torch.Tensor = field(init=False)
@@ -62,11 +62,11 @@ class Node:
         agreement = {"seed": "1", **self.agreement}
         made = Connection(
             claim,
-            Cluster(self.hosts, topology, self.settings, agreement, store=self.store),
-            Goal(self.budget),
-            History(),
+            ClusterSpec(self.hosts, topology, self.settings, agreement, store=self.store),
+            StopConditions(self.budget),
+            PriorTraining(),
             self.model,
-            ProcessControl(Supervisor(), self.interrupt.is_set),
+            ProcessHooks(ThreadSupervisor(), self.interrupt.is_set),
         )
         try:
             with made as port:
@@ -75,7 +75,7 @@ class Node:
                 deadline = time.monotonic() + LIMIT_S
                 while not all(node.has_joined for node in nodes):
                     assert time.monotonic() < deadline
-                    port.serve(Progress(), 0)
+                    port.serve(ProcessProgress(), 0)
                     time.sleep(0.01)
                 self.learn(self, port)
         finally:
@@ -84,7 +84,7 @@ class Node:
 
     def step(self, port: Connection, size: float) -> int:
         """One update: a drift of ``size`` in a direction of this node's own, kept in a ledger."""
-        staleness = port.boundary(Progress(updates=self.updates, env_steps=self.updates))
+        staleness = port.boundary(ProcessProgress(updates=self.updates, env_steps=self.updates))
         drift = np.random.default_rng([self.rank, self.updates]).normal(0, size, NUMEL).astype(np.float32)
         self.vector.add_(torch.from_numpy(drift))
         self.drift += drift
@@ -100,7 +100,7 @@ def until_the_budget(size: float) -> Callable[[Node, Connection], None]:
         node.step(port, size)
         while not port.view.finish_reason and port.view.other_env_steps + node.updates < node.budget:
             node.step(port, size)
-        port.drain("budget", Progress(updates=node.updates, env_steps=node.updates), LIMIT_S)
+        port.drain("budget", ProcessProgress(updates=node.updates, env_steps=node.updates), LIMIT_S)
 
     return learn
 
@@ -147,18 +147,18 @@ def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
 
     def learn(node: Node, port: Connection) -> None:
         deadline = time.monotonic() + LIMIT_S
-        port.boundary(Progress())
+        port.boundary(ProcessProgress())
         node.interrupt.set()
         while port.deltas_applied < wanted and time.monotonic() < deadline:
             drift = np.random.default_rng([node.rank, node.updates]).normal(0, 1e-3, NUMEL).astype(np.float32)
             node.vector.add_(torch.from_numpy(drift))
             node.drift += drift
             node.updates += 1
-            port.average(Progress())
+            port.average(ProcessProgress())
             time.sleep(1e-3)
         node.interrupt.clear()
         port.updated()
-        port.drain("target", Progress(updates=1), LIMIT_S)
+        port.drain("target", ProcessProgress(updates=1), LIMIT_S)
 
     hosts = host_list(2)
     nodes = [Node(i, hosts, GossipSettings(), learn, budget=10**9, start=1.0 + i) for i in range(2)]
@@ -171,16 +171,16 @@ def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
 
 def test_the_final_average_includes_what_was_learned_in_an_unfinished_round(pool: ThreadPoolExecutor) -> None:
     def learn(node: Node, port: Connection) -> None:
-        port.report_round(Round())
+        port.report_round(RoundStatus())
         deadline = time.monotonic() + LIMIT_S
         while not port.deltas_applied:
             assert time.monotonic() < deadline, "the round has not begun with an exchange"
-            port.attend(Progress(), 0.02)
+            port.attend(ProcessProgress(), 0.02)
         node.vector.add_(node.rank)
-        port.drain("target", Progress(), LIMIT_S)
+        port.drain("target", ProcessProgress(), LIMIT_S)
 
     hosts = host_list(2)
-    nodes = [Node(i, hosts, GossipSettings(), learn, start=1.0, store=Store(100, 1)) for i in range(2)]
+    nodes = [Node(i, hosts, GossipSettings(), learn, start=1.0, store=StepStore(100, 1)) for i in range(2)]
     list(pool.map(lambda node: node.run(nodes), nodes))
     for node in nodes:
         np.testing.assert_allclose(node.vector, 1.5)
@@ -198,7 +198,7 @@ def test_no_learner_runs_further_than_its_staleness_bound(pool: ThreadPoolExecut
                 port.view.eligible and not port.view.finish_reason
             ):  # there was a peer to wait for when this update began
                 seen[node.rank].append(staleness)
-        port.drain("target", Progress(updates=node.updates, env_steps=node.updates), LIMIT_S)
+        port.drain("target", ProcessProgress(updates=node.updates, env_steps=node.updates), LIMIT_S)
 
     nodes = [Node(i, hosts, GossipSettings(max_staleness=bound), learn, budget=10**9, start=1.0) for i in range(3)]
     ports = list(pool.map(lambda node: node.run(nodes), nodes))

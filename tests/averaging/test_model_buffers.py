@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import torch
 
 from tests.averaging.vector_model import VectorModel
-from zpala.averaging.model_buffers import ALONE_S, PUBLISH_SHARE, Handover
-from zpala.gossip.events import AdoptState, DeltaQueued
+from zpala.averaging.model_buffers import ALONE_S, PUBLISH_SHARE, ModelBuffers
+from zpala.gossip.events import DeltaQueued, LoadPeerState
 
 COPY_S = 0.001
 
@@ -26,7 +26,7 @@ class Clock:
 
 def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely() -> None:
     clock = Clock()
-    handover = Handover(VectorModel(torch.zeros(16)), clock)
+    handover = ModelBuffers(VectorModel(torch.zeros(16)), clock)
 
     def publishes_after(seconds: float, *, alone: bool) -> bool:
         clock.now += seconds
@@ -43,7 +43,7 @@ def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely
 def test_a_state_that_is_copied_during_a_shared_update_is_the_one_before_it() -> None:
     parameters = torch.zeros(16)
     model = VectorModel(parameters, b"old")
-    handover = Handover(model)
+    handover = ModelBuffers(model)
     handover.keep_state()
     model.notes = b"new"
     parameters.add_(1.0)
@@ -60,11 +60,11 @@ def test_a_state_that_is_copied_during_a_shared_update_is_the_one_before_it() ->
 
 def test_a_state_that_has_arrived_is_not_overwritten_and_replaces_the_queued_deltas() -> None:
     parameters = torch.zeros(16)
-    handover = Handover(VectorModel(parameters))
+    handover = ModelBuffers(VectorModel(parameters))
     handover.memory.buffers[0][:] = 1.0
     handover.deltas.append(DeltaQueued(sequence=1, buffer=0, rank=1, peer_version=0, distance=0.1))
     handover.memory.state_parts["parameters"][:] = 5.0
-    handover.adoption = AdoptState(version=3, optimizer_steps=3)
+    handover.adoption = LoadPeerState(version=3, optimizer_steps=3)
     handover.wanted_state_id = 1
     assert handover.capture() is None
     assert handover.adopt() is not None

@@ -28,11 +28,11 @@ ROOT = Path(__file__).resolve().parents[2]
 def test_launch_passes_the_number_of_nodes_and_its_status(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[tuple[Config, int]] = []
 
-    def record(config: Config, *, nodes: int, resume: bool | None, verbose: bool) -> launch.Outcome:
+    def record(config: Config, *, nodes: int, resume: bool | None, verbose: bool) -> launch.LaunchResult:
         assert resume is None
         assert verbose
         calls.append((config, nodes))
-        return launch.Outcome(Path("run"), 7)
+        return launch.LaunchResult(Path("run"), 7)
 
     monkeypatch.setattr(launch, "launch", record)
     assert run("launch", str(ROOT / "examples/cartpole.toml"), "-n", "3", "--seed", "5", "-v")[0] == 7

@@ -25,7 +25,7 @@ from typing import Any
 import xxhash
 
 from zpala.cluster import reconciler
-from zpala.cluster.remote.files import CHUNK_BYTES, Changed, Entry, Folder, Range, copy
+from zpala.cluster.remote.files import CHUNK_BYTES, FileChanged, FileInfo, LocalFolder, Range, copy
 from zpala.errors import ConfigError, Error, NetworkError
 
 FAULTS_UNTIL_S = 240.0
@@ -88,7 +88,7 @@ def model(version: int) -> bytes:
     return f"{version:08d}".encode() * (CHUNK_BYTES // 8 + 1 if version % 16 == 15 else 1)
 
 
-class Source(Folder):
+class Source(LocalFolder):
     """The files of ``machine``. The connection may end before any message, and the node may replace its model."""
 
     def __init__(self, world: World, machine: Machine) -> None:
@@ -107,7 +107,7 @@ class Source(Folder):
 
 @dataclass
 class Worker:
-    """The thread of one node in ``Loop``."""
+    """The thread of one node in ``ActionExecutor``."""
 
     free_at: float = 0.0
     action: Any = None
@@ -124,14 +124,16 @@ class Launcher:
         self.rules = rules = world.rules
         self.generation = world.generation
         self.workers = [Worker() for _ in world.machines]
-        self.wanted = rules.Wanted(goal, world.now, STOP_S, kills=goal is not rules.Goal.STOP, wait_for=world.wait_for)
+        self.wanted = rules.DesiredState(
+            goal, world.now, STOP_S, kills=goal is not rules.Goal.STOP, wait_for=world.wait_for
+        )
         self.restarts: list[list[float]] = [[] for _ in world.machines]
         self.saw_the_end_at: float | None = None
         sightings = [self.sight(rank) for rank in range(len(world.machines))]
         self.begun = goal is rules.Goal.STOP or rules.must_attach(sightings, may_fetch=bool(world.unfetched))
         if not self.begun:
             require(
-                all(sighting.stage is not rules.Stage.TRAINING for sighting in sightings),
+                all(sighting.stage is not rules.ProcessStage.TRAINING for sighting in sightings),
                 "a running run is not started anew",
             )
             self.generation += 1
@@ -145,19 +147,21 @@ class Launcher:
         machine, worker = world.machines[rank], self.workers[rank]
         if world.now < machine.down_until:
             worker.listens = False
-            return rules.Sighting(problem=NetworkError("lost"))
+            return rules.ObservedStatus(problem=NetworkError("lost"))
         process = machine.process
         if process and not process.held:
-            stage = rules.Stage.TRAINING
+            stage = rules.ProcessStage.TRAINING
         elif machine.generation == self.generation:
-            stage = rules.Stage.ENDED
+            stage = rules.ProcessStage.ENDED
         elif process and process.held and process.owner is self:
-            stage = rules.Stage.READY if world.now >= process.ready_at else rules.Stage.CHECKING
+            stage = rules.ProcessStage.READY if world.now >= process.ready_at else rules.ProcessStage.CHECKING
         else:
-            stage = rules.Stage.OUTDATED if process or world.now < machine.locked_until else rules.Stage.IDLE
-        exit_code = machine.exit_code if stage is rules.Stage.ENDED else None
+            stage = (
+                rules.ProcessStage.OUTDATED if process or world.now < machine.locked_until else rules.ProcessStage.IDLE
+            )
+        exit_code = machine.exit_code if stage is rules.ProcessStage.ENDED else None
         fetched = world.copies[rank] == machine.version
-        return rules.Sighting(stage, exit_code, worker.failure, fetched=fetched, listens=worker.listens)
+        return rules.ObservedStatus(stage, exit_code, worker.failure, fetched=fetched, listens=worker.listens)
 
     def perform(self, action: Any) -> None:
         rules, world = self.rules, self.world
@@ -165,7 +169,7 @@ class Launcher:
         process = machine.process
         if world.now < machine.down_until:
             raise NetworkError("lost")
-        if isinstance(action, rules.Start):
+        if isinstance(action, rules.StartNode):
             if process or world.now < machine.locked_until:
                 require(world.had_two_launchers, "never two copies of a node")
                 raise ConfigError("its process is still running")  # The lock of the node's folder refuses it.
@@ -173,7 +177,7 @@ class Launcher:
             worker.listens = True
             machine.generation = None
             machine.process = Process(self, world.now + world.random.uniform(1, 20))
-        elif isinstance(action, rules.Release) and process and process.held and process.owner is self:
+        elif isinstance(action, rules.ReleaseNode) and process and process.held and process.owner is self:
             require(
                 world.generation >= self.generation and action.rank in world.unfetched,
                 "a later command finds every node",
@@ -181,13 +185,13 @@ class Launcher:
             process.held = worker.listens = False
             process.joins_at = world.now + world.random.uniform(1, 30)
             machine.generation = self.generation
-        elif isinstance(action, rules.Signal) and process:
+        elif isinstance(action, rules.SignalNode) and process:
             if action.number == signal.SIGKILL:
                 machine.end(128 + signal.SIGKILL)
             elif process.ends_at is None:
                 process.ends_at = world.now + (500 if process.hangs else world.random.uniform(0, 10))
                 process.exit_code = 75
-        elif isinstance(action, rules.Fetch):
+        elif isinstance(action, rules.FetchFiles):
             world.fetch(action.rank)
         if world.now < FAULTS_UNTIL_S and world.random.random() < 0.02:  # The answer is lost.
             machine.down_until = world.now + world.random.choice((0, *OUTAGES_S))
@@ -216,14 +220,14 @@ class Launcher:
                 not (is_overdue and node.last.is_alive and self.wanted.kills and node.tries < rules.TRIES_MAX),
                 "a node that doesn't end is killed",
             )
-        observed = rules.Observed(world.now, tuple(self.nodes), self.begun)
+        observed = rules.ObservedState(world.now, tuple(self.nodes), self.begun)
         if rules.is_finished(observed) and self.saw_the_end_at is None:
             self.saw_the_end_at = world.now
         for action in rules.reconcile(self.wanted, observed):
-            if action is rules.Step.FINISH:
+            if action is rules.LauncherAction.FINISH:
                 self.finish(observed)
                 return False
-            if action is rules.Step.BEGIN:
+            if action is rules.LauncherAction.BEGIN:
                 self.begin()
             else:
                 self.submit(action)
@@ -236,7 +240,7 @@ class Launcher:
             node = rules.after_action(self.nodes[rank], action, error, world.now) if action else self.nodes[rank]
             self.nodes[rank] = rules.after_sighting(node, sighting, world.now)
             process = world.machines[rank].process
-            if process and process.joined and sighting.stage is rules.Stage.TRAINING:
+            if process and process.joined and sighting.stage is rules.ProcessStage.TRAINING:
                 self.nodes[rank] = rules.after_row(self.nodes[rank], frozenset(), world.now)
             worker.report = None
             return
@@ -253,10 +257,10 @@ class Launcher:
         rules, world = self.rules, self.world
         node = self.nodes[action.rank]
         require(not node.busy, "one action at a time for each node")
-        if isinstance(action, rules.Start | rules.Release):
+        if isinstance(action, rules.StartNode | rules.ReleaseNode):
             require(self.saw_the_end_at is None or not action_trains(action, node), "no node is started after the end")
             require(self.wanted.goal not in (rules.Goal.STOP, rules.Goal.KILL), "no node is started during a stop")
-        if isinstance(action, rules.Start):
+        if isinstance(action, rules.StartNode):
             starts = self.restarts[action.rank]
             # Only a start that lasts for ten minutes can reset the count.
             recent = sum(world.now - at < 600 for at in starts)
@@ -264,22 +268,22 @@ class Launcher:
             require(not recent or world.now - starts[-1] >= 5 ** (recent - 1), "restarts have growing pauses")
             starts.append(world.now)
             world.counts["restart"] += len(starts) > 1
-        if isinstance(action, rules.Release):
+        if isinstance(action, rules.ReleaseNode):
             require(self.begun, "no node trains before all have passed their checks")
             world.unfetched.add(action.rank)
         if (
-            isinstance(action, rules.Signal)
+            isinstance(action, rules.SignalNode)
             and action.number == signal.SIGKILL
             and self.wanted.goal is not rules.Goal.KILL
         ):
             require(node.signal and world.now - node.signalled_at >= STOP_S, "a node gets its time for a checkpoint")
-        if isinstance(action, rules.Signal) and not self.begun:
+        if isinstance(action, rules.SignalNode) and not self.begun:
             process = world.machines[action.rank].process
             require(
                 world.had_two_launchers or not process or process.held,
                 "a launch that has not begun stops no node that trains",
             )
-        if isinstance(action, rules.Signal) and action.dismisses:
+        if isinstance(action, rules.SignalNode) and action.dismisses:
             process = world.machines[action.rank].process
             is_member = process and process.joined and process.joins_at < world.now - 10 and not world.had_two_launchers
             require(not (is_member and node.rows), "a node that has trained is left to finish")
@@ -288,7 +292,9 @@ class Launcher:
 
     def begin(self) -> None:
         world = self.world
-        ready = [node for node in self.nodes if node.last.stage is self.rules.Stage.READY and not node.last.problem]
+        ready = [
+            node for node in self.nodes if node.last.stage is self.rules.ProcessStage.READY and not node.last.problem
+        ]
         require(
             len(ready) >= world.wait_for and all(node.probed for node in ready),
             "a run begins with enough connected machines",
@@ -334,7 +340,7 @@ class Launcher:
 
 def action_trains(action: Any, node: Any) -> bool:
     """Returns False for the release of a first process, which may still meet the nodes that finish."""
-    return type(action).__name__ == "Start" or bool(node.late)
+    return type(action).__name__ == "StartNode" or bool(node.late)
 
 
 @dataclass
@@ -368,11 +374,11 @@ class World:
         content = model(machine.version)
         file = self.folder / f"model-{rank}"
         try:
-            with suppress(Changed):
+            with suppress(FileChanged):
                 copy(
                     Source(self, machine),
-                    Folder(self.folder),
-                    {file.name: Entry(len(content), xxhash.xxh3_128_hexdigest(content))},
+                    LocalFolder(self.folder),
+                    {file.name: FileInfo(len(content), xxhash.xxh3_128_hexdigest(content))},
                 )
         finally:
             if file.exists():

@@ -20,10 +20,10 @@ from tests.ports import free_ports
 from tests.waiting import LIMIT_S, wait_until
 from zpala.cluster import dashboard
 from zpala.cluster.dashboard import WatchedRun
-from zpala.cluster.reconciler import Sighting, Stage
-from zpala.cluster.status import NodeReport, Nodes
+from zpala.cluster.reconciler import ObservedStatus, ProcessStage
+from zpala.cluster.status import NodeReport, StatusPoller
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.messages import Condition, EpisodeMeans, Progress, Status
+from zpala.gossip.messages import EpisodeMeans, ProcessProgress, ReportedState, Status
 from zpala.node.reporting import liveness_probe
 from zpala.results.curves import CLUSTER_RETURN, NODE_RETURN, RunCurves, curve
 from zpala.runs.metrics_log import read_rows, returns_of
@@ -65,7 +65,7 @@ def test_a_run_is_shown_and_cannot_be_changed(processes: Processes) -> None:
     port = int(processes("dashboard", "run", "--port", 0).wait_for(r"http://127.0.0.1:(\d+)").group(1))
     wait_for_states(port, {"n0": "running", "n1": "running", "n2": "running"})
     nodes[0].wait_for(r"training return \d")
-    wait_until(lambda: has_logged_return(Nodes(hosts, None).reports()[0], hosts.parent / "run"))
+    wait_until(lambda: has_logged_return(StatusPoller(hosts, None).reports()[0], hosts.parent / "run"))
     nodes[1].send(signal.SIGSTOP)
     nodes[2].send(signal.SIGKILL)
     wait_for_states(port, {"n0": "running", "n1": "unreachable", "n2": "failed"})
@@ -95,11 +95,13 @@ def test_the_table_has_the_return_of_the_curves(tmp_path: Path, monkeypatch: pyt
     run._read()
     returns = []
     # The node's share of the run's last episodes has another mean than its own last episodes.
-    condition = Condition(phase="running", progress=Progress(episodes=EpisodeMeans(99.0, 50)))
+    condition = ReportedState(phase="running", progress=ProcessProgress(episodes=EpisodeMeans(99.0, 50)))
     for newer in ({}, {NODE_RETURN: 25.0, CLUSTER_RETURN: 30.0}):
         status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=(), returns=newer)
         monkeypatch.setattr(
-            run._nodes, "reports", lambda status=status: [NodeReport(HOST, Sighting(Stage.TRAINING, status=status))]
+            run._nodes,
+            "reports",
+            lambda status=status: [NodeReport(HOST, ObservedStatus(ProcessStage.TRAINING, status=status))],
         )
         run._ask()
         returns += [node["return"] for node in cast(Any, run.state["nodes"])]
@@ -112,9 +114,9 @@ def test_without_a_run_directory_the_curves_come_from_the_replies(tmp_path: Path
     run = WatchedRun(tmp_path / "hosts.txt", None)
     for env_steps in (0, 10, 10, 30):
         returns = {NODE_RETURN: env_steps / 10, CLUSTER_RETURN: env_steps / 5}
-        condition = Condition(phase="running", progress=Progress(env_steps=env_steps))
+        condition = ReportedState(phase="running", progress=ProcessProgress(env_steps=env_steps))
         status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=(), returns=returns)
-        run._extend_curves([NodeReport(HOST, Sighting(Stage.TRAINING, status=status))])
+        run._extend_curves([NodeReport(HOST, ObservedStatus(ProcessStage.TRAINING, status=status))])
     chart = cast(Any, dashboard.chart_lines([run.curves], over_time=False))
     assert (chart["x"][0], chart["x"][-1]) == (10, 30)
     assert [(line["return"][0], line["return"][-1]) for line in chart["lines"]] == [(1.0, 3.0), (2.0, 6.0)]
@@ -139,7 +141,7 @@ def test_new_rows_are_read_although_the_clock_of_another_machine_is_ahead(tmp_pa
 def test_silent_connections_take_few_threads_of_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(liveness_probe, "CONNECTIONS_MAX", 1)
     listener = socket.create_server(("127.0.0.1", 0))
-    server = liveness_probe._Server(listener, liveness_probe.Probe(None, ""))
+    server = liveness_probe._HealthServer(listener, liveness_probe.LivenessProbe(None, ""))
     with ExitStack() as stack:
         stack.callback(server.server_close)
         stack.callback(server.shutdown)
@@ -152,7 +154,7 @@ def test_silent_connections_take_few_threads_of_a_node(monkeypatch: pytest.Monke
 def test_a_node_that_hangs_is_not_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    health = liveness_probe.Probe(None, "127.0.0.1", start_limit_s=3000.0)
+    health = liveness_probe.LivenessProbe(None, "127.0.0.1", start_limit_s=3000.0)
     assert health.answer("/healthz")[0] == 200
     health.working()
     now += 2999

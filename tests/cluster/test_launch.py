@@ -20,12 +20,12 @@ from tests.waiting import LIMIT_S
 from zpala.cluster import action_executor, local_backend, reconciler, restart_policy, timeouts
 from zpala.cluster import launch as launching
 from zpala.cluster.launch import choose_nodes, launch
-from zpala.cluster.plan import Machines
+from zpala.cluster.plan import RemoteOptions
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError
 from zpala.runs import directory
-from zpala.runs.directory import Resume, lock
+from zpala.runs.directory import ResumeMode, lock
 
 
 @pytest.fixture(autouse=True)
@@ -99,7 +99,9 @@ def test_the_status_is_that_of_the_child_that_failed(tmp_path: Path) -> None:
 
 
 def test_nodes_that_never_met_do_not_report_success(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def tell_the_node(node: reconciler.Seen, sighting: reconciler.Sighting, now: float) -> reconciler.Seen:
+    def tell_the_node(
+        node: reconciler.TrackedNode, sighting: reconciler.ObservedStatus, now: float
+    ) -> reconciler.TrackedNode:
         if sighting.is_alive:
             (tmp_path / f"n{node.rank}.seen").touch()
         return reconciler.after_sighting(node, sighting, now)
@@ -161,9 +163,10 @@ def test_a_restarted_node_does_not_train_alone_after_the_run(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    ("nodes", "machines"), [(2, Machines(Path("hosts.txt"))), (2, Machines(detach=True)), (None, Machines(python="x"))]
+    ("nodes", "machines"),
+    [(2, RemoteOptions(Path("hosts.txt"))), (2, RemoteOptions(detach=True)), (None, RemoteOptions(python="x"))],
 )
-def test_options_for_local_and_remote_nodes_are_not_mixed(nodes: int | None, machines: Machines) -> None:
+def test_options_for_local_and_remote_nodes_are_not_mixed(nodes: int | None, machines: RemoteOptions) -> None:
     with pytest.raises(ConfigError, match=r"hosts\.txt"):
         choose_nodes(nodes, machines, None)
 
@@ -172,7 +175,7 @@ def test_options_for_local_and_remote_nodes_are_not_mixed(nodes: int | None, mac
 def test_a_line_that_ssh_or_a_shell_could_misread_is_refused(tmp_path: Path, line: str) -> None:
     (tmp_path / "hosts.txt").write_text(line)
     with pytest.raises(ConfigError, match=r"hosts\.txt:1"):
-        launch(configure(tmp_path), nodes=Machines(tmp_path / "hosts.txt"))
+        launch(configure(tmp_path), nodes=RemoteOptions(tmp_path / "hosts.txt"))
 
 
 def test_ctrl_c_reaches_every_child_and_ends_all(tmp_path: Path) -> None:
@@ -189,8 +192,8 @@ def test_a_run_that_another_launch_has_just_taken_is_left_to_it(
     monkeypatch.setattr(directory, "LOCK_S", 0.0)
     stopped = start_run(launch_command())
     with (
-        launching._taken_run(launch_command(), Resume.UNFINISHED) as one,
-        launching._taken_run(launch_command(), Resume.UNFINISHED) as other,
+        launching._taken_run(launch_command(), ResumeMode.UNFINISHED) as one,
+        launching._taken_run(launch_command(), ResumeMode.UNFINISHED) as other,
     ):
         assert one == stopped
         assert other != stopped
@@ -282,5 +285,5 @@ def test_a_new_run_on_other_machines_replaces_no_file_of_the_user(tmp_path: Path
     (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:1\n")
     config = load_config(None, {"run.directory": str(tmp_path / "project")})
     with pytest.raises(RunDirectoryError, match=Path(name).parts[0]):
-        launch(config, nodes=Machines(peers=tmp_path / "hosts.txt", no_trial=True))
+        launch(config, nodes=RemoteOptions(peers=tmp_path / "hosts.txt", no_trial=True))
     assert file.read_text() == "mine"

@@ -12,7 +12,7 @@ import pytest
 
 from zpala.cluster import launch_display
 from zpala.cluster.launch_display import Display
-from zpala.cluster.reconciler import State
+from zpala.cluster.reconciler import DisplayState
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
@@ -50,7 +50,7 @@ def test_the_line_has_the_sums_and_the_worst() -> None:
         shown.take_row("n0", {"charts/cluster_return": 21.0, "charts/cluster_SPS": 10.0})
         shown.take_row("n1", {"charts/cluster_return": 20.0})
         line = shown.line()
-        shown.nodes["n1"].state = State.FAILED
+        shown.nodes["n1"].state = DisplayState.FAILED
         without_n1 = shown.line()
     for part in ("env_steps 200 (20 %)", "SPS 30", "return 20.5", "1/2 peers", "0:01:20 left"):
         assert part in line
@@ -78,7 +78,7 @@ def test_verbose_shows_every_column_within_80_characters(monkeypatch: pytest.Mon
 def test_a_line_comes_when_every_living_node_has_sent_a_new_row() -> None:
     output = io.StringIO()
     with display(output) as shown:
-        shown.nodes["n2"].state = State.FAILED
+        shown.nodes["n2"].state = DisplayState.FAILED
         for step, name in enumerate(["n0", "n1", "n1", "n0", "n0", "n0"]):
             shown.take_row(name, row(step, 1, 1))
     # n0 n1 | n1 n0 | n0 n0: the last one overtakes the silent n1
@@ -111,7 +111,7 @@ def test_a_resumed_node_shows_what_it_had_reached(tmp_path: Path) -> None:
 def test_an_evaluation_after_training_is_no_new_interval() -> None:
     output = io.StringIO()
     with display(output) as shown:
-        shown.nodes["n1"].state = shown.nodes["n2"].state = State.FINISHED
+        shown.nodes["n1"].state = shown.nodes["n2"].state = DisplayState.FINISHED
         last = row(100, 1, 1, time_s=2.5)
         shown.take_row("n0", last)
         shown.take_row("n0", {**last, "eval/return": 20.0, "eval/cluster_env_steps": 100})
@@ -204,7 +204,7 @@ def test_without_a_terminal_there_are_no_escape_codes(monkeypatch: pytest.Monkey
     monkeypatch.setattr("zpala.cluster.launch_display.FIRST_NOTICE_S", 0.0)
     monkeypatch.setattr("zpala.cluster.launch_display.NOTICE_INTERVAL_S", float("inf"))
     with display(output) as shown:
-        shown.nodes["n0"].state = State.UNREACHABLE
+        shown.nodes["n0"].state = DisplayState.UNREACHABLE
         shown.refresh()
         shown.refresh()
         shown.note("n0", "a note")
@@ -230,7 +230,7 @@ def test_a_dumb_terminal_gets_lines_and_no_colour_is_obeyed(monkeypatch: pytest.
     assert "failed: n1 ended with exit status 3 after" in output.getvalue()
     assert "no checkpoint yet, start again: " in output.getvalue()
     assert "zpala launch runs/x --resume -n 3\n" in output.getvalue()
-    shown.nodes["n0"].state = State.FINISHED
+    shown.nodes["n0"].state = DisplayState.FINISHED
     shown.summarise(3)
     assert output.getvalue().endswith("zpala eval runs/x\n"), "the others have finished the run"
 

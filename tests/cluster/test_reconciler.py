@@ -16,16 +16,16 @@ from zpala.cluster import reconciler
 from zpala.cluster.reconciler import (
     APART_S,
     TRIES_MAX,
-    Fetch,
+    DesiredState,
+    FetchFiles,
     Goal,
-    Observed,
-    Seen,
-    Sighting,
-    Signal,
-    Stage,
-    Start,
-    Step,
-    Wanted,
+    LauncherAction,
+    ObservedState,
+    ObservedStatus,
+    ProcessStage,
+    SignalNode,
+    StartNode,
+    TrackedNode,
     after_action,
     after_row,
     after_sighting,
@@ -34,19 +34,22 @@ from zpala.cluster.reconciler import (
     never_reached,
     reconcile,
 )
-from zpala.errors import ExitCode, Unanswered
+from zpala.errors import ExitCode, SlurmUnanswered
 
-RUN = Wanted(Goal.RUN, 0.0, 25.0)
+RUN = DesiredState(Goal.RUN, 0.0, 25.0)
 # Each mutant replaces one piece of the reconciler's source.
 MUTANTS = {
-    "acts on a busy node": ("Step.WAIT if node.busy else run.step(node)", "run.step(node)"),
+    "acts on a busy node": ("LauncherAction.WAIT if node.busy else run.step(node)", "run.step(node)"),
     "starts a node beside its old process": (
         "        if not node.last.is_alive:\n",
-        "        if not node.last.is_alive or node.last.stage is Stage.OUTDATED:\n",
-        "node.last.stage is Stage.IDLE or",
-        "node.last.stage is not Stage.ENDED or",
+        "        if not node.last.is_alive or node.last.stage is ProcessStage.OUTDATED:\n",
+        "node.last.stage is ProcessStage.IDLE or",
+        "node.last.stage is not ProcessStage.ENDED or",
     ),
-    "releases before the checks": ("Release(node.rank) if self._observed.begun else None", "Release(node.rank)"),
+    "releases before the checks": (
+        "ReleaseNode(node.rank) if self._observed.begun else None",
+        "ReleaseNode(node.rank)",
+    ),
     "begins without probing": (
         "if unprobed := [rank for rank in ranks if not nodes[rank].probed]:",
         "if unprobed := []:",
@@ -59,14 +62,14 @@ MUTANTS = {
     "restarts at once": ("self._now < node.since + restart.pause_s", "False"),
     "restarts without a limit": ("plan_restart(node.attempts,", "plan_restart(min(node.attempts, 3),"),
     "kills at once": ("if waited_s < wanted.stop_s:", "if False:"),
-    "never kills": ("reason) if wanted.kills else None", "reason) if False else Step.WAIT"),
+    "never kills": ("reason) if wanted.kills else None", "reason) if False else LauncherAction.WAIT"),
     "leaves the last files": ("if wants_files and not node.last.fetched", "if False and not node.last.fetched"),
     "takes a lost node for fetched": ("(node.last.fetched and not node.last.is_alive)", "node.last.fetched"),
-    "forgets a release": ("used=node.used or isinstance(action, Release)", "used=node.used"),
+    "forgets a release": ("used=node.used or isinstance(action, ReleaseNode)", "used=node.used"),
     "detaches from a finished run": ("is Goal.DETACH and is_finished(observed):", "is None:"),
     "waits for a lost machine forever": ("self._now < max(*lost_at, *changed_at) + limit_s", "True"),
     "lets a late node train alone": ("if is_over and (not node.has_joined", "if False and (not node.has_joined"),
-    "stops a node that finishes": ("(not node.has_joined or node.last.stage is not Stage.TRAINING)", "True"),
+    "stops a node that finishes": ("(not node.has_joined or node.last.stage is not ProcessStage.TRAINING)", "True"),
     "starts a running run anew": ("return has_finished or any(", "return has_finished and any("),
     "reports success after a stop": (
         "    if is_done:",
@@ -102,8 +105,8 @@ def test_the_simulator_catches_a_mutant(name: str, monkeypatch: pytest.MonkeyPat
         _ = [simulate(seed, mutant) for seed in range(500)]
 
 
-def training(rank: int, unmet: set[int], until: float) -> Seen:
-    node = first_seen(rank, Sighting(Stage.TRAINING), 0.0)
+def training(rank: int, unmet: set[int], until: float) -> TrackedNode:
+    node = first_seen(rank, ObservedStatus(ProcessStage.TRAINING), 0.0)
     return after_row(after_row(node, frozenset(unmet), 0.0), frozenset(unmet), until)
 
 
@@ -113,27 +116,33 @@ def training(rank: int, unmet: set[int], until: float) -> Seen:
     ids=["crash loop", "no progress", "stable"],
 )
 def test_a_killed_node_is_restarted_by_the_restart_policy(trains: bool, lifetime_s: int, pauses_s: list[int]) -> None:
-    node = first_seen(0, Sighting(), 0.0)
+    node = first_seen(0, ObservedStatus(), 0.0)
     now = 0
     pauses = []
-    while len(node.starts) <= 10 and (actions := reconcile(RUN, Observed(now, [node], True))) != [Step.FINISH]:
+    while len(node.starts) <= 10 and (actions := reconcile(RUN, ObservedState(now, [node], True))) != [
+        LauncherAction.FINISH
+    ]:
         if not actions:
             now += 1
             continue
-        assert isinstance(actions[0], Start)
+        assert isinstance(actions[0], StartNode)
         pauses.append(now - node.since)
-        node = after_sighting(after_action(node, actions[0], None, now), Sighting(Stage.TRAINING), now)
+        node = after_sighting(after_action(node, actions[0], None, now), ObservedStatus(ProcessStage.TRAINING), now)
         if trains:
             node = after_row(node, frozenset(), now)
         now += lifetime_s
-        node = after_sighting(node, Sighting(Stage.ENDED), now)
+        node = after_sighting(node, ObservedStatus(ProcessStage.ENDED), now)
     assert pauses[1:] == pauses_s
 
 
 def test_the_smaller_of_two_groups_that_never_met_is_stopped() -> None:
     def signalled(until: float, *unmet: set[int]) -> list[int]:
         nodes = [training(rank, ranks, until) for rank, ranks in enumerate(unmet)]
-        return [action.rank for action in reconcile(RUN, Observed(until, nodes, True)) if isinstance(action, Signal)]
+        return [
+            action.rank
+            for action in reconcile(RUN, ObservedState(until, nodes, True))
+            if isinstance(action, SignalNode)
+        ]
 
     assert signalled(APART_S + 1, {1, 2}, {0}, {0}) == [0]
     assert signalled(APART_S + 1, {1, 2}, {0, 3}, {0, 3}, {1, 2}) == [1, 2], (
@@ -145,39 +154,44 @@ def test_the_smaller_of_two_groups_that_never_met_is_stopped() -> None:
 
 def test_nodes_that_finish_without_having_met_are_no_success() -> None:
     def status(*unmet: set[int]) -> int:
-        nodes = [replace(training(rank, ranks, 1.0), last=Sighting(Stage.ENDED, 0)) for rank, ranks in enumerate(unmet)]
-        return exit_status(Observed(2.0, nodes, True))
+        nodes = [
+            replace(training(rank, ranks, 1.0), last=ObservedStatus(ProcessStage.ENDED, 0))
+            for rank, ranks in enumerate(unmet)
+        ]
+        return exit_status(ObservedState(2.0, nodes, True))
 
     assert (status(set(), set()), status({1}, {0})) == (ExitCode.FINISHED, ExitCode.NETWORK)
 
 
 def test_a_node_that_started_too_late_for_the_run_was_never_reached() -> None:
-    late = first_seen(1, Sighting(Stage.TRAINING), 0.0)
-    assert never_reached(Observed(2.0, [training(0, {1}, 1.0), late], True)) == [1]
-    assert never_reached(Observed(2.0, [training(0, set(), 1.0), late], True)) == []
+    late = first_seen(1, ObservedStatus(ProcessStage.TRAINING), 0.0)
+    assert never_reached(ObservedState(2.0, [training(0, {1}, 1.0), late], True)) == [1]
+    assert never_reached(ObservedState(2.0, [training(0, set(), 1.0), late], True)) == []
 
 
 def test_a_machine_that_always_has_new_files_is_given_up() -> None:
-    node = first_seen(0, Sighting(Stage.ENDED, 0, fetched=False), 0.0, used=True)
+    node = first_seen(0, ObservedStatus(ProcessStage.ENDED, 0, fetched=False), 0.0, used=True)
     for _ in range(TRIES_MAX):
-        assert reconcile(RUN, Observed(1.0, [node], True)) == [Fetch(0)]
-        node = after_action(node, Fetch(0), None, 1.0)
-    assert reconcile(RUN, Observed(1.0, [node], True)) == [Step.FINISH]
-    assert exit_status(Observed(1.0, [node], True)) == ExitCode.NETWORK
+        assert reconcile(RUN, ObservedState(1.0, [node], True)) == [FetchFiles(0)]
+        node = after_action(node, FetchFiles(0), None, 1.0)
+    assert reconcile(RUN, ObservedState(1.0, [node], True)) == [LauncherAction.FINISH]
+    assert exit_status(ObservedState(1.0, [node], True)) == ExitCode.NETWORK
 
 
 def test_a_queued_job_is_awaited_while_slurm_is_silent() -> None:
-    queued = first_seen(0, Sighting(Stage.QUEUED), 0.0)
-    silent = after_sighting(queued, Sighting(problem=Unanswered("timed out")), 1.0)
-    assert reconcile(replace(RUN, starts=False), Observed(60.0, [silent], True)) == []
+    queued = first_seen(0, ObservedStatus(ProcessStage.QUEUED), 0.0)
+    silent = after_sighting(queued, ObservedStatus(problem=SlurmUnanswered("timed out")), 1.0)
+    assert reconcile(replace(RUN, starts=False), ObservedState(60.0, [silent], True)) == []
 
 
 def test_zpala_stop_reports_a_node_that_the_launcher_would_kill() -> None:
-    node = after_action(first_seen(0, Sighting(Stage.TRAINING), 0.0), Signal(0, signal.SIGTERM), None, 0.0)
-    late = Observed(26.0, [node], True)
+    node = after_action(
+        first_seen(0, ObservedStatus(ProcessStage.TRAINING), 0.0), SignalNode(0, signal.SIGTERM), None, 0.0
+    )
+    late = ObservedState(26.0, [node], True)
     (action,) = reconcile(replace(RUN, goal=Goal.STOP), late)
-    assert isinstance(action, Signal)
+    assert isinstance(action, SignalNode)
     assert action.number == signal.SIGKILL
-    assert reconcile(replace(RUN, goal=Goal.STOP, kills=False), late) == [Step.FINISH]
-    always_busy = Observed(10_000.0, [replace(node, busy=True)], True)
-    assert reconcile(replace(RUN, goal=Goal.STOP), always_busy) == [Step.FINISH]
+    assert reconcile(replace(RUN, goal=Goal.STOP, kills=False), late) == [LauncherAction.FINISH]
+    always_busy = ObservedState(10_000.0, [replace(node, busy=True)], True)
+    assert reconcile(replace(RUN, goal=Goal.STOP), always_busy) == [LauncherAction.FINISH]

@@ -22,12 +22,12 @@ import zpala
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.cluster import status as tool
-from zpala.cluster.reconciler import Sighting, Stage, State
-from zpala.cluster.status import NodeReport, Nodes, as_text, compared
+from zpala.cluster.reconciler import DisplayState, ObservedStatus, ProcessStage
+from zpala.cluster.status import NodeReport, StatusPoller, as_text, compared
 from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.messages import Condition, EpisodeMeans, PeerStatus, Progress, Query, Status
+from zpala.gossip.messages import EpisodeMeans, PeerStatus, ProcessProgress, ReportedState, Status, StatusQuery
 from zpala.runs.directory import create_node_directory
 from zpala.runs.metrics_log import format_line
 from zpala.transport.keys import new_key
@@ -83,7 +83,7 @@ def other_program(first_bytes: bytes) -> Iterator[int]:
 
 
 def look(peers: Path, key: Path | None) -> list[NodeReport]:
-    return Nodes(peers, key, answer_s=1.0).reports()
+    return StatusPoller(peers, key, answer_s=1.0).reports()
 
 
 def wait_for_problems(hosts: Path, key: Path | None = None, **expected: str) -> None:
@@ -108,7 +108,7 @@ def test_every_problem_has_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         text = as_text(look(hosts, None))
         assert f"n2 (127.0.0.1:{ports[2]}): port closed: no program listens on port {ports[2]}" in text
         monkeypatch.setitem(
-            codec._PREFIXES, Query, codec.MAGIC + bytes([codec.VERSION + 1, codec._PREFIXES[Query][-1]])
+            codec._PREFIXES, StatusQuery, codec.MAGIC + bytes([codec.VERSION + 1, codec._PREFIXES[StatusQuery][-1]])
         )
         wait_for_problems(hosts, n0="other version")
 
@@ -117,14 +117,14 @@ def test_nodes_that_differ_from_most_others() -> None:
     """Nodes with other settings reject each other and stop, so this can be seen only for a moment."""
     hosts = parse_hosts("".join(f"n{i} 127.0.0.1:{5670 + i}\n" for i in range(5)), "hosts.txt")
 
-    def status(rank: int, network: str = "mlp", run: int = 1) -> Sighting:
+    def status(rank: int, network: str = "mlp", run: int = 1) -> ObservedStatus:
         peers = (PeerStatus(rank=0, liveness="alive", averaged=rank != 4),)
         agreement = {"network": network}
-        condition = Condition(phase="running", progress=Progress(updates=10))
+        condition = ReportedState(phase="running", progress=ProcessProgress(updates=10))
         sent = Status(
             node=f"n{rank}", rank=rank, run_id=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers
         )
-        return Sighting(Stage.TRAINING, phase="running", status=sent)
+        return ObservedStatus(ProcessStage.TRAINING, phase="running", status=sent)
 
     reports = compared(
         hosts.hosts, [status(0), status(1), status(2, network="nature_cnn"), status(3, run=2), status(4)]
@@ -139,16 +139,19 @@ def test_nodes_that_differ_from_most_others() -> None:
     last = status(4).status
     assert last is not None
     isolated = replace(last, isolation="has not averaged")
-    assert compared([hosts[4]], [Sighting(Stage.TRAINING, status=isolated)])[0].advice == "it has not averaged"
+    assert (
+        compared([hosts[4]], [ObservedStatus(ProcessStage.TRAINING, status=isolated)])[0].advice
+        == "it has not averaged"
+    )
     starting = Status(
         node="n0",
         rank=0,
         run_id=bytes([1] * 8),
         agreement={"network": "mlp"},
-        condition=Condition(phase="joining"),
+        condition=ReportedState(phase="joining"),
         peers=(),
     )
-    late_peer = compared([hosts[0], hosts[4]], [Sighting(Stage.TRAINING, status=starting), status(4)])
+    late_peer = compared([hosts[0], hosts[4]], [ObservedStatus(ProcessStage.TRAINING, status=starting), status(4)])
     assert [report.advice for report in late_peer] == ["", ""]
     header, row = (" ".join(line.split()) for line in as_text(reports).splitlines()[:2])
     assert header == "node state env_steps since start averaged with", "empty columns are left out"
@@ -157,11 +160,11 @@ def test_nodes_that_differ_from_most_others() -> None:
 
 def test_a_running_and_an_ended_node_show_the_training_return_of_the_log() -> None:
     row = {"charts/cluster_return": 30.0, "charts/episodic_return": 20.0}
-    condition = Condition(phase="running", progress=Progress(episodes=EpisodeMeans(99.0, 50)))
+    condition = ReportedState(phase="running", progress=ProcessProgress(episodes=EpisodeMeans(99.0, 50)))
     status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=(), returns=row)
     reports = [
-        NodeReport(HOST, Sighting(Stage.TRAINING, status=status)),
-        NodeReport(HOST, Sighting(Stage.ENDED, 0), last_row=row),
+        NodeReport(HOST, ObservedStatus(ProcessStage.TRAINING, status=status)),
+        NodeReport(HOST, ObservedStatus(ProcessStage.ENDED, 0), last_row=row),
     ]
     assert "training return 30.0" in format_line(row)
     assert as_text(reports).count("30.0") == 2
@@ -181,9 +184,9 @@ def test_a_run_directory_tells_how_its_nodes_ended(tmp_path: Path) -> None:
     create_node_directory(tmp_path, "n2", config_toml="", hosts_text=hosts)
     reports = look(tmp_path, None)
     assert [report.sighting.state for report in reports] == [
-        State.FINISHED,
-        State.STOPPED,
-        State.STARTING,
+        DisplayState.FINISHED,
+        DisplayState.STOPPED,
+        DisplayState.STARTING,
     ]  # this process holds the lock
     assert not any(report.advice for report in reports)
     assert "finished" in as_text(reports)
@@ -196,15 +199,15 @@ def test_a_run_directory_tells_how_its_nodes_ended(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("facts", "expected", "advice"),
     [
-        ({"exit_code": 10}, State.FINISHED, ""),
-        ({"exit_code": 75, "host": "another machine"}, State.STOPPED, ""),
-        ({"exit_code": 7}, State.FAILED, "ended with exit status 7"),
-        ({}, State.FAILED, "its process was killed"),
-        ({"host": "another machine"}, State.UNREACHABLE, "it was started on another machine"),
+        ({"exit_code": 10}, DisplayState.FINISHED, ""),
+        ({"exit_code": 75, "host": "another machine"}, DisplayState.STOPPED, ""),
+        ({"exit_code": 7}, DisplayState.FAILED, "ended with exit status 7"),
+        ({}, DisplayState.FAILED, "its process was killed"),
+        ({"host": "another machine"}, DisplayState.UNREACHABLE, "it was started on another machine"),
     ],
 )
 def test_files_tell_the_state_of_a_node_whose_port_is_closed(
-    tmp_path: Path, facts: dict[str, object], expected: State, advice: str
+    tmp_path: Path, facts: dict[str, object], expected: DisplayState, advice: str
 ) -> None:
     (tmp_path / "hosts.txt").write_text(f"n0 127.0.0.1:{free_ports(1)[0]}")
     write_facts(tmp_path, "n0", **facts)
@@ -223,7 +226,7 @@ def test_without_a_terminal_every_state_is_printed_until_the_reader_ends(monkeyp
 
     reader = Reader()
     monkeypatch.setattr(sys, "stdout", reader)
-    monkeypatch.setattr(Nodes, "reports", lambda self: [NodeReport(HOST, Sighting(Stage.ENDED, 0))])
+    monkeypatch.setattr(StatusPoller, "reports", lambda self: [NodeReport(HOST, ObservedStatus(ProcessStage.ENDED, 0))])
     monkeypatch.setattr(tool, "WATCH_S", 0.0)
     tool.watch(Path("hosts.txt"), None, as_text)
     assert reader.getvalue().count("n0") == 2
@@ -260,7 +263,7 @@ def test_another_node_on_the_port_is_not_taken_for_the_node(tmp_path: Path) -> N
         (tmp_path / file).write_text(f"{name} 127.0.0.1:{port}")
     write_facts(tmp_path, "n0", run=8 * "ab", answers=True)
     with training(lambda: zpala.Gossip(nn.Linear(2, 2), peers=tmp_path / "new.txt")):
-        (killed,) = Nodes(tmp_path, None, LIMIT_S).reports()
-        (renamed,) = Nodes(tmp_path / "other.txt", None, LIMIT_S).reports()
-    assert killed.sighting.state is State.FAILED
+        (killed,) = StatusPoller(tmp_path, None, LIMIT_S).reports()
+        (renamed,) = StatusPoller(tmp_path / "other.txt", None, LIMIT_S).reports()
+    assert killed.sighting.state is DisplayState.FAILED
     assert "n0" in renamed.advice

@@ -16,12 +16,12 @@ from tests.ports import free_ports
 from tests.waiting import wait_until
 from zpala.cluster import port_backend as backend
 from zpala.cluster import stop as tool
-from zpala.cluster.reconciler import Signal, Stage
+from zpala.cluster.reconciler import ProcessStage, SignalNode
 from zpala.errors import NetworkError
 from zpala.gossip.hosts import Host
 from zpala.transport import dns
 from zpala.transport.discovery import read_hosts
-from zpala.transport.status_client import Answer, probe
+from zpala.transport.status_client import StatusReply, probe
 
 
 @pytest.mark.slow
@@ -70,22 +70,26 @@ def test_the_nodes_of_a_run_directory_that_ended_before(tmp_path: Path) -> None:
     assert results[2].text.startswith("failed: ended with exit status 7: environment")
 
 
-def told_to_stop(host: Host, monkeypatch: pytest.MonkeyPatch) -> backend.PortNode:
+def told_to_stop(host: Host, monkeypatch: pytest.MonkeyPatch) -> backend.PortBackend:
     """Returns the backend of a node that has accepted the request to stop."""
-    node = backend.PortNode(host, None, None, answer_s=1.0)
+    node = backend.PortBackend(host, None, None, answer_s=1.0)
     with monkeypatch.context() as patch:
-        patch.setattr(backend, "ask_node", lambda *arguments, stop: Answer(host))
-        node.perform(Signal(host.rank, signal.SIGTERM))
+        patch.setattr(backend, "ask_node", lambda *arguments, stop: StatusReply(host))
+        node.perform(SignalNode(host.rank, signal.SIGTERM))
     return node
 
 
 @pytest.mark.parametrize(
     ("first_bytes", "stage"),
-    [(b"", Stage.ENDED), (b"SSH-2.0-OpenSSH\r\n", Stage.ENDED), (b"\xff" + bytes(8) + b"\x7f", Stage.TRAINING)],
+    [
+        (b"", ProcessStage.ENDED),
+        (b"SSH-2.0-OpenSSH\r\n", ProcessStage.ENDED),
+        (b"\xff" + bytes(8) + b"\x7f", ProcessStage.TRAINING),
+    ],
     ids=["forwarder", "ssh", "zeromq"],
 )
 def test_a_node_has_ended_when_no_node_is_behind_its_open_port(
-    monkeypatch: pytest.MonkeyPatch, first_bytes: bytes, stage: Stage
+    monkeypatch: pytest.MonkeyPatch, first_bytes: bytes, stage: ProcessStage
 ) -> None:
     with other_program(first_bytes) as port:
         assert told_to_stop(replace(HOST, port=port), monkeypatch).observe().stage is stage
@@ -95,8 +99,8 @@ def test_a_node_that_holds_its_port_in_silence_has_not_ended(monkeypatch: pytest
     monkeypatch.setattr("zpala.transport.status_client.ANSWER_S", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         node = told_to_stop(replace(HOST, port=listener.getsockname()[1]), monkeypatch)
-        assert node.observe().stage is Stage.TRAINING
-    assert node.observe().stage is Stage.ENDED
+        assert node.observe().stage is ProcessStage.TRAINING
+    assert node.observe().stage is ProcessStage.ENDED
 
 
 def test_a_node_whose_name_vanishes_is_not_said_to_run(monkeypatch: pytest.MonkeyPatch) -> None:

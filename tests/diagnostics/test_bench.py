@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from zpala.cli import commands as cli
 from zpala.diagnostics import bench
-from zpala.diagnostics.bench import NodeSpeed, Stopwatch
+from zpala.diagnostics.bench import NodeSpeed, SpeedMeter
 from zpala.errors import ExitCode
 from zpala.node.reporting.metrics import Totals
 
@@ -68,7 +68,7 @@ def totals(time_s: float, env_steps: int) -> Totals:
 
 def measure(moments: Iterable[Totals]) -> tuple[float, NodeSpeed]:
     """Returns the time at which a stopwatch has its result, and that result."""
-    stopwatch = Stopwatch()
+    stopwatch = SpeedMeter()
     for moment in moments:
         stopwatch.record(moment)
         if stopwatch.speed is not None:

@@ -16,9 +16,9 @@ import torch
 from pettingzoo import ParallelEnv
 
 import zpala
-from zpala.experience.replay import LogReplay
+from zpala.experience.replay import LogReplayBuffer
 from zpala.rl.learning.executor import Fixed
-from zpala.rl.learning.returns import Batch
+from zpala.rl.learning.returns import ReturnInputs
 
 EPISODE_STEPS = 7
 SHUFFLING_SEED = 3
@@ -105,7 +105,7 @@ class Sampling(zpala.DQN):
 
     def _further_statistics(self) -> dict[str, float]:
         # With an ``update`` of its own, this class would not sample from the log.
-        assert isinstance(self.replay, LogReplay)
+        assert isinstance(self.replay, LogReplayBuffer)
         sample = self.replay.sample(30 * len(self.replay), torch.Generator().manual_seed(0))
         saved: dict[str, Any] = {**sample._asdict(), "stored": len(self.replay), "steps": self.optimizer.steps}
         saved["learned"] = self.env_steps
@@ -199,7 +199,7 @@ class SavingAdvantages(zpala.PPO):
         path.rename(path.with_suffix(".npz"))  # A kill must leave no half of a file.
         return statistics
 
-    def _gae_returns(self, batch: Batch, fixed: Fixed) -> tuple[torch.Tensor, torch.Tensor]:
+    def _gae_returns(self, batch: ReturnInputs, fixed: Fixed) -> tuple[torch.Tensor, torch.Tensor]:
         returns, explained = super()._gae_returns(batch, fixed)
         self._advantages = returns - fixed["values"]
         return returns, explained

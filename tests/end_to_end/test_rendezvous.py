@@ -14,7 +14,7 @@ from tests.node.test_rendezvous_client import entry
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
-from zpala.runs.rendezvous import Meeting, open_meeting
+from zpala.runs.rendezvous import Rendezvous, open_meeting
 
 pytestmark = pytest.mark.slow
 
@@ -83,7 +83,7 @@ def test_nodes_that_began_apart_become_one_run_when_their_files_arrive(processes
 
 def test_a_node_that_never_reaches_a_live_one_fails_without_training(processes: Processes) -> None:
     open_meeting(processes.folder / "run")
-    meeting = Meeting(processes.folder / "run")
+    meeting = Rendezvous(processes.folder / "run")
     other = entry(0, addresses=["127.0.0.1"], port=1)
     meeting.write(other)
     newcomer = node(processes, "--start-timeout", 9)

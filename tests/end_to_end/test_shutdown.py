@@ -28,7 +28,7 @@ from tests.end_to_end.processes import (
 )
 from tests.waiting import LIMIT_S
 from zpala.cluster.plan import load_plan
-from zpala.cluster.status import Nodes
+from zpala.cluster.status import StatusPoller
 from zpala.cluster.stop import stop
 from zpala.errors import ExitCode, RunDirectoryError
 from zpala.runs.checkpoints import load_checkpoint
@@ -192,12 +192,12 @@ def test_only_the_owner_of_a_launch_can_see_and_stop_it(processes: Processes, tm
     process, pids = launch(processes)
     without_keys = tmp_path / "ports.txt"
     without_keys.write_text("".join(f"{host.line}\n" for host in read_hosts(processes.folder / "run/hosts.txt")[1]))
-    assert not any(sighting.status for sighting in Nodes(without_keys, None, 1.0).sightings())
+    assert not any(sighting.status for sighting in StatusPoller(without_keys, None, 1.0).sightings())
     with pytest.raises(RunDirectoryError, match="this is a copy of"):
         stop(shutil.copytree(processes.folder / "run", tmp_path / "copy"), None)
-    assert [sighting.state for sighting in Nodes(processes.folder / "run/hosts.txt", None, LIMIT_S).sightings()] == [
-        "running"
-    ] * 2
+    assert [
+        sighting.state for sighting in StatusPoller(processes.folder / "run/hosts.txt", None, LIMIT_S).sightings()
+    ] == ["running"] * 2
     keys = load_plan(processes.folder / "run").key_file(read_hosts(without_keys)[1][0]).parent
     assert [result.text for result in stop(processes.folder / "run", None)] == ["stopped"] * 2
     assert not any(map(alive, pids))

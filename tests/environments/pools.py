@@ -9,7 +9,7 @@ from gymnasium.vector import VectorEnv
 
 from zpala.environments.adapters.instances import Instance, numbered_instances, temporary_folder
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.environments.stepping.preflight import find_format
 from zpala.rl.spec import EnvironmentSpec
 
@@ -22,7 +22,7 @@ def started(
     num_envs: int,
     seeds: Sequence[int] | None = None,
     instances: Sequence[Instance] | None = None,
-    options: Options = Options(),  # noqa: B008 - it is frozen
+    options: PoolOptions = PoolOptions(),  # noqa: B008 - it is frozen
     **settings: Any,
 ) -> Pool:
     """Returns a started pool. ``settings`` are those of [environment]."""
@@ -38,7 +38,7 @@ def started(
 def started_vector(env: VectorEnv[Any, Any, Any], seed: int = 0) -> Pool:
     """Returns a pool that steps ``env``, and raises its crashes."""
     _VECTORS.append(env)
-    return started(f"{__name__}:given_vector", env.num_envs, [seed] * env.num_envs, options=Options(strict=True))
+    return started(f"{__name__}:given_vector", env.num_envs, [seed] * env.num_envs, options=PoolOptions(strict=True))
 
 
 def given_vector(num_envs: int) -> VectorEnv[Any, Any, Any]:

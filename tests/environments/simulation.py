@@ -1,4 +1,4 @@
-"""Runs the real ``Pool`` and ``Host`` on a simulated clock, with simulators that keep a ledger.
+"""Runs the real ``Pool`` and ``EnvRunner`` on a simulated clock, with simulators that keep a ledger.
 
 An actor carries out a whole request at once, and notes how long each call would have taken. The
 pool then sees these calls pass as the clock advances, and gets the reply after the last one.
@@ -22,10 +22,10 @@ from numpy.typing import NDArray
 from pettingzoo import ParallelEnv
 
 from zpala.environments.adapters.instances import Instance
-from zpala.environments.stepping.actor import Actor, Calling, Threads
+from zpala.environments.stepping.actor import ActiveCall, Actor, ActorRuntime
 from zpala.environments.stepping.crashes import Crash
-from zpala.environments.stepping.runner import Host, Job, Reply, Request
-from zpala.environments.stepping.timeouts import Call, Limits
+from zpala.environments.stepping.runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
+from zpala.environments.stepping.timeouts import CallKind, CallTimeouts
 from zpala.rl.rollout import StepRow
 
 ACTIONS = 7  # The right action is the observation modulo this number.
@@ -46,7 +46,7 @@ class Point(NamedTuple):
     """A call of an environment. ``number`` counts its earlier calls of this kind, in all instances."""
 
     environment: int
-    call: Call
+    call: CallKind
     number: int
 
 
@@ -79,12 +79,12 @@ def no_fault(point: Point, now: float) -> Fault | None:
     return None
 
 
-def quick(call: Call, environment: int) -> float:
-    return 0.1 + 0.02 * environment if call is Call.STEP else 0.06
+def quick(call: CallKind, environment: int) -> float:
+    return 0.1 + 0.02 * environment if call is CallKind.STEP else 0.06
 
 
 @dataclass
-class World(Threads):
+class World(ActorRuntime):
     """The clock, the plan of faults, and the ledger.
 
     Attributes:
@@ -100,7 +100,7 @@ class World(Threads):
     """
 
     fault_at: Callable[[Point, float], Fault | None] = no_fault
-    duration_s: Callable[[Call, int], float] = quick
+    duration_s: Callable[[CallKind, int], float] = quick
     penalty: float | None = None
     time: float = 0.0
     calls: dict[Point, float] = field(default_factory=dict)
@@ -109,15 +109,15 @@ class World(Threads):
     results: dict[int, list[Result]] = field(default_factory=lambda: defaultdict(list))
     games: dict[int, Game] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
-    abandoned: list[tuple[Call, float]] = field(default_factory=list)
-    counts: Counter[tuple[int, Call]] = field(default_factory=Counter)
+    abandoned: list[tuple[CallKind, float]] = field(default_factory=list)
+    counts: Counter[tuple[int, CallKind]] = field(default_factory=Counter)
     observations: Iterator[int] = field(default_factory=lambda: itertools.count(1))
     actors: list[SimulatedActor] = field(default_factory=list)
 
     def now(self) -> float:
         return self.time
 
-    def actor(self, job: Job, in_worker: bool, limits: Limits) -> Actor:
+    def actor(self, job: RunnerSpec, in_worker: bool, limits: CallTimeouts) -> Actor:
         first = sum(actor.job.simulators * actor.job.size for actor in self.actors)
         self.actors.append(SimulatedActor(self, job, in_worker, limits, first))
         return cast(Actor, self.actors[-1])
@@ -134,7 +134,7 @@ class World(Threads):
 
 
 class SimulatedActor:
-    """Has the interface of ``Actor``, and treats a worker process as ``Actor`` and ``Worker`` do.
+    """Has the interface of ``Actor``, and treats a worker process as ``Actor`` and ``WorkerProcess`` do.
 
     Attributes:
         done_at: The time at which the last call of the current work returns.
@@ -143,37 +143,39 @@ class SimulatedActor:
 
     working: SimulatedActor  # The actor whose host is running. A new game finds its world here.
 
-    def __init__(self, world: World, job: Job, in_worker: bool, limits: Limits, first_environment: int) -> None:
+    def __init__(
+        self, world: World, job: RunnerSpec, in_worker: bool, limits: CallTimeouts, first_environment: int
+    ) -> None:
         self.world = world
         self.job = job
         self.limits = limits
-        self.calling: Calling | None = None
+        self.calling: ActiveCall | None = None
         self.done_at = 0.0
         self.is_stopping = False
         self.games: list[Game] = []
-        self.latest: Calling  # the call that the host is making
+        self.latest: ActiveCall  # the call that the host is making
         self._in_worker = in_worker
         self._first_environment = first_environment
-        self._host: Host | None = None
+        self._host: EnvRunner | None = None
         self._is_spoilt = False
-        self._timeline: deque[tuple[Calling, float, bool]] = deque()  # a call, its end, and whether it returns
+        self._timeline: deque[tuple[ActiveCall, float, bool]] = deque()  # a call, its end, and whether it returns
         self._work: Iterator[None] = iter(())  # It pauses in a call that hangs.
         self._problem = ""
-        self._reply = Reply.empty(job)
+        self._reply = RunnerReply.empty(job)
         self._send_progress: Callable[[], None] = lambda: None
         self._worker_row: StepRow | None = None
         self._stepping: int | None = None
 
-    def send(self, request: Request, row: StepRow | None) -> None:
+    def send(self, request: RunnerRequest, row: StepRow | None) -> None:
         assert not self._timeline, "the actor is busy"
         self._work = self._serve(request, row)
         self._resume()
 
-    def take_reply(self) -> Reply:
+    def take_reply(self) -> RunnerReply:
         assert not self._timeline, "the actor is busy"
         return self._reply
 
-    def abandon(self, calling: Calling, problem: str) -> None:
+    def abandon(self, calling: ActiveCall, problem: str) -> None:
         assert self._in_worker
         assert self._timeline.popleft() == (calling, math.inf, False), f"{calling} would have returned"
         self.world.abandoned.append((calling.call, self.world.time - calling.since))
@@ -208,11 +210,11 @@ class SimulatedActor:
         next(self._work, None)
         self.catch_up()
 
-    def _serve(self, request: Request, row: StepRow | None) -> Iterator[None]:
+    def _serve(self, request: RunnerRequest, row: StepRow | None) -> Iterator[None]:
         if self._is_spoilt:
             yield from self._close()
-        self._host = host = self._host or Host(self.job, self._announce)
-        self._reply = reply = Reply.empty(self.job)
+        self._host = host = self._host or EnvRunner(self.job, self._announce)
+        self._reply = reply = RunnerReply.empty(self.job)
         host_row = row
         if self._in_worker:
             if self._worker_row is None and host.format is not None:
@@ -230,9 +232,9 @@ class SimulatedActor:
             crash.ended_worker or self.job.simulators == 1 for crash in self._reply.crashes
         )
 
-    def _copy_results(self, reply: Reply, row: StepRow | None) -> None:
-        """Passes on the content of a worker's ``Progress``."""
-        self._reply = Reply(*(copy(getattr(reply, part.name)) for part in fields(reply)))
+    def _copy_results(self, reply: RunnerReply, row: StepRow | None) -> None:
+        """Passes on the content of a worker's ``WorkerMessage``."""
+        self._reply = RunnerReply(*(copy(getattr(reply, part.name)) for part in fields(reply)))
         if self._stepping is not None and row is not None and self._worker_row is not None:
             width = len(row.valid) // self.job.simulators
             columns = slice(self._stepping * width, (self._stepping + 1) * width)
@@ -240,11 +242,11 @@ class SimulatedActor:
                 destination[columns] = values[columns]
         self._stepping = None
 
-    def _announce(self, simulator: int, call: Call) -> None:
+    def _announce(self, simulator: int, call: CallKind) -> None:
         self._send_progress()
-        if call in (Call.STEP, Call.RESET):
+        if call in (CallKind.STEP, CallKind.RESET):
             self._stepping = simulator
-        self.latest = Calling(simulator, call, self.done_at)
+        self.latest = ActiveCall(simulator, call, self.done_at)
         self.done_at += self.world.duration_s(call, self._first_environment + simulator * self.job.size)
         self._timeline.append((self.latest, self.done_at, True))
 
@@ -302,7 +304,7 @@ class Game:
         predecessor = self.world.games.get(environment)
         if predecessor is not None and predecessor.is_open:
             self.world.violations.append(f"environment {environment} was created while its predecessor was open")
-        self.enter(Call.CREATE)
+        self.enter(CallKind.CREATE)
         self.siblings.append(self)
 
     def open(self) -> None:
@@ -318,13 +320,13 @@ class Game:
     def is_last_step(self) -> bool:
         return self.length + 1 == len(self.agents) + 1 + (self.environment + self._episodes) % 2
 
-    def enter(self, call: Call) -> Fault | None:
+    def enter(self, call: CallKind) -> Fault | None:
         """Begins a call. It returns a NaN that the caller must produce, and raises any other fault."""
         world = self.world
         point = Point(self.environment, call, world.counts[self.environment, call])
         world.counts[self.environment, call] += 1
         world.calls[point] = self.actor.latest.since
-        if call is not Call.CLOSE and self.is_lost:
+        if call is not CallKind.CLOSE and self.is_lost:
             world.violations.append(f"{point} was made after a crash")
         fault = world.fault_at(point, self.actor.latest.since)
         if fault is None:
@@ -332,7 +334,7 @@ class Game:
         world.faults[point] = fault
         if fault in (Fault.NAN_OBSERVATION, Fault.NAN_REWARD):
             return fault
-        if call is Call.STEP and len(self.siblings) == 1:  # A vector environment's error has no culprit.
+        if call is CallKind.STEP and len(self.siblings) == 1:  # A vector environment's error has no culprit.
             self._penalise()
         for game in self.siblings if fault is Fault.EXCEPTION else self.actor.games:
             game.cut_off()
@@ -341,7 +343,7 @@ class Game:
         raise Stopped(fault)
 
     def enter_reset(self, seed: int | None) -> Fault | None:
-        return self.enter(Call.RESET if seed is None else Call.FIRST_RESET)
+        return self.enter(CallKind.RESET if seed is None else CallKind.FIRST_RESET)
 
     def reset(self, fault: Fault | None) -> dict[str, NDArray[np.float32]]:
         if self.length:
@@ -448,12 +450,12 @@ class Single(gymnasium.Env[Any, Any]):
         return self._game.reset(self._game.enter_reset(seed))[AGENTS[0]], {}
 
     def step(self, action: Any) -> Any:
-        returned = self._game.step({AGENTS[0]: action}, self._game.enter(Call.STEP))
+        returned = self._game.step({AGENTS[0]: action}, self._game.enter(CallKind.STEP))
         return *(values[AGENTS[0]] for values in returned), {}
 
     def close(self) -> None:
         self._game.close()
-        self._game.enter(Call.CLOSE)
+        self._game.enter(CallKind.CLOSE)
 
 
 class Team(ParallelEnv):  # type: ignore[misc]
@@ -474,14 +476,14 @@ class Team(ParallelEnv):  # type: ignore[misc]
         return observations, {}
 
     def step(self, actions: dict[str, Any]) -> Any:
-        returned = self._game.step(actions, self._game.enter(Call.STEP))
+        returned = self._game.step(actions, self._game.enter(CallKind.STEP))
         if not self._game.is_lost:
             self.agents = list(self._game.observations)
         return *returned, {}
 
     def close(self) -> None:
         self._game.close()
-        self._game.enter(Call.CLOSE)
+        self._game.enter(CallKind.CLOSE)
 
 
 class Vector(VectorEnv[Any, Any, Any]):
@@ -508,9 +510,9 @@ class Vector(VectorEnv[Any, Any, Any]):
 
     def step(self, actions: Any) -> Any:
         games = self._games
-        stepping = {game: game.enter(Call.STEP) for game in games if game.observations}
+        stepping = {game: game.enter(CallKind.STEP) for game in games if game.observations}
         resetting = {
-            game: game.enter(Call.RESET)
+            game: game.enter(CallKind.RESET)
             for game in games
             if game not in stepping or (self._is_same_step and game.is_last_step)
         }
@@ -530,7 +532,7 @@ class Vector(VectorEnv[Any, Any, Any]):
     def close(self, **kwargs: Any) -> None:
         for game in self._games:
             game.close()
-        self._games[0].enter(Call.CLOSE)
+        self._games[0].enter(CallKind.CLOSE)
 
     def _share_loss(self) -> None:
         if any(game.is_lost for game in self._games):

@@ -21,7 +21,7 @@ from tests.environments.test_make import new_rollout
 from tests.environments.test_observations import Cockpit, apart, by_hand
 from tests.waiting import LIMIT_S, wait_until
 from zpala.environments.adapters.instances import Instance
-from zpala.environments.stepping.pool import Options
+from zpala.environments.stepping.pool import PoolOptions
 from zpala.errors import ConfigError, EnvironmentFailed
 
 
@@ -45,7 +45,7 @@ class Piloted(Cockpit):
 
 
 def test_two_actors_fill_their_own_columns_of_one_rollout() -> None:
-    pool = started(f"{__name__}:Piloted", 5, options=Options(actors=2))
+    pool = started(f"{__name__}:Piloted", 5, options=PoolOptions(actors=2))
     assert [group.columns for group in pool.groups] == [slice(0, 2), slice(2, 5)]
     rollout = new_rollout(pool, 3)
     episodes = []
@@ -91,7 +91,7 @@ def test_the_time_until_the_environments_have_stepped() -> None:
 
 
 def test_the_state_of_the_wrappers_outlasts_an_error() -> None:
-    options = Options(strict=True, states=[{"Counter": [5]}])
+    options = PoolOptions(strict=True, states=[{"Counter": [5]}])
     pool = started(
         "tests.environments.fragile:Buggy",
         1,
@@ -125,11 +125,11 @@ class Waiting(Cockpit):
 PAUSED = f"""
 import numpy as np
 from tests.environments.pools import started
-from zpala.environments.stepping.pool import Options
+from zpala.environments.stepping.pool import PoolOptions
 
 pool = None
 check = lambda: pool and print("waits", flush=True)
-pool = started("{__name__}:Waiting", 1, options=Options(check=check), timeout_s=5.0)
+pool = started("{__name__}:Waiting", 1, options=PoolOptions(check=check), timeout_s=5.0)
 print("done", pool.step(np.zeros(1, np.int64)), flush=True)
 pool.close()
 """

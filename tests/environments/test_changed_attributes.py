@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from tests.environments.pools import started
-from zpala.environments.stepping.pool import Options
-from zpala.environments.wrapping.attributes import Argument
+from zpala.environments.stepping.pool import PoolOptions
+from zpala.environments.wrapping.attributes import AttributeOverride
 from zpala.errors import UnsupportedEnvironment
 
 # Environment i ends its episodes after i + 2 steps; the observation is the level that the reset has seen.
@@ -93,11 +93,11 @@ class Stepped:
     """Two environments, and the episodes that they have ended."""
 
     def __init__(self, name: str, **settings: Any) -> None:
-        self.pool = started(name, 2, options=Options(strict=True), **settings)
+        self.pool = started(name, 2, options=PoolOptions(strict=True), **settings)
         self.ended: list[tuple[int, Any]] = []  # (environment, level that was set when the episode began)
 
     def set(self, calls: int = 1, **values: Any) -> None:
-        self.pool.set_args({name: Argument(value, calls) for name, value in values.items()})
+        self.pool.set_args({name: AttributeOverride(value, calls) for name, value in values.items()})
 
     def levels(self) -> list[float]:
         """Returns the levels that the two environments show after one more step."""
@@ -141,7 +141,7 @@ def test_a_wrapper_that_only_shows_an_attribute_is_passed_over(file: Path, facto
 @pytest.mark.parametrize("name", ["levl", "step", "fixed", "of_simulator"])
 def test_an_attribute_that_would_not_change_is_refused(file: Path, name: str) -> None:
     with pytest.raises(UnsupportedEnvironment, match=f"has no attribute '{name}' that can be set"):
-        Stepped(f"{file}:Adapter").pool.set_args({name: Argument(5, 1)})
+        Stepped(f"{file}:Adapter").pool.set_args({name: AttributeOverride(5, 1)})
 
 
 def test_an_attribute_that_the_environment_has_changed_is_only_set_again_on_request(file: Path) -> None:

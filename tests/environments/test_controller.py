@@ -18,7 +18,7 @@ from tests.environments.tank import STEPS, Tank
 from tests.waiting import LIMIT_S
 from zpala.config.python_values import as_settings
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.stepping.pool import Options
+from zpala.environments.stepping.pool import PoolOptions
 from zpala.environments.stepping.preflight import try_environment
 from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.results.agent import controller_turns
@@ -146,7 +146,9 @@ class Killed:
 def test_a_worker_that_is_killed_in_its_call_is_replaced(tmp_path: Path, call: int) -> None:
     (once := tmp_path / "once").touch()
     controller = f"{__name__}:Killed({call}, {str(once)!r})"
-    pool = started(TANK, 1, options=Options(deterministic=True), controller=controller, workers=1, crash_penalty=9.0)
+    pool = started(
+        TANK, 1, options=PoolOptions(deterministic=True), controller=controller, workers=1, crash_penalty=9.0
+    )
     episodes = []
     for _ in range(call - 1 + STEPS):
         episodes += pool.step(np.zeros((1, 1), np.float32))

@@ -21,7 +21,7 @@ from tests.environments.pools import started
 from tests.system.test_child_process import must_end
 from zpala import LoopEnv
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.stepping.pool import Options
+from zpala.environments.stepping.pool import PoolOptions
 from zpala.environments.stepping.preflight import try_environment
 from zpala.errors import ExitCode, Interrupted
 from zpala.runs.checkpoints import load_checkpoint
@@ -119,7 +119,7 @@ def test_a_ctrl_c_that_the_solver_has_caught_reaches_the_handler_of_the_command(
 
     before = signal.signal(signal.SIGINT, lambda number, _: received.append(number))
     try:
-        pool = started("examples.orbit:make", 2, options=Options(check=check))
+        pool = started("examples.orbit:make", 2, options=PoolOptions(check=check))
         signal.raise_signal(signal.SIGINT)
         assert not received, "REBOUND has replaced the handler"
         pool.step(np.stack([ACTION, ACTION]))  # The solvers look at their flag only after a step.

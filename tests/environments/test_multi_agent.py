@@ -11,8 +11,8 @@ from tests.environments import test_make
 from tests.environments.pools import started
 from tests.rl.parallel_environments import Scripted
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Options
-from zpala.environments.wrapping.attributes import Argument
+from zpala.environments.stepping.pool import PoolOptions
+from zpala.environments.wrapping.attributes import AttributeOverride
 from zpala.errors import ConfigError, Error, UnsupportedEnvironment
 from zpala.rl.observations import unpack
 
@@ -25,7 +25,7 @@ RETURN = ((1 + 2 + 4 + 5) + (11 + 12 + 13) + (23 + 24)) / 3
 def play(
     steps: int = 5, num_envs: int = 1, env_id: str = SCRIPTED, **settings: Any
 ) -> tuple[dict[str, Any], list[Episode]]:
-    rollout, ended = test_make.play(started(env_id, num_envs, options=Options(strict=True), **settings), steps)
+    rollout, ended = test_make.play(started(env_id, num_envs, options=PoolOptions(strict=True), **settings), steps)
     return rollout.arrays(), [episode for episodes in ended for episode in episodes]
 
 
@@ -108,16 +108,16 @@ def test_wrappers_change_rewards_but_not_returns() -> None:
 def test_attributes_and_state_are_found_below_wrappers() -> None:
     wrappers = [f"{MODULE}:Negated", "supersuit:pad_observations_v0"]
     args = {"script": {"a": "+T"}}
-    options = Options(states=[{"Scripted": [{"items": [["resets", 41]]}]}])
+    options = PoolOptions(states=[{"Scripted": [{"items": [["resets", 41]]}]}])
     pool = started(SCRIPTED, 1, options=options, args=args, wrappers=wrappers)
     assert pool.states() == [{"Scripted": [{"items": [["resets", 42]]}]}]
-    pool.set_args({"bonus": Argument(100.0, 1)})
+    pool.set_args({"bonus": AttributeOverride(100.0, 1)})
     assert [episode.return_ for _ in range(2) for episode in pool.step(np.zeros(1, np.int64))] == [1, 101]
 
 
 @pytest.mark.parametrize("masks", ["info", "observation"])
 def test_every_agent_has_its_own_mask(masks: str) -> None:
-    pool = started(SCRIPTED, 1, options=Options(strict=True), args={"masks": masks})
+    pool = started(SCRIPTED, 1, options=PoolOptions(strict=True), args={"masks": masks})
     assert pool.format.spec.masked is not None
     for _ in range(6):  # the environment rejects illegal actions
         legal = unpack(pool.format.spec.masked, pool.row.next_observation)["action_mask"]

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from tests.environments.pools import environment_spec, started
 from tests.environments.test_make import new_rollout
-from zpala.environments.spaces.observations import Packing, leaves
+from zpala.environments.spaces.observations import ObservationEncoder, leaves
 from zpala.rl.observations import is_image, unpack
 from zpala.rl.rollout import Rollout
 
@@ -107,7 +107,7 @@ def make_cockpits(num_envs: int, mode: str) -> SyncVectorEnv:
 
 
 def test_every_part_has_its_place() -> None:
-    packing = Packing(SPACE)
+    packing = ObservationEncoder(SPACE)
     assert (packing.shape, packing.dtype) == ((ROW_BYTES,), np.dtype(np.uint8))
     found = {part.name: (part.offset, part.nbytes, part.dtype, part.shape) for part in packing.parts}
     assert found == {
@@ -162,7 +162,7 @@ def test_parts_are_views_for_numpy_and_torch_wherever_the_rows_lie() -> None:
 
 
 def test_a_value_that_its_space_does_not_have_is_rejected() -> None:
-    packing, rows = Packing(SPACE), np.zeros((1, ROW_BYTES), np.uint8)
+    packing, rows = ObservationEncoder(SPACE), np.zeros((1, ROW_BYTES), np.uint8)
     for gear in (-2, 2):
         observation = look(0, 0, 0)
         observation["inside"]["gear"] = gear
@@ -181,11 +181,11 @@ def test_a_value_that_its_space_does_not_have_is_rejected() -> None:
 )
 def test_what_cannot_be_packed_is_named(space: spaces.Dict, words: str) -> None:
     with pytest.raises(ValueError, match=words):
-        Packing(space)
+        ObservationEncoder(space)
 
 
 def stored(space: spaces.Space[Any], observation: Any) -> NDArray[Any]:
-    packing = Packing(space)
+    packing = ObservationEncoder(space)
     rows = np.full((1, *packing.shape), 77, packing.dtype)
     packing.pack(observation, rows)
     found: NDArray[Any] = rows[0]
@@ -213,8 +213,8 @@ def test_whole_numbers_are_scaled_by_the_bounds_of_their_space(
     found = stored(space, np.array(observation, space.dtype))
     np.testing.assert_allclose(found, np.asarray(expected, found.dtype), rtol=1e-6)
     assert found.dtype == np.float32
-    assert Packing(space).divisor == divisor
-    assert Packing(spaces.Dict(a=space)).parts[0].describe().endswith(f" / {divisor}" if divisor else "]")
+    assert ObservationEncoder(space).divisor == divisor
+    assert ObservationEncoder(spaces.Dict(a=space)).parts[0].describe().endswith(f" / {divisor}" if divisor else "]")
 
 
 @pytest.mark.parametrize(
@@ -248,14 +248,14 @@ def test_images_are_stored_with_their_channels_first(
     by_hand = image.transpose(axes).reshape(expected)
     assert np.array_equal(stored(space, image), by_hand)
     row = stored(spaces.Dict(eye=space), {"eye": image})
-    assert np.array_equal(unpack(Packing(spaces.Dict(eye=space)).parts, row)["eye"], by_hand)
+    assert np.array_equal(unpack(ObservationEncoder(spaces.Dict(eye=space)).parts, row)["eye"], by_hand)
     assert is_image(expected) == (min(expected[-2:]) >= 8 and len(expected) == 3)
 
 
 def test_stacked_readings_of_different_sensors_are_no_image() -> None:
     sensors = np.tile(np.linspace(1, 2, 10, dtype=np.float32), (9, 1))
-    assert Packing(spaces.Box(-sensors, sensors)).shape == (9, 10)
-    assert Packing(spaces.Box(-np.inf, np.inf, (9, 10))).shape == (9, 10)
+    assert ObservationEncoder(spaces.Box(-sensors, sensors)).shape == (9, 10)
+    assert ObservationEncoder(spaces.Box(-np.inf, np.inf, (9, 10))).shape == (9, 10)
 
 
 @pytest.mark.parametrize(
@@ -270,7 +270,7 @@ def test_stacked_readings_of_different_sensors_are_no_image() -> None:
     ids=str,
 )
 def test_choices_and_tuples_are_stored_as_gymnasium_flattens_them(space: spaces.Space[Any]) -> None:
-    packing = Packing(space)
+    packing = ObservationEncoder(space)
     assert [leaf.space_dtype for leaf in packing.leaves] == [
         inner.dtype for _, inner in leaves(space)
     ]  # also in exported files

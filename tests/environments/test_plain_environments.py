@@ -14,7 +14,7 @@ from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv, Vecto
 
 from tests.environments.pools import started
 from tests.environments.test_make import play
-from zpala.environments.stepping.pool import Options
+from zpala.environments.stepping.pool import PoolOptions
 from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.rollout import Rollout
 
@@ -87,7 +87,7 @@ class Old(Clock):
 
 
 def stepped(name: str, steps: int, num_envs: int = 2, **args: Any) -> Rollout:
-    return play(started(f"{__name__}:{name}", num_envs, options=Options(strict=True), args=args), steps)[0]
+    return play(started(f"{__name__}:{name}", num_envs, options=PoolOptions(strict=True), args=args), steps)[0]
 
 
 @pytest.mark.parametrize("name", ["Clock", "OneArray", "in_processes"])
@@ -108,7 +108,7 @@ def test_a_part_that_is_written_to_again_was_copied() -> None:
 @pytest.mark.parametrize("name", ["shared", "shared_inside"])
 def test_one_object_for_several_environments_is_rejected(name: str, actors: int) -> None:
     with pytest.raises(UnsupportedEnvironment, match=r"the same .* object.* Create a new object in every call"):
-        started(f"{__name__}:{name}", 2, options=Options(actors=actors))
+        started(f"{__name__}:{name}", 2, options=PoolOptions(actors=actors))
 
 
 def test_one_object_may_serve_one_pool_after_the_other() -> None:

@@ -19,7 +19,7 @@ from tests.waiting import wait_until
 from zpala.environments.adapters.instances import Instance, numbered_instances
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping import preflight
-from zpala.environments.stepping.pool import Options
+from zpala.environments.stepping.pool import PoolOptions
 from zpala.environments.stepping.preflight import find_format, try_environment
 from zpala.errors import ConfigError
 
@@ -196,7 +196,7 @@ def test_only_instances_that_influence_each_other_get_workers(shared: bool, nois
 def test_a_slow_simulator_makes_two_steps_and_is_kept() -> None:
     settings = configure("Sleeps", args={"step_s": 0.5})
     tried = try_environment(settings, keep=True)
-    pool = started(settings.id, 1, options=Options(format=tried.format, kept=tried.take_kept()), workers=1)
+    pool = started(settings.id, 1, options=PoolOptions(format=tried.format, kept=tried.take_kept()), workers=1)
     assert pool.inspect(steps_so_far) == 2
 
 
@@ -206,7 +206,9 @@ def test_a_pool_with_a_kept_simulator_waits_for_the_slow_starts_of_the_others(mo
     args = {"step_s": 0.5, "reset_s": 3.0}
     settings = configure("Sleeps", args=args)
     tried = try_environment(settings, keep=True)
-    pool = started(settings.id, 2, options=Options(format=tried.format, kept=tried.take_kept()), workers=2, args=args)
+    pool = started(
+        settings.id, 2, options=PoolOptions(format=tried.format, kept=tried.take_kept()), workers=2, args=args
+    )
     assert pool.down() == []
 
 

@@ -23,8 +23,8 @@ from tests.waiting import LIMIT_S, wait_until
 from zpala.environments.adapters.instances import numbered_instances
 from zpala.environments.stepping import worker
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Options, Pool
-from zpala.environments.wrapping.attributes import Argument
+from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.wrapping.attributes import AttributeOverride
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.system.child_process import ChildProcess
 
@@ -48,7 +48,13 @@ def start(tmp_path: Path) -> Iterator[Start]:
         args = settings.pop("args", {}) | ({"folder": str(tmp_path), "faults": list(faults)} if faults else {})
         instances = numbered_instances(0, 3, tmp_path / "instances")
         return started(
-            f"{HERE}:{name}", 3, [1, 2, 3], instances, Options(deterministic=True, check=check), args=args, **settings
+            f"{HERE}:{name}",
+            3,
+            [1, 2, 3],
+            instances,
+            PoolOptions(deterministic=True, check=check),
+            args=args,
+            **settings,
         )
 
     RELEASE.clear()
@@ -75,7 +81,7 @@ def test_the_replacement_has_the_curriculum_and_the_state_of_the_wrappers(start:
     pool = start(
         ("raise", "step 4"), ("raise", "create"), ("raise", "reset 1"), workers=workers, wrappers=[f"{HERE}:Counter"]
     )
-    pool.set_args({"level": Argument(7, 1)})
+    pool.set_args({"level": AttributeOverride(7, 1)})
     steps(pool, 4)
     deadline = time.monotonic() + LIMIT_S
     while pool.down():
@@ -249,7 +255,7 @@ class FailsInSecondStep(gymnasium.Wrapper[Any, Any, Any, Any]):
 
 def test_crashes_in_one_step_end_no_run_whose_episodes_have_finished_before_a_resume() -> None:
     def crashed_episodes(has_finished: bool) -> int:
-        options = Options(deterministic=True, has_finished=has_finished)
+        options = PoolOptions(deterministic=True, has_finished=has_finished)
         return len(steps(started("CartPole-v1", 1, options=options, wrappers=(f"{__name__}:FailsInSecondStep",)), 20))
 
     with pytest.raises(EnvironmentFailed, match="crash_penalty"):
@@ -267,7 +273,7 @@ def test_a_worker_that_is_killed_while_it_is_forked_is_replaced(monkeypatch: pyt
         return ChildProcess(*arguments, **options)
 
     monkeypatch.setattr(worker, "ChildProcess", start_process)
-    pool = started("CartPole-v1", 2, options=Options(has_worked=lambda: True), workers=2)
+    pool = started("CartPole-v1", 2, options=PoolOptions(has_worked=lambda: True), workers=2)
     wait_until(lambda: not pool.recv().groups and not pool.down())
     steps(pool, 1)
     assert not errors

@@ -12,7 +12,7 @@ import torch
 from tests.diagnostics.broken_environments import Walk
 from tests.environments.pools import started
 from tests.environments.test_make import new_rollout
-from zpala.environments.stepping.pool import Options
+from zpala.environments.stepping.pool import PoolOptions
 from zpala.errors import EnvironmentFailed
 
 WALK = "tests.diagnostics.broken_environments:Walk"
@@ -27,7 +27,7 @@ class Careless(Walk):
 
 def steps(env_id: str, workers: int) -> list[bytes]:
     """Returns everything that 120 steps of three environments write, and their episodes."""
-    pool = started(env_id, 3, seeds=[1, 2, 3], options=Options(strict=True, deterministic=True), workers=workers)
+    pool = started(env_id, 3, seeds=[1, 2, 3], options=PoolOptions(strict=True, deterministic=True), workers=workers)
     rollout = new_rollout(pool, 120)
     episodes = []
     for t, actions in enumerate(pool.format.spec.actions.sample(np.random.default_rng(0), 120, 3)):
@@ -45,7 +45,7 @@ def test_workers_change_nothing() -> None:
 
 @pytest.mark.slow
 def test_global_generators_differ_between_workers() -> None:
-    first = started(f"{__name__}:Careless", 2, options=Options(deterministic=True), workers=2).row.next_observation
+    first = started(f"{__name__}:Careless", 2, options=PoolOptions(deterministic=True), workers=2).row.next_observation
     assert (first[0] != first[1]).all()
 
 

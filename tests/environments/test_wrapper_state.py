@@ -17,7 +17,7 @@ from gymnasium.wrappers.vector import NormalizeReward as NormalizeRewards
 
 from tests.cases import slow_except
 from tests.environments.pools import environment_spec, started
-from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.environments.wrapping.wrapper_state import load_wrapper_state, read_wrapper_state
 from zpala.errors import UnsupportedEnvironment
 
@@ -106,7 +106,9 @@ MAKING: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("making", slow_except(MAKING.values(), MAKING["by name"], MAKING["own"]), ids=MAKING)
 def test_new_environments_continue_with_what_earlier_ones_have_learned(making: dict[str, Any]) -> None:
     def made(states: Any, frozen: bool = False, num_envs: int = 3) -> Pool:
-        return started(num_envs=num_envs, options=Options(states=states, frozen=frozen, deterministic=True), **making)
+        return started(
+            num_envs=num_envs, options=PoolOptions(states=states, frozen=frozen, deterministic=True), **making
+        )
 
     earlier = made([])
     unlearned = earlier.states()
@@ -141,7 +143,7 @@ class Noise(gymnasium.Wrapper[Any, Any, Any, Any]):
 
 def test_settings_with_the_names_of_statistics_are_not_saved() -> None:
     pool = started(
-        "CartPole-v1", 1, options=Options(deterministic=True), wrappers=[f"{HERE}:Noise", "TimeAwareObservation"]
+        "CartPole-v1", 1, options=PoolOptions(deterministic=True), wrappers=[f"{HERE}:Noise", "TimeAwareObservation"]
     )
     step(pool, 3)
     assert pool.states() == []
@@ -155,7 +157,7 @@ def test_settings_with_the_names_of_statistics_are_not_overwritten() -> None:
 
 
 def test_statistics_without_update_running_mean_are_not_frozen() -> None:
-    options = Options(states=[read_wrapper_state(Several(cartpole()))], frozen=True, deterministic=True)
+    options = PoolOptions(states=[read_wrapper_state(Several(cartpole()))], frozen=True, deterministic=True)
     pool = started("CartPole-v1", 1, options=options, wrappers=[f"{HERE}:Several"])
     step(pool, 3)
     assert counts_of(pool.states()[0]) == pytest.approx([3, 3], abs=0.01)
@@ -174,7 +176,7 @@ def test_the_scale_of_rewards_is_that_of_all_steps() -> None:
     found: list[float] = []
     for _ in range(2):
         pool = started(
-            "MountainCar-v0", 1, options=Options(states=states, deterministic=True), wrappers=["NormalizeReward"]
+            "MountainCar-v0", 1, options=PoolOptions(states=states, deterministic=True), wrappers=["NormalizeReward"]
         )
         found.clear()
         for _ in range(30):

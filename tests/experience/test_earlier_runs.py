@@ -14,10 +14,10 @@ from tests.environments.pools import started
 from tests.node.test_collectors import Node
 from tests.results.test_step_table import IMAGES, quarter, simulate
 from zpala.config.precedence import load_config
-from zpala.environments.spaces.formats import Format
+from zpala.environments.spaces.formats import StorageFormat
 from zpala.errors import Error
 from zpala.experience.earlier_runs import step_files
-from zpala.experience.log import Log
+from zpala.experience.log import ExperienceLog
 from zpala.experience.steps import StepFormat, Steps
 from zpala.node.loop.collectors import new_rollout
 from zpala.node.setup.build import create_algorithm
@@ -44,7 +44,9 @@ def read(*runs: Path, task: str = "", args: Any = ARGS, **settings: Any) -> dict
     return {run: np.concatenate([part.steps for part in parts if part.run == run]) for run in used_runs}
 
 
-def start(run: Path, earlier: list[Path], environment: Format, settings: dict[str, Any]) -> tuple[Log, Algorithm]:
+def start(
+    run: Path, earlier: list[Path], environment: StorageFormat, settings: dict[str, Any]
+) -> tuple[ExperienceLog, Algorithm]:
     """Starts the log of a new ``run`` with the steps of ``earlier`` ones, as a node does."""
     config = load_config(None, {"run.steps_from": list(map(str, earlier)), "algorithm.capacity": 1000, **settings})
     algorithm = create_algorithm(config, environment.spec, 0, torch.device("cpu"))
@@ -63,7 +65,7 @@ def transitions(*arrays: torch.Tensor) -> set[bytes]:
     return {b"".join(tensor.numpy().tobytes() for tensor in row) for row in zip(*arrays, strict=True)}
 
 
-def sampled(log: Log) -> set[bytes]:
+def sampled(log: ExperienceLog) -> set[bytes]:
     assert log.replay is not None
     batch = log.replay.sample(20 * len(log.replay), torch.Generator().manual_seed(0))
     return transitions(batch.observations, batch.actions)

@@ -11,19 +11,19 @@ import pytest
 
 from zpala.experience.progress import Progress
 from zpala.experience.strategies.own_rollouts import OwnRollouts
-from zpala.experience.strategies.pending_steps import ALL_COLUMNS, Marks, Step
+from zpala.experience.strategies.pending_steps import ALL_COLUMNS, ConsumerOffsets, LoggedStep
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX, SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
-from zpala.experience.strategies.sharing import Decision, Sharing
-from zpala.experience.strategies.strategy import Link, Rules, Way
+from zpala.experience.strategies.sharing import RoundAction, SharingStrategy
+from zpala.experience.strategies.strategy import GossipLink, RoundSettings, Strategy
 from zpala.gossip import codec
-from zpala.gossip.events import View
-from zpala.gossip.messages import COUNT_MAX, LogId, LogNews, Round, RoundEntry
+from zpala.gossip.events import ClusterView
+from zpala.gossip.messages import COUNT_MAX, LogDigest, LogId, RoundEntry, RoundStatus
 
 SIZE = 4
 BUDGET = 10**6
 WAIT_S = 5.0
-RULES = Rules(num_steps=SIZE, columns=1, shortest=1, size_max=100, wait_s=WAIT_S)
+RULES = RoundSettings(num_steps=SIZE, columns=1, shortest=1, size_max=100, wait_s=WAIT_S)
 OWN, PEER, GONE = LogId(1, 1), LogId(0, 1), LogId(2, 1)
 
 
@@ -36,15 +36,17 @@ class Clock:
 
 
 class NoPeers:
-    """Has the part of a ``Link`` that ``commit`` needs. tests/gossip/test_rounds.py runs the ways with a whole one."""
+    """Has the part of a ``GossipLink`` that ``commit`` needs. tests/gossip/test_rounds.py runs the ways with a whole
+    one.
+    """
 
-    view = View()
+    view = ClusterView()
 
     def updated(self, version: int) -> None: ...
 
 
 class NoScaling:
-    def begin(self, link: Link) -> float:
+    def begin(self, link: GossipLink) -> float:
         return 1.0
 
     def end(self) -> None: ...
@@ -52,7 +54,7 @@ class NoScaling:
     def restart(self) -> None: ...
 
 
-LINK = cast(Link, NoPeers())
+LINK = cast(GossipLink, NoPeers())
 
 
 def shared_batch(**changes: Any) -> SharedBatch:
@@ -63,33 +65,35 @@ def shared_replay() -> SharedReplay:
     return SharedReplay(RULES, OWN, 1, Progress(BUDGET), Clock())
 
 
-def decide(way: Sharing, now: float) -> Decision:
+def decide(way: SharingStrategy, now: float) -> RoundAction:
     cast(Clock, way._clock).now = now
     return way.decide()
 
 
-def add(way: Way, log: LogId, count: int, version: int | None = None, column: int = 0) -> None:
+def add(way: Strategy, log: LogId, count: int, version: int | None = None, column: int = 0) -> None:
     """Appends steps to ``log``. By default, the current model has chosen their actions."""
     first = way.steps.lengths[log]
     version = way.progress.learned if version is None else version
-    way.add(log, first + count, [(column, Step(position, version, b"")) for position in range(first, first + count)])
+    way.add(
+        log, first + count, [(column, LoggedStep(position, version, b"")) for position in range(first, first + count)]
+    )
 
 
-def see(way: Sharing, leading: int | None = None, **fields: int) -> None:
-    """Shows one live peer, whose ``Round`` has these ``fields``."""
-    peer = Round(PEER.number, columns=1)._replace(**fields)
-    way.see(View(rounds=((PEER.rank, peer),), leading=peer.learned if leading is None else leading, live=1))
+def see(way: SharingStrategy, leading: int | None = None, **fields: int) -> None:
+    """Shows one live peer, whose ``RoundStatus`` has these ``fields``."""
+    peer = RoundStatus(PEER.number, columns=1)._replace(**fields)
+    way.see(ClusterView(rounds=((PEER.rank, peer),), leading=peer.learned if leading is None else leading, live=1))
 
 
-def learn(way: Way) -> dict[LogId, list[int]]:
+def learn(way: Strategy) -> dict[LogId, list[int]]:
     """Makes an update, and returns the positions of its steps."""
     batch = way.batch()
     way.commit(batch, LINK, 0.0)
     return {log: [step.position for step in steps] for (log, _), steps in batch.items()}
 
 
-def marks(learned: int, logs: Iterable[tuple[LogId, int]] = ()) -> Marks:
-    return Marks(learned=learned, logs=[(log, {ALL_COLUMNS: position}) for log, position in logs])
+def marks(learned: int, logs: Iterable[tuple[LogId, int]] = ()) -> ConsumerOffsets:
+    return ConsumerOffsets(learned=learned, logs=[(log, {ALL_COLUMNS: position}) for log, position in logs])
 
 
 def test_a_batch_waits_for_the_closed_steps_of_a_peer_and_surplus_ones_enter_the_next() -> None:
@@ -97,12 +101,12 @@ def test_a_batch_waits_for_the_closed_steps_of_a_peer_and_surplus_ones_enter_the
     see(way)
     add(way, OWN, 2)
     add(way, PEER, 2)
-    assert decide(way, 0.0) is Decision.WAIT
+    assert decide(way, 0.0) is RoundAction.WAIT
     add(way, OWN, 1)
     see(way, closed=SIZE, closed_at=3)
-    assert decide(way, 0.1) is Decision.WAIT
+    assert decide(way, 0.1) is RoundAction.WAIT
     add(way, PEER, 1)
-    assert decide(way, 0.2) is Decision.UPDATE
+    assert decide(way, 0.2) is RoundAction.UPDATE
     assert learn(way) == {PEER: [0, 1, 2], OWN: [0]}
     add(way, PEER, 3)
     assert learn(way) == {PEER: [3, 4], OWN: [1, 2]}
@@ -114,7 +118,7 @@ def test_a_node_closes_its_round_when_a_peer_has() -> None:
     see(way, closed=SIZE, closed_at=3)
     decide(way, 0.0)
     add(way, OWN, 1)
-    assert way.news() == Round(OWN.number, 1, 0, SIZE, closed=SIZE, closed_at=1)
+    assert way.news() == RoundStatus(OWN.number, 1, 0, SIZE, closed=SIZE, closed_at=1)
     assert way.news(is_overdue=True) is None
 
 
@@ -122,16 +126,16 @@ def test_a_peer_that_never_closes_costs_one_wait() -> None:
     way = shared_batch()
     see(way)
     add(way, OWN, 2 * SIZE)
-    assert [decide(way, now) for now in (0.0, WAIT_S - 0.1, WAIT_S)] == [*2 * [Decision.WAIT], Decision.UPDATE]
+    assert [decide(way, now) for now in (0.0, WAIT_S - 0.1, WAIT_S)] == [*2 * [RoundAction.WAIT], RoundAction.UPDATE]
     learn(way)
-    assert decide(way, WAIT_S) is Decision.UPDATE
+    assert decide(way, WAIT_S) is RoundAction.UPDATE
 
 
 def test_no_node_waits_for_a_peer_that_has_copied_the_next_model() -> None:
     way = shared_batch()
     add(way, OWN, SIZE)
     see(way, learned=SIZE)
-    assert decide(way, 0.0) is Decision.UPDATE
+    assert decide(way, 0.0) is RoundAction.UPDATE
 
 
 @pytest.mark.parametrize("is_off_policy", [False, True])
@@ -141,7 +145,7 @@ def test_late_steps_are_dropped_only_on_policy_and_beyond_the_age_limit(is_off_p
     way.load_marks(marks(age * SIZE))
     add(way, GONE, 2, version=0)
     add(way, OWN, SIZE)
-    assert decide(way, 0.0) is Decision.UPDATE
+    assert decide(way, 0.0) is RoundAction.UPDATE
     assert (GONE in learn(way)) == (is_off_policy or age == POLICY_AGE_MAX)
 
 
@@ -175,7 +179,7 @@ def test_only_off_policy_rounds_grow_with_the_simulators_and_the_limit_of_age_fo
         assert (on_policy.size, on_policy.age_max, off_policy.size) == (256, age_max * 256, grown)
 
 
-def pieces_after(way: Way, counts: list[int]) -> list[list[int]] | None:
+def pieces_after(way: Strategy, counts: list[int]) -> list[list[int]] | None:
     """Learns from ``counts`` new steps of each column, and returns the rounds in which the reused ones were made."""
     for column, count in enumerate(counts):
         add(way, GONE, count, column=column)
@@ -212,12 +216,12 @@ def test_a_node_that_is_overtaken_with_all_steps_at_hand_copies_even_if_its_batc
     way = shared_batch()
     add(way, OWN, 1)
     see(way, learned=SIZE, closed=SIZE, closed_at=2)
-    assert decide(way, 0.0) is Decision.WAIT
+    assert decide(way, 0.0) is RoundAction.WAIT
     add(way, PEER, 2)
-    assert decide(way, 0.0) is Decision.COPY
+    assert decide(way, 0.0) is RoundAction.COPY
     add(way, OWN, 1)
-    assert decide(way, 0.0) is Decision.COPY
-    assert decide(way, WAIT_S) is Decision.UPDATE
+    assert decide(way, 0.0) is RoundAction.COPY
+    assert decide(way, WAIT_S) is RoundAction.UPDATE
 
 
 def test_simulators_pause_at_a_backlog_unless_a_neighbour_has_learned_from_it() -> None:
@@ -226,7 +230,7 @@ def test_simulators_pause_at_a_backlog_unless_a_neighbour_has_learned_from_it() 
     assert not way.may_step()
     see(way, learned=2 * SIZE)
     assert way.may_step()
-    assert decide(way, 0.0) is Decision.COPY
+    assert decide(way, 0.0) is RoundAction.COPY
 
 
 # ---- hostile peers ---------------------------------------------------------------------------------------------------
@@ -245,18 +249,18 @@ def test_the_greatest_numbers_in_marks_and_rounds_still_leave_a_round_that_can_b
     see(way, learned=COUNT_MAX, size=COUNT_MAX, closed=COUNT_MAX, closed_at=COUNT_MAX)
     way.commit(SIZE, LINK, 0.0)
     add(way, OWN, SIZE)
-    assert [decide(way, now) for now in (0.0, WAIT_S)] == [Decision.COPY, Decision.UPDATE]
+    assert [decide(way, now) for now in (0.0, WAIT_S)] == [RoundAction.COPY, RoundAction.UPDATE]
     assert learn(way) == {OWN: [4, 5, 6, 7]}
     own_round = way.news()
     assert own_round is not None
-    assert codec.encode(LogNews(session=1, run_id=b"", rounds=(RoundEntry(1, 1, 1, own_round),), lengths=(), total=0))
+    assert codec.encode(LogDigest(session=1, run_id=b"", rounds=(RoundEntry(1, 1, 1, own_round),), lengths=(), total=0))
 
 
 def test_invented_logs_and_columns_dont_pile_up_in_the_marks() -> None:
     way = shared_batch()
     add(way, OWN, 1)
     for number in range(10, 20):
-        way.load_marks(Marks(logs=[(LogId(0, number), {0: 5}), (GONE, {number: 5})]))
+        way.load_marks(ConsumerOffsets(logs=[(LogId(0, number), {0: 5}), (GONE, {number: 5})]))
     assert dict(way.marks()["logs"]).keys() == {OWN, GONE, LogId(0, 19)}
     for column in range(100):
         add(way, GONE, SIZE, column=column)

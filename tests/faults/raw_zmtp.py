@@ -187,7 +187,7 @@ class RawNode:
         self.rank = rank
         self.incarnation = incarnation
         self.agreement = agreement
-        self.condition = m.Condition(phase="waiting")
+        self.condition = m.ReportedState(phase="waiting")
         self.run_id = b""
         self.client = RawClient.dealer(port)
         self._server = server

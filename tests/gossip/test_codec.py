@@ -22,26 +22,26 @@ FUZZ = settings(
 )
 U64_MAX = 2**64 - 1
 
-PROGRESS = m.Progress(12, 23456, m.EpisodeMeans(-20.5, 100))
-CONDITION = m.Condition(phase="running", version=4711, progress=PROGRESS, finish_reason="budget")
+PROGRESS = m.ProcessProgress(12, 23456, m.EpisodeMeans(-20.5, 100))
+CONDITION = m.ReportedState(phase="running", version=4711, progress=PROGRESS, finish_reason="budget")
 MOST_EPISODES = m.EpisodeMeans(0.1, 100, m.METRICS_MAX * (m.MetricMean(0.1, 100),), crashes=100)
 XID = m.ExchangeId(rank=3, incarnation=1_700_000_000_000_000_000, number=77)
 DIGEST = (m.ProcessEntry(0, 1_700_000_000_000_000_000, 1000, 0, "running"), m.ProcessEntry(65535, U64_MAX, U64_MAX))
 RUN_ID = b"\x00\x01\x02\x03\xfc\xfd\xfe\xff"
 SESSION = 2**63 + 1
 LOG = m.LogId(65535, U64_MAX)
-ROUND = m.RoundEntry(65535, U64_MAX, U64_MAX, m.Round(U64_MAX, 2**20, U64_MAX, U64_MAX, U64_MAX, U64_MAX))
+ROUND = m.RoundEntry(65535, U64_MAX, U64_MAX, m.RoundStatus(U64_MAX, 2**20, U64_MAX, U64_MAX, U64_MAX, U64_MAX))
 AGREEMENT = {"environment": "CartPole-v1", "network": "mlp ä"}
 
 SAMPLES: list[m.Message] = [
     m.Hello(node="gpu1", rank=3, incarnation=9, run_id=RUN_ID, agreement=AGREEMENT, condition=CONDITION),
     m.Heartbeat(session=SESSION, run_id=RUN_ID, condition=CONDITION, processes=DIGEST),
-    m.Offer(session=SESSION, xid=XID, version=4711),
+    m.ExchangeOffer(session=SESSION, xid=XID, version=4711),
     m.StateRequest(session=SESSION, state_id=5, part=1),
     m.Welcome(session=SESSION, node="[::1]:5670", rank=0, incarnation=8, run_id=b"", condition=CONDITION),
     m.Reject(code="agreement", field="seed", mine="1", yours="2", fatal=True, known_incarnation=8),
-    m.Data(session=SESSION, xid=XID, version=4711, checksum=0xFEDCBA9876543210),
-    m.Done(session=SESSION, xid=XID, reason="busy"),
+    m.ExchangeData(session=SESSION, xid=XID, version=4711, checksum=0xFEDCBA9876543210),
+    m.ExchangeDone(session=SESSION, xid=XID, reason="busy"),
     m.Leave(session=SESSION, reason="budget"),
     m.StateData(
         session=SESSION,
@@ -53,10 +53,10 @@ SAMPLES: list[m.Message] = [
         optimizer_steps=12,
         processes=DIGEST,
     ),
-    m.LogNews(session=SESSION, run_id=RUN_ID, rounds=(ROUND,), lengths=(m.LogLength(LOG, 200),), total=200),
+    m.LogDigest(session=SESSION, run_id=RUN_ID, rounds=(ROUND,), lengths=(m.LogLength(LOG, 200),), total=200),
     m.StepsRequest(session=SESSION, log=LOG, first=7),
     m.StepsData(session=SESSION, log=LOG, first=7, checksum=3),
-    m.Query(),
+    m.StatusQuery(),
     m.Stop(node="n1"),
     m.Status(
         node="n1",
@@ -118,8 +118,8 @@ def test_hand_worked_frame() -> None:
 
 def test_numpy_numbers_become_plain_ones() -> None:
     numbers: list[Any] = [np.int64(1), np.int32(7)]
-    from_numpy = m.Offer(session=numbers[1], xid=XID, version=numbers[0])
-    assert encode(from_numpy) == encode(m.Offer(session=7, xid=XID, version=1))
+    from_numpy = m.ExchangeOffer(session=numbers[1], xid=XID, version=numbers[0])
+    assert encode(from_numpy) == encode(m.ExchangeOffer(session=7, xid=XID, version=1))
 
 
 @pytest.mark.parametrize(
@@ -147,9 +147,9 @@ def test_frame_length_limit(message: m.Message, limit: int) -> None:
 
 
 def test_the_longest_heartbeat_can_be_sent() -> None:
-    condition = dataclasses.replace(CONDITION, progress=m.Progress(2**40, 2**50, MOST_EPISODES))
+    condition = dataclasses.replace(CONDITION, progress=m.ProcessProgress(2**40, 2**50, MOST_EPISODES))
     entry = m.ProcessEntry(65535, U64_MAX, 2**40, m.AGE_UNKNOWN, "rejoining", 2**40, MOST_EPISODES, 2**40)
-    decision = m.Decision(U64_MAX, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
+    decision = m.EnvArgsUpdate(U64_MAX, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
     assert encode(
         m.Heartbeat(session=U64_MAX, run_id=bytes(8), condition=condition, processes=64 * (entry,), decision=decision)
     )
@@ -157,7 +157,7 @@ def test_the_longest_heartbeat_can_be_sent() -> None:
 
 def test_the_longest_news_of_logs_can_be_sent() -> None:
     lengths = 64 * (m.LogLength(LOG, U64_MAX),)
-    assert encode(m.LogNews(session=U64_MAX, run_id=bytes(8), rounds=64 * (ROUND,), lengths=lengths, total=U64_MAX))
+    assert encode(m.LogDigest(session=U64_MAX, run_id=bytes(8), rounds=64 * (ROUND,), lengths=lengths, total=U64_MAX))
 
 
 def test_a_message_that_is_too_long_is_not_sent() -> None:
@@ -174,15 +174,15 @@ def changed(number: int, **changes: Any) -> m.Message:
 
 
 def hello_with(**changes: Any) -> m.Message:
-    progress = m.Progress(episodes=MOST_EPISODES._replace(**changes))
-    return changed(HELLO, condition=m.Condition(phase="running", progress=progress))
+    progress = m.ProcessProgress(episodes=MOST_EPISODES._replace(**changes))
+    return changed(HELLO, condition=m.ReportedState(phase="running", progress=progress))
 
 
 HELLO, HEARTBEAT, OFFER, REJECT, DONE, STATE = 0, 1, 2, 5, 7, 9
 # (field as named in the error, message at the limit, message beyond it)
 EDGES: list[tuple[str, m.Message, m.Message]] = [
-    ("Done.session", changed(DONE, session=U64_MAX), changed(DONE, session=-1)),
-    ("Done.xid.0", changed(DONE, xid=m.ExchangeId(65535, 0, 0)), changed(DONE, xid=m.ExchangeId(65536, 0, 0))),
+    ("ExchangeDone.session", changed(DONE, session=U64_MAX), changed(DONE, session=-1)),
+    ("ExchangeDone.xid.0", changed(DONE, xid=m.ExchangeId(65535, 0, 0)), changed(DONE, xid=m.ExchangeId(65536, 0, 0))),
     ("Hello.node", changed(HELLO, node="x" * TEXT_MAX_BYTES), changed(HELLO, node="x" * (TEXT_MAX_BYTES + 1))),
     ("Hello.run_id", changed(HELLO, run_id=bytes(8)), changed(HELLO, run_id=bytes(9))),
     ("Hello.agreement", changed(HELLO, agreement={"k" * 32: ""}), changed(HELLO, agreement={"k" * 33: ""})),
@@ -193,7 +193,7 @@ EDGES: list[tuple[str, m.Message, m.Message]] = [
         hello_with(metrics=(m.MetricMean(-1.7e308, 1),)),
         hello_with(metrics=(m.MetricMean(math.inf, 1),)),
     ),
-    ("Offer.version", changed(OFFER, version=0), changed(OFFER, version=-1)),
+    ("ExchangeOffer.version", changed(OFFER, version=0), changed(OFFER, version=-1)),
     ("Heartbeat", changed(HEARTBEAT, processes=64 * DIGEST[:1]), changed(HEARTBEAT, processes=65 * DIGEST[:1])),
     ("StateData.part", changed(STATE, part=15), changed(STATE, part=16)),
     ("Reject.mine", changed(REJECT, mine="d"), changed(REJECT, mine="\x1b[31m")),

@@ -164,7 +164,7 @@ def test_deltas_that_wait_are_dropped_and_the_buffers_come_back() -> None:
 
     def receive(event: Any) -> None:
         """The learner is in the middle of an update when the state comes: two deltas have been waiting since before."""
-        if type(event).__name__ == "AdoptState":
+        if type(event).__name__ == "LoadPeerState":
             for _ in range(2):
                 buffer = node.exchanges._pool.take()
                 node.buffers[buffer][:] = 1e6

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from tests.sim.cluster import VirtualCluster, ring
-from zpala.gossip.messages import Data, Done, Offer
+from zpala.gossip.messages import ExchangeData, ExchangeDone, ExchangeOffer
 from zpala.gossip.settings import GossipSettings
 
 ROUNDING = 2e-4  # float32 sums of thousands of deltas; one lost delta is more than ten times that
@@ -71,7 +71,7 @@ def test_an_exchange_takes_four_messages_and_both_end_in_the_middle() -> None:
     trigger(cluster)
     cluster.run(0.1)
     sent = {name: count for name, count in cluster.network.sent.items() if name != "Heartbeat"}
-    assert sent == {"Offer": 1, "Data": 2, "Done": 1}
+    assert sent == {"ExchangeOffer": 1, "ExchangeData": 2, "ExchangeDone": 1}
     assert list(map(sorted, cluster.ledger.applied.values())) == [[0, 1]]
     finish(cluster)
     for node in cluster.nodes:
@@ -87,7 +87,7 @@ def test_progress_made_during_an_exchange_is_kept() -> None:
     finish(cluster)
 
 
-@pytest.mark.parametrize(("kind", "nth"), [("Offer", 1), ("Data", 1), ("Data", 2)])
+@pytest.mark.parametrize(("kind", "nth"), [("ExchangeOffer", 1), ("ExchangeData", 1), ("ExchangeData", 2)])
 def test_a_connection_that_breaks_before_both_have_the_data_changes_neither(kind: str, nth: int) -> None:
     cluster = pair()
     lose(cluster, kind, nth)
@@ -104,7 +104,7 @@ def test_a_connection_that_breaks_before_both_have_the_data_changes_neither(kind
 
 def test_a_lost_confirmation_is_the_one_case_in_which_only_one_side_adds_and_it_is_counted() -> None:
     cluster = pair()
-    lose(cluster, "Done", 1)
+    lose(cluster, "ExchangeDone", 1)
     trigger(cluster)
     cluster.run(12.0)
     assert next(iter(cluster.ledger.applied.values())) == [1]
@@ -170,7 +170,7 @@ def test_a_paused_process_loses_nothing() -> None:
     seen: list[Any] = []
 
     def pause(source: int, target: int, message: Any) -> bool:
-        if isinstance(message, Done) and not seen:
+        if isinstance(message, ExchangeDone) and not seen:
             seen.append(message)
             cluster.pause(0)
             cluster.later(25.0, cluster.resume, None, 0)
@@ -190,7 +190,7 @@ def test_a_short_pause_does_not_shorten_the_wait_for_the_confirmation() -> None:
     seen: list[Any] = []
 
     def delay(source: int, target: int, message: Any) -> bool:
-        if isinstance(message, Data) and source == 0 and not seen:
+        if isinstance(message, ExchangeData) and source == 0 and not seen:
             seen.append(message)
             cluster.network.block(1, 0)
             cluster.later(0.01, cluster.pause, None, 0)
@@ -275,7 +275,7 @@ def test_bad_parameters_are_rejected_change_no_node_and_are_logged(harm: Callabl
     sides: set[bool] = set()
 
     def corrupt(source: int, target: int, message: Any, content: Any) -> Any:
-        if source == 1 and isinstance(message, Data):
+        if source == 1 and isinstance(message, ExchangeData):
             harm(content)
             sides.add(message.xid.rank == 1)
         return content
@@ -323,7 +323,7 @@ def test_an_offer_that_arrives_twice_is_one_exchange() -> None:
 
     def twice(link: bytes, message: Any) -> None:
         hear(link, message)
-        if isinstance(message, Offer):
+        if isinstance(message, ExchangeOffer):
             offers.append(message)
             hear(link, message)
 

@@ -10,9 +10,9 @@ import pytest
 from tests.gossip.test_protocol import fatals, hello, make, of_type
 from tests.sim.cluster import VirtualCluster, full, ring
 from tests.sim.node import SimulatedNode
-from zpala.gossip.events import Dial, Hangup, Log, SendUp
+from zpala.gossip.events import Connect, Disconnect, LogMessage, SendUp
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.gossip.messages import Condition, Hello, Progress, Reject, Welcome
+from zpala.gossip.messages import Hello, ProcessProgress, Reject, ReportedState, Welcome
 from zpala.gossip.phases import Phase, Trigger
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
@@ -223,7 +223,7 @@ def protocol_of(size: int, **options: Any) -> Any:
     return make(size, hosts=hosts, agreement=agreement(hosts, full(size).digest()), **options)
 
 
-RUNNING = Condition(phase="running", progress=Progress(updates=5))
+RUNNING = ReportedState(phase="running", progress=ProcessProgress(updates=5))
 
 
 def test_a_shorter_list_with_other_nodes_is_rejected_with_both_values() -> None:
@@ -261,7 +261,7 @@ def test_two_lists_that_grew_differently_part_company() -> None:
     (reject,) = of_type(actions, Reject)
     assert (reject.field, reject.mine, reject.yours) == ("hosts", hosts_of(3).agreed(3), strange.agreed(3))
     assert not next(iter(protocol._node.members)).established
-    assert any(isinstance(action, Log) and "do not agree" in action.text for action in actions)
+    assert any(isinstance(action, LogMessage) and "do not agree" in action.text for action in actions)
 
 
 def test_two_graphs_are_compared_once_the_lists_are_equally_long() -> None:
@@ -281,8 +281,8 @@ def test_a_moved_node_is_connected_at_its_new_address_unless_there_is_a_session(
     protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=RUNNING), None, 0.3)
     moved = parse_hosts("n0 10.0.0.1:5000\nn1 10.9.9.1:5000\nn2 10.9.9.2:5000", "x")
     actions = protocol.on_hosts(moved, full(3), 2.0)
-    assert [action.rank for action in actions if isinstance(action, Hangup)] == [2]
-    assert [action.rank for action in actions if isinstance(action, Dial)] == [2]
+    assert [action.rank for action in actions if isinstance(action, Disconnect)] == [2]
+    assert [action.rank for action in actions if isinstance(action, Connect)] == [2]
     assert next(iter(protocol._node.members)).established
 
 
@@ -291,7 +291,7 @@ def test_new_lines_are_connected_and_old_peers_informed() -> None:
     protocol.on_up(b"x", hello(agreement=agreement(hosts_of(2), full(2).digest())), 0.2)
     protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=RUNNING), None, 0.2)
     actions = protocol.on_hosts(hosts_of(4), full(4), 0.21)
-    assert [action.rank for action in actions if isinstance(action, Dial)] == [2, 3]
+    assert [action.rank for action in actions if isinstance(action, Connect)] == [2, 3]
     told = [action for action in actions if isinstance(action, SendUp) and isinstance(action.message, Hello)]
     assert [action.rank for action in told] == [1, 2, 3]
     assert {action.message.agreement["hosts"] for action in told} == {hosts_of(4).agreed(4)}  # type: ignore[union-attr]

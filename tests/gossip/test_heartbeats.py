@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.sim.cluster import VirtualCluster, ring
-from zpala.gossip.events import INHERITED, RunRecord
+from zpala.gossip.events import INHERITED, RunCounts
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.heartbeats import ENV_STEPS_MAX, KnownProcesses
 from zpala.gossip.hosts import parse_hosts
@@ -50,7 +50,7 @@ def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> Node
     )
 
 
-def table_of(node: NodeState, budget: int = 1000, resumed: RunRecord | None = None) -> KnownProcesses:
+def table_of(node: NodeState, budget: int = 1000, resumed: RunCounts | None = None) -> KnownProcesses:
     return KnownProcesses(node, FailureDetector(node.members, node.settings), budget, resumed)
 
 
@@ -58,7 +58,7 @@ def made(rank: int = 0, budget: int = 1000, run_id: bytes = RUN, incarnation: in
     return table_of(node_state(rank, run_id, incarnation), budget)
 
 
-def resume(record: RunRecord, incarnation: int) -> KnownProcesses:
+def resume(record: RunCounts, incarnation: int) -> KnownProcesses:
     state = node_state(record.rank, b"", incarnation)
     node = table_of(state, resumed=record)
     state.run_id = RUN
@@ -129,7 +129,7 @@ def test_restarts_lose_no_steps_and_need_no_further_rows() -> None:
 
 
 def test_steps_that_are_taken_over_from_another_run_are_no_predecessor() -> None:
-    node, peer = resume(RunRecord(run_id=RUN, rank=0, incarnation=0, counts=((INHERITED, 0, 70),)), 1), made(1)
+    node, peer = resume(RunCounts(run_id=RUN, rank=0, incarnation=0, counts=((INHERITED, 0, 70),)), 1), made(1)
     peer.merge(node.entries(0.0), RUN, 0.0)
     assert node.total == peer.total == resume(node.run_record(), 2).total == 70
     assert not node.has_predecessor
@@ -248,7 +248,7 @@ def test_another_runs_progress_is_not_taken_for_the_own() -> None:
 
 def test_a_new_run_counts_from_zero_and_a_resumed_one_continues() -> None:
     run = node_state(run_id=b"", incarnation=2)
-    record = RunRecord(run_id=RUN, rank=0, incarnation=1, counts=((0, 1, 70), (1, 1, 30)))
+    record = RunCounts(run_id=RUN, rank=0, incarnation=1, counts=((0, 1, 70), (1, 1, 30)))
     node = table_of(run, resumed=record)
     run.run_id = RUN
     node.follow_run()

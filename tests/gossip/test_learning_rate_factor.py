@@ -7,12 +7,12 @@ import math
 import numpy as np
 import pytest
 
-from zpala.gossip.learning_rate_factor import StepFactor
+from zpala.gossip.learning_rate_factor import LearningRateFactor
 
 
 def test_a_worked_example() -> None:
     """Four nodes, two updates of length 1 per exchange, half of each step in common: D^2 = 4 * 2 * 0.5 * 3 / 4 = 3."""
-    factor = StepFactor(0.0)
+    factor = LearningRateFactor(0.0)
     values = []
     for _ in range(200):
         for _ in range(2):
@@ -33,7 +33,7 @@ def test_the_mean_of_many_steps_gets_as_long_as_one(nodes: int, momentum: float,
     """``common``: correlation of the nodes' steps. ``share``: of the updates after which a pair of nodes averages."""
     draw = np.random.default_rng(1)
     x, step = np.zeros((2, nodes, 200))
-    factors = [StepFactor(momentum) for _ in range(nodes)]
+    factors = [LearningRateFactor(momentum) for _ in range(nodes)]
     moved = np.zeros(nodes)
     lengths, found = [], []
     for update in range(600):
@@ -61,7 +61,7 @@ def test_the_mean_of_many_steps_gets_as_long_as_one(nodes: int, momentum: float,
 
 
 def test_a_node_alone_is_left_alone_and_joins_and_leaves_are_followed_smoothly() -> None:
-    factor = StepFactor(0.9)
+    factor = LearningRateFactor(0.9)
     values = []
     for live in (1, 8, 1):
         for _ in range(100):

@@ -1,4 +1,4 @@
-"""Nodes complete each other's logs, within limits that no peer can move. The tests call ``Logs`` directly."""
+"""Nodes complete each other's logs, within limits that no peer can move. The tests call ``LogReplicator`` directly."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from collections.abc import Iterable, Iterator
 import pytest
 
 from zpala.gossip import codec, log_replication
-from zpala.gossip.events import Piece, SendDown, SendUp, StepsArrived, ToLearner
+from zpala.gossip.events import Chunk, SendDown, SendUp, StepsArrived, ToLearner
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.log_replication import LOGS_MAX, NEWS_INTERVAL_S, Logs
+from zpala.gossip.log_replication import LOGS_MAX, NEWS_INTERVAL_S, LogReplicator
 from zpala.gossip.membership import Liveness, Member, Membership, NodeState
 from zpala.gossip.messages import (
     COUNT_MAX,
     ENTRIES_SENT_MAX,
     STEPS_MAX,
-    Condition,
+    LogDigest,
     LogId,
     LogLength,
-    LogNews,
-    Round,
+    ReportedState,
     RoundEntry,
+    RoundStatus,
     StepsData,
     StepsRequest,
 )
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import checksum
-from zpala.gossip.store import Store
+from zpala.gossip.store import StepStore
 
 HOSTS = parse_hosts("\n".join(f"n{rank} 10.0.0.{rank + 1}:5000" for rank in range(6)), "hosts.txt")
 OWN_NUMBER = 7
@@ -38,7 +38,7 @@ OLD = LogId(5, 1)  # the log of a process that has ended
 class Node:
     """A node whose steps have two bytes, with sessions to its ``peers``. All its messages pass the codec."""
 
-    def __init__(self, rank: int, peers: Iterable[int], pieces: Iterable[Piece] = (), held_steps: int = 10**6) -> None:
+    def __init__(self, rank: int, peers: Iterable[int], pieces: Iterable[Chunk] = (), held_steps: int = 10**6) -> None:
         settings = GossipSettings()
         members = Membership(settings)
         for peer in peers:
@@ -47,18 +47,18 @@ class Node:
             members.bind(member, bytes([member.rank]), session=1)
             member.session_out = 1
             member.liveness = Liveness.ALIVE
-            member.condition = Condition(phase=Phase.RUNNING)
+            member.condition = ReportedState(phase=Phase.RUNNING)
         self.state = NodeState(
             rank=rank, hosts=HOSTS, settings=settings, incarnation=1, members=members, rng=random.Random(0)
         )
-        self.store = Store(2, held_steps)
-        self.logs = Logs(self.state, self.store)
+        self.store = StepStore(2, held_steps)
+        self.logs = LogReplicator(self.state, self.store)
         for piece in pieces:
             self.store.add(piece)
         self._seen = self.store.lengths()
-        self.logs.on_round(Round(OWN_NUMBER))
+        self.logs.on_round(RoundStatus(OWN_NUMBER))
         self.now = 0.0
-        self.deliveries: list[list[Piece]] = []
+        self.deliveries: list[list[Chunk]] = []
 
     def peer(self, rank: int) -> Member:
         return self.state.members.add(rank)
@@ -77,7 +77,7 @@ class Node:
                 sent.append(action)
         return sent
 
-    def _read_unseen(self) -> Iterator[Piece]:
+    def _read_unseen(self) -> Iterator[Chunk]:
         for log, length in self.store.lengths().items():
             while (seen := self._seen.get(log, 0)) < length:
                 piece, serials = self.store.read(log, seen, 10**6)
@@ -86,16 +86,16 @@ class Node:
 
     def hear(self, rank: int, lengths: Iterable[tuple[LogId, int]], total: int = 0) -> None:
         entries = tuple(LogLength(*entry) for entry in lengths)
-        news = LogNews(session=1, run_id=b"", rounds=(), lengths=entries, total=total)
+        news = LogDigest(session=1, run_id=b"", rounds=(), lengths=entries, total=total)
         self.logs.on_news(self.peer(rank), news, self.now)
 
-    def receive(self, rank: int, piece: Piece, digest: int | None = None) -> None:
+    def receive(self, rank: int, piece: Chunk, digest: int | None = None) -> None:
         digest = checksum(piece.data) if digest is None else digest
         header = StepsData(session=1, log=piece.log, first=piece.first, checksum=digest)
         self.logs.on_data(self.peer(rank), header, memoryview(piece.data), self.now)
 
     @property
-    def delivered(self) -> list[Piece]:
+    def delivered(self) -> list[Chunk]:
         return [piece for pieces in self.deliveries for piece in pieces]
 
 
@@ -106,7 +106,7 @@ def talk(*nodes: Node, turns: int = 10, loses_news: bool = False) -> None:
             for action in node.advance():
                 target = by_rank[action.rank if isinstance(action, SendUp) else action.link[0]]
                 sender = target.peer(node.state.rank)
-                if isinstance(action.message, LogNews) and not loses_news:
+                if isinstance(action.message, LogDigest) and not loses_news:
                     target.logs.on_news(sender, action.message, target.now)
                 elif isinstance(action.message, StepsRequest):
                     target.logs.on_request(sender, action.message)
@@ -119,7 +119,7 @@ def requests(sent: list[SendUp | SendDown]) -> list[SendUp]:
 
 
 def test_a_new_node_has_all_of_many_logs_in_its_first_delivery() -> None:
-    pieces = [Piece(LogId(0, number), 0, b"aabb") for number in range(10, 10 + 3 * ENTRIES_SENT_MAX)]
+    pieces = [Chunk(LogId(0, number), 0, b"aabb") for number in range(10, 10 + 3 * ENTRIES_SENT_MAX)]
     old, new = Node(0, [1], pieces), Node(1, [0])
     talk(old, new, turns=3 * len(pieces))
     assert new.now > new.state.settings.exchange_timeout_s
@@ -129,10 +129,10 @@ def test_a_new_node_has_all_of_many_logs_in_its_first_delivery() -> None:
 def test_heartbeats_repeat_the_lengths_of_all_logs_in_turn() -> None:
     old, new = Node(0, [1]), Node(1, [0])
     talk(old, new)
-    pieces = [Piece(LogId(0, number), 0, b"aa") for number in range(10, 10 + 2 * ENTRIES_SENT_MAX)]
+    pieces = [Chunk(LogId(0, number), 0, b"aa") for number in range(10, 10 + 2 * ENTRIES_SENT_MAX)]
     for piece in pieces:
         old.receive(1, piece)
-    old.logs.on_round(Round(OWN_NUMBER))
+    old.logs.on_round(RoundStatus(OWN_NUMBER))
     talk(old, new, loses_news=True)
     assert new.delivered == []
     for _ in range(5):  # The fifth is needed because its own log takes a turn, too.
@@ -143,16 +143,16 @@ def test_heartbeats_repeat_the_lengths_of_all_logs_in_turn() -> None:
 
 def test_steps_from_its_own_disk_dont_end_the_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_replication, "PAYLOAD_BYTES", 4)
-    piece = Piece(OLD, 0, b"aabbccddee")
-    old, new = Node(0, [1], [piece]), Node(1, [0], [Piece(LogId(1, 1), 0, bytes(100))])
+    piece = Chunk(OLD, 0, b"aabbccddee")
+    old, new = Node(0, [1], [piece]), Node(1, [0], [Chunk(LogId(1, 1), 0, bytes(100))])
     talk(old, new)
     assert new.deliveries[0] == [piece]
 
 
 def test_a_gap_does_not_end_the_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_replication, "PAYLOAD_BYTES", 4)
-    pieces = [Piece(OLD, 0, b"aa"), Piece(OLD, 2, b"ccddeeff")]
-    old, new = Node(0, [1], pieces), Node(1, [0], [Piece(LogId(1, 1), 0, bytes(100))])
+    pieces = [Chunk(OLD, 0, b"aa"), Chunk(OLD, 2, b"ccddeeff")]
+    old, new = Node(0, [1], pieces), Node(1, [0], [Chunk(LogId(1, 1), 0, bytes(100))])
     talk(old, new)
     assert new.deliveries[0] == pieces
 
@@ -163,25 +163,25 @@ def test_a_false_total_delays_the_first_delivery_only_until_the_timeout() -> Non
     for position in range(7):
         node.hear(2, [(OLD, position + 1)])
         assert requests(node.advance(1.0))
-        node.receive(2, Piece(OLD, position, b"aa"))
-    assert node.deliveries[0] == [Piece(OLD, 0, 5 * b"aa")]
+        node.receive(2, Chunk(OLD, position, b"aa"))
+    assert node.deliveries[0] == [Chunk(OLD, 0, 5 * b"aa")]
 
 
 def test_the_steps_on_both_sides_of_a_gap_are_passed_on() -> None:
-    old, new = Node(0, [1], [Piece(OLD, 0, b"aabb"), Piece(OLD, 5, b"ffgg")]), Node(1, [0], [Piece(OLD, 0, b"aa")])
+    old, new = Node(0, [1], [Chunk(OLD, 0, b"aabb"), Chunk(OLD, 5, b"ffgg")]), Node(1, [0], [Chunk(OLD, 0, b"aa")])
     talk(old, new)
-    old.receive(1, Piece(OLD, 6, b"gghh"))
+    old.receive(1, Chunk(OLD, 6, b"gghh"))
     old.logs.on_heartbeat(has_distant_nodes=False)
     talk(old, new)
-    assert new.delivered == [Piece(OLD, 1, b"bb"), Piece(OLD, 5, b"ffgg"), Piece(OLD, 7, b"hh")]
+    assert new.delivered == [Chunk(OLD, 1, b"bb"), Chunk(OLD, 5, b"ffgg"), Chunk(OLD, 7, b"hh")]
 
 
 def test_beyond_the_memory_limit_the_steps_that_came_first_go() -> None:
     second, third = LogId(5, 2), LogId(5, 3)
-    pieces = [Piece(OLD, 0, b"aabb"), Piece(second, 0, b"ccddee"), Piece(third, 0, b"ff")]
+    pieces = [Chunk(OLD, 0, b"aabb"), Chunk(second, 0, b"ccddee"), Chunk(third, 0, b"ff")]
     old, new = Node(0, [1], pieces, held_steps=3), Node(1, [0])
     talk(old, new)
-    assert sorted(new.deliveries[0]) == [Piece(OLD, 2, b""), Piece(second, 1, b"ddee"), Piece(third, 0, b"ff")]
+    assert sorted(new.deliveries[0]) == [Chunk(OLD, 2, b""), Chunk(second, 1, b"ddee"), Chunk(third, 0, b"ff")]
 
 
 def test_after_a_timeout_another_peer_is_asked_and_a_late_answer_still_counts() -> None:
@@ -192,9 +192,9 @@ def test_after_a_timeout_another_peer_is_asked_and_a_late_answer_still_counts() 
     assert requests(node.advance()) == []
     assert [request.rank for request in requests(node.advance(node.state.settings.exchange_timeout_s))] == [2]
     for rank in (1, 2):
-        node.receive(rank, Piece(OLD, 0, b"aabb"))
+        node.receive(rank, Chunk(OLD, 0, b"aabb"))
         node.advance()
-        assert node.delivered == [Piece(OLD, 0, b"aabb")]
+        assert node.delivered == [Chunk(OLD, 0, b"aabb")]
 
 
 def test_the_centre_of_a_star_passes_news_on_only_if_its_neighbours_have_distant_nodes() -> None:
@@ -203,9 +203,9 @@ def test_the_centre_of_a_star_passes_news_on_only_if_its_neighbours_have_distant
     assert 1 not in right.state.rounds
     right.logs.on_heartbeat(has_distant_nodes=True)
     talk(centre, left, right)
-    piece = Piece(LogId(1, OWN_NUMBER), 0, b"aa")
+    piece = Chunk(LogId(1, OWN_NUMBER), 0, b"aa")
     left.store.add(piece)
-    left.logs.on_round(Round(OWN_NUMBER, learned=80))
+    left.logs.on_round(RoundStatus(OWN_NUMBER, learned=80))
     talk(centre, left, right)
     assert right.state.rounds[1].round.learned == 80
     assert right.delivered == [piece]
@@ -219,7 +219,7 @@ def test_damaged_steps_are_rejected_and_their_sender_is_not_asked(data: bytes, d
     node = Node(0, [1])
     node.hear(1, [(OLD, 2)])
     assert requests(node.advance())
-    node.receive(1, Piece(OLD, 0, data), digest)
+    node.receive(1, Chunk(OLD, 0, data), digest)
     assert requests(node.advance()) == []
     assert node.state.counters["rejected_steps"] == 1
     assert requests(node.advance(10.0))
@@ -228,15 +228,15 @@ def test_damaged_steps_are_rejected_and_their_sender_is_not_asked(data: bytes, d
 
 def test_no_peer_writes_into_the_log_or_the_round_of_this_node() -> None:
     own = LogId(0, OWN_NUMBER)
-    node = Node(0, [1], [Piece(own, 0, b"aa")])
-    entries = tuple(RoundEntry(rank, COUNT_MAX, COUNT_MAX, Round(learned=5)) for rank in (0, len(HOSTS)))
-    news = LogNews(session=1, run_id=b"", rounds=entries, lengths=(LogLength(own, 9),), total=0)
+    node = Node(0, [1], [Chunk(own, 0, b"aa")])
+    entries = tuple(RoundEntry(rank, COUNT_MAX, COUNT_MAX, RoundStatus(learned=5)) for rank in (0, len(HOSTS)))
+    news = LogDigest(session=1, run_id=b"", rounds=entries, lengths=(LogLength(own, 9),), total=0)
     node.logs.on_news(node.peer(1), news, node.now)
     assert requests(node.advance()) == []
-    node.receive(1, Piece(own, 1, b"xx"))
+    node.receive(1, Chunk(own, 1, b"xx"))
     node.advance()
     assert node.deliveries == [[]]
-    assert [entry.round for entry in node.state.rounds.values()] == [Round(OWN_NUMBER)]
+    assert [entry.round for entry in node.state.rounds.values()] == [RoundStatus(OWN_NUMBER)]
 
 
 @pytest.mark.slow
@@ -245,11 +245,11 @@ def test_invented_logs_of_the_greatest_length_are_limited_and_fit_into_messages(
     invented = [LogId(1, number) for number in range(5 * LOGS_MAX)]
     node.hear(1, [(log, COUNT_MAX) for log in invented])
     assert len(node.peer(1).ahead) == LOGS_MAX
-    node.receive(1, Piece(invented[0], COUNT_MAX, b"aa"))
+    node.receive(1, Chunk(invented[0], COUNT_MAX, b"aa"))
     for log in invented:
-        node.receive(1, Piece(log, STEPS_MAX - 1, b"aa"))
+        node.receive(1, Chunk(log, STEPS_MAX - 1, b"aa"))
     node.logs.on_request(node.peer(1), StepsRequest(session=1, log=invented[0], first=COUNT_MAX))
-    totals = {action.message.total for action in node.advance() if isinstance(action.message, LogNews)}
+    totals = {action.message.total for action in node.advance() if isinstance(action.message, LogDigest)}
     assert totals == {LOGS_MAX * STEPS_MAX}
 
 
@@ -257,6 +257,6 @@ def test_invented_logs_of_the_greatest_length_are_limited_and_fit_into_messages(
 def test_endless_gaps_take_no_more_memory_than_the_limit(data: bytes) -> None:
     node = Node(0, [1], held_steps=10)
     for position in range(0, 300, 3):
-        node.receive(1, Piece(OLD, position, data))
+        node.receive(1, Chunk(OLD, position, data))
     assert node.store.length(OLD) >= 297
     assert len(node.store._indices[OLD].positions) <= 10 + 10 // 8

@@ -6,7 +6,7 @@ import pytest
 
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.membership import Liveness, Member, Membership
-from zpala.gossip.messages import Condition, Progress
+from zpala.gossip.messages import ProcessProgress, ReportedState
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 
@@ -26,8 +26,8 @@ def make(now: float = 0.0) -> tuple[Membership, Member]:
     return membership, member
 
 
-def running(updates: int) -> Condition:
-    return Condition(phase=Phase.RUNNING, progress=Progress(updates=updates), version=updates)
+def running(updates: int) -> ReportedState:
+    return ReportedState(phase=Phase.RUNNING, progress=ProcessProgress(updates=updates), version=updates)
 
 
 def advance(membership: Membership, start: float, end: float) -> list[tuple[float, Liveness]]:
@@ -132,12 +132,12 @@ def test_the_first_ten_updates_neither_stall_nor_are_waited_for() -> None:
 @pytest.mark.parametrize(
     "condition",
     [
-        Condition(phase=Phase.FINISHED, progress=Progress(updates=50)),
-        Condition(phase=Phase.JOINING, progress=Progress(updates=50)),
-        Condition(phase=Phase.RUNNING, progress=Progress(updates=50), finish_reason="budget"),
+        ReportedState(phase=Phase.FINISHED, progress=ProcessProgress(updates=50)),
+        ReportedState(phase=Phase.JOINING, progress=ProcessProgress(updates=50)),
+        ReportedState(phase=Phase.RUNNING, progress=ProcessProgress(updates=50), finish_reason="budget"),
     ],
 )
-def test_no_learner_waits_for_a_node_that_does_not_learn(condition: Condition) -> None:
+def test_no_learner_waits_for_a_node_that_does_not_learn(condition: ReportedState) -> None:
     membership, member = make()
     membership.record_progress(member, condition, b"", 0.0)
     assert not membership.may_wait_for(member, 0.1)
@@ -162,7 +162,9 @@ def test_suspects_the_silent_and_the_quarantined_are_not_waited_for() -> None:
 def test_older_news_is_not_taken() -> None:
     membership, member = make()
     membership.record_progress(member, running(10), b"n", 0.0)
-    membership.record_progress(member, Condition(phase=Phase.JOINING, progress=Progress(updates=0)), b"", 0.1)
+    membership.record_progress(
+        member, ReportedState(phase=Phase.JOINING, progress=ProcessProgress(updates=0)), b"", 0.1
+    )
     assert (member.condition.phase, member.run_id) == (Phase.RUNNING, b"n")
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.sim.cluster import VirtualCluster
 from zpala.gossip import phases
-from zpala.gossip.events import Start, ToLearner
+from zpala.gossip.events import StartTraining, ToLearner
 from zpala.gossip.phases import TRANSITIONS, Phase, Trigger
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 
@@ -45,7 +45,7 @@ def test_a_state_that_is_loaded_after_a_stop_starts_no_learner() -> None:
     protocol = cluster.nodes[1].protocol
     assert cluster.run(5.0, lambda: protocol._joiner.arrived is not None)
     protocol.on_stop(cluster.now)
-    assert ToLearner(Start()) not in protocol.on_adopted(cluster.now)
+    assert ToLearner(StartTraining()) not in protocol.on_adopted(cluster.now)
     assert protocol.phase is Phase.LEAVING
 
 

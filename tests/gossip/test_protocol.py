@@ -11,50 +11,57 @@ import numpy as np
 import pytest
 
 from tests.sim.cluster import NUMEL, VirtualCluster, full, schema_of
-from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
+from zpala.gossip.arguments import (
+    BUFFERS_MIN,
+    ClusterSpec,
+    NodeIdentity,
+    PriorTraining,
+    StopConditions,
+    TransferBuffers,
+)
 from zpala.gossip.codec import encode
 from zpala.gossip.events import (
+    ClusterView,
     Fatal,
-    Log,
+    LogMessage,
     Payload,
-    Published,
     SendDown,
     SendUp,
     SnapshotLent,
+    SnapshotPublished,
     StateCaptured,
     Terminate,
     ToLearner,
-    View,
 )
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.membership import Member
 from zpala.gossip.messages import (
-    Condition,
-    Data,
-    Done,
+    ExchangeData,
+    ExchangeDone,
     ExchangeId,
+    ExchangeOffer,
     Heartbeat,
     Hello,
     Leave,
-    Offer,
     ProcessEntry,
-    Progress,
-    Query,
+    ProcessProgress,
     Reject,
+    ReportedState,
     StateData,
     StateRequest,
     Status,
+    StatusQuery,
     Stop,
     Welcome,
 )
-from zpala.gossip.partners import BURST_S, DEBT_S, Pacing
+from zpala.gossip.partners import BURST_S, DEBT_S, OfferRateLimit
 from zpala.gossip.phases import Phase, Trigger
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.sessions import WARNINGS_MAX
 from zpala.gossip.settings import GossipSettings
 
 AGREEMENT = {"seed": "1"}
-ALONE = Condition(phase="waiting")
+ALONE = ReportedState(phase="waiting")
 STALE = Reject(code="stale_incarnation", field="incarnation", known_incarnation=500)
 
 
@@ -70,17 +77,17 @@ def make(
     settings: GossipSettings | None = None,
     agreement: dict[str, str] = AGREEMENT,
     run_id: bytes = b"",
-    memory: ModelMemory | None = None,
+    memory: TransferBuffers | None = None,
     stoppable: bool = False,
 ) -> Protocol:
     hosts = hosts or parse_hosts("\n".join(f"n{i} 10.0.0.{i + 1}:5000" for i in range(size)), "hosts.txt")
     run_id = run_id or (b"nonce..." if rank == 0 else b"another.")
     protocol = Protocol(
-        Identity(rank, incarnation=100, run_id=run_id),
-        Cluster(hosts, full(size), settings or GossipSettings(), agreement),
-        Goal(budget=10**6),
-        History(),
-        memory or ModelMemory(schema_of(NUMEL), vectors(BUFFERS_MIN), {"parameters": vectors(1)[0]}),
+        NodeIdentity(rank, incarnation=100, run_id=run_id),
+        ClusterSpec(hosts, full(size), settings or GossipSettings(), agreement),
+        StopConditions(budget=10**6),
+        PriorTraining(),
+        memory or TransferBuffers(schema_of(NUMEL), vectors(BUFFERS_MIN), {"parameters": vectors(1)[0]}),
         rng=random.Random(1),
         now=0.0,
         stoppable=stoppable,
@@ -108,8 +115,10 @@ def of_type(actions: list[Any], kind: type) -> list[Any]:
     ]
 
 
-def views(actions: list[Any]) -> list[View]:
-    return [action.event for action in actions if isinstance(action, ToLearner) and isinstance(action.event, View)]
+def views(actions: list[Any]) -> list[ClusterView]:
+    return [
+        action.event for action in actions if isinstance(action, ToLearner) and isinstance(action.event, ClusterView)
+    ]
 
 
 def fatals(actions: list[Any]) -> list[Fatal]:
@@ -146,7 +155,7 @@ def test_log_lines_about_unknown_fields_are_limited() -> None:
         [
             action
             for action in protocol.on_up(b"y", hello(agreement={**AGREEMENT, f"field {number}": "1"}), 0.2)
-            if isinstance(action, Log)
+            if isinstance(action, LogMessage)
         ]
         for number in range(WARNINGS_MAX + 1)
     ]
@@ -156,7 +165,7 @@ def test_log_lines_about_unknown_fields_are_limited() -> None:
 
 def test_a_phase_of_a_later_version_is_no_error() -> None:
     protocol = make(3)
-    assert of_type(protocol.on_up(b"x", hello(condition=Condition(phase="hibernating")), 0.2), Welcome)
+    assert of_type(protocol.on_up(b"x", hello(condition=ReportedState(phase="hibernating")), 0.2), Welcome)
     assert protocol.phase is Phase.WAITING
 
 
@@ -238,7 +247,7 @@ def test_a_new_node_that_takes_the_line_of_a_running_one_stops_alone() -> None:
     (reject,) = of_type(make().on_up(b"x", hello(rank=0), 0.2), Reject)
     actions = running.on_down(1, reject, None, 0.6)
     assert not fatals(actions)
-    assert any(isinstance(action, Log) and "give every node its own line" in action.text for action in actions)
+    assert any(isinstance(action, LogMessage) and "give every node its own line" in action.text for action in actions)
     assert fatals(make().on_down(1, reject, None, 0.6))
 
 
@@ -255,7 +264,7 @@ def test_an_answer_from_the_wrong_line_is_no_session() -> None:
     protocol = make()
     welcome = Welcome(session=5, node="n2", rank=2, incarnation=7, run_id=b"", condition=ALONE)
     actions = protocol.on_down(1, welcome, None, 0.1)
-    assert any(isinstance(action, Log) and "answers as rank 2" in action.text for action in actions)
+    assert any(isinstance(action, LogMessage) and "answers as rank 2" in action.text for action in actions)
     assert not next(iter(protocol._node.members)).established
 
 
@@ -276,11 +285,13 @@ def alone_with_a_session(**options: Any) -> tuple[Protocol, int]:
     """A running node (line 1 has a session, says it runs with us)."""
     protocol = make(2, **options)
     welcome = of_type(protocol.on_up(b"x", hello(), 0.1), Welcome)[0]
-    waiting = Condition(phase="waiting")
+    waiting = ReportedState(phase="waiting")
     protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=waiting), None, 0.2)
     protocol.on_state_captured(StateCaptured(state_id=1, version=0, optimizer_steps=0), 0.3)
     running = Heartbeat(
-        session=welcome.session, run_id=b"nonce...", condition=Condition(phase="running", progress=Progress(updates=20))
+        session=welcome.session,
+        run_id=b"nonce...",
+        condition=ReportedState(phase="running", progress=ProcessProgress(updates=20)),
     )
     protocol.on_up(b"x", running, 0.4)
     assert protocol.phase == "running"
@@ -292,17 +303,17 @@ def alone_with_a_session(**options: Any) -> tuple[Protocol, int]:
 def test_an_offer_in_anothers_name_is_ignored() -> None:
     protocol, session = alone_with_a_session()
     for xid in (ExchangeId(0, 7, 1), ExchangeId(1, 6, 1)):
-        actions = protocol.on_up(b"x", Offer(session=session, xid=xid, version=1), 0.6)
-        assert not of_type(actions, Done) + of_type(actions, Data)
+        actions = protocol.on_up(b"x", ExchangeOffer(session=session, xid=xid, version=1), 0.6)
+        assert not of_type(actions, ExchangeDone) + of_type(actions, ExchangeData)
     assert protocol.metrics()["foreign_offers"] == 2
 
 
 def test_unrequested_payloads_are_ignored() -> None:
     protocol, _ = alone_with_a_session()
-    data = Data(session=5, xid=ExchangeId(1, 7, 3), version=1, checksum=0)
+    data = ExchangeData(session=5, xid=ExchangeId(1, 7, 3), version=1, checksum=0)
     payload = memoryview(bytes(4 * NUMEL))
     before = protocol.metrics()
-    assert [done.reason for done in of_type(protocol.on_down(1, data, payload, 0.7), Done)] == ["late"]
+    assert [done.reason for done in of_type(protocol.on_down(1, data, payload, 0.7), ExchangeDone)] == ["late"]
     protocol.on_down(
         1,
         StateData(session=5, state_id=1, part=0, checksum=0, run_id=b"", version=1, optimizer_steps=0, processes=()),
@@ -317,7 +328,7 @@ def test_unrequested_payloads_are_ignored() -> None:
 
 def test_answers_to_an_older_session_are_ignored_and_counted() -> None:
     protocol, _ = alone_with_a_session()
-    data = Data(session=4, xid=ExchangeId(0, 100, 0), version=1, checksum=0)
+    data = ExchangeData(session=4, xid=ExchangeId(0, 100, 0), version=1, checksum=0)
     protocol.on_down(1, data, memoryview(bytes(64)), 0.7)
     assert protocol.metrics()["stale_session"] == 1
 
@@ -325,7 +336,9 @@ def test_answers_to_an_older_session_are_ignored_and_counted() -> None:
 def test_a_peer_that_enters_another_run_loses_its_session() -> None:
     protocol, session = alone_with_a_session()
     heartbeat = Heartbeat(
-        session=session, run_id=b"younger.", condition=Condition(phase="running", progress=Progress(updates=21))
+        session=session,
+        run_id=b"younger.",
+        condition=ReportedState(phase="running", progress=ProcessProgress(updates=21)),
     )
     protocol.on_up(b"x", heartbeat, 0.7)
     assert of_type(protocol.on_up(b"x", heartbeat, 0.8), Reject) == [Reject(code="no_session")]
@@ -342,7 +355,7 @@ def test_a_bad_frame_is_counted_logged_sometimes_and_answered() -> None:
     rejects = of_type(actions, Reject)
     assert len(rejects) == 20
     assert protocol.metrics()["bad_frames"] == 20
-    assert sum(isinstance(action, Log) for action in actions) == 2
+    assert sum(isinstance(action, LogMessage) for action in actions) == 2
     encode(rejects[0])
 
 
@@ -362,12 +375,12 @@ def warned_at(protocol: Protocol, start: float, seconds: int) -> list[float]:
         now
         for now in times
         for action in protocol.on_timer(now)
-        if isinstance(action, Log) and "has not averaged" in action.text
+        if isinstance(action, LogMessage) and "has not averaged" in action.text
     ]
 
 
 def update(protocol: Protocol, updates: int, now: float) -> list[Any]:
-    published = Published(version=updates, applied_through=0, progress=Progress(updates))
+    published = SnapshotPublished(version=updates, applied_through=0, progress=ProcessProgress(updates))
     return protocol.on_published(published, protocol._lent, now)
 
 
@@ -456,8 +469,8 @@ def test_peers_count_as_averaged_during_a_long_first_rollout() -> None:
 
 def test_the_steps_of_an_unfinished_rollout_are_shown_but_use_no_budget() -> None:
     protocol, _ = alone_with_a_session()
-    actions = protocol.on_progress(Progress(env_steps=80), 2 * 10**6, 0.6)
-    actions += protocol.on_up(b"z", Query(), 0.7)
+    actions = protocol.on_progress(ProcessProgress(env_steps=80), 2 * 10**6, 0.6)
+    actions += protocol.on_up(b"z", StatusQuery(), 0.7)
     (status,) = of_type(actions, Status)
     assert (status.condition.progress.env_steps, status.condition.finish_reason) == (80 + 2 * 10**6, "")
 
@@ -465,12 +478,12 @@ def test_the_steps_of_an_unfinished_rollout_are_shown_but_use_no_budget() -> Non
 def test_a_peer_leaves_once() -> None:
     protocol, _ = alone_with_a_session()
     actions = [action for _ in range(3) for action in protocol.on_down(1, Leave(session=5, reason="stop"), None, 0.7)]
-    assert [action.text for action in actions if isinstance(action, Log)] == ["n1 has left the run"]
+    assert [action.text for action in actions if isinstance(action, LogMessage)] == ["n1 has left the run"]
 
 
 def test_counters_are_merged_by_maximum_and_end_the_run() -> None:
     protocol, session = alone_with_a_session()
-    condition = Condition(phase="running", progress=Progress(updates=21))
+    condition = ReportedState(phase="running", progress=ProcessProgress(updates=21))
 
     def beat(steps: int, now: float) -> list[Any]:
         digest = (ProcessEntry(1, 7, steps), ProcessEntry(5, 3, 10))
@@ -488,14 +501,14 @@ def test_steps_of_another_run_do_not_count(run_id: bytes, phase: str) -> None:
     """A newcomer has heard of yesterday's run and tells of it before it joins today's."""
     protocol, session = alone_with_a_session()
     digest = (ProcessEntry(5, 3, 10**9),)
-    foreign = Heartbeat(session=session, run_id=run_id, condition=Condition(phase=phase), processes=digest)
+    foreign = Heartbeat(session=session, run_id=run_id, condition=ReportedState(phase=phase), processes=digest)
     sent = views(protocol.on_up(b"x", foreign, 0.6) + protocol.on_timer(2.0))
     assert sent
     assert not any(view.finish_reason or view.other_env_steps for view in sent)
 
 
 def test_what_was_heard_of_a_run_that_could_not_be_joined_is_forgotten() -> None:
-    protocol, running = make(rank=1), Condition(phase="running", progress=Progress(updates=30))
+    protocol, running = make(rank=1), ReportedState(phase="running", progress=ProcessProgress(updates=30))
     protocol.start(0.0)
     old: dict[str, Any] = {"rank": 0, "incarnation": 7, "run_id": b"old run."}
     (welcome,) = of_type(protocol.on_up(b"x", hello(**old, condition=running), 0.1), Welcome)
@@ -523,7 +536,7 @@ def test_after_a_fatal_error_nothing_is_done() -> None:
 
 def test_payload_arrays_are_the_callers() -> None:
     buffers, parts = vectors(BUFFERS_MIN), {"parameters": vectors(1)[0], "slot": vectors(1)[0]}
-    protocol = make(memory=ModelMemory(schema_of(NUMEL), buffers, parts))
+    protocol = make(memory=TransferBuffers(schema_of(NUMEL), buffers, parts))
     assert protocol.payload_bytes(Payload("buffer", 3)).obj is buffers[3]
     assert protocol.payload_bytes(Payload("state", 1)).obj is parts["slot"]
 
@@ -537,14 +550,16 @@ def test_the_learner_gets_another_buffer_for_every_snapshot() -> None:
         assert ToLearner(SnapshotLent(buffer=protocol._lent)) in actions
         assert protocol._lent != published
     with pytest.raises(ValueError, match=f"buffer {published}, which was not lent"):
-        protocol.on_published(Published(version=20, applied_through=0, progress=Progress()), published, 20.0)
+        protocol.on_published(
+            SnapshotPublished(version=20, applied_through=0, progress=ProcessProgress()), published, 20.0
+        )
 
 
 # ---- pacing ----------------------------------------------------------------------------------------------------------
 
 
 def test_only_urgent_offers_need_no_snapshot_and_no_cpu_time_but_all_wait_for_the_back_off() -> None:
-    pacing = Pacing(0.2)
+    pacing = OfferRateLimit(0.2)
     pacing.not_before = 5.02
     assert (pacing.ready_at(urgent=False), pacing.ready_at(urgent=True)) == (math.inf, 5.02)
     pacing.news = True
@@ -555,7 +570,7 @@ def test_only_urgent_offers_need_no_snapshot_and_no_cpu_time_but_all_wait_for_th
 
 def test_gossip_takes_no_more_than_its_share() -> None:
     share, cost_s = 0.2, 0.01
-    pacing = Pacing(share)
+    pacing = OfferRateLimit(share)
     pacing.news = True
     now, spent_s = 0.0, 0.0
     while now < 20.0:
@@ -583,6 +598,6 @@ def test_a_peer_with_other_versions_is_welcome_with_one_warning() -> None:
     protocol = make()
     actions = [action for now in (0.1, 0.2) for action in protocol.on_up(b"x", hello(versions="gymnasium 0.1"), now)]
     assert len(of_type(actions, Welcome)) == 2
-    assert [action.level for action in actions if isinstance(action, Log) and "gymnasium 0.1" in action.text] == [
-        "warning"
-    ]
+    assert [
+        action.level for action in actions if isinstance(action, LogMessage) and "gymnasium 0.1" in action.text
+    ] == ["warning"]

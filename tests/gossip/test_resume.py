@@ -11,8 +11,8 @@ import pytest
 
 from tests.sim.cluster import VirtualCluster, full, ring
 from zpala.errors import ExitCode
-from zpala.gossip.arguments import History, Identity
-from zpala.gossip.events import RunRecord
+from zpala.gossip.arguments import NodeIdentity, PriorTraining
+from zpala.gossip.events import RunCounts
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
@@ -25,11 +25,11 @@ def resumed(versions: dict[int, int], run_id: bytes = RUN_ID, **options: Any) ->
     """Three nodes that start now; ``versions``: of the lines that have a checkpoint."""
 
     class Resumed(Protocol):
-        def __init__(self, identity: Identity, history: History, **arguments: Any) -> None:
+        def __init__(self, identity: NodeIdentity, history: PriorTraining, **arguments: Any) -> None:
             if identity.rank in versions:
                 counts = COUNTS[: identity.rank + 1]  # nobody knows all of them
-                history = History(
-                    versions[identity.rank], resumed=RunRecord(run_id=run_id, rank=0, incarnation=1, counts=counts)
+                history = PriorTraining(
+                    versions[identity.rank], resumed=RunCounts(run_id=run_id, rank=0, incarnation=1, counts=counts)
                 )
                 identity = replace(identity, incarnation=identity.incarnation + 10)
             super().__init__(identity=identity, history=history, **arguments)
@@ -74,11 +74,13 @@ def test_a_node_does_not_join_a_run_that_it_has_finished() -> None:
     """One node was killed before the end of the last run and continues it, while the others begin a new run."""
 
     class Repeated(Protocol):
-        def __init__(self, identity: Identity, history: History, **arguments: Any) -> None:
+        def __init__(self, identity: NodeIdentity, history: PriorTraining, **arguments: Any) -> None:
             if identity.rank == 2:
-                history = History(version=500, resumed=RunRecord(run_id=RUN_ID, rank=2, incarnation=1, counts=COUNTS))
+                history = PriorTraining(
+                    version=500, resumed=RunCounts(run_id=RUN_ID, rank=2, incarnation=1, counts=COUNTS)
+                )
             else:
-                history = History(starts_anew=True)
+                history = PriorTraining(starts_anew=True)
                 identity = replace(
                     identity, incarnation=identity.incarnation + 10
                 )  # ``COUNTS`` has the processes before
@@ -94,8 +96,8 @@ def test_a_node_does_not_join_a_run_that_it_has_finished() -> None:
 class Anew(Protocol):
     """A node that was started with ``--resume never``."""
 
-    def __init__(self, history: History, **arguments: Any) -> None:
-        super().__init__(history=History(starts_anew=True), **arguments)
+    def __init__(self, history: PriorTraining, **arguments: Any) -> None:
+        super().__init__(history=PriorTraining(starts_anew=True), **arguments)
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import pytest
 from tests.sim.cluster import VirtualCluster, ring
 from tests.sim.round_learner import STEPS_PER_PERIOD, RoundLearner, Training
 from tests.sim.step_ledger import RECORD
-from zpala.gossip.messages import COUNT_MAX, Data, StepsData
+from zpala.gossip.messages import COUNT_MAX, ExchangeData, StepsData
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
 
@@ -82,7 +82,7 @@ def test_a_step_is_sent_to_each_node_once_and_nodes_average_twice_per_update() -
     made = sum(made_within(cluster, 10.0))
     rounds = cluster.round_learners()[0].updates - updates
     assert sum(sent_steps) == pytest.approx(3 * made, rel=0.05)
-    assert (cluster.network.sent - sent)[Data.__name__] == pytest.approx(4 * 2 * rounds, abs=4 * 2)
+    assert (cluster.network.sent - sent)[ExchangeData.__name__] == pytest.approx(4 * 2 * rounds, abs=4 * 2)
 
 
 @pytest.mark.slow

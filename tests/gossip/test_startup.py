@@ -14,7 +14,7 @@ from tests.sim.cluster import VirtualCluster, ring
 from tests.sim.node import SimulatedNode
 from zpala.gossip.events import StateCaptured
 from zpala.gossip.membership import Member
-from zpala.gossip.messages import Condition, Hello, Progress, StateData, Welcome
+from zpala.gossip.messages import Hello, ProcessProgress, ReportedState, StateData, Welcome
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.startup import leads, run_to_join
@@ -24,7 +24,7 @@ WAITING, JOINING, RUNNING, FINISHED = Phase.WAITING, Phase.JOINING, Phase.RUNNIN
 
 
 def peer(rank: int, phase: Phase, run_id: bytes, version: int = 0) -> Member:
-    return Member(rank=rank, run_id=run_id, condition=Condition(phase=phase, version=version))
+    return Member(rank=rank, run_id=run_id, condition=ReportedState(phase=phase, version=version))
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_a_welcome_that_a_heartbeat_has_overtaken_does_not_take_a_peer_out_of_th
         rank=0,
         incarnation=peer.incarnation,
         run_id=b"",
-        condition=Condition(phase=WAITING.value),
+        condition=ReportedState(phase=WAITING.value),
     )
     node.do(node.protocol.on_down(0, late, None, cluster.now))
     assert (peer.run_id, peer.condition) == before
@@ -212,7 +212,7 @@ def test_a_young_run_does_not_join_one_that_began_long_ago(older_s: int, joins: 
     assert protocol.phase is RUNNING
     other = (began - older_s).to_bytes(4) + b"them"
     protocol.on_up(
-        b"x", hello(run_id=other, condition=Condition(phase="running", progress=Progress(updates=500))), 61.0
+        b"x", hello(run_id=other, condition=ReportedState(phase="running", progress=ProcessProgress(updates=500))), 61.0
     )
     assert (protocol.run_id == other) is joins
 
@@ -257,7 +257,7 @@ def test_without_gossip_nodes_form_the_run_and_never_average() -> None:
     for node in cluster.nodes:
         assert np.abs(node.learner.vector - first).max() < 0.1
     assert cluster.run(20.0, lambda: all(node.drained for node in cluster.nodes))
-    assert cluster.network.sent["Offer"] == 0
+    assert cluster.network.sent["ExchangeOffer"] == 0
     assert cluster.forced == []
     assert [node.learner.staleness_limit.waits for node in cluster.nodes] == [0, 0, 0]
     assert sum(node.learner.updates for node in cluster.nodes) * 80 < cluster.budget * 1.3

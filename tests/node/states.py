@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from zpala.config.sections import Config
-from zpala.experience.strategies.strategy import Way
+from zpala.experience.strategies.strategy import Strategy
 from zpala.node.callbacks import Callbacks
-from zpala.node.reporting.metrics import Report
+from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.state.entries import RunState, training_state
-from zpala.node.state.environment_states import SimulatorStates
+from zpala.node.state.environment_states import EnvironmentStates
 from zpala.rl.learning.algorithm import Algorithm
 
 
 class State:
     """Has the ``training`` state, and the parts that own its entries."""
 
-    def __init__(self, config: Config, algorithm: Algorithm, way: Way) -> None:
+    def __init__(self, config: Config, algorithm: Algorithm, way: Strategy) -> None:
         self.way = way
-        self.report = Report(way.progress, 1, 1.0, 0.0)
+        self.report = MetricsAggregator(way.progress, 1, 1.0, 0.0)
         self.callbacks = Callbacks(config.run.callbacks)
-        self.simulators = SimulatorStates(is_new=True)
+        self.simulators = EnvironmentStates(is_new=True)
         self.run = RunState(way.progress, self.callbacks)
         self.training = training_state(algorithm, way, self.report, self.callbacks, self.simulators, self.run)

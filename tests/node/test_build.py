@@ -21,14 +21,14 @@ from zpala.gossip.messages import ENTRIES_SENT_MAX, WORD_MAX
 from zpala.node.setup.build import agreement, check_parts, create_algorithm
 from zpala.node.setup.experience import open_log
 from zpala.node.setup.preflight import check_environment
-from zpala.node.state.averaged_model import LiveModel
+from zpala.node.state.averaged_model import NodeModel
 from zpala.node.state.training_state import TrainingState
 from zpala.rl.learning.algorithm import learn_from
-from zpala.rl.learning.cuda_graphs import Graphs
+from zpala.rl.learning.cuda_graphs import GraphExecutor
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.registry import ALGORITHMS
 from zpala.rl.rollout import Rollout
-from zpala.runs.directory import Resume
+from zpala.runs.directory import ResumeMode
 from zpala.transport.topology_files import load_topology
 
 HOSTS = "127.0.0.1:5670\n127.0.0.1:5671\n"
@@ -54,7 +54,7 @@ def agreed(name: str = "a2c", **settings: dict[str, object]) -> dict[str, str]:
     config = load_config(None, {"algorithm.name": name, **given})
     spec = specification(config.environment)
     algorithm = create_algorithm(config, spec, 0, torch.device("cpu"))
-    schema = LiveModel(TrainingState(algorithm)).schema
+    schema = NodeModel(TrainingState(algorithm)).schema
     way = open_log(config, spec, algorithm, columns=config.environment.num_envs).way
     hosts = parse_hosts(HOSTS, "hosts.txt")
     return dict(agreement(config, spec, algorithm.network, schema, hosts, load_topology("full", 2), way))
@@ -173,7 +173,7 @@ def test_a_part_that_cannot_be_created_names_its_setting(
 def test_graphs_are_for_algorithms_that_are_known_to_be_fit(settings: dict[str, object], replays: bool) -> None:
     config = load_config(None, settings)
     algorithm = create_algorithm(config, specification(config.environment), 0, torch.device("cuda"))
-    assert isinstance(algorithm.executor, Graphs) is replays
+    assert isinstance(algorithm.executor, GraphExecutor) is replays
 
 
 def test_a_frozen_layer_stays_when_its_optimiser_still_has_momentum() -> None:
@@ -257,7 +257,7 @@ def test_arguments_of_evaluations_keep_the_spaces(tmp_path: Path) -> None:
         config = load_config(
             None, {"environment.id": f"{tmp_path}/line.py:make", "environment.args": {"size": 3}, **run}
         )
-        check_environment(config.with_workers(0), 0, Resume.NEVER)
+        check_environment(config.with_workers(0), 0, ResumeMode.NEVER)
 
     check(goal=2)
     with pytest.raises(ConfigError, match=r"run.eval_args: .*float32\[4\].*float32\[3\]"):

@@ -13,8 +13,8 @@ import pytest
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.wrapping.attributes import Arguments
 from zpala.errors import ConfigError, Error, ExitCode
-from zpala.gossip.events import View
-from zpala.gossip.messages import UNDECIDED, Decision
+from zpala.gossip.events import ClusterView
+from zpala.gossip.messages import UNDECIDED, EnvArgsUpdate
 from zpala.node.callbacks import Callbacks, find_callback
 
 CODE = """
@@ -64,10 +64,10 @@ class Cluster:
     """In place of a ``Connection``."""
 
     def __init__(self, *, decides: bool = True) -> None:
-        self.view, self.decision = View(decides=decides), UNDECIDED
+        self.view, self.decision = ClusterView(decides=decides), UNDECIDED
 
     def decide(self, args: str) -> None:
-        self.decision = Decision(self.decision.number + 1, args)
+        self.decision = EnvArgsUpdate(self.decision.number + 1, args)
 
 
 def connected(*calls: str, decides: bool = True) -> Callbacks:

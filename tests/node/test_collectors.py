@@ -19,18 +19,18 @@ from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.environments.adapters.instances import Instance
-from zpala.environments.stepping.pool import Options, Pool
-from zpala.environments.wrapping.attributes import Argument
-from zpala.experience.log import Log
+from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.wrapping.attributes import AttributeOverride
+from zpala.experience.log import ExperienceLog
 from zpala.experience.steps import COLUMN, NEXT, STEP
 from zpala.experience.strategies import strategy
 from zpala.experience.strategies.pending_steps import ALL_COLUMNS
-from zpala.gossip.events import DeltaQueued, Piece, View
-from zpala.gossip.messages import LogId, Round
+from zpala.gossip.events import Chunk, ClusterView, DeltaQueued
+from zpala.gossip.messages import LogId, RoundStatus
 from zpala.node.loop import collectors
-from zpala.node.loop.collectors import FirstReady, LockStep, LockStepWhileAlone
-from zpala.node.loop.updates import Updates
-from zpala.node.reporting.metrics import Report
+from zpala.node.loop.collectors import AsyncCollector, HybridCollector, LockStepCollector
+from zpala.node.loop.updates import Updater
+from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.setup.build import build_collector, create_algorithm
 from zpala.node.setup.experience import open_log
 from zpala.rl.action_spaces import Discrete
@@ -38,7 +38,7 @@ from zpala.rl.algorithms.dqn import DQN
 from zpala.rl.algorithms.ppo import PPO
 from zpala.rl.learning.algorithm import Algorithm, Statistics
 from zpala.rl.learning.policy_gradient import LOG_PROBABILITIES, VALUES
-from zpala.rl.learning.replay_buffer import FrameReplay
+from zpala.rl.learning.replay_buffer import FrameReplayBuffer
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 
@@ -99,12 +99,12 @@ class Idle:
     """The link of a node whose peers send nothing."""
 
     def __init__(self) -> None:
-        self.view = View()
+        self.view = ClusterView()
         self.applied: list[DeltaQueued] = []
 
     def average(self) -> None: ...
     def listen(self, wait_s: float) -> None: ...
-    def offer(self, own_round: Round) -> None: ...
+    def offer(self, own_round: RoundStatus) -> None: ...
     def catch_up(self) -> None: ...
     def copy_leader(self) -> None: ...
     def keep_state(self) -> None: ...
@@ -116,11 +116,11 @@ class Node:
 
     pool: Pool
 
-    def __init__(self, config: Config, algorithm: Algorithm, log: Log) -> None:
+    def __init__(self, config: Config, algorithm: Algorithm, log: ExperienceLog) -> None:
         self.algorithm = algorithm
         self.log = log
         self.link = Idle()
-        updates = Updates(algorithm, Report(log.way.progress, 1, 1.0, 0.0), Path("faults"))
+        updates = Updater(algorithm, MetricsAggregator(log.way.progress, 1, 1.0, 0.0), Path("faults"))
         self.collector = build_collector(config, updates, log)
 
     def attach(self, pool: Pool) -> None:
@@ -153,7 +153,7 @@ def node_for(algorithm_name: str, **settings: object) -> Node:
 def running(node: Node) -> Iterator[list[Numbered]]:
     """Gives each environment an actor. Threads are enough here, because the environments only sleep."""
     envs = ENVS[:] = [Numbered(number) for number in range(len(STEP_S))]
-    node.attach(started(f"{__name__}:numbered", len(envs), options=Options(actors=len(envs))))
+    node.attach(started(f"{__name__}:numbered", len(envs), options=PoolOptions(actors=len(envs))))
     try:
         yield envs
     finally:
@@ -223,8 +223,8 @@ def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() ->
         envs[0].running.clear()
         for rollout in node.rollouts(3):
             assert 0 not in [number for _, number, _ in steps_of(rollout)]
-            node.pool.set_args({"level": Argument(3, 1)})
-        assert isinstance(node.collector, FirstReady)
+            node.pool.set_args({"level": AttributeOverride(3, 1)})
+        assert isinstance(node.collector, AsyncCollector)
         first_log_probability = node.collector.buffer.extra[LOG_PROBABILITIES][0, 0].item()
         node.algorithm.flat.parameters.add_(0.1)
         envs[0].running.set()
@@ -277,7 +277,7 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
 def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> None:
     """Large images take this way, because their replay buffer is filled from rollouts."""
     node = node_for("dqn")
-    replay = FrameReplay(node.log.format.spec, 200, len(STEP_S))
+    replay = FrameReplayBuffer(node.log.format.spec, 200, len(STEP_S))
     stored = [0] * len(STEP_S)
     rollout_of: dict[tuple[int, int], int] = {}  # by the numbers of environment and step
     with running(node):
@@ -325,11 +325,11 @@ def test_the_replay_buffer_has_every_step_with_its_whole_n_step_target(workers: 
 def test_collectors_take_over_from_each_other_in_the_middle_of_episodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collectors, "FAST_STEP_S", np.inf)
     node = node_for("ppo", environment__workers=0)
-    assert isinstance(node.collector, LockStepWhileAlone)
+    assert isinstance(node.collector, HybridCollector)
     seen: list[tuple[int, int]] = []
     with running(node) as envs:
-        for successor_class in (FirstReady, LockStep, FirstReady, LockStep):
-            node.link.view = View(joining=successor_class is FirstReady)
+        for successor_class in (AsyncCollector, LockStepCollector, AsyncCollector, LockStepCollector):
+            node.link.view = ClusterView(joining=successor_class is AsyncCollector)
             for rollout in node.rollouts(2):
                 assert isinstance(node.collector._current, successor_class)
                 for (t, n), number, step in steps_of(rollout):
@@ -363,10 +363,10 @@ class OwnBeginning(Counting, PPO):
 
 
 def test_environments_stay_in_lock_step_where_results_would_change() -> None:
-    assert isinstance(node_for("ppo").collector, FirstReady)
-    assert isinstance(node_for("ppo", run__deterministic=True).collector, LockStep)
-    assert isinstance(node_for(f"{__name__}:OwnActing").collector, LockStep)
-    assert isinstance(node_for(f"{__name__}:OwnBeginning").collector, LockStep)
+    assert isinstance(node_for("ppo").collector, AsyncCollector)
+    assert isinstance(node_for("ppo", run__deterministic=True).collector, LockStepCollector)
+    assert isinstance(node_for(f"{__name__}:OwnActing").collector, LockStepCollector)
+    assert isinstance(node_for(f"{__name__}:OwnBeginning").collector, LockStepCollector)
 
 
 def test_stacked_frames_of_uneven_environments_are_stored_about_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -377,7 +377,7 @@ def test_stacked_frames_of_uneven_environments_are_stored_about_once(monkeypatch
     algorithm = create_algorithm(config, environment_spec("CartPole-v1"), 0, torch.device("cpu"))
     log = open_log(config, spec, algorithm, columns=8)
     rollout = Rollout(spec, 4, 8)
-    replay = FrameReplay(spec, 4000, 8)
+    replay = FrameReplayBuffer(spec, 4000, 8)
     rng = np.random.default_rng(0)
     ends = rng.uniform(0.7, 1.3, (250, 8)).cumsum(axis=0)
     for step, column in zip(*np.unravel_index(ends.argsort(axis=None), ends.shape), strict=True):
@@ -408,7 +408,7 @@ def test_the_buffer_of_large_images_gets_the_steps_of_a_copied_model_once(monkey
 
     def receive(first: int, stop: int) -> None:
         assert log.store is not None
-        log.store.add(Piece(peer, first, steps[first:stop].tobytes()))
+        log.store.add(Chunk(peer, first, steps[first:stop].tobytes()))
         log.receive()
 
     def copy_model(learned: int) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.gossip.events import View
+from zpala.gossip.events import ClusterView
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import EndReason
 from zpala.node.reporting.console import Console
@@ -44,7 +44,7 @@ def test_a_line_without_news_is_not_repeated(capsys: pytest.CaptureFixture[str])
 def test_each_absent_peer_is_named_once_with_the_true_reason(capsys: pytest.CaptureFixture[str]) -> None:
     hosts = parse_hosts("".join(f"n{rank} machine:{5000 + rank}\n" for rank in range(5)), "hosts.txt")
     with Console() as console:
-        console.absent_peers("n0", hosts, View(unmet=(1, 2), lost=(3, 4), refused=(2, 4)))
+        console.absent_peers("n0", hosts, ClusterView(unmet=(1, 2), lost=(3, 4), refused=(2, 4)))
     lines = capsys.readouterr().out.splitlines()
     names = {line.split()[1]: re.findall(r"n[1-4]", line) for line in lines}
     assert names == {"never": ["n1"], "lost": ["n3"], "ended": ["n2", "n4"]}

@@ -20,9 +20,15 @@ from tests.end_to_end.processes import alive
 from tests.waiting import LIMIT_S, wait_until
 from zpala.config.precedence import load_config
 from zpala.node.reporting import evaluation
-from zpala.node.reporting.evaluation import Evaluations
+from zpala.node.reporting.evaluation import Evaluator
 from zpala.results.evaluate import Evaluation, PlayOptions, Score
-from zpala.runs.checkpoints import CheckpointFolder, Content, best_checkpoint, checkpoint_paths, load_checkpoint
+from zpala.runs.checkpoints import (
+    CheckpointContent,
+    CheckpointFolder,
+    best_checkpoint,
+    checkpoint_paths,
+    load_checkpoint,
+)
 from zpala.runs.directory import NodeDirectory
 from zpala.runs.manifest import make_record
 from zpala.system.child_process import start_fork_server
@@ -66,7 +72,7 @@ def play(node: Connection, path: Path, players: str, options: PlayOptions, overr
     node.send(Evaluation("", True, (score,)))
 
 
-Make = Callable[..., Evaluations]
+Make = Callable[..., Evaluator]
 
 
 class Model:
@@ -76,9 +82,9 @@ class Model:
     task = ""
     best_by = "max return"
 
-    def __call__(self) -> Content:
+    def __call__(self) -> CheckpointContent:
         model = {"w": np.full(1, self.value, np.float32), "policy.bias": np.ones(1, np.float32)}
-        return Content(model, {}, {"evaluation_task": self.task, "best_by": self.best_by})
+        return CheckpointContent(model, {}, {"evaluation_task": self.task, "best_by": self.best_by})
 
 
 @pytest.fixture
@@ -97,7 +103,7 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
         limit_s: float = 2 * LIMIT_S,
         controller: int | None = None,
         **settings: object,
-    ) -> Evaluations:
+    ) -> Evaluator:
         directory = NodeDirectory(tmp_path, tmp_path / "nodes" / node, node)
         directory.path.mkdir(parents=True, exist_ok=True)
         run = {f"run.{name}": value for name, value in {"eval_every": 100, **settings}.items()}
@@ -111,7 +117,7 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
             },
         )
         folder = CheckpointFolder(directory.checkpoints_path, node)
-        made.append(Evaluations(config, make_record(config, None), directory, 0, folder, model))
+        made.append(Evaluator(config, make_record(config, None), directory, 0, folder, model))
         return made[-1]
 
     yield factory
@@ -119,7 +125,7 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
         each.stop()
 
 
-def evaluate(evaluations: Evaluations, env_steps: int) -> object:
+def evaluate(evaluations: Evaluator, env_steps: int) -> object:
     """The mean return of the evaluation at ``env_steps``, None without one."""
     evaluations.updated(env_steps, first=True)
     evaluations.finish(env_steps, lambda: False)

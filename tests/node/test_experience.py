@@ -19,19 +19,21 @@ from tests.environments.pools import environment_spec
 from tests.rl.rollouts import spec as spec_with
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
-from zpala.experience.files import PIECE_BYTES, Header, Writer, fields_of
-from zpala.experience.log import Log
+from zpala.experience.files import PIECE_BYTES, LogFileHeader, LogWriter, fields_of
+from zpala.experience.log import ExperienceLog
 from zpala.experience.steps import COLUMN, STEP, VERSION, StepFormat
 from zpala.experience.strategies.pending_steps import ALL_COLUMNS
-from zpala.gossip.events import Piece
+from zpala.gossip.events import Chunk
 from zpala.gossip.messages import LogId
-from zpala.gossip.store import Store
+from zpala.gossip.store import StepStore
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm
 from zpala.node.setup.experience import open_log, read_earlier_steps, restore_steps
 from zpala.node.setup.strategy_choice import why_no_log
 
 
-def log_for(settings: dict[str, object], env: str = "CartPole-v1", node: Path | None = None, task: str = "") -> Log:
+def log_for(
+    settings: dict[str, object], env: str = "CartPole-v1", node: Path | None = None, task: str = ""
+) -> ExperienceLog:
     config = load_config(None, {"algorithm.name": "ppo", "algorithm.num_steps": 256, **settings})
     spec = environment_spec(env)
     algorithm = create_algorithm(config, spec, 0, torch.device("cpu"))
@@ -39,7 +41,7 @@ def log_for(settings: dict[str, object], env: str = "CartPole-v1", node: Path | 
     return open_log(config, spec, algorithm, columns=16, rank=rank, hosts=2, node=node, task=task)
 
 
-def store_of(log: Log) -> Store:
+def store_of(log: ExperienceLog) -> StepStore:
     assert log.store is not None
     return log.store
 
@@ -192,8 +194,10 @@ def test_resuming_a_full_log_needs_little_more_memory_than_was_checked(
     for log_id in logs:
         node = tmp_path / f"n{log_id.rank}"
         node.mkdir()
-        with closing(Writer(node, Header(log=log_id, task="", fields=fields_of(steps.dtype)), 10**9)) as writer:
-            writer.append(Piece(log_id, 0, steps.tobytes()))
+        with closing(
+            LogWriter(node, LogFileHeader(log=log_id, task="", fields=fields_of(steps.dtype)), 10**9)
+        ) as writer:
+            writer.append(Chunk(log_id, 0, steps.tobytes()))
             writer.flush()
     learned = int(learned_share * len(steps))
     create_algorithm(config, spec, 0, torch.device("cpu"))  # The modules that this imports don't count.

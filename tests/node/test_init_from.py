@@ -11,11 +11,11 @@ import pytest
 from tests.environments.pools import environment_spec
 from tests.rl.rollouts import network_of, spec
 from zpala.errors import ConfigError
-from zpala.node.state.init_from import Weights
+from zpala.node.state.init_from import InitialWeights
 from zpala.rl.models.networks import Network
-from zpala.runs.manifest import Record
+from zpala.runs.manifest import Manifest
 
-RECORD = Record(task="", settings={}, spaces={}, versions={}, sources={}, objects={})
+RECORD = Manifest(task="", settings={}, spaces={}, versions={}, sources={}, objects={})
 CRITIC = "critic.hidden.0,critic.hidden.1"
 TRUNK = "trunk.hidden.0,trunk.hidden.1"
 
@@ -25,9 +25,9 @@ def network(inputs: int = 3, actions: int = 2, **options: object) -> Network:
     return network_of(environment, name="mlp", hidden_sizes=(4, 4), **options)  # type: ignore[arg-type]
 
 
-def weights(of: Network) -> Weights:
+def weights(of: Network) -> InitialWeights:
     parameters = {name: parameter.detach().numpy() for name, parameter in of.named_parameters()}
-    return Weights(Path("old"), of.describe(), parameters, (), RECORD, Path("old/nodes/n0/checkpoints/final"))
+    return InitialWeights(Path("old"), of.describe(), parameters, (), RECORD, Path("old/nodes/n0/checkpoints/final"))
 
 
 def test_an_equal_network_takes_everything() -> None:

@@ -18,22 +18,22 @@ from tests.node.states import State
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.averaging.connection import Connection
-from zpala.averaging.transport_threads import ProcessControl
+from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.environments.stepping.pool import Options
+from zpala.environments.stepping.pool import PoolOptions
 from zpala.errors import Interrupted
-from zpala.gossip.arguments import Cluster, Goal, History
+from zpala.gossip.arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.node.loop.learner import Learner
 from zpala.node.loop.peer_link import PeerLink
-from zpala.node.loop.updates import Updates, _save_batch
+from zpala.node.loop.updates import Updater, _save_batch
 from zpala.node.setup.build import build_collector, create_algorithm
 from zpala.node.setup.experience import open_log
-from zpala.node.state.averaged_model import LiveModel
+from zpala.node.state.averaged_model import NodeModel
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds
-from zpala.system.threads import Supervisor
+from zpala.system.threads import ThreadSupervisor
 from zpala.transport.binding import claim_rank
 from zpala.transport.topology_files import load_topology
 
@@ -74,9 +74,9 @@ class Node:
         self.algorithm.turned_at = self.turned_at
         log = open_log(self.config, spec, algorithm, columns=self.config.environment.num_envs)
         state = State(self.config, algorithm, log.way)
-        updates = Updates(algorithm, state.report, self.folder)
+        updates = Updater(algorithm, state.report, self.folder)
         collector = build_collector(self.config, updates, log, len(self.hosts))
-        supervisor = Supervisor()
+        supervisor = ThreadSupervisor()
         claim = claim_rank(self.hosts, name=self.hosts.hosts[self.rank].name)
 
         def interrupted() -> bool:
@@ -89,15 +89,17 @@ class Node:
 
         settings = self.config.environment
         seeds = environment_seeds(self.config.run.seed, self.rank, settings.num_envs, 0)
-        environments = started(settings.id, settings.num_envs, seeds, options=Options(check=check), args=settings.args)
+        environments = started(
+            settings.id, settings.num_envs, seeds, options=PoolOptions(check=check), args=settings.args
+        )
         collector.attach(environments)
         connection = Connection(
             claim,
-            Cluster(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, agreement={}),
-            Goal(self.config.run.total_env_steps),
-            History(),
-            LiveModel(state.training),
-            ProcessControl(supervisor, interrupted),
+            ClusterSpec(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, agreement={}),
+            StopConditions(self.config.run.total_env_steps),
+            PriorTraining(),
+            NodeModel(state.training),
+            ProcessHooks(supervisor, interrupted),
         )
 
         def report_work() -> None:

@@ -8,12 +8,12 @@ from unittest import mock
 
 import pytest
 
-from zpala.config.score_metrics import Measure
+from zpala.config.score_metrics import ScoreMetric
 from zpala.environments.stepping.episodes import Episode
 from zpala.experience.progress import Progress
-from zpala.gossip.events import View
+from zpala.gossip.events import ClusterView
 from zpala.gossip.messages import EpisodeMeans
-from zpala.node.reporting.metrics import Report, Row, gossip_row
+from zpala.node.reporting.metrics import MetricsAggregator, Row, gossip_row
 from zpala.rl.learning.algorithm import Statistics
 from zpala.runs.metrics_log import format_line
 
@@ -21,20 +21,20 @@ BUDGET = 10_000
 STATISTICS = Statistics(True, {"policy_loss": 0.5, "entropy": 1.5, "of_mine": 7.0})
 
 
-def record(report: Report, episodes: Iterable[Episode]) -> None:
+def record(report: MetricsAggregator, episodes: Iterable[Episode]) -> None:
     """Reports episodes that end in the order in which they have begun."""
     ended = list(episodes)
     report.episodes(ended, ended)
 
 
-def row_of(report: Report, now: float, *, env_steps: int, updates: int) -> Row:
+def row_of(report: MetricsAggregator, now: float, *, env_steps: int, updates: int) -> Row:
     report.progress.env_steps = env_steps
     report.progress.updates = updates
     return report.row(now)
 
 
 def test_speed_counts_the_interval_and_not_the_wait_before_the_start() -> None:
-    report = Report(Progress(BUDGET), frame_skip=4, interval_s=10.0, now=100.0)
+    report = MetricsAggregator(Progress(BUDGET), frame_skip=4, interval_s=10.0, now=100.0)
     report.start(130.0)
     assert not report.due(131.3)
     assert report.due(131.4), "the first rows come soon"
@@ -52,7 +52,7 @@ def test_speed_counts_the_interval_and_not_the_wait_before_the_start() -> None:
 
 
 def test_returns_are_of_the_last_hundred_episodes() -> None:
-    report = Report(Progress(BUDGET), 1, 1.0, 0.0)
+    report = MetricsAggregator(Progress(BUDGET), 1, 1.0, 0.0)
     assert "charts/episodic_return" not in row_of(report, 1.0, env_steps=1, updates=1)
     record(report, [Episode(0, 1000.0, 5)] * 3)
     record(report, (Episode(0, float(i), 10) for i in range(100)))
@@ -63,7 +63,7 @@ def test_returns_are_of_the_last_hundred_episodes() -> None:
 
 
 def test_metrics_of_the_environment_are_means_of_the_episodes_that_have_them() -> None:
-    report = Report(Progress(BUDGET), 1, 1.0, 0.0)
+    report = MetricsAggregator(Progress(BUDGET), 1, 1.0, 0.0)
     record(report, [Episode(0, 0.0, 1, {"env/old": 1.0})])
     record(
         report,
@@ -78,13 +78,15 @@ def test_metrics_of_the_environment_are_means_of_the_episodes_that_have_them() -
         "env/energy": 1e-7,
         "env/is_success": 0.02,
     }
-    resumed = Report(Progress(BUDGET), 1, 1.0, 0.0)
+    resumed = MetricsAggregator(Progress(BUDGET), 1, 1.0, 0.0)
     resumed.load_state(json.loads(json.dumps(report.state(1.0))))
     assert row_of(resumed, 2.0, env_steps=1, updates=1)["env/is_success"] == 0.02
 
 
 def test_metrics_of_targets_are_of_the_same_episodes_as_the_return() -> None:
-    report = Report(Progress(BUDGET), 1, 1.0, 0.0, targets=[Measure("env/is_success"), Measure("env/other")])
+    report = MetricsAggregator(
+        Progress(BUDGET), 1, 1.0, 0.0, targets=[ScoreMetric("env/is_success"), ScoreMetric("env/other")]
+    )
     record(
         report,
         (Episode(0, 0.0, 1, {"env/is_success": float(number >= 90)} if number % 2 else {}) for number in range(100)),
@@ -94,12 +96,12 @@ def test_metrics_of_targets_are_of_the_same_episodes_as_the_return() -> None:
 
 
 def test_for_targets_a_crashed_episode_counts_as_the_worst_so_far_also_after_resuming() -> None:
-    targets = [Measure("return"), Measure("env/waiting", lower_is_better=True)]
-    before = Report(Progress(BUDGET), 1, 1.0, 0.0, targets)
+    targets = [ScoreMetric("return"), ScoreMetric("env/waiting", lower_is_better=True)]
+    before = MetricsAggregator(Progress(BUDGET), 1, 1.0, 0.0, targets)
     record(before, [Episode(0, -200.0, 9, {"env/waiting": 50.0})])
     record(before, [Episode(0, -100.0, 9, {"env/waiting": 10.0})] * 100)
     record(before, [Episode(0, -1.0, 1, crashed=True)] * 2)
-    report = Report(Progress(BUDGET), 1, 1.0, 0.0, targets)
+    report = MetricsAggregator(Progress(BUDGET), 1, 1.0, 0.0, targets)
     report.load_state(json.loads(json.dumps(before.state(1.0))))
     means = report.episode_means(10)
     assert (means.metrics, means.crashes) == (((-120.0, 10), (-18.0, 10)), 2)
@@ -109,8 +111,12 @@ def test_for_targets_a_crashed_episode_counts_as_the_worst_so_far_also_after_res
 
 
 def test_a_target_that_no_episode_has_is_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    report = Report(
-        Progress(BUDGET), 1, 1.0, 0.0, targets=[Measure("return"), Measure("env/success"), Measure("env/energy")]
+    report = MetricsAggregator(
+        Progress(BUDGET),
+        1,
+        1.0,
+        0.0,
+        targets=[ScoreMetric("return"), ScoreMetric("env/success"), ScoreMetric("env/energy")],
     )
     record(report, [Episode(0, 0.0, 1, {"env/is_success": 1.0, "env/energy": 1.0})] * 99)
     row_of(report, 1.0, env_steps=1, updates=1)
@@ -126,7 +132,7 @@ def test_a_target_that_no_episode_has_is_one_warning(caplog: pytest.LogCaptureFi
 
 
 def test_losses_and_staleness_of_the_interval() -> None:
-    report = Report(Progress(BUDGET), 1, 1.0, 0.0)
+    report = MetricsAggregator(Progress(BUDGET), 1, 1.0, 0.0)
     for staleness in (0, 3, 6):
         report.updated(STATISTICS, 1e-3)
         report.averaged(staleness)
@@ -142,7 +148,7 @@ def test_losses_and_staleness_of_the_interval() -> None:
 
 
 def test_stages_are_milliseconds_per_update() -> None:
-    report = Report(Progress(BUDGET), 1, 1.0, 0.0)
+    report = MetricsAggregator(Progress(BUDGET), 1, 1.0, 0.0)
     with report.timed("learn"):
         pass
     row = row_of(report, 1.0, env_steps=1, updates=2)
@@ -151,7 +157,7 @@ def test_stages_are_milliseconds_per_update() -> None:
 
 
 def test_the_newest_episodes_are_this_nodes_share_of_the_clusters() -> None:
-    report = Report(Progress(BUDGET), 1, 1.0, 0.0)
+    report = MetricsAggregator(Progress(BUDGET), 1, 1.0, 0.0)
     assert report.episode_means(25) == EpisodeMeans()
     record(report, (Episode(0, float(number), 1) for number in range(200)))
     assert report.episode_means(25) == EpisodeMeans(187.0, 25)
@@ -159,15 +165,17 @@ def test_the_newest_episodes_are_this_nodes_share_of_the_clusters() -> None:
 
 def test_distance_duration_and_speed_are_missing_until_they_are_measured() -> None:
     measured = {"gossip/consensus_distance": 0.0, "gossip/exchange_ms_p50": 2.0, "charts/cluster_SPS": 50.0}
-    connection = mock.Mock(view=View(), view_before_leave=None, staleness_limit=mock.Mock(waited_s=0.0, waited_for=()))
+    connection = mock.Mock(
+        view=ClusterView(), view_before_leave=None, staleness_limit=mock.Mock(waited_s=0.0, waited_for=())
+    )
     assert not measured.keys() & gossip_row(connection, 1.0, 10).keys()
-    connection.view = View(exchanges=1, exchange_p50_s=0.002, cluster_rate=50.0)
+    connection.view = ClusterView(exchanges=1, exchange_p50_s=0.002, cluster_rate=50.0)
     assert measured.items() <= gossip_row(connection, 1.0, 10).items()
 
 
 @pytest.mark.parametrize(("skipped", "kept"), [(0, 3), (300, 3), (301, 0)])
 def test_the_episodes_for_a_target_outlast_a_short_absence_from_the_run(skipped: int, kept: int) -> None:
-    report = Report(Progress(BUDGET), frame_skip=1, interval_s=10.0, now=0.0)
+    report = MetricsAggregator(Progress(BUDGET), frame_skip=1, interval_s=10.0, now=0.0)
     record(report, [Episode(0, 1.0, 100)] * 3)
     report.skip(skipped)
     assert report.episode_means(100).return_count == kept

@@ -10,14 +10,14 @@ import pytest
 
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError, SecurityError
-from zpala.node.setup.rendezvous_client import Attendance, PeerTable, RunIsFinished
-from zpala.runs.rendezvous import Entry, Listing, Meeting
+from zpala.node.setup.rendezvous_client import PeerTable, RunIsFinished, ThreadedRendezvousClient
+from zpala.runs.rendezvous import FolderListing, Rendezvous, RendezvousEntry
 
-Attend = Callable[..., Attendance]
+Attend = Callable[..., ThreadedRendezvousClient]
 PATIENCE_S = 100.0
 
 
-def entry(rank: int, **fields: object) -> Entry:
+def entry(rank: int, **fields: object) -> RendezvousEntry:
     known = {
         "start": 1,
         "arrival": rank,
@@ -27,16 +27,18 @@ def entry(rank: int, **fields: object) -> Entry:
         "machine": "m",
         "answers": True,
     }
-    return Entry.model_validate({"rank": rank, **known, **fields})
+    return RendezvousEntry.model_validate({"rank": rank, **known, **fields})
 
 
 @pytest.fixture
 def attend(tmp_path: Path) -> Iterator[Attend]:
-    made: list[Attendance] = []
+    made: list[ThreadedRendezvousClient] = []
 
-    def make(settings: dict[str, object] | None = None, **environ: str) -> Attendance:
+    def make(settings: dict[str, object] | None = None, **environ: str) -> ThreadedRendezvousClient:
         made.append(
-            Attendance(tmp_path / "run", load_config(None, {"node.listen": "127.0.0.1", **(settings or {})}), environ)
+            ThreadedRendezvousClient(
+                tmp_path / "run", load_config(None, {"node.listen": "127.0.0.1", **(settings or {})}), environ
+            )
         )
         return made[-1]
 
@@ -57,7 +59,7 @@ def test_a_rank_is_free_once_its_process_has_ended_or_its_job_was_requeued(atten
     second.close(75)
     assert attend().claim.rank == 1
     first.close(75)  # Otherwise it would end this process, as one that is replaced.
-    Meeting(tmp_path / "run").write(entry(0, job="7"))
+    Rendezvous(tmp_path / "run").write(entry(0, job="7"))
     assert attend(SLURM_JOB_ID="7").claim.rank == 2
     assert attend(SLURM_JOB_ID="7", SLURM_RESTART_COUNT="1").claim.rank == 0
     assert first.claim.key is not None
@@ -67,7 +69,7 @@ def test_a_rank_is_free_once_its_process_has_ended_or_its_job_was_requeued(atten
 def test_processes_that_see_none_of_each_others_files_get_different_ranks(
     attend: Attend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Meeting, "listing", lambda self: Listing(frozenset(), {}))
+    monkeypatch.setattr(Rendezvous, "listing", lambda self: FolderListing(frozenset(), {}))
     assert [attend().claim.rank for _ in range(3)] == [0, 1, 2]
 
 
@@ -158,7 +160,7 @@ def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
     ],
 )
 def test_of_two_live_nodes_that_never_connect_exactly_one_gives_up(
-    own: Entry, other: Entry, lives: bool, gives_up: bool
+    own: RendezvousEntry, other: RendezvousEntry, lives: bool, gives_up: bool
 ) -> None:
     table = PeerTable(size=2, patience_s=PATIENCE_S)
     for beat, now in enumerate((0.0, PATIENCE_S - 1, PATIENCE_S + 1)):

@@ -14,10 +14,10 @@ import torch
 from tests.rl.rollouts import spec
 from zpala.config.precedence import load_config
 from zpala.node.setup.build import create_algorithm
-from zpala.node.state.replay_checkpoints import ReplayKeeping
+from zpala.node.state.replay_checkpoints import ReplayCheckpointer
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.rollout import Rollout
-from zpala.runs.checkpoints import CheckpointFolder, Content
+from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
 
 
 def algorithm_with(keep_replay: object) -> OffPolicy:
@@ -29,20 +29,20 @@ def algorithm_with(keep_replay: object) -> OffPolicy:
     return algorithm
 
 
-def keeping(node: Path, keep_replay: object = "auto") -> ReplayKeeping:
-    return ReplayKeeping(algorithm_with(keep_replay), node)
+def keeping(node: Path, keep_replay: object = "auto") -> ReplayCheckpointer:
+    return ReplayCheckpointer(algorithm_with(keep_replay), node)
 
 
 def loaded(node: Path, checkpoint: Path, task: str, keep_replay: object = "auto") -> Mapping[str, torch.Tensor]:
     algorithm = algorithm_with(keep_replay)
-    ReplayKeeping(algorithm, node).load(checkpoint, task)
+    ReplayCheckpointer(algorithm, node).load(checkpoint, task)
     return algorithm._saved_replay
 
 
 def write(node: Path, reward: float | None) -> Path:
     replay = {} if reward is None else {"rewards": np.full(3, reward)}
     return CheckpointFolder(node / "checkpoints", "n0").write(
-        Content({"w": np.zeros(1)}, {}, {"task": "a"}, replay=replay)
+        CheckpointContent({"w": np.zeros(1)}, {}, {"task": "a"}, replay=replay)
     )
 
 

@@ -17,12 +17,12 @@ from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.node.setup.resume import Command, choose_run, resumed_launch, starts_anew
-from zpala.runs.checkpoints import CheckpointFolder, Content
+from zpala.node.setup.resume import Invocation, choose_run, resumed_launch, starts_anew
+from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
 from zpala.runs.directory import (
     UNFETCHED,
     Launcher,
-    Resume,
+    ResumeMode,
     RunFacts,
     create_node_directory,
     lock,
@@ -31,7 +31,7 @@ from zpala.runs.directory import (
     reserve_run,
     write_run_files,
 )
-from zpala.runs.manifest import DataFile, Record, SourceFile, add_revision
+from zpala.runs.manifest import DataFile, Manifest, SourceFile, add_revision
 
 HOSTS = "n0 10.0.0.1:5670\nn1 10.0.0.2:5670\n"
 MORE_HOSTS = HOSTS + "n2 10.0.0.3:5670\n"
@@ -42,22 +42,26 @@ def in_own_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def command(node: str | None = "n0", hosts: str = HOSTS, code: str = "first", **settings: object) -> Command:
+def command(node: str | None = "n0", hosts: str = HOSTS, code: str = "first", **settings: object) -> Invocation:
     config = load_config(
         None, {"preset": "cartpole", **{name.replace("__", "."): value for name, value in settings.items()}}
     )
     sources = {"mine.py": SourceFile(path="/mine.py", checksum=code, text="")}
-    record = Record(task="", settings=config.values(), spaces={}, versions={}, sources=sources, objects={})
-    return Command(config, record, hosts, node)
+    record = Manifest(task="", settings=config.values(), spaces={}, versions={}, sources=sources, objects={})
+    return Invocation(config, record, hosts, node)
 
 
-def launch_command(nodes: int = 2, **settings: object) -> Command:
+def launch_command(nodes: int = 2, **settings: object) -> Invocation:
     addresses = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(free_ports(nodes)))
     return replace(command(None, addresses, "first", **settings), facts=RunFacts(launcher=Launcher.LOCAL, nodes=nodes))
 
 
 def start_run(
-    started: Command, reason: str = "signal", resume: Resume = Resume.UNFINISHED, steps: int = 100, **process: object
+    started: Invocation,
+    reason: str = "signal",
+    resume: ResumeMode = ResumeMode.UNFINISHED,
+    steps: int = 100,
+    **process: object,
 ) -> Path:
     """Leaves the files of a node that has trained until ``reason``. ``process`` replaces entries of its run.json."""
     run = choose_run(started, resume)
@@ -68,13 +72,15 @@ def start_run(
     (node / "run.json").write_text(json.dumps({"exit_code": 0, **process}))
     (node / "metrics.jsonl").write_text("{}\n")
     add_revision(node, started.record)
-    content = Content({"x": np.zeros(1, np.float32)}, {}, {"finish_reason": reason, "cluster_env_steps": steps})
+    content = CheckpointContent(
+        {"x": np.zeros(1, np.float32)}, {}, {"finish_reason": reason, "cluster_env_steps": steps}
+    )
     CheckpointFolder(node / "checkpoints", node.name).write(content)
     return run
 
 
-def chosen(started: Command) -> Path:
-    return choose_run(started, Resume.UNFINISHED)
+def chosen(started: Invocation) -> Path:
+    return choose_run(started, ResumeMode.UNFINISHED)
 
 
 @pytest.mark.parametrize("reason", ["running", "signal", "failure"])
@@ -87,7 +93,7 @@ def test_an_unfinished_run_continues_with_the_same_settings_and_nodes(reason: st
     assert chosen(command(node__device="cuda")) == run, "it doesn't affect learning"
     assert chosen(command(algorithm__lr=0.5)) != run
     assert chosen(command(hosts=HOSTS.replace("n1", "other"))) != run
-    assert choose_run(command(), Resume.NEVER) != run
+    assert choose_run(command(), ResumeMode.NEVER) != run
 
 
 def test_launch_has_the_same_rule(caplog: pytest.LogCaptureFixture) -> None:
@@ -102,7 +108,7 @@ def test_launch_has_the_same_rule(caplog: pytest.LogCaptureFixture) -> None:
 
 def test_after_a_finished_run_a_new_one_begins_even_if_an_older_one_did_not_finish() -> None:
     older = start_run(command())
-    finished = start_run(command(), "budget", Resume.NEVER)
+    finished = start_run(command(), "budget", ResumeMode.NEVER)
     assert chosen(command()) not in (older, finished)
     shutil.rmtree(finished)
     assert chosen(command()) == older
@@ -121,7 +127,7 @@ def test_changed_code_starts_a_new_run_with_a_warning(caplog: pytest.LogCaptureF
 
 
 def test_changed_data_starts_a_new_run_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    def with_data(checksum: str) -> Command:
+    def with_data(checksum: str) -> Invocation:
         data = {"price.txt": DataFile(path="/price.txt", size=1, checksum=checksum)}
         return replace(command(), record=command().record.model_copy(update={"data": data}))
 
@@ -144,8 +150,8 @@ def test_a_run_that_may_be_running_is_not_taken_over() -> None:
     assert chosen(command()) != run
 
 
-@pytest.mark.parametrize("resume", [Resume.UNFINISHED, Resume.NEVER])
-def test_nodes_that_share_a_folder_and_start_one_after_the_other_get_one_directory(resume: Resume) -> None:
+@pytest.mark.parametrize("resume", [ResumeMode.UNFINISHED, ResumeMode.NEVER])
+def test_nodes_that_share_a_folder_and_start_one_after_the_other_get_one_directory(resume: ResumeMode) -> None:
     old = start_run(command("n0"), "budget")
     run = start_run(command("n0"), "running", resume, exit_code=None, host="first machine")
     assert choose_run(command("n1", environment__num_envs=3), resume) == run != old
@@ -158,7 +164,7 @@ def test_nodes_that_start_at_the_same_instant_get_one_directory_per_cluster() ->
     ]
     barrier = threading.Barrier(len(commands))
 
-    def choose(started: Command) -> Path:
+    def choose(started: Invocation) -> Path:
         barrier.wait(LIMIT_S)
         return chosen(started)
 
@@ -176,18 +182,18 @@ def test_a_named_directory_continues_only_by_the_rule() -> None:
         chosen(command(run__directory="a", algorithm__lr=0.5))
     with pytest.raises(RunDirectoryError, match=r"^b: .*--total-env-steps"):
         chosen(command(run__directory="b"))
-    assert choose_run(command(run__directory="b"), Resume.AUTO) == Path("b")
+    assert choose_run(command(run__directory="b"), ResumeMode.AUTO) == Path("b")
 
 
 def test_a_node_starts_anew_if_it_is_told_to_or_leaves_an_earlier_run() -> None:
     first = chosen(command())
-    assert starts_anew(first, "n0", Resume.NEVER)
-    assert not starts_anew(first, "n0", Resume.UNFINISHED), "its machine may have been replaced"
+    assert starts_anew(first, "n0", ResumeMode.NEVER)
+    assert not starts_anew(first, "n0", ResumeMode.UNFINISHED), "its machine may have been replaced"
     assert start_run(command()) == first
     second = chosen(command(algorithm__lr=0.5))
-    assert starts_anew(second, "n0", Resume.UNFINISHED)
+    assert starts_anew(second, "n0", ResumeMode.UNFINISHED)
     assert start_run(command(algorithm__lr=0.5)) == second
-    assert not starts_anew(second, "n0", Resume.UNFINISHED), "it continues"
+    assert not starts_anew(second, "n0", ResumeMode.UNFINISHED), "it continues"
 
 
 def test_launch_resumes_with_as_many_nodes_as_the_run_had_last() -> None:

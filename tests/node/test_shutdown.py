@@ -12,11 +12,11 @@ import pytest
 
 from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError, EnvironmentFailed, Error, ExitCode
-from zpala.node.shutdown import Ending, exit_code_of, log_error
+from zpala.node.shutdown import ShutdownHandler, exit_code_of, log_error
 
 
 def test_the_first_signal_sets_the_flag_and_its_echo_changes_nothing() -> None:
-    with Ending() as ending:
+    with ShutdownHandler() as ending:
         os.kill(os.getpid(), signal.SIGTERM)
         os.kill(os.getpid(), signal.SIGTERM)  # at once: an echo
         assert ending.signal == signal.SIGTERM
@@ -24,12 +24,12 @@ def test_the_first_signal_sets_the_flag_and_its_echo_changes_nothing() -> None:
 
 
 def test_a_closed_terminal_is_a_reason_to_end_unless_nohup_ignores_it() -> None:
-    with Ending() as ending:
+    with ShutdownHandler() as ending:
         os.kill(os.getpid(), signal.SIGHUP)
         assert ending.signal == signal.SIGHUP
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with Ending() as ending:
+        with ShutdownHandler() as ending:
             os.kill(os.getpid(), signal.SIGHUP)
             assert ending.signal is None
             assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
@@ -42,8 +42,8 @@ def test_a_second_signal_ends_the_process_at_once() -> None:
     program = textwrap.dedent("""
         import time
         from zpala.system.signals import SAME_SIGNAL_S
-        from zpala.node.shutdown import Ending
-        with Ending() as ending:
+        from zpala.node.shutdown import ShutdownHandler
+        with ShutdownHandler() as ending:
             print("ready", flush=True)
             while ending.signal is None:
                 time.sleep(0.01)

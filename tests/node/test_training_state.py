@@ -17,23 +17,23 @@ from tests.environments.pools import started
 from tests.node.states import State
 from tests.ports import free_ports
 from zpala.averaging.connection import Connection
-from zpala.averaging.transport_threads import ProcessControl
+from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.precedence import load_config
 from zpala.environments.wrapping.wrapper_state import decoded
 from zpala.errors import ConfigError
-from zpala.gossip.arguments import Cluster, Goal, History
+from zpala.gossip.arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.hosts import parse_hosts
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience import open_log
-from zpala.node.state.averaged_model import LiveModel
+from zpala.node.state.averaged_model import NodeModel
 from zpala.node.state.init_from import weights
 from zpala.node.state.restore import restore
 from zpala.node.state.saver import content_of
-from zpala.node.state.training_state import Scope
+from zpala.node.state.training_state import StateScope
 from zpala.rl.algorithms.dqn import DQN
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, load_checkpoint
 from zpala.runs.manifest import make_record
-from zpala.system.threads import Supervisor
+from zpala.system.threads import ThreadSupervisor
 from zpala.transport.binding import claim_rank
 from zpala.transport.topology_files import load_topology
 
@@ -59,7 +59,7 @@ class Node:
         self.target = algorithm._target.vector
         self.state = State(config, algorithm, open_log(config, spec, algorithm, columns=1).way)
         self.state.simulators.pool = self.pool
-        self.model = LiveModel(self.state.training)
+        self.model = NodeModel(self.state.training)
 
     def statistics(self, attribute: str) -> Any:
         return next(entries[0] for name, entries in self.pool.states()[0].items() if name.endswith(attribute))
@@ -100,18 +100,18 @@ class Node:
 
     def saved(self, run: Path) -> Checkpoint:
         hosts = parse_hosts(f"n0 127.0.0.1:{free_ports(1)[0]}\n", "hosts.txt")
-        cluster = Cluster(hosts, load_topology("full", 1), self.config.gossip, agreement={})
-        control = ProcessControl(Supervisor(), lambda: False)
+        cluster = ClusterSpec(hosts, load_topology("full", 1), self.config.gossip, agreement={})
+        control = ProcessHooks(ThreadSupervisor(), lambda: False)
         with (
             closing(claim_rank(hosts, name="n0")) as claim,
             Connection(
-                claim, cluster, Goal(100), History(version=TRAINED), self.model, control
+                claim, cluster, StopConditions(100), PriorTraining(version=TRAINED), self.model, control
             ) as self.state.run.connection,
         ):
             content = content_of(self.state.training, self.state.way.progress, self.record, complete=True)
         return load_checkpoint(CheckpointFolder(run / "nodes/n0/checkpoints", "n0").write(content), complete=True)
 
-    def restore(self, checkpoint: Checkpoint, scope: Scope) -> None:
+    def restore(self, checkpoint: Checkpoint, scope: StateScope) -> None:
         restore(checkpoint, scope, self.state.training, self.config, self.record)
 
 
@@ -132,9 +132,9 @@ def test_each_source_sets_only_its_entries(tmp_path: Path, source: str, expected
         node.model.adopt(*trained.captured())
     elif source == "init_from":
         node.state.training.load(weights(trained.saved(tmp_path).path).chosen(node.algorithm.network, ()))
-        assert node.state.run.history == History(version=1)
+        assert node.state.run.history == PriorTraining(version=1)
     else:
-        node.restore(trained.saved(tmp_path), Scope.NODE if source == "own checkpoint" else Scope.RUN_FILES)
+        node.restore(trained.saved(tmp_path), StateScope.NODE if source == "own checkpoint" else StateScope.RUN_FILES)
     if source != "own checkpoint":
         assert node.target[0] == TRAINED, "it follows the new parameters"
         expected = expected if share_steps else expected - {"marks"}
@@ -154,8 +154,8 @@ def test_a_peer_that_sends_a_whole_checkpoint_sets_only_the_entries_of_the_model
 def test_an_entry_cannot_replace_another_or_the_summary_of_a_checkpoint(tmp_path: Path) -> None:
     node = Node()
     with pytest.raises(ValueError, match="marks"):
-        node.state.training.add("marks", Scope.RUN, int, print)
-    node.state.training.add("updates", Scope.RUN, int, print)
+        node.state.training.add("marks", StateScope.RUN, int, print)
+    node.state.training.add("updates", StateScope.RUN, int, print)
     with pytest.raises(TypeError, match="updates"):
         node.saved(tmp_path)
 
@@ -198,4 +198,4 @@ def test_unusable_notes_cost_only_their_entries(name: str) -> None:
 def test_a_checkpoint_without_its_optimizer_is_refused(tmp_path: Path) -> None:
     checkpoint = replace(Node().trained().saved(tmp_path), optimizer={})
     with pytest.raises(ConfigError, match="doesn't match the settings"):
-        Node().restore(checkpoint, Scope.NODE)
+        Node().restore(checkpoint, StateScope.NODE)

@@ -30,10 +30,10 @@ from zpala.environments.stepping.preflight import find_format
 from zpala.errors import ConfigError, EnvironmentFailed, RunDirectoryError
 from zpala.node.state.init_from import weights
 from zpala.results import evaluate
-from zpala.results.evaluate import MEAN, Agent, Evaluation, PlayOptions, evaluate_runs
+from zpala.results.evaluate import MEAN, EvaluatedAgent, Evaluation, PlayOptions, evaluate_runs
 from zpala.rl.models.networks import build_network
 from zpala.rl.spec import EnvironmentSpec
-from zpala.runs.checkpoints import CheckpointFolder, Content, load_checkpoint
+from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder, load_checkpoint
 from zpala.runs.directory import create_node_directory, node_directories
 from zpala.runs.manifest import add_revision, make_record
 from zpala.runs.trained_models import load_agents, load_trained, record_of
@@ -84,7 +84,7 @@ def spec_of(config: Config) -> EnvironmentSpec:
 
 
 def play(config: Config, parameters: dict[str, NDArray[np.float32]], **options: Any) -> list[Episode]:
-    return evaluate.play(config, Agent("n0", parameters), PlayOptions(**options)).episodes
+    return evaluate.play(config, EvaluatedAgent("n0", parameters), PlayOptions(**options)).episodes
 
 
 def evaluated(runs: list[Path], episodes: int, seed: int = 0, **selection: Any) -> Evaluation:
@@ -109,7 +109,7 @@ def save(
     directory = create_node_directory(run, node, config_toml=config.to_toml(), hosts_text="")
     record = add_revision(directory.path, make_record(config, spec_of(config)))
     note_as_trusted(record)
-    content = Content(
+    content = CheckpointContent(
         parameters,
         {},
         {"env_steps": 1, "evaluation_task": record.evaluation_task, **state},
@@ -381,7 +381,7 @@ def test_an_episode_with_a_time_limit_in_a_wrapper_is_not_cut_off_and_shows_prog
     config = configure(f"{__name__}:with_time_limit")
     seen: set[int] = set()
     options = PlayOptions(1, watch=lambda played: seen.add(played.env_steps))
-    played = evaluate.play(config, Agent("n0", parameters_of(config, 0)), options, limit=10)
+    played = evaluate.play(config, EvaluatedAgent("n0", parameters_of(config, 0)), options, limit=10)
     assert (played.episodes[0].length, played.cut_off) == (30, 0)
     assert seen == set(range(30))
 

@@ -22,7 +22,7 @@ from tests.environments.pools import environment_spec, started
 from tests.experience.test_files import frame
 from tests.node.test_collectors import Node
 from zpala.config.precedence import load_config
-from zpala.experience.files import Header, fields_of, read_files
+from zpala.experience.files import LogFileHeader, fields_of, read_files
 from zpala.experience.steps import COLUMN, EPISODE, STEP
 from zpala.experience.strategies.pending_steps import ALL_COLUMNS
 from zpala.gossip.messages import LogId
@@ -272,7 +272,7 @@ def test_a_million_steps_are_read_within_seconds(tmp_path: Path, frame_steps: in
     rows, steps[COLUMN] = np.divmod(np.arange(count), 8)
     steps[EPISODE], steps[STEP] = np.divmod(rows, 1000)
     earlier = LogId(0, 1)
-    header = Header(log=earlier, task="", fields=fields_of(steps.dtype), units=units_of(environment))
+    header = LogFileHeader(log=earlier, task="", fields=fields_of(steps.dtype), units=units_of(environment))
     (node / "steps").mkdir(parents=True)
     for first in range(0, count, count // 8):
         with (node / f"steps/{first:07d}.steps").open("wb") as file:

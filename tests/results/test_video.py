@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from tests.results.test_evaluate import LENGTHS, configure, parameters_of, save
 from zpala.cli.commands import app
 from zpala.errors import ConfigError
-from zpala.results.video import Repetitions, ScoreOverlay, record_video
+from zpala.results.video import RepetitionDetector, ScoreOverlay, record_video
 
 
 def with_any_arguments(**arguments: Any) -> gymnasium.Env[Any, Any]:
@@ -159,7 +159,7 @@ def test_a_video_of_a_stuck_agent_gets_a_warning(tmp_path: Path, caplog: pytest.
 
 
 def test_frames_of_an_earlier_episode_are_no_repetition() -> None:
-    repetitions = Repetitions()
+    repetitions = RepetitionDetector()
     for episode in range(2):
         for brightness in range(3):
             repetitions.add(np.full((2, 2, 3), brightness, np.uint8), episode)

@@ -9,10 +9,10 @@ import torch
 
 from zpala.config.sections import Config
 from zpala.environments.stepping.pool import Pool
-from zpala.experience.strategies.strategy import Link
-from zpala.node.loop.collectors import LockStep
-from zpala.node.loop.updates import Updates
-from zpala.node.reporting.metrics import Report
+from zpala.experience.strategies.strategy import GossipLink
+from zpala.node.loop.collectors import LockStepCollector
+from zpala.node.loop.updates import Updater
+from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience import open_log
 from zpala.rl.learning.algorithm import learn_from
@@ -26,12 +26,12 @@ class LoneNode:
         self.spec = pool.format.spec
         self.algorithm = create_algorithm(config, self.spec, 0, torch.device("cpu"))
         log = open_log(config, self.spec, self.algorithm, columns=pool.num_envs)
-        updates = Updates(self.algorithm, Report(log.way.progress, 1, 1.0, 0.0), faults=Path())
-        self.collector = LockStep(updates, log, pool.num_envs)
+        updates = Updater(self.algorithm, MetricsAggregator(log.way.progress, 1, 1.0, 0.0), faults=Path())
+        self.collector = LockStepCollector(updates, log, pool.num_envs)
         self.algorithm.network.inputs.start(self.collector.attach(pool))
 
     def collect(self) -> Rollout:
-        rollout, _ = self.collector.collect(cast(Link, None), lambda: None)  # Lock step needs no link.
+        rollout, _ = self.collector.collect(cast(GossipLink, None), lambda: None)  # Lock step needs no link.
         return rollout
 
     def learn(self, updates: int, lr: float) -> None:

@@ -9,14 +9,14 @@ import torch
 from torch import Tensor, nn
 
 from zpala.environments.stepping.pool import Pool
-from zpala.node.state.training_state import Scope, TrainingState
+from zpala.node.state.training_state import StateScope, TrainingState
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.learning.algorithm import Algorithm, Context, learn_from, reseed
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.learning.optimizers import Optimizer, build_optimizer
 from zpala.rl.learning.replay_buffer import Transitions
-from zpala.rl.models.distributions import Categorical, Evaluated
+from zpala.rl.models.distributions import Categorical, LogProbsAndEntropy
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Heads, Network, build_network
 from zpala.rl.models.settings import NetworkConfig
@@ -134,7 +134,7 @@ def next_batch(agent: OffPolicy) -> Transitions:
 
 def resume_from(saved: Algorithm, agent: Algorithm) -> None:
     """Gives ``agent`` the model, the optimiser and the kept attributes of ``saved``, and both the same new seed."""
-    TrainingState(agent).load(TrainingState(saved).current(Scope.NODE))
+    TrainingState(agent).load(TrainingState(saved).current(StateScope.NODE))
     agent.optimizer.steps = saved.optimizer.steps
     reseed(saved, 11)
     reseed(agent, 11)
@@ -149,6 +149,6 @@ def assert_views(network: nn.Module, flat: FlatParameters) -> None:
             assert (found.data_ptr(), found.stride()) == (view.data_ptr(), view.stride()), name
 
 
-def categorical(logits: Tensor, actions: Tensor) -> Evaluated:
+def categorical(logits: Tensor, actions: Tensor) -> LogProbsAndEntropy:
     """What a softmax of ``logits`` f32[B, A] says of ``actions`` i64[B]; of those below 0, as of action 0."""
     return Categorical(logits.shape[-1]).evaluate(logits, actions.clamp(min=0))

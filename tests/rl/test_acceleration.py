@@ -37,7 +37,7 @@ def test_an_acceleration_changes_nothing_but_the_rounding(
     fast = agent_of(case, CPU, reuse_activations=acceleration == "activations")
     if acceleration == "graphs":
         monkeypatch.setattr(cuda_graphs, "WARM_UP_RUNS", 1)
-        fast.executor = cuda_graphs.Graphs(TapeRecorder())
+        fast.executor = cuda_graphs.GraphExecutor(TapeRecorder())
     found = list(learn(fast, given, CPU, updates))
 
     for one, other in zip(expected, found, strict=True):
@@ -47,5 +47,5 @@ def test_an_acceleration_changes_nothing_but_the_rounding(
             else:
                 assert torch.linalg.vector_norm(tensor - wanted) < 0.01 * torch.linalg.vector_norm(wanted) + 1e-4
     if acceleration == "graphs":
-        assert isinstance(fast.executor, cuda_graphs.Graphs)
+        assert isinstance(fast.executor, cuda_graphs.GraphExecutor)
         assert set(fast.executor.recorded) == functions

@@ -23,8 +23,8 @@ from tests.runs.evaluations import evaluation_json
 from tests.soak.checkpoints import kill_while_writing
 from zpala.errors import RunDirectoryError
 from zpala.runs.checkpoints import (
+    CheckpointContent,
     CheckpointFolder,
-    Content,
     archived_paths,
     best_checkpoint,
     checkpoint_paths,
@@ -43,8 +43,10 @@ def folder(node: Path) -> CheckpointFolder:
     return CheckpointFolder(node / "checkpoints", "n0", limit=4)
 
 
-def content(number: int = 0, **state: object) -> Content:
-    return Content(MODEL, OPTIMIZER, {"updates": number, **state}, {"generator": np.arange(5, dtype=np.uint8)})
+def content(number: int = 0, **state: object) -> CheckpointContent:
+    return CheckpointContent(
+        MODEL, OPTIMIZER, {"updates": number, **state}, {"generator": np.arange(5, dtype=np.uint8)}
+    )
 
 
 def updates(node: Path) -> list[int]:
@@ -54,7 +56,7 @@ def updates(node: Path) -> list[int]:
 
 def test_a_checkpoint_is_read_back_bit_for_bit(tmp_path: Path) -> None:
     whole = np.arange(12, dtype=np.float32).reshape(3, 4)
-    saved = Content(
+    saved = CheckpointContent(
         {**MODEL, "slice": whole.T},
         OPTIMIZER,
         {"saved_at": 1.0},
@@ -99,7 +101,7 @@ def test_the_model_of_a_finished_run_outlives_every_extension(tmp_path: Path) ->
     def finish(node: Path, value: float, budget: int) -> None:
         model = {"w": np.full(1, value, dtype=np.float32)}
         state = {"finish_reason": "budget", "budget": budget}
-        folder(node).write(Content(model, OPTIMIZER, state, replay=MODEL), final=True)
+        folder(node).write(CheckpointContent(model, OPTIMIZER, state, replay=MODEL), final=True)
 
     nodes = [tmp_path / "nodes" / name for name in ("n0", "n1")]
     for rank, node in enumerate(nodes):
@@ -256,12 +258,12 @@ def test_a_complete_checkpoint_stays_when_a_later_step_fails(tmp_path: Path, mon
 FULL = """
 import sys, numpy as np
 from pathlib import Path
-from zpala.runs.checkpoints import CheckpointFolder, Content
+from zpala.runs.checkpoints import CheckpointFolder, CheckpointContent
 node, sizes, final = Path(sys.argv[1]), map(int, sys.argv[2].split(",")), sys.argv[3] == "final"
 try:
     for floats in sizes:
         vector = np.ones(floats, dtype=np.float32)
-        content = Content({"w": vector}, {"v": vector}, {"saved_at": 1.0, "updates": floats})
+        content = CheckpointContent({"w": vector}, {"v": vector}, {"saved_at": 1.0, "updates": floats})
         CheckpointFolder(node / "checkpoints", "n0").write(content, final=final)
 except OSError as error:
     sys.exit(error.errno)

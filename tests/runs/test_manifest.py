@@ -20,17 +20,17 @@ from tests.runs.evaluations import evaluation_json
 from zpala import Run, load_policy
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.environments.spaces.observations import Packing
+from zpala.environments.spaces.observations import ObservationEncoder
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.callbacks import find_callback
 from zpala.node.setup.build import check_parts
 from zpala.node.setup.experience import read_earlier_runs
-from zpala.node.setup.resume import Command, choose_run
+from zpala.node.setup.resume import Invocation, choose_run
 from zpala.node.state.init_from import weights
 from zpala.results.curves import read_runs
-from zpala.runs.checkpoints import EVALUATION, CheckpointFolder, Content, best_checkpoint
-from zpala.runs.directory import FORMAT_VERSION, Resume
-from zpala.runs.manifest import Record, add_revision, make_record, newest_record, parse_record, read_revisions
+from zpala.runs.checkpoints import EVALUATION, CheckpointContent, CheckpointFolder, best_checkpoint
+from zpala.runs.directory import FORMAT_VERSION, ResumeMode
+from zpala.runs.manifest import Manifest, add_revision, make_record, newest_record, parse_record, read_revisions
 from zpala.runs.trust import settings_for_resuming
 from zpala.system.user_code.objects import names_of
 from zpala.version import __version__
@@ -53,7 +53,7 @@ def configure(**settings: object) -> Config:
     return load_config(None, {name.replace("__", "."): value for name, value in settings.items()})
 
 
-def record_with(**settings: object) -> Record:
+def record_with(**settings: object) -> Manifest:
     config = configure(**settings)
     return make_record(config, specification(config.environment))
 
@@ -76,7 +76,7 @@ def test_a_record_keeps_every_kind_of_value() -> None:
 
 
 def test_a_stored_object_changes_with_its_values_and_not_with_its_pickle() -> None:
-    def trained(limit: int, rate: float) -> Record:
+    def trained(limit: int, rate: float) -> Manifest:
         code = {
             "environment.id": lambda: gymnasium.make("CartPole-v1", max_episode_steps=limit),
             "algorithm.lr": lambda progress: rate,
@@ -158,7 +158,9 @@ def test_the_best_model_is_one_of_the_newest_task_on_any_node(tmp_path: Path) ->
     for node, task, env_steps, mean in (("n0", "old", 100, 9.0), ("n1", "new", 200, 2.0), ("n2", "new", 300, 1.0)):
         folder = CheckpointFolder(tmp_path / node / "checkpoints", node)
         model = folder.write_model(
-            Content({"w": np.zeros(1, np.float32)}, {}, {"evaluation_task": task, "cluster_env_steps": env_steps})
+            CheckpointContent(
+                {"w": np.zeros(1, np.float32)}, {}, {"evaluation_task": task, "cluster_env_steps": env_steps}
+            )
         )
         (model / EVALUATION).write_text(evaluation_json(mean))
         folder.keep_as_best(model)
@@ -169,7 +171,7 @@ def test_the_order_of_keys_does_not_change_the_input_of_the_network() -> None:
     observation = {"goal": [0.5], "agent": {"y": [0.25], "x": [-1.0]}}
     for order in (list, reversed):
         agent = Dict(list(order([("x", NUMBER), ("y", NUMBER)])))
-        packing = Packing(Dict(list(order([("goal", NUMBER), ("agent", agent)]))))
+        packing = ObservationEncoder(Dict(list(order([("goal", NUMBER), ("agent", agent)]))))
         row = np.zeros((1, *packing.shape), np.uint8)
         packing.pack(observation, row)
         assert row.view(np.float32)[0, ::4].tolist() == [-1.0, 0.25, 0.5]
@@ -249,7 +251,7 @@ def test_another_format_is_refused_with_the_version_that_wrote_it(
 ) -> None:
     run = untrained(tmp_path)
     (run / "nodes/n0/metrics.jsonl").write_text('{"time_s": 1.0, "env_steps": 1}\n')
-    command = Command(configure(run__directory=str(run)), record_with(), "n0 a:1\n", "n0")
+    command = Invocation(configure(run__directory=str(run)), record_with(), "n0 a:1\n", "n0")
     importing = configure(algorithm__name="dqn", run__steps_from=[str(run)])
     monkeypatch.setattr("zpala.runs.directory.FORMAT_VERSION", FORMAT_VERSION - change)
     for read in (
@@ -258,7 +260,7 @@ def test_another_format_is_refused_with_the_version_that_wrote_it(
         lambda: weights(run),
         lambda: read_earlier_runs(importing, started("CartPole-v1", 1).format, ""),
         lambda: Run(run).steps(),
-        lambda: choose_run(command, Resume.UNFINISHED),
+        lambda: choose_run(command, ResumeMode.UNFINISHED),
         lambda: settings_for_resuming(run, {}, trust=False),
     ):
         with pytest.raises(

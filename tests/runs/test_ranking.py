@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.config.score_metrics import Measure
+from zpala.config.score_metrics import ScoreMetric
 from zpala.runs.ranking import Outcome, best_of
 
 FIRST, SECOND = Path("first"), Path("second")
@@ -20,7 +20,7 @@ def crashed(*returns: float) -> list[Outcome]:
     return [{"return": return_, "crashed": True} for return_ in returns]
 
 
-@pytest.mark.parametrize("measure", [Measure("return"), Measure("env/waiting", lower_is_better=True)], ids=str)
+@pytest.mark.parametrize("measure", [ScoreMetric("return"), ScoreMetric("env/waiting", lower_is_better=True)], ids=str)
 @pytest.mark.parametrize(
     ("better", "worse"),
     [
@@ -34,12 +34,12 @@ def crashed(*returns: float) -> list[Outcome]:
     ],
 )
 def test_the_better_evaluation_wins_in_either_order(
-    better: list[Outcome], worse: list[Outcome], measure: Measure
+    better: list[Outcome], worse: list[Outcome], measure: ScoreMetric
 ) -> None:
     assert best_of({FIRST: better, SECOND: worse}, measure) == FIRST
     assert best_of({FIRST: worse, SECOND: better}, measure) == SECOND
 
 
 def test_an_evaluation_without_the_metric_is_never_the_best() -> None:
-    assert best_of({FIRST: played(1.0)}, Measure("env/wating")) is None
-    assert best_of({FIRST: crashed(9.0), SECOND: played(1.0)}, Measure("env/waiting")) == SECOND
+    assert best_of({FIRST: played(1.0)}, ScoreMetric("env/wating")) is None
+    assert best_of({FIRST: crashed(9.0), SECOND: played(1.0)}, ScoreMetric("env/waiting")) == SECOND

@@ -59,7 +59,7 @@ class VirtualCluster:
         protocol_class: The class under test.
         start_times: Start time of each process in seconds. By default, all start within the first 0.2 s.
         longest_pause_s: The longest pause of a process. Exchanges may stay one-sided that much longer.
-        training: With these settings, every node has simulators and runs a ``Way``.
+        training: With these settings, every node has simulators and runs a ``Strategy``.
     """
 
     def __init__(

@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from zpala.gossip.events import (
-    AdoptState,
     CaptureState,
+    ClusterView,
     DeltaQueued,
     Drained,
     Fatal,
-    Published,
+    LoadPeerState,
     SnapshotLent,
-    Start,
+    SnapshotPublished,
+    StartTraining,
     StateCaptured,
-    View,
 )
-from zpala.gossip.messages import RETURNS, EpisodeMeans, MetricMean, Progress
+from zpala.gossip.messages import RETURNS, EpisodeMeans, MetricMean, ProcessProgress
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.staleness import StalenessLimit
 
@@ -48,12 +48,12 @@ class Learner:
         self.deltas: list[DeltaQueued] = []
         self.applied_through = 0  # number of the last delta that was applied or dropped
         self.updates = 0
-        self.learns = True  # what it reports in ``Progress.learns``
+        self.learns = True  # what it reports in ``ProcessProgress.learns``
         self.position = 0  # number of optimiser steps, which the staleness limit counts
         self.version = 0
         self.state = "waiting"  # waiting, learning, stale, finished, drained, hung
-        self.view: View | None = None
-        self.finish_reason = ""  # set by the proxy's ``View`` at the end of the run
+        self.view: ClusterView | None = None
+        self.finish_reason = ""  # set by the proxy's ``ClusterView`` at the end of the run
         self.longest_wait_s = 0.0
         self.staleness_max = 0
         self.due_at = math.inf  # latest end of the next update, or of the wait at the staleness limit
@@ -76,12 +76,12 @@ class Learner:
 
     def receive(self, event: Any) -> None:
         node = self.node
-        if isinstance(event, Start):
+        if isinstance(event, StartTraining):
             self.state = "learning"
             node.joined()
             self.publish()
             self.next_update()
-        elif isinstance(event, AdoptState):
+        elif isinstance(event, LoadPeerState):
             self.adopt(event)
         elif isinstance(event, CaptureState):
             if self.state == "hung":
@@ -101,7 +101,7 @@ class Learner:
         elif isinstance(event, DeltaQueued):
             self.deltas.append(event)
             self.look_soon()
-        elif isinstance(event, View):
+        elif isinstance(event, ClusterView):
             self.view = event
             self.staleness_limit.set_eligible(event.eligible)
             self.look_soon()
@@ -109,7 +109,7 @@ class Learner:
             self.state = "drained"
             node.ended(event)
 
-    def adopt(self, event: AdoptState) -> None:
+    def adopt(self, event: LoadPeerState) -> None:
         """Copies another node's state, before its first update or after it has diverged."""
         node = self.node
         if self.state in ("finished", "drained"):
@@ -180,8 +180,8 @@ class Learner:
         count = min(node.episodes, RETURNS if self.view is None else self.view.return_share)
         of_return = [] if cluster.target_return is None else [MetricMean(node.return_mean, count)]
         episodes = EpisodeMeans(node.return_mean, count, (*of_return, *node.metrics), node.crashes)
-        progress = Progress(self.updates, self.updates * cluster.steps_per_update, episodes, self.learns)
-        published = Published(
+        progress = ProcessProgress(self.updates, self.updates * cluster.steps_per_update, episodes, self.learns)
+        published = SnapshotPublished(
             version=self.version, applied_through=self.applied_through, progress=progress, waiting=waiting
         )
         node.published(self.vector.copy(), published)

@@ -22,7 +22,7 @@ from multiprocessing import get_context
 import networkx
 
 from tests.sim.cluster import VirtualCluster
-from zpala.gossip.messages import Data, StateData
+from zpala.gossip.messages import ExchangeData, StateData
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.topology import Topology
 from zpala.transport.topology_files import load_topology, shipped_topologies
@@ -114,7 +114,7 @@ class Story:
         self._check_starts()
 
     def _note_model(self, source: int, target: int, message: object) -> bool:
-        if isinstance(message, Data | StateData):
+        if isinstance(message, ExchangeData | StateData):
             self._travelled.add(frozenset({source, target}))
         return False
 

@@ -20,7 +20,7 @@ import numpy as np
 from tests.sim.clock import Clock
 from zpala.gossip import codec
 from zpala.gossip.events import Payload, SendDown
-from zpala.gossip.messages import Data, DownMessage, StateData, StepsData, UpMessage
+from zpala.gossip.messages import DownMessage, ExchangeData, StateData, StepsData, UpMessage
 from zpala.gossip.snapshots import Vector
 
 if TYPE_CHECKING:
@@ -310,7 +310,7 @@ class Network:
             self._clock.give(source, self._receive, source, rank, message, content)
 
     def _receive(self, node: SimulatedNode, rank: int, message: DownMessage, content: Vector | None) -> None:
-        if content is not None and not isinstance(message, Data | StateData | StepsData):
+        if content is not None and not isinstance(message, ExchangeData | StateData | StepsData):
             self._violations.append(f"a payload with {message}")
         payload = None if content is None else memoryview(content.tobytes())
         node.do(node.protocol.on_down(rank, message, payload, self._clock.now))

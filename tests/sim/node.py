@@ -11,23 +11,23 @@ import numpy as np
 
 from tests.sim.learner import Learner
 from tests.sim.round_learner import RoundLearner
-from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
+from zpala.gossip.arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
 from zpala.gossip.events import (
     Action,
-    Dial,
+    Connect,
+    Disconnect,
     Drained,
     Fatal,
-    Hangup,
-    Log,
+    LogMessage,
     Payload,
-    Published,
     SendDown,
     SendUp,
+    SnapshotPublished,
     ToLearner,
 )
 from zpala.gossip.exchange import Exchange
 from zpala.gossip.membership import Member
-from zpala.gossip.messages import RETURNS, Condition, Data, ExchangeId, MetricMean, UpMessage
+from zpala.gossip.messages import RETURNS, ExchangeData, ExchangeId, MetricMean, ReportedState, UpMessage
 from zpala.gossip.snapshots import Vector
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class SimulatedNode:
         self.metrics: tuple[MetricMean, ...] = ()
         self.drained: str | None = None
         self.fatal: Fatal | None = None
-        self.logs: list[Log] = []
+        self.logs: list[LogMessage] = []
         self.dealers: dict[int, Connection] = {}
         self.timer_at = math.inf
         self.started = False  # its ROUTER is bound
@@ -73,20 +73,20 @@ class SimulatedNode:
                 store = self.learner.store
                 run_id = b"sharing."  # As in a run directory, the run outlives all its processes.
         self.protocol = cluster.protocol_class(
-            identity=Identity(rank, incarnation, run_id),
-            cluster=Cluster(
+            identity=NodeIdentity(rank, incarnation, run_id),
+            cluster=ClusterSpec(
                 cluster.hosts,
                 cluster.topology,
                 cluster.settings,
                 cluster.agreements[rank],
                 store=store,
             ),
-            goal=Goal(
+            goal=StopConditions(
                 cluster.budget,
                 cluster.targets if cluster.target_return is None else [cluster.target_return, *cluster.targets],
             ),
-            history=History(self.learner.version),
-            memory=ModelMemory(
+            history=PriorTraining(self.learner.version),
+            memory=TransferBuffers(
                 cluster.schema, self.buffers, self.parts, 0 if cluster.training is None else NOTES_BYTES_MAX
             ),
             rng=random.Random(f"{cluster.seed} {rank} {incarnation}"),
@@ -145,14 +145,14 @@ class SimulatedNode:
             elif isinstance(action, ToLearner):
                 clock.later(self.cluster.mail_s, self.learner.receive, self, action.event)
             elif isinstance(action, SendDown):
-                if isinstance(action.message, Data):
+                if isinstance(action.message, ExchangeData):
                     self._check_frozen(action.message.xid)
                 network.send_down(self, action)
-            elif isinstance(action, Dial):
+            elif isinstance(action, Connect):
                 network.dial(self, action.rank)
-            elif isinstance(action, Hangup):
+            elif isinstance(action, Disconnect):
                 network.hangup(self, action.rank)
-            elif isinstance(action, Log):
+            elif isinstance(action, LogMessage):
                 self.logs.append(action)
         due = self.protocol.deadline()
         if due < self.timer_at and clock.now < self.timer_at:
@@ -184,7 +184,7 @@ class SimulatedNode:
         through = self.learner.applied_through
         return [self.learner.vector, *[delta for sequence, delta in self._deltas.items() if sequence > through]]
 
-    def published(self, snapshot: Vector, published: Published) -> None:
+    def published(self, snapshot: Vector, published: SnapshotPublished) -> None:
         self._snapshot, self._snapshot_version, self._through = snapshot, published.version, published.applied_through
         self._deltas = {sequence: delta for sequence, delta in self._deltas.items() if sequence > self._through}
 
@@ -226,7 +226,7 @@ class SimulatedNode:
         membership, patience = self.membership, self.cluster.patience
         learn = membership.record_progress
 
-        def watch(member: Member, condition: Condition, run_id: bytes, now: float) -> None:
+        def watch(member: Member, condition: ReportedState, run_id: bytes, now: float) -> None:
             learn(member, condition, run_id, now)
             patience.heard(self.process, member, now)
 

@@ -1,7 +1,7 @@
 """Checks how long nodes wait for a peer whose learner hangs (see ``gossip.staleness``).
 
 If a peer's proxy is live but its learner makes no updates, other nodes must stop waiting for it after max(dead_s, 20 of
-its update periods) without progress, plus the time until the next ``View``. Otherwise every update would take
+its update periods) without progress, plus the time until the next ``ClusterView``. Otherwise every update would take
 ``max_wait_s``.
 
 The time counts from the arrival of the last progress, which a partition can delay. After a pause, a node may restart

@@ -20,15 +20,22 @@ from tests.sim.shared_folder import Checkpoint, Machine, SharedFolder
 from zpala.errors import ExitCode
 from zpala.gossip import events
 from zpala.gossip import messages as m
-from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
+from zpala.gossip.arguments import (
+    BUFFERS_MIN,
+    ClusterSpec,
+    NodeIdentity,
+    PriorTraining,
+    StopConditions,
+    TransferBuffers,
+)
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
 from zpala.node.setup.rendezvous_client import POLL_S, RendezvousClient, RunIsFinished
-from zpala.runs.rendezvous import BEAT_S, Entry
+from zpala.runs.rendezvous import BEAT_S, RendezvousEntry
 from zpala.transport.links import REDIAL_MAX_S, REDIAL_S
-from zpala.transport.proxy import News, Proxy
+from zpala.transport.proxy import CachedStatus, Proxy
 
 if TYPE_CHECKING:
     from tests.sim.rendezvous import Job, World
@@ -68,13 +75,13 @@ class KeyedProxy:
         self._links: dict[int, Link] = {}
         self._incoming: dict[bytes, tuple[KeyedProxy, int, Link]] = {}
         self._identities = itertools.count()
-        self._news: News | None = None
+        self._news: CachedStatus | None = None
         self._timer_at = math.inf
 
-    def news(self) -> News | None:
+    def news(self) -> CachedStatus | None:
         """Returns the state at the last call, as the real proxy does."""
         news = self._news
-        self._news = News(self.protocol.status(self._clock.now), self.protocol.has_peer)
+        self._news = CachedStatus(self.protocol.status(self._clock.now), self.protocol.has_peer)
         return news
 
     def change_hosts(self, hosts: HostList, topology: Topology) -> None:
@@ -94,13 +101,13 @@ class KeyedProxy:
                     todo.extend(self._send_up(rank, message))
                 case events.SendDown(link, message, payload):
                     todo.extend(self._send_down(link, message, payload))
-                case events.Dial(rank):
+                case events.Connect(rank):
                     self._links.setdefault(rank, Link(self._hosts[rank], now))
-                case events.Hangup(rank):
+                case events.Disconnect(rank):
                     self._links.pop(rank, None)
                 case events.ToLearner(event):
                     self._clock.later(0.0, self._process.receive, self._process, event)
-                case events.Log(_, text):
+                case events.LogMessage(_, text):
                     self._process.log(text)
         if (due := max(self.protocol.deadline(), now + LATENCY_S)) < self._timer_at:
             self._timer_at = due
@@ -193,8 +200,8 @@ class Process:
         self._version = 0
         self._applied_through = 0
         self._lent: deque[int] = deque()
-        self._view = events.View()
-        self._record: events.RunRecord | None = None
+        self._view = events.ClusterView()
+        self._record: events.RunCounts | None = None
         self._saved_at = world.clock.now
         self._exit_code: int | None = None  # the status with which it is ending
 
@@ -211,7 +218,7 @@ class Process:
         except RunIsFinished:
             return False
         self.client.end = self.stop
-        entry = Entry.model_validate(
+        entry = RendezvousEntry.model_validate(
             {
                 "rank": 0,
                 "start": 0,
@@ -251,7 +258,7 @@ class Process:
     def _connect(self) -> None:
         world = self.world
         run_id = self.client.run_id
-        history = History(resumed=events.RunRecord(run_id=run_id, rank=0, incarnation=0, counts=()))
+        history = PriorTraining(resumed=events.RunCounts(run_id=run_id, rank=0, incarnation=0, counts=()))
         if (checkpoint := self.folder.furthest_checkpoint()) is not None:
             history = checkpoint.history
         self._version = history.version
@@ -259,11 +266,11 @@ class Process:
         buffers = [np.ones(NUMEL, np.float32) for _ in range(BUFFERS_MIN + 4)]
         schema = Schema((("weight", (NUMEL,), 0, NUMEL),), NUMEL)
         protocol = Protocol(
-            Identity(self.entry.rank, round(1e9 * self._clock.now), world.rng.randbytes(8)),
-            Cluster(hosts, self.client.topology(hosts), world.config.gossip, {}),
-            Goal(world.budget),
+            NodeIdentity(self.entry.rank, round(1e9 * self._clock.now), world.rng.randbytes(8)),
+            ClusterSpec(hosts, self.client.topology(hosts), world.config.gossip, {}),
+            StopConditions(world.budget),
             history,
-            ModelMemory(schema, buffers, {"parameters": np.ones(NUMEL, np.float32)}),
+            TransferBuffers(schema, buffers, {"parameters": np.ones(NUMEL, np.float32)}),
             rng=random.Random(world.rng.random()),
             now=self._clock.now,
         )
@@ -277,11 +284,11 @@ class Process:
         assert self.proxy is not None
         protocol = self.proxy.protocol
         match event:
-            case events.Start() if self._exit_code is None:
+            case events.StartTraining() if self._exit_code is None:
                 self.training_since = self._clock.now
                 self._publish()
                 self._clock.later(UPDATE_S * self.world.rng.uniform(0.9, 1.1), self._update, self)
-            case events.AdoptState():
+            case events.LoadPeerState():
                 self._version = max(self._version, event.version)
                 self.proxy.call(protocol.on_adopted)
                 self._publish()
@@ -293,9 +300,9 @@ class Process:
             case events.DeltaQueued():
                 self._applied_through = event.sequence
                 self._publish(waiting=True)
-            case events.View():
+            case events.ClusterView():
                 self._view = event
-            case events.RunRecord():
+            case events.RunCounts():
                 self._record = event
             case events.Drained():
                 self._leave()
@@ -333,10 +340,10 @@ class Process:
         if self._lent and (self.training_since is not None or self.updates):
             buffer = self._lent.popleft()
             self.proxy.protocol.buffers[buffer][:] = 1.0
-            published = events.Published(
+            published = events.SnapshotPublished(
                 version=self._version,
                 applied_through=self._applied_through,
-                progress=m.Progress(self.updates, self.env_steps),
+                progress=m.ProcessProgress(self.updates, self.env_steps),
                 waiting=waiting,
             )
             self.proxy.call(self.proxy.protocol.on_published, published, buffer)
@@ -344,7 +351,7 @@ class Process:
     def _save(self) -> None:
         if self.updates and self._record is not None:
             self._saved_at = self._clock.now
-            history = History(self._version, resumed=replace(self._record, rank=0, incarnation=0))
+            history = PriorTraining(self._version, resumed=replace(self._record, rank=0, incarnation=0))
             self.folder.save(self.entry.rank, Checkpoint(self.client.cluster_env_steps, history))
 
     # ---- the end -----------------------------------------------------------------------------------------------------

@@ -1,4 +1,5 @@
-"""A simulated learner that runs a real ``Way`` on a real ``Store``. It supplies ``Work``, ``Link`` and ``Scaling``.
+"""A simulated learner that runs a real ``Strategy`` on a real ``StepStore``. It supplies ``Sampler``, ``GossipLink``
+and ``LearningRateScaling``.
 
 No call can wait in virtual time. So a call that would wait returns at once, and the learner rests after a turn in which
 nothing has happened. Learning moves the learner's clock ahead of the cluster's, and it rests until they are equal.
@@ -17,15 +18,15 @@ from tests.sim.learner import Learner
 from tests.sim.step_ledger import RECORD
 from zpala.experience.progress import Progress
 from zpala.experience.strategies.own_rollouts import OwnRollouts
-from zpala.experience.strategies.pending_steps import Batch, Step
+from zpala.experience.strategies.pending_steps import Batch, LoggedStep
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
-from zpala.experience.strategies.strategy import Link, Rules, Way
-from zpala.gossip.events import AdoptState, DeltaQueued, Piece, Start, StepsArrived, View
+from zpala.experience.strategies.strategy import GossipLink, RoundSettings, Strategy
+from zpala.gossip.events import Chunk, ClusterView, DeltaQueued, LoadPeerState, StartTraining, StepsArrived
 from zpala.gossip.log_replication import PAYLOAD_BYTES
-from zpala.gossip.messages import LogId, Round
+from zpala.gossip.messages import LogId, RoundStatus
 from zpala.gossip.snapshots import Vector
-from zpala.gossip.store import Store
+from zpala.gossip.store import StepStore
 
 if TYPE_CHECKING:
     from tests.sim.node import SimulatedNode
@@ -37,12 +38,12 @@ TRAIN_FREQUENCY = 2  # env_steps per optimiser step, off-policy
 HELD_STEPS = 10**5
 WRITE_DELAY_S = 1.0
 CHECKPOINT_EVERY = 3  # updates
-NO_VIEW = View()
+NO_VIEW = ClusterView()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Training:
-    """The settings of a cluster whose nodes run a ``Way``. ``columns`` has each node's number of simulators."""
+    """The settings of a cluster whose nodes run a ``Strategy``. ``columns`` has each node's number of simulators."""
 
     columns: Sequence[int]
     shares_steps: bool = True
@@ -50,8 +51,8 @@ class Training:
     has_shared_disk: bool = False
     is_crowded: bool = False  # whether there are more simulators than the run file has, and their pieces are too short
 
-    def rules(self, wait_s: float) -> Rules:
-        return Rules(
+    def rules(self, wait_s: float) -> RoundSettings:
+        return RoundSettings(
             num_steps=STEPS_PER_PERIOD,
             columns=min(self.columns) if self.is_crowded else sum(self.columns),
             shortest=STEPS_PER_PERIOD if self.is_crowded else 2,
@@ -94,13 +95,13 @@ class RoundLearner(Learner):
         self.simulates = True
         self.has_news = False
         self.busy_until = -math.inf
-        self.adoption: AdoptState | None = None
+        self.adoption: LoadPeerState | None = None
         self.adoptions = 0
         self.optimizer_steps = 0
         self.batches: list[list[int]] = []
         self.timeouts = 0
         self.slot[:] = 0
-        self.store = Store(RECORD.size, HELD_STEPS)
+        self.store = StepStore(RECORD.size, HELD_STEPS)
         self.work = SimulatedWork(self)
         self.link = SimulatedLink(self)
         self.way = self._build_way()
@@ -110,7 +111,7 @@ class RoundLearner(Learner):
         if training.shares_steps:
             self._resume(node.cluster.disks[0 if training.has_shared_disk else node.rank])
 
-    def _build_way(self) -> Way:
+    def _build_way(self) -> Strategy:
         node, training = self.node, self.training
         rules = training.rules(node.cluster.settings.exchange_timeout_s)
         log = LogId(*node.process)
@@ -198,17 +199,17 @@ class RoundLearner(Learner):
 
     def boot(self) -> None:
         for log, data in self.disk.logs.items():
-            self.store.add(Piece(log, 0, data))
+            self.store.add(Chunk(log, 0, data))
 
     def receive(self, event: Any) -> None:
         link = self.link
-        if isinstance(event, Start):
+        if isinstance(event, StartTraining):
             self.state = "catching up"
             self.node.joined()
             self.way.join(link)
         elif isinstance(event, StepsArrived):
             link.have_steps_arrived = True
-        elif isinstance(event, AdoptState) and self.state in ("learning", "hung"):
+        elif isinstance(event, LoadPeerState) and self.state in ("learning", "hung"):
             self.adoption = event
         else:
             super().receive(event)
@@ -217,7 +218,7 @@ class RoundLearner(Learner):
             self.state = "learning"
             self.next_update()
         is_resting = self.state == "learning" and self.due_at > self.clock()
-        if is_resting and isinstance(event, StepsArrived | View | AdoptState):
+        if is_resting and isinstance(event, StepsArrived | ClusterView | LoadPeerState):
             self.next_update()
 
     def finish(self, reason: str) -> None:
@@ -233,7 +234,7 @@ class RoundLearner(Learner):
         if self.adoption is not None:
             self.adopt(self.adoption)
 
-    def adopt(self, event: AdoptState) -> None:
+    def adopt(self, event: LoadPeerState) -> None:
         self.adoption = None
         if self.state not in ("finished", "drained"):
             self.adoptions += 1
@@ -259,7 +260,7 @@ class RoundLearner(Learner):
         while (seen := self.way.steps.lengths[log]) < self.store.length(log):
             (_, first, data), _ = self.store.read(log, seen, PAYLOAD_BYTES)
             steps = [
-                (column, Step(position, version, RECORD.pack(number, column, version)))
+                (column, LoggedStep(position, version, RECORD.pack(number, column, version)))
                 for position, (number, column, version) in enumerate(RECORD.iter_unpack(data), first)
             ]
             self.node.cluster.steps.logged(self.node.process, [step.record for _, step in steps])
@@ -309,7 +310,7 @@ class RoundLearner(Learner):
 
 
 class SimulatedWork:
-    """Is the ``Work`` of ``learner``: simulators whose steps take random times, and an algorithm that takes time."""
+    """Is the ``Sampler`` of ``learner``: simulators whose steps take random times, and an algorithm that takes time."""
 
     def __init__(self, learner: RoundLearner) -> None:
         self.optimizer_steps = 0  # in this round
@@ -331,7 +332,7 @@ class SimulatedWork:
         if finished := [column for column, (ends_at, _) in self._under_way.items() if ends_at <= cluster.now]:
             data = b"".join(cluster.steps.make(process, column, self._under_way.pop(column)[1]) for column in finished)
             self._unwritten.append((cluster.now + WRITE_DELAY_S, data))
-            learner.store.add(Piece(way.log, way.steps.lengths[way.log], data))
+            learner.store.add(Chunk(way.log, way.steps.lengths[way.log], data))
             learner.read_store(way.log)
             if not way.SHARES_STEPS and way.steps.waiting.total() > 2 * way.size:
                 learner.violation("doesn't learn from a whole batch")
@@ -372,7 +373,7 @@ class SimulatedWork:
 
 
 class SimulatedLink:
-    """Is the ``Link`` between the way of ``learner`` and its node's protocol."""
+    """Is the ``GossipLink`` between the way of ``learner`` and its node's protocol."""
 
     def __init__(self, learner: RoundLearner) -> None:
         self.applied: list[DeltaQueued] = []
@@ -384,7 +385,7 @@ class SimulatedLink:
         self._last_view = NO_VIEW
 
     @property
-    def view(self) -> View:
+    def view(self) -> ClusterView:
         return self._learner.view or NO_VIEW
 
     def average(self) -> None:
@@ -409,7 +410,7 @@ class SimulatedLink:
             for log in self._learner.store.lengths():
                 self._learner.read_store(log)
 
-    def offer(self, own_round: Round) -> None:
+    def offer(self, own_round: RoundStatus) -> None:
         self._call(self._node.protocol.on_round, own_round)
 
     def catch_up(self) -> None:
@@ -433,7 +434,7 @@ class SimulatedLink:
 
 
 class CheckedScaling:
-    """Is a ``Scaling`` that checks its measurements: they cover every optimiser step, and no averaging."""
+    """Is a ``LearningRateScaling`` that checks its measurements: they cover every optimiser step, and no averaging."""
 
     def __init__(self, learner: RoundLearner) -> None:
         self._learner = learner
@@ -441,7 +442,7 @@ class CheckedScaling:
         self._applied_at_begin = 0
         self._restarts = 0
 
-    def begin(self, link: Link) -> float:
+    def begin(self, link: GossipLink) -> float:
         learner = self._learner
         if self._measured_steps < learner.optimizer_steps:
             learner.violation("has not measured an optimiser step")

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.sim.clock import Clock
-from zpala.gossip.arguments import History
-from zpala.runs.rendezvous import Entry, Listing, Meeting
+from zpala.gossip.arguments import PriorTraining
+from zpala.runs.rendezvous import FolderListing, Rendezvous, RendezvousEntry
 
 
 @dataclass(frozen=True)
@@ -27,13 +27,13 @@ class Machine:
 
 class Checkpoint(NamedTuple):
     cluster_env_steps: int
-    history: History
+    history: PriorTraining
 
 
 class Version(NamedTuple):
     written_at: float
     writer: Machine
-    content: Entry | Checkpoint | None
+    content: RendezvousEntry | Checkpoint | None
 
 
 class FileServer:
@@ -44,7 +44,7 @@ class FileServer:
         self.files: dict[str, list[Version]] = {}
         self.collisions = 0  # the number of exclusive creations that have failed
 
-    def write(self, machine: Machine, name: str, content: Entry | Checkpoint | None) -> None:
+    def write(self, machine: Machine, name: str, content: RendezvousEntry | Checkpoint | None) -> None:
         self.files.setdefault(name, []).append(Version(self.clock.now, machine, content))
 
     def read(self, machine: Machine, name: str) -> Version | None:
@@ -54,7 +54,7 @@ class FileServer:
         return next((one for one in versions if one.writer is machine or one.written_at <= cached_at), None)
 
 
-class SharedFolder(Meeting):
+class SharedFolder(Rendezvous):
     """The folder of the rendezvous and the checkpoints, as one machine sees them."""
 
     def __init__(self, server: FileServer, machine: Machine) -> None:
@@ -62,21 +62,21 @@ class SharedFolder(Meeting):
         self._server = server
         self._machine = machine
 
-    def listing(self) -> Listing:
-        return Listing.of([name for name in self._server.files if self._server.read(self._machine, name)])
+    def listing(self) -> FolderListing:
+        return FolderListing.of([name for name in self._server.files if self._server.read(self._machine, name)])
 
-    def read(self, rank: int, start: int) -> Entry | None:
+    def read(self, rank: int, start: int) -> RendezvousEntry | None:
         version = self._server.read(self._machine, f"n{rank}.{start}")
-        return version.content if version and isinstance(version.content, Entry) else None
+        return version.content if version and isinstance(version.content, RendezvousEntry) else None
 
-    def create(self, entry: Entry) -> bool:
+    def create(self, entry: RendezvousEntry) -> bool:
         if entry.file_name in self._server.files:
             self._server.collisions += 1
             return False
         self.write(entry)
         return True
 
-    def write(self, entry: Entry) -> None:
+    def write(self, entry: RendezvousEntry) -> None:
         self._server.write(self._machine, entry.file_name, entry)
 
     def finish(self, goal: str) -> None:

@@ -14,16 +14,16 @@ from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.pending_steps import ALL_COLUMNS
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX
 from zpala.experience.strategies.shared_replay import SharedReplay
-from zpala.experience.strategies.strategy import Link, Way
-from zpala.gossip.events import Piece
-from zpala.gossip.exchange import Exchanges, State
+from zpala.experience.strategies.strategy import GossipLink, Strategy
+from zpala.gossip.events import Chunk
+from zpala.gossip.exchange import Exchanges, ExchangeState
 from zpala.gossip.failure_detector import FailureDetector
-from zpala.gossip.log_replication import Logs
+from zpala.gossip.log_replication import LogReplicator
 from zpala.gossip.membership import Membership
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings
-from zpala.gossip.snapshots import Shadow, Vector
-from zpala.gossip.store import Store
+from zpala.gossip.snapshots import ShadowParameters, Vector
+from zpala.gossip.store import StepStore
 from zpala.gossip.topology import Topology
 
 pytestmark = pytest.mark.slow
@@ -48,7 +48,7 @@ def test_adding_before_the_peer_confirms(monkeypatch: pytest.MonkeyPatch) -> Non
 
     def on_data(self: Exchanges, member: Any, message: Any, payload: memoryview | None, now: float) -> None:
         original(self, member, message, payload, now)
-        if self.current is not None and self.current.state is State.SENT:
+        if self.current is not None and self.current.state is ExchangeState.SENT:
             self._add(self.current, now)
 
     monkeypatch.setattr(Exchanges, "on_data", on_data)
@@ -56,20 +56,20 @@ def test_adding_before_the_peer_confirms(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_freezing_the_snapshot_instead_of_the_shadow(monkeypatch: pytest.MonkeyPatch) -> None:
-    publish = Shadow.publish
+    publish = ShadowParameters.publish
     last: dict[int, Vector] = {}
 
-    def remember(self: Shadow, buffer: int, version: int, applied_through: int) -> None:
+    def remember(self: ShadowParameters, buffer: int, version: int, applied_through: int) -> None:
         last[id(self)] = self._pool[buffer].copy()
         publish(self, buffer, version, applied_through)
 
-    def freeze(self: Shadow) -> int:
+    def freeze(self: ShadowParameters) -> int:
         buffer = self._pool.take()
         self._pool[buffer][:] = last[id(self)]
         return buffer
 
-    monkeypatch.setattr(Shadow, "publish", remember)
-    monkeypatch.setattr(Shadow, "freeze", freeze)
+    monkeypatch.setattr(ShadowParameters, "publish", remember)
+    monkeypatch.setattr(ShadowParameters, "freeze", freeze)
     caught("its shadow is version")
 
 
@@ -126,39 +126,39 @@ def test_not_bridging_over_missing_nodes(monkeypatch: pytest.MonkeyPatch, text: 
 
 
 def test_copying_a_model_without_its_marks(monkeypatch: pytest.MonkeyPatch) -> None:
-    load_marks = Way.load_marks
-    monkeypatch.setattr(Way, "load_marks", lambda self, saved: load_marks(self, {"learned": saved["learned"]}))
+    load_marks = Strategy.load_marks
+    monkeypatch.setattr(Strategy, "load_marks", lambda self, saved: load_marks(self, {"learned": saved["learned"]}))
     caught("learns from a step twice", LOGS)
 
 
 def test_marks_without_their_columns(monkeypatch: pytest.MonkeyPatch) -> None:
-    marks = Way.marks
+    marks = Strategy.marks
 
-    def without_columns(self: Way) -> dict[str, Any]:
+    def without_columns(self: Strategy) -> dict[str, Any]:
         logs = [(log, {ALL_COLUMNS: positions[ALL_COLUMNS]}) for log, positions in marks(self)["logs"]]
         return marks(self) | {"logs": logs}
 
-    monkeypatch.setattr(Way, "marks", without_columns)
+    monkeypatch.setattr(Strategy, "marks", without_columns)
     caught("learns from a step twice", LOGS)
 
 
 def test_marks_that_include_the_new_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    marks = Way.marks
+    marks = Strategy.marks
 
-    def with_new_steps(self: Way) -> dict[str, Any]:
+    def with_new_steps(self: Strategy) -> dict[str, Any]:
         steps = self.steps
         ends = {log: {ALL_COLUMNS: max(length, steps.first_new(log))} for log, length in steps.lengths.items()}
         logs = dict(marks(self)["logs"])
         return marks(self) | {"logs": [(log, logs.get(log, {}) | ends.get(log, {})) for log in logs | ends]}
 
-    monkeypatch.setattr(Way, "marks", with_new_steps)
+    monkeypatch.setattr(Strategy, "marks", with_new_steps)
     caught("from which no model has learned", LOGS)
 
 
 def test_dropping_late_steps_off_policy(monkeypatch: pytest.MonkeyPatch) -> None:
     commit = SharedReplay.commit
 
-    def commit_and_drop(self: SharedReplay, batch: Any, link: Link, learning_s: float) -> None:
+    def commit_and_drop(self: SharedReplay, batch: Any, link: GossipLink, learning_s: float) -> None:
         commit(self, batch, link, learning_s)
         for stream, steps in list(self.steps.streams.items()):
             if steps[0].version < self.progress.learned - POLICY_AGE_MAX * self.size:
@@ -170,35 +170,35 @@ def test_dropping_late_steps_off_policy(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_passing_on_only_the_own_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    send_news = Logs._send_news
+    send_news = LogReplicator._send_news
 
-    def send_own_news(self: Logs, now: float) -> None:
+    def send_own_news(self: LogReplicator, now: float) -> None:
         self._untold = {log: None for log in self._untold if log.rank == self._node.rank}
         send_news(self, now)
 
-    monkeypatch.setattr(Logs, "_send_news", send_own_news)
+    monkeypatch.setattr(LogReplicator, "_send_news", send_own_news)
     caught("steps in its log", LOGS)
 
 
 def test_never_repeating_a_length(monkeypatch: pytest.MonkeyPatch) -> None:
-    on_heartbeat = Logs.on_heartbeat
+    on_heartbeat = LogReplicator.on_heartbeat
 
-    def without_lengths(self: Logs, has_distant_nodes: bool) -> None:
+    def without_lengths(self: LogReplicator, has_distant_nodes: bool) -> None:
         untold = dict(self._untold)
         on_heartbeat(self, has_distant_nodes)
         self._untold = untold
 
-    monkeypatch.setattr(Logs, "on_heartbeat", without_lengths)
+    monkeypatch.setattr(LogReplicator, "on_heartbeat", without_lengths)
     caught("steps in its log", LOGS)
 
 
 def test_appending_a_piece_that_two_peers_have_sent_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    add = Store.add
+    add = StepStore.add
 
-    def without_comparing(self: Store, piece: Piece) -> range:
+    def without_comparing(self: StepStore, piece: Chunk) -> range:
         return add(self, piece._replace(first=max(piece.first, self.length(piece.log))))
 
-    monkeypatch.setattr(Store, "add", without_comparing)
+    monkeypatch.setattr(StepStore, "add", without_comparing)
     caught("twice in its log", LOGS)
 
 
@@ -215,7 +215,7 @@ def test_ending_a_round_before_its_optimiser_steps(monkeypatch: pytest.MonkeyPat
     [
         ("stepped", lambda self, link: link.average(), "measures averaging"),
         ("adopted", lambda self: None, "a model that was replaced"),
-        ("commit", Way.commit, "has miscounted"),
+        ("commit", Strategy.commit, "has miscounted"),
         ("attend", lambda self, link: self.skip_own(), "but has learned from"),
         ("is_full", False, "doesn't learn from a whole batch"),
     ],

@@ -6,7 +6,7 @@ import pytest
 
 from tests.sim.patience import MAIL_S, Patience
 from zpala.gossip.membership import Member
-from zpala.gossip.messages import Condition, Progress
+from zpala.gossip.messages import ProcessProgress, ReportedState
 from zpala.gossip.settings import GossipSettings
 
 ME = (0, 10)  # line, incarnation
@@ -16,7 +16,9 @@ ALLOWED_S = 5.0 + 0.5 + MAIL_S
 
 def peer(updates: int, incarnation: int = 20) -> Member:
     return Member(
-        rank=1, incarnation=incarnation, condition=Condition(phase="running", progress=Progress(updates=updates))
+        rank=1,
+        incarnation=incarnation,
+        condition=ReportedState(phase="running", progress=ProcessProgress(updates=updates)),
     )
 
 

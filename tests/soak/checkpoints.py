@@ -13,15 +13,15 @@ from pathlib import Path
 
 import numpy as np
 
-from zpala.runs.checkpoints import CheckpointFolder, Content, load_checkpoint
+from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder, load_checkpoint
 
 FLOATS = 400_000
 
 
-def content(number: int) -> Content:
+def content(number: int) -> CheckpointContent:
     """Every value of the checkpoint is its number, so that a mixture of two would show."""
     vector = np.full(FLOATS, number, dtype=np.float32)
-    return Content(
+    return CheckpointContent(
         model={"w": vector}, optimizer={"v": vector}, state={"report": {"time_s": float(number)}, "number": number}
     )
 

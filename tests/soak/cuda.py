@@ -38,7 +38,7 @@ from tests.end_to_end.processes import Processes, column, spread
 from tests.rl.learning.test_cuda_graphs import CASES, agent_of, learn
 from tests.rl.tape import TapeRecorder
 from tests.soak import cuda_timings
-from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
+from zpala.rl.learning.cuda_graphs import CudaRecorder, GraphExecutor
 
 LIMIT_S = (
     180.0  # no part starts after this time; pong takes five minutes, because ALE creates its environments one by one
@@ -65,7 +65,7 @@ def graphs(device: torch.device) -> dict[str, Any]:
         if device.type == "cpu" and "lstm" in case:
             continue  # on the CPU, sequences are split where episodes begin, so their shapes are not fixed
         plain, replaying = agent_of(case, device), agent_of(case, device)
-        replaying.executor = executor = Graphs(CudaRecorder(device) if device.type == "cuda" else TapeRecorder())
+        replaying.executor = executor = GraphExecutor(CudaRecorder(device) if device.type == "cuda" else TapeRecorder())
         distance, actions_differ = 0.0, 0
         for one, other in zip(learn(plain, given, device), learn(replaying, given, device), strict=True):
             actions_differ += int((one[0] != other[0]).sum()) if not one[0].is_floating_point() else 0

@@ -20,7 +20,7 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.node.setup.build import create_algorithm
 from zpala.rl.action_spaces import Discrete
-from zpala.rl.learning.cuda_graphs import Graphs
+from zpala.rl.learning.cuda_graphs import GraphExecutor
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 
@@ -51,7 +51,7 @@ class Played:
         self.device = device
         self.algorithm = create_algorithm(_config(device, num_envs, graphs=graphs), PONG, 0, device)
         if graphs and device.type == "cpu":
-            self.algorithm.executor = Graphs(TapeRecorder())
+            self.algorithm.executor = GraphExecutor(TapeRecorder())
             self.algorithm._reuse_activations = False  # as on a GPU, because a graph would not fill the cache
         cuda = device.type == "cuda"
         self.rollout = Rollout(PONG, STEPS, num_envs, pinned=cuda, extra=self.algorithm.per_step(), device=device)

@@ -22,15 +22,15 @@ import torch
 
 from tests.averaging.vector_model import VectorModel
 from zpala.averaging.connection import Connection
-from zpala.averaging.transport_threads import ProcessControl
+from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.gossip.arguments import Cluster, Goal, History
-from zpala.gossip.events import RunRecord
-from zpala.gossip.messages import Progress
-from zpala.node.setup.rendezvous_client import Attendance
-from zpala.runs.rendezvous import Listing, Meeting
-from zpala.system.threads import Supervisor
+from zpala.gossip.arguments import ClusterSpec, PriorTraining, StopConditions
+from zpala.gossip.events import RunCounts
+from zpala.gossip.messages import ProcessProgress
+from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
+from zpala.runs.rendezvous import FolderListing, Rendezvous
+from zpala.system.threads import ThreadSupervisor
 
 COUNTED_S = 30.0
 LIMIT_S = 300.0
@@ -39,16 +39,16 @@ OPERATIONS = ("open", "os.rename")  # A listing opens the folder.
 
 def delay_files(late_s: float) -> None:
     """Makes this process's listings of the folder ``late_s`` seconds old, and empty at first."""
-    history: deque[tuple[float, Listing]] = deque([(-late_s, Listing(frozenset(), {}))])
-    current = Meeting.listing
+    history: deque[tuple[float, FolderListing]] = deque([(-late_s, FolderListing(frozenset(), {}))])
+    current = Rendezvous.listing
 
-    def listing(meeting: Meeting) -> Listing:
+    def listing(meeting: Rendezvous) -> FolderListing:
         history.append((time.monotonic(), current(meeting)))
         while len(history) > 1 and history[1][0] <= time.monotonic() - late_s:
             history.popleft()
         return history[0][1]
 
-    Meeting.listing = listing  # type: ignore[assignment]
+    Rendezvous.listing = listing  # type: ignore[assignment]
 
 
 def attend(run: Path, config: Config, options: argparse.Namespace, results: Any) -> None:
@@ -60,24 +60,24 @@ def attend(run: Path, config: Config, options: argparse.Namespace, results: Any)
             counts.update([event]) if event in OPERATIONS and not isinstance(arguments[0], int) else None
         )
     )
-    attendance = Attendance(run, config, {})
+    attendance = ThreadedRendezvousClient(run, config, {})
     hosts = attendance.hosts()
     connection = Connection(
         attendance.claim,
-        Cluster(hosts, attendance.topology(hosts), config.gossip, {}),
-        Goal(10**9),
-        History(resumed=RunRecord(run_id=attendance.run_id, rank=0, incarnation=0, counts=())),
+        ClusterSpec(hosts, attendance.topology(hosts), config.gossip, {}),
+        StopConditions(10**9),
+        PriorTraining(resumed=RunCounts(run_id=attendance.run_id, rank=0, incarnation=0, counts=())),
         VectorModel(torch.ones(4)),
-        ProcessControl(Supervisor()),
+        ProcessHooks(ThreadSupervisor()),
     )
     with connection:
         attendance.connect(connection.proxy)
         connection.join(LIMIT_S)
         while connection.view.live < options.nodes - 1:
-            connection.attend(Progress(), 1.0)
+            connection.attend(ProcessProgress(), 1.0)
         met_at, before = time.monotonic(), counts.total()
         while time.monotonic() < met_at + COUNTED_S:
-            connection.attend(Progress(), 1.0)
+            connection.attend(ProcessProgress(), 1.0)
         results.put((met_at, before, counts.total() - before, connection.protocol.run_id))
         time.sleep(LIMIT_S)
 

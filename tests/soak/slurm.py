@@ -37,7 +37,7 @@ from tests.cluster.slurm.cluster import ROOT, SlurmCluster
 from tests.waiting import wait_until
 from zpala.runs.checkpoints import newest_state
 from zpala.runs.metrics_log import read_rows
-from zpala.runs.rendezvous import Meeting
+from zpala.runs.rendezvous import Rendezvous
 
 BUDGET = 120_000
 TRIAL_BUDGET = 16_000
@@ -114,7 +114,7 @@ def disturbed_run(
     urgent = "for _ in 1 2 3 4; do sbatch -c 4 -p urgent -o /dev/null --wrap 'sleep 75'; done"
     at(0.6, "preempted", lambda name, machine: cluster.run(urgent, user="eve"))
     wait_until(lambda: not sample() and not cluster.jobs(), 3600.0)
-    assert Meeting(run).listing().is_finished()
+    assert Rendezvous(run).listing().is_finished()
     pause_s = 60 * np.diff([minute for minute, jobs, _ in samples if jobs]).max()
     print(f"no node ran for {pause_s:.0f} s")
     assert pause_s > 60
@@ -234,7 +234,7 @@ def train_in_short_jobs(seed: int) -> None:
         cluster.run(f"zpala launch {task} --run-dir run -n 1 --slurm '-c 2 -t 1' --detach")
         wait_until(lambda: not cluster.jobs(), 1800.0)
         output = (cluster.home / "run/slurm/n0.out").read_text()
-        assert Meeting(cluster.home / "run").listing().is_finished(), output
+        assert Rendezvous(cluster.home / "run").listing().is_finished(), output
         print({"starts": output.count("starts the node"), "updates": newest_row(cluster.home / "run")["updates"]})
         compare_with_ledger(cluster.home, [])
 

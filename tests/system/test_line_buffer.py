@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from zpala.system.line_buffer import INTERVAL_S, KEPT_LINES, LINE_MAX, SHOWN_LINES, Lines, ProcessOutput
+from zpala.system.line_buffer import INTERVAL_S, KEPT_LINES, LINE_MAX, SHOWN_LINES, LineSplitter, ProcessOutput
 
 
 def test_lines_are_whole_wherever_the_pipe_cuts_them() -> None:
     text = "first\n\nsécond\r\n 10 %\r 20 %\r 30 %\nrest"
     for size in (1, 2, 7, 100):
-        lines = Lines(LINE_MAX)
+        lines = LineSplitter(LINE_MAX)
         data = text.encode()
         found = [line for start in range(0, len(data), size) for line in lines.take(data[start : start + size])]
         assert [*found, *lines.take(b"\n")] == ["first", "sécond", " 30 %", "rest"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 
 @pytest.mark.parametrize(
@@ -19,4 +19,4 @@ from zpala.system.user_code.references import Reference
 )
 def test_brackets_and_colons_in_folders_and_arguments_do_not_split_a_name(parts: tuple[str, str, str]) -> None:
     place, attribute, arguments = parts
-    assert Reference.parse(f"{place}:{attribute}{arguments}".removeprefix(":")) == Reference(*parts)
+    assert CodeReference.parse(f"{place}:{attribute}{arguments}".removeprefix(":")) == CodeReference(*parts)

@@ -15,7 +15,7 @@ from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError
 from zpala.system.user_code.files import forget_edited_files, import_file
 from zpala.transport.discovery import read_hosts
-from zpala.transport.hosts_watcher import HostsFile
+from zpala.transport.hosts_watcher import HostsWatcher
 from zpala.transport.keys import new_key, read_key
 from zpala.transport.topology_files import load_topology
 
@@ -104,7 +104,7 @@ def test_text_of_a_windows_editor(tmp_path: Path, encoding: str) -> None:
     hosts_txt = save("hosts.txt", "a 127.0.0.1:5670\n")
     _, hosts = read_hosts(hosts_txt)
     assert [host.name for host in hosts] == ["a"]
-    watched = HostsFile(hosts_txt, hosts, load_topology("full", 1))
+    watched = HostsWatcher(hosts_txt, hosts, load_topology("full", 1))
     save("hosts.txt", "a 127.0.0.1:5670\nb 127.0.0.1:5671\n")
     assert watched.poll() is None
     growth = watched.poll()

@@ -20,7 +20,7 @@ from zpala.system.user_code import objects
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import load
 from zpala.system.user_code.objects import add_pickles, names_of, pickle_of
-from zpala.system.user_code.references import Reference, comparable_name
+from zpala.system.user_code.references import CodeReference, comparable_name
 
 NOTEBOOK = """
 LEVEL = 1
@@ -64,7 +64,7 @@ def test_an_object_of_a_module_gets_the_name_that_other_processes_import() -> No
 )
 def test_other_objects_are_stored_under_a_name_that_depends_on_their_content(value: object, label: str) -> None:
     name = name_of(value)
-    assert Reference.parse(name).is_stored
+    assert CodeReference.parse(name).is_stored
     assert file_label(name) == label
     assert name_of(value) == name
     assert load(name) is load(name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 
 @pytest.mark.parametrize(
@@ -20,17 +20,17 @@ from zpala.system.user_code.references import Reference
     ],
 )
 def test_the_parts_and_the_label(text: str, parts: tuple[str, str, str], label: str) -> None:
-    reference = Reference.parse(text)
-    assert reference == Reference(*parts)
+    reference = CodeReference.parse(text)
+    assert reference == CodeReference(*parts)
     assert reference.label == label
 
 
 def test_arguments_are_literals() -> None:
-    assert Reference.parse("b.py:Mine(4, sizes=[1, 2])").literals() == ([4], {"sizes": [1, 2]})
-    assert Reference.parse("b.py:Mine").literals() == ([], {})
+    assert CodeReference.parse("b.py:Mine(4, sizes=[1, 2])").literals() == ([4], {"sizes": [1, 2]})
+    assert CodeReference.parse("b.py:Mine").literals() == ([], {})
 
 
 @pytest.mark.parametrize("text", ["Mine(open('x'))", "Mine(1)(2)", "Mine(**{})", "Mine(1", "Mine(1) + 2"])
 def test_other_arguments_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="can't read"):
-        Reference.parse(text).literals()
+        CodeReference.parse(text).literals()

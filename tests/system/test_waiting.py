@@ -8,7 +8,7 @@ import pytest
 
 from tests.waiting import LIMIT_S
 from zpala.system import waiting
-from zpala.system.waiting import Notices, reminders
+from zpala.system.waiting import WaitNotices, reminders
 
 
 def test_reminders_fill_only_the_time_without_notices(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -16,7 +16,7 @@ def test_reminders_fill_only_the_time_without_notices(monkeypatch: pytest.Monkey
     monkeypatch.setattr(waiting, "NOTICE_INTERVAL_S", 0.5)
     reminded_after_s: list[float] = []
     with reminders(reminded_after_s.append):
-        Notices().tell("a simulator", 0.0)
+        WaitNotices().tell("a simulator", 0.0)
         deadline = time.monotonic() + LIMIT_S
         while not reminded_after_s and time.monotonic() < deadline:
             time.sleep(0.05)

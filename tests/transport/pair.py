@@ -12,16 +12,23 @@ import pytest
 
 from tests.waiting import LIMIT_S
 from zpala.gossip import events
-from zpala.gossip.arguments import BUFFERS_MIN, Cluster, Goal, History, Identity, ModelMemory
+from zpala.gossip.arguments import (
+    BUFFERS_MIN,
+    ClusterSpec,
+    NodeIdentity,
+    PriorTraining,
+    StopConditions,
+    TransferBuffers,
+)
 from zpala.gossip.hosts import Host, HostList, parse_hosts
-from zpala.gossip.messages import Progress
+from zpala.gossip.messages import ProcessProgress
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
-from zpala.system.threads import Supervisor
+from zpala.system.threads import ThreadSupervisor
 from zpala.transport import sockets
-from zpala.transport.binding import Claim
+from zpala.transport.binding import RankClaim
 from zpala.transport.keys import SecretKey
 from zpala.transport.proxy import Proxy
 from zpala.transport.topology_files import load_topology
@@ -40,7 +47,7 @@ class PlayedLearner:
         self.proxy = proxy
         self.protocol = protocol
         self.model = model
-        self.view: events.View | None = None
+        self.view: events.ClusterView | None = None
         self.drained = ""
         self.deltas = 0
         self.booked = np.zeros(model.size)
@@ -59,7 +66,7 @@ class PlayedLearner:
     def turn(self) -> None:
         while not self.proxy.events.empty():
             match message := self.proxy.events.get():
-                case events.Start():
+                case events.StartTraining():
                     self._running = True
                 case events.DeltaQueued(sequence=sequence, buffer=buffer):
                     self.model += self._buffers[buffer]
@@ -72,7 +79,7 @@ class PlayedLearner:
                     self._state[:] = self.model
                     captured = events.StateCaptured(state_id=state_id, version=self._version, optimizer_steps=0)
                     self.proxy.call(self.protocol.on_state_captured, captured)
-                case events.AdoptState(version=version) if not self._has_finished:
+                case events.LoadPeerState(version=version) if not self._has_finished:
                     self.model[:] = self._state
                     self._version = max(self._version, version)
                     self._published_through = -1
@@ -81,7 +88,7 @@ class PlayedLearner:
                     self.drained = reason
                 case events.Fatal(text=text):
                     pytest.fail(text)
-                case events.View():
+                case events.ClusterView():
                     self.view = message
                 case events.SnapshotLent(buffer=buffer):
                     self._lent.append(buffer)
@@ -106,8 +113,10 @@ class PlayedLearner:
         buffer = self._lent.pop()
         self._buffers[buffer][:] = self.model
         self._published_through = self._version
-        published = events.Published(
-            version=self._version, applied_through=self._applied_through, progress=Progress(updates=self._version)
+        published = events.SnapshotPublished(
+            version=self._version,
+            applied_through=self._applied_through,
+            progress=ProcessProgress(updates=self._version),
         )
         self.proxy.call(self.protocol.on_published, published, buffer)
 
@@ -135,7 +144,7 @@ class Pair:
         drift: float = 0.0,
         **settings: object,
     ) -> None:
-        self.supervisor = Supervisor()
+        self.supervisor = ThreadSupervisor()
         listeners = [sockets.listening_socket("127.0.0.1", 0) for _ in range(2)]
         self.ports = [int(listener.getsockname()[1]) for listener in listeners]
         addresses = [*(("127.0.0.1", port) for port in self.ports), *others]
@@ -150,16 +159,16 @@ class Pair:
         for rank in range(2):
             state, *buffers = [np.zeros(numel, dtype=np.float32) for _ in range(1 + BUFFERS_MIN)]
             protocol = Protocol(
-                Identity(rank, incarnation=time.time_ns(), run_id=bytes([rank + 1]) * 8),
-                Cluster(hosts, load_topology("full", len(hosts)), gossip, self.agreement),
-                Goal(BUDGET),
-                History(),
-                ModelMemory(schema, buffers, {"parameters": state}),
+                NodeIdentity(rank, incarnation=time.time_ns(), run_id=bytes([rank + 1]) * 8),
+                ClusterSpec(hosts, load_topology("full", len(hosts)), gossip, self.agreement),
+                StopConditions(BUDGET),
+                PriorTraining(),
+                TransferBuffers(schema, buffers, {"parameters": state}),
                 rng=random.Random(rank),
                 now=time.monotonic(),
             )
             self.protocols.append(protocol)
-            claim = Claim(rank, listeners[rank], keys[rank] if keys else None)
+            claim = RankClaim(rank, listeners[rank], keys[rank] if keys else None)
             proxy = Proxy(
                 self.supervisor, protocol, HostList(tuple(seen(rank, host) for host in hosts)), claim, dead_link_s
             )

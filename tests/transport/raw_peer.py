@@ -48,7 +48,7 @@ def raw_node(pair: Pair, server: RawServer) -> RawNode:
 def join(node: RawNode) -> None:
     """A session each way with node 0, as a running member of its run."""
     node.run_id = node.hello().run_id
-    node.condition = m.Condition(phase="running", version=1, progress=m.Progress(updates=1))
+    node.condition = m.ReportedState(phase="running", version=1, progress=m.ProcessProgress(updates=1))
     node.serve(0)
     node.heartbeat()
 
@@ -58,18 +58,18 @@ def offer(node: RawNode) -> tuple[m.ExchangeId, bytes]:
     deadline = time.monotonic() + LIMIT_S
     for number in itertools.count():
         xid = m.ExchangeId(RAW, node.incarnation, number)
-        node.client.say(m.Offer(session=node.welcome.session, xid=xid, version=1))
-        while (answer := node.client.hear(m.Data, m.Done, down=True)).xid != xid:
+        node.client.say(m.ExchangeOffer(session=node.welcome.session, xid=xid, version=1))
+        while (answer := node.client.hear(m.ExchangeData, m.ExchangeDone, down=True)).xid != xid:
             pass
-        if isinstance(answer, m.Data):
+        if isinstance(answer, m.ExchangeData):
             (payload,) = node.client.payload
             assert answer.checksum == xxhash.xxh3_64_intdigest(payload)
             return xid, payload
         assert time.monotonic() < deadline, f"declined for {LIMIT_S:g} s: {answer.reason}"
         while (said := node.server.receive_within(_BACK_OFF_S)) is not None:
             message = codec.decode_up(said[0])
-            if isinstance(message, m.Offer):
-                node.server.say(m.Done(session=node.session, xid=message.xid, reason="busy"))
+            if isinstance(message, m.ExchangeOffer):
+                node.server.say(m.ExchangeDone(session=node.session, xid=message.xid, reason="busy"))
     raise AssertionError("unreachable")
 
 
@@ -80,18 +80,18 @@ def be_offered(node: RawNode) -> m.ExchangeId:
         node.heartbeat()
         beat_at = time.monotonic() + BEAT_S
         while (said := node.server.receive_within(max(0.0, beat_at - time.monotonic()))) is not None:
-            if isinstance(message := codec.decode_up(said[0]), m.Offer):
+            if isinstance(message := codec.decode_up(said[0]), m.ExchangeOffer):
                 return m.ExchangeId(*message.xid)
     raise AssertionError(f"no offer within {LIMIT_S:g} s")
 
 
 def send_data(node: RawNode, xid: m.ExchangeId, payload: bytes) -> None:
     checksum = xxhash.xxh3_64_intdigest(payload)
-    node.server.say(m.Data(session=node.session, xid=xid, version=2, checksum=checksum), payload)
+    node.server.say(m.ExchangeData(session=node.session, xid=xid, version=2, checksum=checksum), payload)
 
 
 def hear_done(node: RawNode, xid: m.ExchangeId) -> str:
     """The reason in the node's DONE for ``xid``; "" when the node has added its half."""
-    while (done := node.client.hear(m.Done, down=True)).xid != xid:
+    while (done := node.client.hear(m.ExchangeDone, down=True)).xid != xid:
         pass
     return str(done.reason)

@@ -21,7 +21,7 @@ from zpala.transport.keys import SecretKey, new_key
 from zpala.transport.sockets import Socket
 from zpala.transport.topology_files import load_topology
 
-CONDITION = m.Condition(phase="waiting")
+CONDITION = m.ReportedState(phase="waiting")
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00"  # of ZMTP 3.0, up to the mechanism
 LATER = 2**62  # an incarnation that would fence any other
 

@@ -15,41 +15,41 @@ from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError, NetworkError, SecurityError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.transport import sockets
-from zpala.transport.binding import Claim, Machine, claim_rank, is_own_address, reserved_ports
+from zpala.transport.binding import LocalMachine, RankClaim, claim_rank, is_own_address, reserved_ports
 from zpala.transport.keys import SecretKey, new_key
 
 OTHER = "203.0.113.77"  # TEST-NET-3: nobody's address
-Claimer = Callable[..., Claim]
+Claimer = Callable[..., RankClaim]
 
 
 def hosts_of(*lines: str) -> HostList:
     return parse_hosts("\n".join(lines), "hosts.txt")
 
 
-def machine(hostname: str = "here", own: tuple[str, ...] = ("127.0.0.1", "::1"), **names: str) -> Machine:
+def machine(hostname: str = "here", own: tuple[str, ...] = ("127.0.0.1", "::1"), **names: str) -> LocalMachine:
     """A machine with these addresses and these entries in its name server."""
 
     def look_up(hosts: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
         return {host: (names[host.split(".")[0]],) if host.split(".")[0] in names else (host,) for host in hosts}
 
-    return Machine(hostname, own.__contains__, look_up)
+    return LocalMachine(hostname, own.__contains__, look_up)
 
 
-def address(claim: Claim) -> str:
+def address(claim: RankClaim) -> str:
     """What it listens on: "*" for all addresses."""
     host = str(claim.listener.getsockname()[0])
     return "*" if host in ("::", "0.0.0.0") else host
 
 
-def port(claim: Claim) -> int:
+def port(claim: RankClaim) -> int:
     return int(claim.listener.getsockname()[1])
 
 
 @pytest.fixture
 def claim() -> Iterator[Claimer]:
-    made: list[Claim] = []
+    made: list[RankClaim] = []
 
-    def claimer(*arguments: object, **options: object) -> Claim:
+    def claimer(*arguments: object, **options: object) -> RankClaim:
         made.append(claim_rank(*arguments, **options))  # type: ignore[arg-type]
         return made[-1]
 

@@ -12,7 +12,7 @@ import pytest
 from tests.waiting import LIMIT_S
 from zpala.gossip.hosts import parse_hosts
 from zpala.transport import dns
-from zpala.transport.binding import Machine
+from zpala.transport.binding import LocalMachine
 from zpala.transport.dns import addresses_of, look_up, look_up_all
 
 
@@ -55,7 +55,7 @@ def test_many_names_at_once_with_a_timeout(silent: Callable[[], None], caplog: p
         "unknown": (),
     }
     hosts = parse_hosts("".join(f"n{rank}:5670\n" for rank in range(100)), "hosts.txt")
-    machine = Machine("node7", look_up=cache(partial(look_up_all, limit_s=2.0)))
+    machine = LocalMachine("node7", look_up=cache(partial(look_up_all, limit_s=2.0)))
     for _ in range(3):  # names are looked up once
         assert not any(machine.own_addresses(hosts).values())
     silent()

@@ -96,9 +96,9 @@ def test_an_exchange_with_a_raw_peer_adds_half_of_the_difference(
                 mine = 1.5 * pair.learners[0].model.copy()
                 xid = be_offered(node)
                 send_data(node, xid, mine.tobytes())
-                assert node.client.hear(m.Data, down=True).xid == xid
+                assert node.client.hear(m.ExchangeData, down=True).xid == xid
                 (own,) = node.client.payload
-                node.server.say(m.Done(session=node.session, xid=xid))
+                node.server.say(m.ExchangeDone(session=node.session, xid=xid))
                 wait_for_the_end(pair, xid)
             change = (mine.astype(np.float64) - np.frombuffer(own, dtype=np.float32)) / 2
             assert np.linalg.norm(change) > 10
@@ -127,11 +127,11 @@ def test_a_peer_that_goes_in_the_middle_changes_no_node(pair: Pair, server: RawS
             xid = offer(node)[0] if step == "offer" else be_offered(node)
             if step == "data":
                 send_data(node, xid, other.tobytes())
-                assert node.client.hear(m.Data, down=True).xid == xid
+                assert node.client.hear(m.ExchangeData, down=True).xid == xid
             if ending == "paused":
                 wait_for_the_end(pair, xid)
                 if step == "data":
-                    node.server.say(m.Done(session=node.session, xid=xid))
+                    node.server.say(m.ExchangeDone(session=node.session, xid=xid))
                 else:
                     send_data(node, xid, other.tobytes())
                     while hear_done(node, xid) != "late":
@@ -154,7 +154,7 @@ INVALID: list[tuple[list[bytes], str]] = [
     ([b"GET / HTTP/1.1\r\n"], "magic: "),
     ([b"ZPA1\x01\x01\x80"], "version: "),
     ([b"ZPA1" + VERSION + b"\x3f\x80"], "type: "),
-    ([codec.encode(m.Done(session=1, xid=XID))], "type: "),  # travels down only
+    ([codec.encode(m.ExchangeDone(session=1, xid=XID))], "type: "),  # travels down only
     ([b"ZPA1" + VERSION + b"\x01\xdf\xff\xff\xff\xff"], "msgpack: "),
     ([b"ZPA1" + VERSION + b"\x01\x80"], "field: "),
     ([b"ZPA1"], "limit: "),
@@ -184,13 +184,13 @@ def test_an_invalid_message_is_rejected_with_the_reason_and_the_connection_stays
 
 def honest_frames(pair: Pair, session: int) -> list[bytes]:
     """One of every up message, with a session that is in force."""
-    condition = m.Condition(phase="waiting")
+    condition = m.ReportedState(phase="waiting")
     said: list[m.UpMessage] = [
         m.Hello(node="raw", rank=RAW, incarnation=5, agreement=pair.agreement, condition=condition),
         m.Heartbeat(session=session, run_id=b"", condition=condition),
-        m.Offer(session=session, xid=XID, version=1),
+        m.ExchangeOffer(session=session, xid=XID, version=1),
         m.StateRequest(session=session, state_id=1, part=1),
-        m.Query(),
+        m.StatusQuery(),
         m.Stop(node=pair.hosts[0].name),
     ]
     return [codec.encode(message) for message in said]
@@ -223,7 +223,7 @@ def test_damaged_frames_are_rejected_and_counted(pair: Pair) -> None:
                     rank=RAW,
                     incarnation=5,
                     agreement=pair.agreement,
-                    condition=m.Condition(phase="waiting"),
+                    condition=m.ReportedState(phase="waiting"),
                 )
                 client.say(hello)
                 answer = client.hear(m.Welcome, m.Reject, down=True)  # chance may have made a HELLO of a later process
@@ -249,7 +249,9 @@ def is_served(client: RawClient, rank: int) -> None:
     """
     deadline = time.monotonic() + LIMIT_S
     while True:
-        client.say(m.Hello(node="raw", rank=rank, incarnation=1, agreement={}, condition=m.Condition(phase="waiting")))
+        client.say(
+            m.Hello(node="raw", rank=rank, incarnation=1, agreement={}, condition=m.ReportedState(phase="waiting"))
+        )
         while (answer := client.receive_within(2.0)) is not None:
             message = codec.decode_down(answer[0])
             if isinstance(message, m.Reject) and message.yours == str(rank):
@@ -293,12 +295,12 @@ def test_chance_bytes_and_other_protocols_cost_their_connection(pair: Pair) -> N
 
 def down_frames(session: int) -> list[bytes]:
     """One of every down message."""
-    condition = m.Condition(phase="waiting")
+    condition = m.ReportedState(phase="waiting")
     said: list[m.DownMessage] = [
         m.Welcome(session=session, node="raw", rank=RAW, incarnation=5, run_id=b"", condition=condition),
         m.Reject(code="bad_message", mine="fuzz"),
-        m.Data(session=session, xid=XID, version=1, checksum=7),
-        m.Done(session=session, xid=XID, reason="busy"),
+        m.ExchangeData(session=session, xid=XID, version=1, checksum=7),
+        m.ExchangeDone(session=session, xid=XID, reason="busy"),
         m.StateData(
             session=session, state_id=1, part=0, checksum=7, run_id=b"", version=1, optimizer_steps=0, processes=()
         ),
@@ -338,7 +340,7 @@ from tests.transport.raw_peer import NUMEL, meanwhile
 from zpala.gossip import codec
 from zpala.gossip import messages as m
 
-busy = codec.encode(m.Done(session=1, xid=m.ExchangeId(2, 1, 1), reason="busy"))
+busy = codec.encode(m.ExchangeDone(session=1, xid=m.ExchangeId(2, 1, 1), reason="busy"))
 decode = codec.decode_down
 
 def slow_decode(header):

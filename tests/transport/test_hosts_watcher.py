@@ -12,7 +12,7 @@ import pytest
 
 from zpala.gossip.hosts import parse_hosts
 from zpala.transport.discovery import BYTES_MAX
-from zpala.transport.hosts_watcher import HostsChange, HostsFile
+from zpala.transport.hosts_watcher import HostsChange, HostsWatcher
 from zpala.transport.topology_files import load_topology
 
 TWO = "n0 10.0.0.1:5000\nn1 10.0.0.2:5000\n"
@@ -30,7 +30,7 @@ class Copy:
         self._time = 10**9
         self.write(TWO)
         hosts = parse_hosts(TWO, "hosts.txt")
-        self.file = HostsFile(self.path, hosts, load_topology(topology, 2))
+        self.file = HostsWatcher(self.path, hosts, load_topology(topology, 2))
         assert self.settled() is None, "what the node started with is no news"
 
     def write(self, text: str | bytes) -> None:

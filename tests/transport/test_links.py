@@ -15,9 +15,9 @@ from zpala.gossip.codec import DOWN_HEADER_MAX
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.transport import dns, sockets
 from zpala.transport import links as module
-from zpala.transport.authentication import Rejections
+from zpala.transport.authentication import HandshakeFailures
 from zpala.transport.dns import look_up
-from zpala.transport.links import REDIAL_MAX_S, REDIAL_S, Links
+from zpala.transport.links import REDIAL_MAX_S, REDIAL_S, OutgoingLinks
 from zpala.transport.sockets import Context, Socket
 
 PAYLOAD_BYTES = 1000
@@ -35,11 +35,13 @@ def mute() -> Iterator[socket.socket]:
 
 
 @pytest.fixture
-def make_links(context: Context) -> Iterator[Callable[[HostList], Links]]:
-    made: list[Links] = []
+def make_links(context: Context) -> Iterator[Callable[[HostList], OutgoingLinks]]:
+    made: list[OutgoingLinks] = []
 
-    def factory(hosts: HostList) -> Links:
-        made.append(Links(context, zmq.Poller(), hosts, PAYLOAD_BYTES, sockets.DEAD_LINK_S, None, Rejections()))
+    def factory(hosts: HostList) -> OutgoingLinks:
+        made.append(
+            OutgoingLinks(context, zmq.Poller(), hosts, PAYLOAD_BYTES, sockets.DEAD_LINK_S, None, HandshakeFailures())
+        )
         return made[-1]
 
     yield factory
@@ -47,7 +49,7 @@ def make_links(context: Context) -> Iterator[Callable[[HostList], Links]]:
         links.close()
 
 
-def maintain_until(links: Links, condition: Callable[[], object], now: float = 0.0) -> None:
+def maintain_until(links: OutgoingLinks, condition: Callable[[], object], now: float = 0.0) -> None:
     deadline = time.monotonic() + LIMIT_S
     while not condition():
         assert time.monotonic() < deadline
@@ -56,7 +58,7 @@ def maintain_until(links: Links, condition: Callable[[], object], now: float = 0
 
 
 def test_a_hello_waits_for_the_connection_and_only_the_last_one(
-    serve: Serve, make_links: Callable[[HostList], Links], mute: socket.socket
+    serve: Serve, make_links: Callable[[HostList], OutgoingLinks], mute: socket.socket
 ) -> None:
     links = make_links(hosts_at(mute.getsockname()[1]))
     assert not links.send(0, b"never dialled", 0.0, keep=False)
@@ -75,7 +77,7 @@ def test_a_hello_waits_for_the_connection_and_only_the_last_one(
 )
 def test_one_connection_is_kept_to_an_address_that_answers(
     addresses: tuple[str, ...],
-    make_links: Callable[[HostList], Links],
+    make_links: Callable[[HostList], OutgoingLinks],
     router: tuple[Socket, int],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -90,7 +92,7 @@ def test_one_connection_is_kept_to_an_address_that_answers(
     assert len(links.dealers()) == 1
 
 
-def test_dial_and_hangup_twice(make_links: Callable[[HostList], Links], router: tuple[Socket, int]) -> None:
+def test_dial_and_hangup_twice(make_links: Callable[[HostList], OutgoingLinks], router: tuple[Socket, int]) -> None:
     """What was sent before hanging up arrives."""
     links = make_links(hosts_at(router[1]))
     for _ in range(2):
@@ -105,7 +107,7 @@ def test_dial_and_hangup_twice(make_links: Callable[[HostList], Links], router: 
 
 
 def test_a_failing_connection_is_replaced_with_back_off(
-    make_links: Callable[[HostList], Links], mute: socket.socket, monkeypatch: pytest.MonkeyPatch
+    make_links: Callable[[HostList], OutgoingLinks], mute: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     links = make_links(hosts_at(mute.getsockname()[1]))
     links.dial(0)
@@ -126,7 +128,7 @@ def test_a_failing_connection_is_replaced_with_back_off(
 
 
 def test_a_peer_that_has_moved_is_found(
-    make_links: Callable[[HostList], Links], router: tuple[Socket, int], mute: socket.socket
+    make_links: Callable[[HostList], OutgoingLinks], router: tuple[Socket, int], mute: socket.socket
 ) -> None:
     """Its address is looked up again when the connection is made anew; so is that of a dropped one."""
     links = make_links(hosts_at(mute.getsockname()[1], "localhost"))
@@ -145,7 +147,7 @@ def test_a_peer_that_has_moved_is_found(
 
 
 def test_an_oversize_frame_ends_a_session_for_ever_and_a_redial_brings_it_back(
-    make_links: Callable[[HostList], Links], router: tuple[Socket, int]
+    make_links: Callable[[HostList], OutgoingLinks], router: tuple[Socket, int]
 ) -> None:
     """libzmq doesn't reconnect after a protocol error of its peer: sends fail until the connection is replaced."""
     links = make_links(hosts_at(router[1]))
@@ -160,7 +162,7 @@ def test_an_oversize_frame_ends_a_session_for_ever_and_a_redial_brings_it_back(
 
 
 def test_an_unknown_name_is_logged_once_and_looked_up_again(
-    make_links: Callable[[HostList], Links], router: tuple[Socket, int], caplog: pytest.LogCaptureFixture
+    make_links: Callable[[HostList], OutgoingLinks], router: tuple[Socket, int], caplog: pytest.LogCaptureFixture
 ) -> None:
     links = make_links(hosts_at(router[1], "no-such-host.invalid"))
     links.dial(0)

@@ -20,23 +20,23 @@ from tests.waiting import LIMIT_S, wait_until
 from zpala.errors import Error
 from zpala.gossip import codec, events
 from zpala.gossip import messages as m
-from zpala.gossip.events import Action, Dial, Hangup, Log, Payload, SendDown, SendUp, ToLearner
+from zpala.gossip.events import Action, Connect, Disconnect, LogMessage, Payload, SendDown, SendUp, ToLearner
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.snapshots import Vector
-from zpala.system.threads import Supervisor
+from zpala.system.threads import ThreadSupervisor
 from zpala.transport import sockets
-from zpala.transport.binding import Claim
+from zpala.transport.binding import RankClaim
 from zpala.transport.proxy import Proxy
 from zpala.transport.sockets import Socket
 
 NUMEL = 100_000
 XID = m.ExchangeId(0, 1, 2)
-HELLO = m.Hello(node="a", rank=0, incarnation=1, condition=m.Condition(phase="waiting"))
+HELLO = m.Hello(node="a", rank=0, incarnation=1, condition=m.ReportedState(phase="waiting"))
 REQUEST = m.StateRequest(session=7)
-DONE = m.Done(session=7, xid=XID, reason="busy")
+DONE = m.ExchangeDone(session=7, xid=XID, reason="busy")
 LEAVE = m.Leave(session=7, reason="end")
-DATA = m.Data(session=7, xid=XID, version=1, checksum=0)
+DATA = m.ExchangeData(session=7, xid=XID, version=1, checksum=0)
 BUFFER = Payload("buffer", 0)
 Event = tuple[Any, ...]
 
@@ -94,7 +94,7 @@ class Script(Protocol):
         self.cost_s += seconds
         return []
 
-    def on_published(self, published: events.Published, buffer: int, now: float) -> list[Action]:
+    def on_published(self, published: events.SnapshotPublished, buffer: int, now: float) -> list[Action]:
         return self._note("published", published, buffer)
 
     def on_waiting(self, waiting: bool, now: float) -> list[Action]:
@@ -122,7 +122,7 @@ class Stage:
     Lines 0 and 1 of hosts.txt are the proxy and a peer.
     """
 
-    def __init__(self, supervisor: Supervisor, open_socket: Callable[[int], Socket]) -> None:
+    def __init__(self, supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]) -> None:
         self.script = Script()
         self._open_socket = open_socket
         listener = sockets.listening_socket("127.0.0.1", 0)
@@ -131,14 +131,14 @@ class Stage:
         self.peer.setsockopt(zmq.ROUTER_MANDATORY, 1)
         peer_port = self.peer.bind_to_random_port("tcp://127.0.0.1")
         hosts = parse_hosts(f"127.0.0.1:{self.port}\n127.0.0.1:{peer_port}\n", "hosts.txt")
-        self.proxy = Proxy(supervisor, self.script, hosts, Claim(0, listener))
+        self.proxy = Proxy(supervisor, self.script, hosts, RankClaim(0, listener))
 
     def start(self) -> None:
         self.proxy.start()
 
     def dial(self) -> bytes:
         """Starts the proxy, which connects to line 1; its routing id there."""
-        self.script.answers["start"] = lambda: [Dial(1), SendUp(1, HELLO)]
+        self.script.answers["start"] = lambda: [Connect(1), SendUp(1, HELLO)]
         self.start()
         link, frame = receive(self.peer)
         assert codec.decode_up(frame) == HELLO
@@ -158,7 +158,7 @@ class Stage:
 
 
 @pytest.fixture
-def stage(supervisor: Supervisor, open_socket: Callable[[int], Socket]) -> Iterator[Stage]:
+def stage(supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]) -> Iterator[Stage]:
     made = Stage(supervisor, open_socket)
     yield made
     made.proxy.stop()
@@ -167,7 +167,7 @@ def stage(supervisor: Supervisor, open_socket: Callable[[int], Socket]) -> Itera
 
 def test_what_it_is_asked_to_start_with_happens(stage: Stage) -> None:
     link = stage.dial()
-    stage.script.answers["down"] = lambda *_: [Hangup(1)]
+    stage.script.answers["down"] = lambda *_: [Disconnect(1)]
     stage.peer.send_multipart([link, codec.encode(DONE)])
     assert stage.script.expect("down") == (1, DONE, None)
 
@@ -325,7 +325,7 @@ def test_the_protocol_learns_the_cpu_time_of_the_proxy(stage: Stage) -> None:
         began = time.thread_time()
         while time.thread_time() - began < 0.02:
             pass
-        return [Log("debug", "done")]
+        return [LogMessage("debug", "done")]
 
     stage.script.answers["waiting"] = busy
     stage.start()
@@ -338,7 +338,7 @@ def test_the_protocol_learns_the_cpu_time_of_the_proxy(stage: Stage) -> None:
 
 
 def test_stop_sends_leave_and_waits_until_it_is_sent(
-    supervisor: Supervisor, open_socket: Callable[[int], Socket]
+    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
 ) -> None:
     """The protocol may need some time to end an exchange before it leaves; its last words still go out."""
     stage = Stage(supervisor, open_socket)
@@ -349,7 +349,7 @@ def test_stop_sends_leave_and_waits_until_it_is_sent(
 
     def stop() -> list[Action]:
         stage.script.due = time.monotonic() + 0.1
-        return [Log("info", "leaving")]
+        return [LogMessage("info", "leaving")]
 
     stage.script.answers["stop"] = stop
     stage.script.answers["timer"] = lambda now: [SendDown(link, LEAVE), ToLearner(events.Drained(reason="leave"))]
@@ -358,17 +358,17 @@ def test_stop_sends_leave_and_waits_until_it_is_sent(
 
 
 def test_stop_has_a_limit_whatever_the_protocol_does(
-    supervisor: Supervisor, open_socket: Callable[[int], Socket]
+    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
 ) -> None:
     stage = Stage(supervisor, open_socket)
-    stage.script.answers["stop"] = lambda: [Log("info", "never done")]
+    stage.script.answers["stop"] = lambda: [LogMessage("info", "never done")]
     stage.start()
     stage.proxy.stop()
     assert stage.script.expect("stop") == ()
 
 
 def test_nothing_is_left_open_by_a_life_of_a_proxy(
-    supervisor: Supervisor, open_socket: Callable[[int], Socket]
+    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
 ) -> None:
     counts = []
     for _ in range(4):
@@ -387,7 +387,7 @@ def test_more_peers_than_libzmq_allows_by_default(stage: Stage) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     try:
         stage.proxy._hosts = parse_hosts("".join(f"127.0.0.1:{port}\n" for port in range(1, 351)), "hosts.txt")
-        stage.script.answers["start"] = lambda: [Dial(rank) for rank in range(350)]
+        stage.script.answers["start"] = lambda: [Connect(rank) for rank in range(350)]
         stage.start()
         assert len(stage.proxy._links.dealers()) == 350
     finally:
@@ -395,7 +395,7 @@ def test_more_peers_than_libzmq_allows_by_default(stage: Stage) -> None:
 
 
 def test_a_connection_that_cannot_be_opened_is_reported(
-    supervisor: Supervisor, open_socket: Callable[[int], Socket], monkeypatch: pytest.MonkeyPatch
+    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its half-open sockets don't keep the thread from ending."""
     stage = Stage(supervisor, open_socket)
@@ -405,7 +405,7 @@ def test_a_connection_that_cannot_be_opened_is_reported(
 
     def dial(closed: bool) -> list[Action]:
         monkeypatch.setattr(zmq.Socket, "monitor", fail)
-        return [Dial(1)]
+        return [Connect(1)]
 
     stage.script.answers["waiting"] = dial
     stage.start()
@@ -415,7 +415,9 @@ def test_a_connection_that_cannot_be_opened_is_reported(
         supervisor.raise_if_failed()
 
 
-def test_an_error_of_the_protocol_is_reported(supervisor: Supervisor, open_socket: Callable[[int], Socket]) -> None:
+def test_an_error_of_the_protocol_is_reported(
+    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
+) -> None:
     stage = Stage(supervisor, open_socket)
 
     def fail(closed: bool) -> list[Action]:
@@ -429,7 +431,9 @@ def test_an_error_of_the_protocol_is_reported(supervisor: Supervisor, open_socke
         supervisor.raise_if_failed()
 
 
-def test_an_error_at_the_start_is_raised_there(supervisor: Supervisor, open_socket: Callable[[int], Socket]) -> None:
+def test_an_error_at_the_start_is_raised_there(
+    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
+) -> None:
     stage = Stage(supervisor, open_socket)
 
     def start() -> list[Action]:

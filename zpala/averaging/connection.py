@@ -2,7 +2,7 @@
 
 The thread that owns the model uses this module: a node's learner, or your own training loop
 (``zpala.Gossip``). ``Connection`` receives the proxy's events, and decides when the learner waits.
-``Handover`` copies to and from the model, and ``NetworkThreads`` runs the proxy.
+``ModelBuffers`` copies to and from the model, and ``TransportThreads`` runs the proxy.
 
 ``gossip.events`` defines snapshot, delta, version and state. To *publish* is to hand a snapshot to
 the proxy, and to *adopt* is to replace the model's state by that of another node.
@@ -18,16 +18,16 @@ from dataclasses import replace
 from pathlib import Path
 from queue import Empty
 
-from zpala.averaging.model import Model
-from zpala.averaging.model_buffers import Handover
-from zpala.averaging.transport_threads import NetworkThreads, ProcessControl
+from zpala.averaging.model import AveragedModel
+from zpala.averaging.model_buffers import ModelBuffers
+from zpala.averaging.transport_threads import ProcessHooks, TransportThreads
 from zpala.errors import Error, Interrupted, NetworkError
 from zpala.gossip import events
-from zpala.gossip.arguments import Cluster, Goal, History, Identity
-from zpala.gossip.messages import UNDECIDED, Decision, Progress, Round
+from zpala.gossip.arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions
+from zpala.gossip.messages import UNDECIDED, EnvArgsUpdate, ProcessProgress, RoundStatus
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.staleness import StalenessLimit
-from zpala.transport.binding import Claim
+from zpala.transport.binding import RankClaim
 
 WAIT_SLICE_S = 0.1  # longest wait between two checks for signals and failed threads
 # A joining node waits this much longer than gossip.start_timeout_s, because a running node sends
@@ -46,20 +46,20 @@ class Connection:
 
     def __init__(
         self,
-        claim: Claim,
-        cluster: Cluster,
-        goal: Goal,
-        history: History,
-        model: Model,
-        control: ProcessControl,
+        claim: RankClaim,
+        cluster: ClusterSpec,
+        goal: StopConditions,
+        history: PriorTraining,
+        model: AveragedModel,
+        control: ProcessHooks,
         *,
         hosts_file: Path | None = None,
     ) -> None:
         settings = cluster.settings
-        self.view = events.View()  # the proxy's newest summary of the cluster
+        self.view = events.ClusterView()  # the proxy's newest summary of the cluster
         # The last view before a peer left. Its mean return still includes that peer's episodes.
-        self.view_before_leave: events.View | None = None
-        self.record: events.RunRecord | None = None  # the newest run record, for a checkpoint
+        self.view_before_leave: events.ClusterView | None = None
+        self.record: events.RunCounts | None = None  # the newest run record, for a checkpoint
         self.decision = UNDECIDED  # the newest environment arguments that callbacks have set
         self.staleness_limit = StalenessLimit(settings.max_staleness, settings.max_wait_s)
         self._have_steps_arrived = False
@@ -71,10 +71,10 @@ class Connection:
         self.deltas_applied = 0
         self.drained: str | None = None  # why the node has left the run
 
-        self._handover = Handover(model)
+        self._handover = ModelBuffers(model)
         run_id = (time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4)
         self.protocol = Protocol(
-            Identity(claim.rank, incarnation=time.time_ns(), run_id=run_id),
+            NodeIdentity(claim.rank, incarnation=time.time_ns(), run_id=run_id),
             cluster,
             goal,
             history,
@@ -83,7 +83,7 @@ class Connection:
             now=time.monotonic(),
             stoppable=control.terminate is not None,
         )
-        self._threads = NetworkThreads(self.protocol, claim, cluster, control, hosts_file)
+        self._threads = TransportThreads(self.protocol, claim, cluster, control, hosts_file)
         self.proxy = self._threads.proxy
 
         self._control = control
@@ -133,7 +133,7 @@ class Connection:
             self._receive(WAIT_SLICE_S)
             self._apply()
 
-    def boundary(self, progress: Progress, *, hold_back: bool = False) -> int:
+    def boundary(self, progress: ProcessProgress, *, hold_back: bool = False) -> int:
         """Applies deltas and publishes between two updates, and waits at the staleness limit.
 
         With ``hold_back``, it publishes only if it waits. It returns the number of updates since a
@@ -151,14 +151,14 @@ class Connection:
             self._apply()
         return self.staleness_limit.staleness(self._position) if self.view.eligible else 0
 
-    def attend(self, progress: Progress, wait_s: float = 0.0) -> None:
+    def attend(self, progress: ProcessProgress, wait_s: float = 0.0) -> None:
         """Does the work of ``boundary``, but waits only for any event, and at most ``wait_s``."""
         self.applied.clear()
         self._receive(wait_s)
         self._apply()
         self._publish(progress)
 
-    def drain(self, reason: str, progress: Progress, limit_s: float) -> None:
+    def drain(self, reason: str, progress: ProcessProgress, limit_s: float) -> None:
         """Ends the run for ``reason``, and averages until the neighbours' parameters are close."""
         deadline = time.monotonic() + limit_s
         self._handover.changed = True  # SAC and DQN also learn in a round that is never completed.
@@ -186,7 +186,7 @@ class Connection:
 
     # ---- calls that never wait -------------------------------------------------------------------
 
-    def average(self, progress: Progress) -> None:
+    def average(self, progress: ProcessProgress) -> None:
         """Applies deltas and publishes after an optimiser step within an update.
 
         It neither adopts a state nor raises ``Interrupted``, so that the update is completed.
@@ -201,7 +201,7 @@ class Connection:
             self._add_deltas()
             self._publish(progress)
 
-    def serve(self, progress: Progress, rollout_env_steps: int) -> None:
+    def serve(self, progress: ProcessProgress, rollout_env_steps: int) -> None:
         """Answers the peers during a long rollout or update, without changing the parameters."""
         self._receive()
         self._capture()
@@ -231,7 +231,7 @@ class Connection:
         self._position += 1
         self.version += 1
 
-    def report_round(self, own_round: Round) -> None:
+    def report_round(self, own_round: RoundStatus) -> None:
         """Offers the steps in the store to the other nodes, and tells them this node's progress."""
         self.proxy.call(self.protocol.on_round, own_round)
 
@@ -249,7 +249,7 @@ class Connection:
 
     def decide(self, args: str) -> None:
         """Replaces the environment arguments of all nodes by the JSON object ``args``."""
-        self.decision = Decision(self.decision.number + 1, args)
+        self.decision = EnvArgsUpdate(self.decision.number + 1, args)
         self.proxy.call(self.protocol.on_decided, self.decision)
 
     def end_run(self, reason: str) -> None:
@@ -279,9 +279,9 @@ class Connection:
                 self._handover.lent_buffer = event.buffer
             case events.CaptureState():
                 self._handover.wanted_state_id = event.state_id
-            case events.AdoptState() if not self._finished:
+            case events.LoadPeerState() if not self._finished:
                 self._handover.adoption = event
-            case events.View():
+            case events.ClusterView():
                 peer_has_left = event.live < self.view.live
                 if peer_has_left and self.view.return_count and self.view_before_leave is None:
                     self.view_before_leave = self.view
@@ -292,12 +292,12 @@ class Connection:
                 self.staleness_limit.set_eligible(event.eligible)
             case events.StepsArrived():
                 self._have_steps_arrived = True
-            case events.RunRecord():
+            case events.RunCounts():
                 # A new run id means that the node has given up its run for an older one.
                 if self.record is not None and event.run_id != self.record.run_id:
                     self.decision = event.decision
                 self.record = event
-            case events.Start():
+            case events.StartTraining():
                 self._started = True
             case events.Drained():
                 self.drained = event.reason
@@ -336,10 +336,10 @@ class Connection:
             )
             self.proxy.call(self.protocol.on_state_captured, captured)
 
-    def _publish(self, progress: Progress, *, urgent: bool = False) -> None:
+    def _publish(self, progress: ProcessProgress, *, urgent: bool = False) -> None:
         buffer = self._handover.snapshot(urgent=urgent, alone=not self.view.live)
         if buffer is not None:
-            published = events.Published(
+            published = events.SnapshotPublished(
                 version=self.version, applied_through=self._handover.applied_through, progress=progress, waiting=urgent
             )
             self.proxy.call(self.protocol.on_published, published, buffer)

@@ -11,7 +11,7 @@ from torch import Tensor
 from zpala.gossip.schema import Schema
 
 
-class Model(Protocol):
+class AveragedModel(Protocol):
     """A model in training. Its *state* is the parameters, the optimiser's vectors, and *notes* with anything else."""
 
     schema: Schema

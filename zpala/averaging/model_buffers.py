@@ -13,23 +13,23 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from zpala.averaging.model import Model
-from zpala.gossip.arguments import BUFFERS_MIN, ModelMemory
-from zpala.gossip.events import AdoptState, DeltaQueued
+from zpala.averaging.model import AveragedModel
+from zpala.gossip.arguments import BUFFERS_MIN, TransferBuffers
+from zpala.gossip.events import DeltaQueued, LoadPeerState
 
 PUBLISH_SHARE = 0.05  # largest fraction of the learner's time that copying snapshots may take
 ALONE_S = 0.1  # shortest time between two snapshots of a node without live peers
 
 
-class Handover:
+class ModelBuffers:
     """Keeps the proxy's requests until the learner is between two steps, and then serves them."""
 
-    def __init__(self, model: Model, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, model: AveragedModel, clock: Callable[[], float] = time.monotonic) -> None:
         # The connection stores the proxy's requests in these four attributes.
         self.lent_buffer: int | None = None
         self.deltas: list[DeltaQueued] = []
         self.wanted_state_id: int | None = None
-        self.adoption: AdoptState | None = None
+        self.adoption: LoadPeerState | None = None
 
         self.changed = True  # whether the parameters have changed since the last snapshot
         self.applied_through = 0  # the number of the last delta that was applied or dropped
@@ -42,7 +42,7 @@ class Handover:
         self._published_at = -math.inf
         self._published_through = 0  # the number of the last delta that a snapshot contains
         self._copy_s = 0.0  # the duration of copying the last snapshot
-        self.memory = ModelMemory(
+        self.memory = TransferBuffers(
             model.schema,
             [buffer.numpy() for buffer in self._buffers],
             {name: vector.numpy() for name, vector in self._state.items()},
@@ -90,7 +90,7 @@ class Handover:
         return deltas
 
     @torch.no_grad()
-    def adopt(self) -> AdoptState | None:
+    def adopt(self) -> LoadPeerState | None:
         """Loads a peer's state if one has arrived, and returns its description."""
         adoption = self.adoption
         if adoption is not None:

@@ -21,17 +21,17 @@ from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
 from zpala.averaging.seed_check import SeedCheck
 from zpala.averaging.slurm_tasks import step_hosts
-from zpala.averaging.transport_threads import ProcessControl
+from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import ConfigError, Error
-from zpala.gossip.arguments import Cluster, Goal, History
+from zpala.gossip.arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
-from zpala.gossip.messages import Progress
+from zpala.gossip.messages import ProcessProgress
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
 from zpala.system.paths import user_path
-from zpala.system.threads import Supervisor
-from zpala.transport.binding import Claim, claim_rank
+from zpala.system.threads import ThreadSupervisor
+from zpala.transport.binding import RankClaim, claim_rank
 from zpala.transport.discovery import SLURM, read_hosts
 from zpala.transport.keys import secret_keys
 from zpala.transport.topology_files import load_topology
@@ -43,7 +43,7 @@ FROZEN = "frozen"  # name of the state vector that holds the checksum of the fro
 _ARGUMENTS = {"--insecure": "insecure=True", "--peers": "peers", "--name": "name", "--key": "key"}
 _listeners: set[int] = set()  # file descriptors of the ports of all open ``Gossip`` objects
 # The claims that ``rank`` has made and no ``Gossip`` has taken over yet, by ``_peers_key``.
-_pending_claims: dict[str, Claim] = {}
+_pending_claims: dict[str, RankClaim] = {}
 _claimed_hosts: dict[str, Host] = {}  # the host that this process claimed last, by ``_peers_key``
 _log = logging.getLogger(__name__)
 
@@ -162,11 +162,11 @@ class Gossip:
             }
             self._connection = Connection(
                 claim,
-                Cluster(hosts, topology, gossip_settings, agreement),
-                Goal(budget=NO_END),
-                History(version=optimizer_states.steps),
+                ClusterSpec(hosts, topology, gossip_settings, agreement),
+                StopConditions(budget=NO_END),
+                PriorTraining(version=optimizer_states.steps),
                 TrainingLoopModel(self._model, optimizer_states),
-                ProcessControl(Supervisor()),
+                ProcessHooks(ThreadSupervisor()),
                 hosts_file=None if str(peers).startswith(SLURM) else user_path(peers).absolute(),
             )
         except BaseException:
@@ -213,7 +213,7 @@ class Gossip:
             self._model.follow()
             self._updates += 1
             connection.updated()
-            progress = Progress(updates=self._updates, env_steps=self._updates)
+            progress = ProcessProgress(updates=self._updates, env_steps=self._updates)
             hold_back = check is not None and check.count_step(connection.version)
             connection.boundary(progress, hold_back=hold_back)
             if check is not None and check.conclude(connection.applied):
@@ -283,7 +283,7 @@ def _peers_key(peers: str | Path) -> str:
     return str(peers) if str(peers).startswith(SLURM) else str(user_path(peers).absolute())
 
 
-def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure: bool) -> tuple[HostList, Claim]:
+def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure: bool) -> tuple[HostList, RankClaim]:
     """Reads ``peers``, and claims this process's rank by listening, unless ``rank`` has done so."""
     path = user_path(peers)
     peers_key = _peers_key(peers)
@@ -315,7 +315,7 @@ def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure
     return hosts, claim
 
 
-def _leave(connection: Connection, claim: Claim, listener: int, owner_pid: int) -> None:
+def _leave(connection: Connection, claim: RankClaim, listener: int, owner_pid: int) -> None:
     """Disconnects from the peers, and closes the port, whose file descriptor is ``listener``."""
     if os.getpid() != owner_pid:  # A forked child has the objects, but not their threads.
         return
@@ -325,7 +325,7 @@ def _leave(connection: Connection, claim: Claim, listener: int, owner_pid: int) 
 
 
 class TrainingLoopModel:
-    """The ``Model`` of a user's training loop. Buffers and optimisers have their own memory."""
+    """The ``AveragedModel`` of a user's training loop. Buffers and optimisers have their own memory."""
 
     def __init__(self, flat: FlatModel, optimizers: OptimizerStates) -> None:
         self.schema = Schema(flat.entries, flat.numel, flat.trainable_from)

@@ -8,38 +8,38 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from zpala.errors import Error
-from zpala.gossip.arguments import Cluster
+from zpala.gossip.arguments import ClusterSpec
 from zpala.gossip.protocol import Protocol
-from zpala.system.threads import Supervisor, Worker
-from zpala.transport.binding import Claim
-from zpala.transport.hosts_watcher import POLL_INTERVAL_S, HostsFile
+from zpala.system.threads import BackgroundThread, ThreadSupervisor
+from zpala.transport.binding import RankClaim
+from zpala.transport.hosts_watcher import POLL_INTERVAL_S, HostsWatcher
 from zpala.transport.proxy import Proxy
 from zpala.transport.sockets import DEAD_LINK_S
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessControl:
+class ProcessHooks:
     """The hooks by which a ``Connection`` notices failures and signals, and can end its process."""
 
-    supervisor: Supervisor
+    supervisor: ThreadSupervisor
     interrupted: Callable[[], bool] = lambda: False  # True ends any wait with ``Interrupted``.
     terminate: Callable[[], None] | None = None  # Without it, ``zpala stop`` is rejected.
 
 
-class NetworkThreads:
+class TransportThreads:
     """Runs ``protocol`` in a proxy, and tells it of nodes that are appended to ``hosts_file``."""
 
     def __init__(
-        self, protocol: Protocol, claim: Claim, cluster: Cluster, control: ProcessControl, hosts_file: Path | None
+        self, protocol: Protocol, claim: RankClaim, cluster: ClusterSpec, control: ProcessHooks, hosts_file: Path | None
     ) -> None:
         dead_link_s = max(DEAD_LINK_S, 2.0 * cluster.settings.exchange_timeout_s)
         terminate = control.terminate or (lambda: None)
         self.proxy = Proxy(control.supervisor, protocol, cluster.hosts, claim, dead_link_s, terminate)
-        self._hosts_file: HostsFile | None = None
+        self._hosts_file: HostsWatcher | None = None
         if hosts_file is not None:
-            self._hosts_file = HostsFile(hosts_file, cluster.hosts, cluster.topology)
+            self._hosts_file = HostsWatcher(hosts_file, cluster.hosts, cluster.topology)
         # The watcher has its own thread, because a file system may hang.
-        self._watcher = Worker("hosts file", self._watch_hosts, control.supervisor)
+        self._watcher = BackgroundThread("hosts file", self._watch_hosts, control.supervisor)
 
     def start(self) -> None:
         self.proxy.start()
@@ -53,7 +53,7 @@ class NetworkThreads:
         with suppress(Error):
             self._watcher.join(1.0)
 
-    def _watch_hosts(self, worker: Worker) -> None:
+    def _watch_hosts(self, worker: BackgroundThread) -> None:
         worker.ready()
         while not worker.stopping.wait(POLL_INTERVAL_S):
             if self._hosts_file is not None and (grown := self._hosts_file.poll()) is not None:

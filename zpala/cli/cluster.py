@@ -60,7 +60,7 @@ def status(
         return
 
     def show(run: Path) -> bool:
-        with progress("asking the nodes"), closing(cluster_status.Nodes(run, key)) as nodes:
+        with progress("asking the nodes"), closing(cluster_status.StatusPoller(run, key)) as nodes:
             reports = nodes.reports()
         print_result(render(reports))
         return not any(report.advice for report in reports)

@@ -13,7 +13,7 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from zpala.cli import checks, cluster, keys, results, training
-from zpala.cli.error_handling import Command, Commands
+from zpala.cli.error_handling import Command, CommandGroup
 from zpala.errors import ExitCode
 from zpala.system.stdio import print_result
 from zpala.version import __version__
@@ -50,7 +50,7 @@ class TrainingCommand(Command):
 
 def _group(summary: str, commands: Mapping[str, Callable[..., None]]) -> typer.Typer:
     group = typer.Typer(
-        cls=Commands,
+        cls=CommandGroup,
         help=summary,
         no_args_is_help=True,
         pretty_exceptions_enable=False,

@@ -13,7 +13,7 @@ from zpala.cli.generated_options import with_settings
 from zpala.cli.parameters import RunFile, Trust, path_option
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
-from zpala.runs.directory import Resume
+from zpala.runs.directory import ResumeMode
 from zpala.system.tables_and_progress import progress
 
 SEEDS_MAX = 100
@@ -33,7 +33,7 @@ def node(
     ],
     run_file: RunFile = None,
     resume: Annotated[
-        Resume,
+        ResumeMode,
         typer.Option(
             metavar="MODE",
             envvar="ZPALA_RESUME",
@@ -41,7 +41,7 @@ def node(
             "stopped or killed. never: start a new run. auto: resume the newest checkpoint in "
             "--run-dir if there is one.",
         ),
-    ] = Resume.UNFINISHED,
+    ] = ResumeMode.UNFINISHED,
     *,
     overrides: dict[str, object],
 ) -> None:
@@ -189,7 +189,7 @@ def launch(
     with progress("loading PyTorch"):
         from zpala.cluster.launch import choose_nodes, launch_seeds
         from zpala.cluster.launch import launch as launch_nodes
-        from zpala.cluster.plan import Machines
+        from zpala.cluster.plan import RemoteOptions
         from zpala.node.setup.resume import resumed_launch
         from zpala.rl.learning.off_policy import ReplaySettings
     if resume:
@@ -198,7 +198,7 @@ def launch(
         settings = load_config(run_file, overrides)
         # With a replay buffer, every node makes all optimiser steps, so further ones would only compete for the cores.
         default_nodes = 1 if isinstance(settings.algorithm, ReplaySettings) and slurm is None else 4
-    machines = Machines(
+    machines = RemoteOptions(
         peers, python, setup, tuple(export or ()), tuple(data or ()), detach, slurm, dry_run=dry_run, no_trial=no_trial
     )
     chosen = choose_nodes(nodes, machines, settings.run.directory if resume else None, default_nodes)

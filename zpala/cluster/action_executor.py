@@ -14,7 +14,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple, Protocol, TypeVar
 
-from zpala.cluster.reconciler import NodeAction, Observed, Sighting, after_action, after_sighting, first_seen, submitted
+from zpala.cluster.reconciler import (
+    NodeAction,
+    ObservedState,
+    ObservedStatus,
+    after_action,
+    after_sighting,
+    first_seen,
+    submitted,
+)
 from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import Error, SecurityError
 from zpala.gossip.hosts import Host
@@ -33,23 +41,23 @@ class Backend(Protocol):
     host: Host
     poll_s: float  # pause between two looks at the node
 
-    def observe(self) -> Sighting: ...
+    def observe(self) -> ObservedStatus: ...
 
     def perform(self, action: NodeAction) -> None: ...
 
     def close(self) -> None: ...
 
 
-class Report(NamedTuple):
+class BackendReport(NamedTuple):
     """A new sighting of a node, and the action that preceded it with its error, if any."""
 
     rank: int
-    sighting: Sighting
+    sighting: ObservedStatus
     action: NodeAction | None
     error: Error | None
 
 
-class Loop:
+class ActionExecutor:
     """Keeps observing the ``backends`` after their first ``sightings``, and hands them actions.
 
     ``used`` names the nodes that may have left files on their machines.
@@ -58,7 +66,7 @@ class Loop:
     def __init__(
         self,
         backends: Sequence[Backend],
-        sightings: Sequence[Sighting],
+        sightings: Sequence[ObservedStatus],
         *,
         begun: bool = True,
         used: Container[str] = (),
@@ -71,7 +79,7 @@ class Loop:
         self.begun = begun
         self._backends = backends
         self._tick_s = max(TICK_S, backends[0].poll_s / 2)  # A shared disk must not be read often.
-        self._reports: queue.SimpleQueue[Report | Exception] = queue.SimpleQueue()
+        self._reports: queue.SimpleQueue[BackendReport | Exception] = queue.SimpleQueue()
         self._has_news = threading.Event()
         self._inboxes: list[queue.SimpleQueue[NodeAction | None]] = []
         self._threads = []
@@ -82,14 +90,14 @@ class Loop:
             self._threads[-1].start()
 
     @property
-    def observed(self) -> Observed:
-        return Observed(time.monotonic(), tuple(self.nodes), self.begun)
+    def observed(self) -> ObservedState:
+        return ObservedState(time.monotonic(), tuple(self.nodes), self.begun)
 
     def submit(self, action: NodeAction) -> None:
         self.nodes[action.rank] = submitted(self.nodes[action.rank], action)
         self._inboxes[action.rank].put(action)
 
-    def collect(self) -> list[Report]:
+    def collect(self) -> list[BackendReport]:
         """Waits briefly for news, updates ``nodes``, and returns the reports that have arrived."""
         time.sleep(TICK_S / 10)  # A busy machine must not make the command spin.
         self._has_news.wait(self._tick_s)
@@ -120,7 +128,7 @@ class Loop:
         close_all(self._backends)  # This ends the calls that wait for a machine.
         self.stop(CLOSE_S)
 
-    def _serve(self, backend: Backend, inbox: queue.SimpleQueue[NodeAction | None], last: Sighting) -> None:
+    def _serve(self, backend: Backend, inbox: queue.SimpleQueue[NodeAction | None], last: ObservedStatus) -> None:
         """Performs the actions in ``inbox``, and observes the node in between, until None comes."""
         try:
             while True:
@@ -136,7 +144,7 @@ class Loop:
                     error = raised
                     time.sleep(backend.poll_s)
                 sighting = sight(backend)
-                self._reports.put(Report(backend.host.rank, sighting, action, error))
+                self._reports.put(BackendReport(backend.host.rank, sighting, action, error))
                 if action is not None or sighting.stage is not last.stage:
                     self._has_news.set()
                 last = sighting
@@ -144,18 +152,18 @@ class Loop:
             self._reports.put(bug)
 
 
-def _pause_s(backend: Backend, last: Sighting) -> float:
+def _pause_s(backend: Backend, last: ObservedStatus) -> float:
     if isinstance(last.problem, SecurityError):
         return REFUSED_RETRY_S
     return RETRY_S if last.problem else backend.poll_s
 
 
-def sight(backend: Backend) -> Sighting:
+def sight(backend: Backend) -> ObservedStatus:
     """Observes a node. An error becomes the sighting's ``problem``."""
     try:
         return backend.observe()
     except Error as error:
-        return Sighting(problem=error)
+        return ObservedStatus(problem=error)
 
 
 def at_once(backends: Sequence[B], work: Callable[[B], T]) -> list[T]:

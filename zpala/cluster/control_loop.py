@@ -17,20 +17,20 @@ from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 
-from zpala.cluster.action_executor import Loop, Report
+from zpala.cluster.action_executor import ActionExecutor, BackendReport
 from zpala.cluster.launch_display import Display
-from zpala.cluster.local_backend import ChildNode
+from zpala.cluster.local_backend import LocalBackend
 from zpala.cluster.reconciler import (
     Action,
+    DesiredState,
+    DisplayState,
     Goal,
-    Observed,
-    Seen,
-    Signal,
-    Stage,
-    Start,
-    State,
-    Step,
-    Wanted,
+    LauncherAction,
+    ObservedState,
+    ProcessStage,
+    SignalNode,
+    StartNode,
+    TrackedNode,
     after_row,
     exit_status,
     is_apart,
@@ -39,8 +39,8 @@ from zpala.cluster.reconciler import (
     never_reached,
     reconcile,
 )
-from zpala.cluster.remote.backend import RemoteNode
-from zpala.cluster.slurm.backends import SlurmNode
+from zpala.cluster.remote.backend import SshBackend
+from zpala.cluster.slurm.backends import SlurmBackend
 from zpala.cluster.status import advice_of
 from zpala.errors import ExitCode
 from zpala.gossip.hosts import labels_of
@@ -53,14 +53,14 @@ from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_afte
 _TRYING_AGAIN = "Trying again; a running node continues meanwhile."
 
 
-class Watch:
+class ControlLoop:
     """Drives the nodes of a launch towards ``wanted``, which signals and ``zpala stop`` change."""
 
     def __init__(
         self,
         run: Path,
-        backends: Sequence[ChildNode | RemoteNode | SlurmNode],
-        wanted: Wanted,
+        backends: Sequence[LocalBackend | SshBackend | SlurmBackend],
+        wanted: DesiredState,
         display: Display,
         before_action: Callable[[Action], None] = lambda action: None,
         *,
@@ -73,11 +73,11 @@ class Watch:
         self._before_action = before_action
         self._names = [backend.host.name for backend in backends]
         self._files = [NodeFollower(node_path(run, name)) for name in self._names]
-        self._is_remote = not isinstance(backends[0], ChildNode)
+        self._is_remote = not isinstance(backends[0], LocalBackend)
         self._received = [] if received is None else received  # The runs of several seeds share their signals.
         self._told = dict.fromkeys(self._names, "")  # the last problem that was shown of each node
 
-    def run(self, loop: Loop) -> Observed:
+    def run(self, loop: ActionExecutor) -> ObservedState:
         """Performs the reconciler's actions until it finishes, and returns what was seen."""
         with signals(self._received):
             for node in loop.nodes if loop.begun else ():  # They may all have ended already.
@@ -87,14 +87,14 @@ class Watch:
                 self._update_goal()
                 for action in reconcile(self.wanted, loop.observed):
                     self._before_action(action)
-                    if action is Step.FINISH:
+                    if action is LauncherAction.FINISH:
                         return loop.observed
-                    if isinstance(action, Step):
+                    if isinstance(action, LauncherAction):
                         loop.begun = True
                         absent = [node.rank for node in loop.nodes if node.last.problem]
                         self._display.tell(self._labels(absent, "starting without "))
                         continue
-                    if isinstance(action, Start | Signal) and action.reason and loop.begun:
+                    if isinstance(action, StartNode | SignalNode) and action.reason and loop.begun:
                         self._display.note(self._names[action.rank], action.reason)
                     loop.submit(action)
                 reports = loop.collect()
@@ -111,7 +111,7 @@ class Watch:
             return exit_status_after(self._received[0])
         return ExitCode.STOPPED if self.wanted.goal is Goal.STOP else 0
 
-    def summarise(self, observed: Observed) -> int:
+    def summarise(self, observed: ObservedState) -> int:
         """Prints how the run has ended, and returns the launcher's exit status."""
         last_line = self._labels(never_reached(observed), "never reached ")
         is_running = any(node.last.is_alive for node in observed.nodes)
@@ -127,7 +127,7 @@ class Watch:
             status = self.cancelled()
             stopped_by = signal_name(self._received[0])
         elif status == ExitCode.STOPPED and not is_finished(observed):
-            is_slurm = isinstance(self._backends[0], SlurmNode)
+            is_slurm = isinstance(self._backends[0], SlurmBackend)
             stopped_by = "Slurm or zpala stop" if is_slurm else signal_name(signal.SIGTERM)
         for node in observed.nodes:
             shown = self._display.nodes[self._names[node.rank]]
@@ -153,14 +153,14 @@ class Watch:
         if wanted.goal is not self.wanted.goal:
             self.wanted = replace(wanted, since=time.monotonic())
 
-    def _show_node(self, node: Seen, begun: bool) -> Seen:
+    def _show_node(self, node: TrackedNode, begun: bool) -> TrackedNode:
         """Shows a node's new output, metrics and state. Returns what is known after its metrics."""
         name = self._names[node.rank]
         shown = self._display.nodes[name]
         output = self._backends[node.rank].output
         while output:  # The output of environments is always shown.
             self._display.log(name, parse_log_line(output.popleft(), logging.WARNING))
-        if node.last.stage is not Stage.TRAINING:
+        if node.last.stage is not ProcessStage.TRAINING:
             shown.phase = ""
         lines = self._files[node.rank].take_log_lines()
         rows = self._files[node.rank].take_rows()
@@ -172,15 +172,15 @@ class Watch:
             ranks = re.findall(r"\b[0-9]{1,5}\b", str(row.get("gossip/unmet", "")))
             node = after_row(node, frozenset(map(int, ranks)), time.monotonic())
         shown.state = replace(node.last, phase=shown.phase).state
-        if node.busy and shown.state is State.NOT_STARTED:
-            shown.state = State.STARTING
-        if node.dismissed and shown.state is State.FAILED:
-            shown.state = State.STOPPED
+        if node.busy and shown.state is DisplayState.NOT_STARTED:
+            shown.state = DisplayState.STARTING
+        if node.dismissed and shown.state is DisplayState.FAILED:
+            shown.state = DisplayState.STOPPED
         shown.exit_code = node.last.exit_code
         shown.queue_reason = node.last.reason
         return node
 
-    def _show_problem(self, node: Seen, result: Report | None) -> None:
+    def _show_problem(self, node: TrackedNode, result: BackendReport | None) -> None:
         """Tells the user once that a node has failed or is lost, and when it is back."""
         name = self._names[node.rank]
         text = str(result.error) if result and result.error else advice_of(node.last)
@@ -189,12 +189,12 @@ class Watch:
         elif self._told[name].endswith(_TRYING_AGAIN):
             self._display.note(name, "connected again")
             self._told[name] = ""
-        was_signalled = node.signal and node.last.stage is Stage.ENDED
+        was_signalled = node.signal and node.last.stage is ProcessStage.ENDED
         if was_signalled and (node.dismissed or node.last.was_killed):
             return
         if text and text != self._told[name]:
             self._display.note(name, text)
-        if text or (result and isinstance(result.action, Start)):
+        if text or (result and isinstance(result.action, StartNode)):
             self._told[name] = text
 
     def _labels(self, ranks: Sequence[int], prefix: str) -> str:

@@ -19,8 +19,8 @@ from typing import Any
 
 import numpy as np
 
-from zpala.cluster.reconciler import State
-from zpala.cluster.status import NodeReport, Nodes, metrics_of
+from zpala.cluster.reconciler import DisplayState
+from zpala.cluster.status import NodeReport, StatusPoller, metrics_of
 from zpala.errors import ConfigError, NetworkError, RunDirectoryError
 from zpala.gossip.membership import Liveness
 from zpala.results.curves import (
@@ -132,7 +132,7 @@ class WatchedRun:
             )
         if directory is None or facts_of(directory) is None:
             read_hosts(peers)  # This raises now if the list of nodes is invalid.
-        self._nodes = Nodes(directory or peers, key)  # It ends with the process.
+        self._nodes = StatusPoller(directory or peers, key)  # It ends with the process.
         self._directory = directory
         name = str(peers) if directory is None else directory.name
         self.curves = RunCurves(name, name, ())
@@ -227,7 +227,7 @@ def _node(report: NodeReport, rows: Mapping[str, dict[str, float]]) -> dict[str,
     sighting = report.sighting
     logged = rows.get(directory_name(report.host.name), {})
     row = {**logged, **metrics_of(sighting.status)} if sighting.status else logged
-    shows_speed = sighting.state in (State.RUNNING, State.FINISHING, State.FINISHED)
+    shows_speed = sighting.state in (DisplayState.RUNNING, DisplayState.FINISHING, DisplayState.FINISHED)
     return {
         "name": report.host.name,
         "state": sighting.state,

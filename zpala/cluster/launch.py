@@ -20,33 +20,33 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zpala.cluster.action_executor import Loop
-from zpala.cluster.control_loop import Watch, signals
+from zpala.cluster.action_executor import ActionExecutor
+from zpala.cluster.control_loop import ControlLoop, signals
 from zpala.cluster.launch_display import Display, zpala_executable
-from zpala.cluster.local_backend import ChildNode
-from zpala.cluster.plan import Machines, Plan, exported, find_plan, is_on_machines, load_plan, new_plan
-from zpala.cluster.preflight import Findings, try_as_in_a_job, try_here
+from zpala.cluster.local_backend import LocalBackend
+from zpala.cluster.plan import LaunchPlan, RemoteOptions, exported, find_plan, is_on_machines, load_plan, new_plan
+from zpala.cluster.preflight import PreflightReport, try_as_in_a_job, try_here
 from zpala.cluster.preload import preload_nodes
-from zpala.cluster.reconciler import Goal, Sighting, Wanted
+from zpala.cluster.reconciler import DesiredState, Goal, ObservedStatus
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.shipping import data_files
-from zpala.cluster.slurm.commands import Slurm
-from zpala.cluster.slurm.submission import JobLimit, release_all, sbatch_options
-from zpala.cluster.slurm_launch import SlurmRun
-from zpala.cluster.ssh_launch import RemoteRun
+from zpala.cluster.slurm.commands import SlurmClient
+from zpala.cluster.slurm.submission import JobLimitReached, release_all, sbatch_options
+from zpala.cluster.slurm_launch import SlurmLaunch
+from zpala.cluster.ssh_launch import SshLaunch
 from zpala.cluster.timeouts import stop_limit_s
 from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
 from zpala.node.setup.ignored_settings import advice_on_algorithm
-from zpala.node.setup.resume import Command, choose_run, has_finished
+from zpala.node.setup.resume import Invocation, choose_run, has_finished
 from zpala.node.start import check_wandb
 from zpala.runs import code_snapshot
 from zpala.runs.directory import (
     STOP_REQUEST,
     UNFETCHED,
     Launcher,
-    Resume,
+    ResumeMode,
     RunFacts,
     lock,
     reserve_run,
@@ -65,21 +65,23 @@ from zpala.transport.discovery import read_hosts
 from zpala.transport.topology_files import load_topology
 
 if TYPE_CHECKING:
-    from zpala.environments.stepping.preflight import Trial
+    from zpala.environments.stepping.preflight import PreflightResult
 
-_RESUME = {None: Resume.UNFINISHED, True: Resume.AUTO, False: Resume.NEVER}
+_RESUME = {None: ResumeMode.UNFINISHED, True: ResumeMode.AUTO, False: ResumeMode.NEVER}
 
 _log = logging.getLogger(__name__)
 
 
-class Outcome(NamedTuple):
+class LaunchResult(NamedTuple):
     """The run directory, and the exit status of the first node that failed, a signal, or 0."""
 
     run: Path
     status: int
 
 
-def choose_nodes(nodes: int | None, machines: Machines, resumed: Path | None, default: int = 1) -> int | Machines:
+def choose_nodes(
+    nodes: int | None, machines: RemoteOptions, resumed: Path | None, default: int = 1
+) -> int | RemoteOptions:
     """Returns ``machines`` if the run uses other machines, or else its number of local nodes.
 
     ``nodes`` is the option -n, and ``resumed`` is the directory of the run to resume. Raises
@@ -101,7 +103,7 @@ def choose_nodes(nodes: int | None, machines: Machines, resumed: Path | None, de
                 "-n (in Python, nodes): this run has one node for each line of its hosts.txt. Leave out the number."
             )
         return machines
-    if machines != Machines():
+    if machines != RemoteOptions():
         raise ConfigError(
             "--python, --setup, --export, --data, --no-trial and --detach are for nodes on other machines. "
             "Name those with --peers hosts.txt, or use --slurm."
@@ -109,7 +111,9 @@ def choose_nodes(nodes: int | None, machines: Machines, resumed: Path | None, de
     return nodes or default
 
 
-def launch(config: Config, *, nodes: int | Machines, resume: bool | None = None, verbose: bool = False) -> Outcome:
+def launch(
+    config: Config, *, nodes: int | RemoteOptions, resume: bool | None = None, verbose: bool = False
+) -> LaunchResult:
     """Starts the nodes of a run, shows their progress, and waits until all have ended.
 
     It raises ``Error`` only before any node trains. A later failure shows in the exit status.
@@ -126,7 +130,7 @@ def launch(config: Config, *, nodes: int | Machines, resume: bool | None = None,
 
 
 def launch_seeds(
-    config: Config, seeds: Sequence[int], *, nodes: int | Machines, resume: bool | None, verbose: bool
+    config: Config, seeds: Sequence[int], *, nodes: int | RemoteOptions, resume: bool | None, verbose: bool
 ) -> int:
     """Makes one run for each of the ``seeds``, and returns the first exit status that isn't 0.
 
@@ -135,7 +139,7 @@ def launch_seeds(
     """
     if resume:
         raise ConfigError("--seeds continues its runs if you repeat the command, without --resume.")
-    if isinstance(nodes, Machines) and nodes.detach and not nodes.jobs:
+    if isinstance(nodes, RemoteOptions) and nodes.detach and not nodes.jobs:
         raise ConfigError("--seeds uses the machines for one run after another. Leave out --detach.")
     parent = config.run.directory
     configs = [config.with_run(seed=seed, directory=parent and parent / f"seed-{seed}") for seed in seeds]
@@ -149,7 +153,7 @@ def launch_seeds(
     runs = " ".join(shlex.quote(str(outcome.run)) for outcome in outcomes)
     if all(has_finished(outcome.run) for outcome in outcomes):
         print_result(f"\nall seeds: {zpala_executable()} plot {runs} --out seeds.png")
-    elif not (isinstance(nodes, Machines) and nodes.dry_run):
+    elif not (isinstance(nodes, RemoteOptions) and nodes.dry_run):
         print_result(
             "\nall seeds: repeat the command to watch or continue them. "
             f"zpala status, stop and plot take them together: {runs}"
@@ -163,7 +167,7 @@ class _Launcher:
     def __init__(
         self,
         config: Config,
-        nodes: int | Machines,
+        nodes: int | RemoteOptions,
         resume: bool | None,
         verbose: bool,
         reservations: ExitStack,
@@ -173,7 +177,7 @@ class _Launcher:
         self._resume = resume
         self._verbose = verbose
         self._has_seeds = has_seeds
-        self._machines = machines = nodes if isinstance(nodes, Machines) else Machines()
+        self._machines = machines = nodes if isinstance(nodes, RemoteOptions) else RemoteOptions()
         self._is_local = isinstance(nodes, int)
         self.is_on_slurm = machines.jobs > 0
         exported(machines.export)
@@ -187,12 +191,12 @@ class _Launcher:
         elif self.is_on_slurm:
             check_wandb(config)
             if not machines.dry_run:
-                Slurm.of_this_shell().call("sbatch", "--version")
+                SlurmClient.of_this_shell().call("sbatch", "--version")
             self._hosts = hosts_of((), machines.jobs)
         else:
             self._hosts, self._machines = _hosts_and_data(machines, config, resume)
         load_topology(config.gossip.topology, len(self._hosts))
-        self._trial: Trial | None = None
+        self._trial: PreflightResult | None = None
         with progress("trying the environment and the network"), _shown_warnings() as self._warned:
             self._findings = self._try(config)
         note_as_trusted(self._findings.record)  # So later commands load the run without --trust.
@@ -203,7 +207,7 @@ class _Launcher:
                 self._data, amount = data_files(self._machines.data)
             self._facts.append(amount)
 
-    def _try(self, config: Config) -> Findings:
+    def _try(self, config: Config) -> PreflightReport:
         resume = _RESUME[self._resume]
         if self._is_local:
             preload_nodes()  # The fork server prepares while the settings are checked.
@@ -213,38 +217,38 @@ class _Launcher:
         plan = (find_plan(run) if run is not None else None) or new_plan(Path(), remote=True)
         plan.take_options(self._machines)
         if plan.no_trial:
-            return Findings(record=make_record(config, None))
+            return PreflightReport(record=make_record(config, None))
         if self.is_on_slurm and (plan.setup or plan.python or plan.variables):
             return try_as_in_a_job(config, resume, plan)
         preload_nodes()
         self._trial, findings = try_here(config, resume)
         return findings
 
-    def run(self, config: Config) -> Outcome:
+    def run(self, config: Config) -> LaunchResult:
         """Makes one run on this machine, or on those of hosts.txt."""
         with self._opened(config) as (command, run, display, resume):
             is_over = resume and has_finished(run) and not (run / UNFETCHED).exists()
             if self._has_seeds and is_over:
                 display.tell(f"seed {config.run.seed} has finished before, in {run}")
-                return Outcome(run, ExitCode.FINISHED)
+                return LaunchResult(run, ExitCode.FINISHED)
             if not self._is_local:
-                remote = RemoteRun(command, run, self._hosts, self._machines, display)
+                remote = SshLaunch(command, run, self._hosts, self._machines, display)
                 with closing(remote):
-                    return Outcome(run, remote.run())
+                    return LaunchResult(run, remote.run())
             with _local_plan(command, run, resume) as plan, display:
                 display.introduce()
                 assert self._trial is not None  # noqa: S101  # see ``_try``
-                children = [ChildNode(plan, host, config, run, self._trial, resume=resume) for host in plan.hosts]
-                wanted = Wanted(Goal.RUN, time.monotonic(), stop_limit_s(config))
-                watch = Watch(run, children, wanted, display)
-                with closing(Loop(children, [Sighting()] * len(children))) as loop:
-                    return Outcome(run, watch.summarise(watch.run(loop)))
+                children = [LocalBackend(plan, host, config, run, self._trial, resume=resume) for host in plan.hosts]
+                wanted = DesiredState(Goal.RUN, time.monotonic(), stop_limit_s(config))
+                watch = ControlLoop(run, children, wanted, display)
+                with closing(ActionExecutor(children, [ObservedStatus()] * len(children))) as loop:
+                    return LaunchResult(run, watch.summarise(watch.run(loop)))
 
-    def run_on_slurm(self, configs: Sequence[Config]) -> list[Outcome]:
+    def run_on_slurm(self, configs: Sequence[Config]) -> list[LaunchResult]:
         """Submits the jobs of all runs, and then watches one run after another."""
         machines = self._machines
         with ExitStack() as stack:
-            runs: dict[Path, SlurmRun] = {}
+            runs: dict[Path, SlurmLaunch] = {}
             received: list[int] = []  # A signal must not leave jobs on hold.
 
             def check() -> None:
@@ -254,7 +258,7 @@ class _Launcher:
             with progress("submitting the jobs"), signals(received), written_by_owner():
                 for config in configs:
                     command, run, display, _ = stack.enter_context(self._opened(config))
-                    runs[run] = SlurmRun(command, run, machines, display, check)
+                    runs[run] = SlurmLaunch(command, run, machines, display, check)
                     stack.enter_context(closing(runs[run])).open()
                 _start_jobs(list(runs.values()), machines, check)
             if self._has_seeds:
@@ -272,11 +276,11 @@ class _Launcher:
                     )
                 else:
                     status = slurm_run.watch(goal, received)
-                outcomes.append(Outcome(run, status))
+                outcomes.append(LaunchResult(run, status))
             return outcomes
 
     @contextmanager
-    def _opened(self, config: Config) -> Iterator[tuple[Command, Path, Display, bool]]:
+    def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, Display, bool]]:
         """Yields a run's command, locked directory and display, and whether it is continued."""
         resume = self._resume
         record = make_record(config, self._trial.spec if self._trial else None).model_copy(update={"data": self._data})
@@ -289,7 +293,7 @@ class _Launcher:
         else:
             hosts_text = "".join(f"{host.line}\n" for host in self._hosts)
             run_facts = RunFacts(launcher=Launcher.LOCAL if self._is_local else Launcher.SSH, nodes=len(self._hosts))
-        command = Command(config, record, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts)
+        command = Invocation(config, record, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts)
         with _taken_run(command, _RESUME[resume]) as run:
             facts = list(self._facts)
             used_directories = command.own_directories(run)
@@ -333,7 +337,7 @@ def _refuse_foreign_files(run: Path) -> None:
             raise RunDirectoryError(f"{path} exists, and a new run would replace it. Give another --run-dir.")
 
 
-def _start_jobs(runs: Sequence[SlurmRun], machines: Machines, check: Callable[[], None]) -> None:
+def _start_jobs(runs: Sequence[SlurmLaunch], machines: RemoteOptions, check: Callable[[], None]) -> None:
     """Submits the missing jobs of all ``runs``, and releases them once Slurm has accepted all."""
     submissions = [] if machines.dry_run else [run.submission for run in runs]
     try:
@@ -344,7 +348,7 @@ def _start_jobs(runs: Sequence[SlurmRun], machines: Machines, check: Callable[[]
     except Error as error:
         fitting = sum(len(submission.ids) + len(submission.existing) for submission in submissions)
         needed = machines.jobs * len(runs)
-        if isinstance(error, JobLimit):
+        if isinstance(error, JobLimitReached):
             advice = "Wait until other jobs have ended"
             if fitting:
                 advice = (
@@ -363,7 +367,9 @@ def _start_jobs(runs: Sequence[SlurmRun], machines: Machines, check: Callable[[]
         _log.warning("Slurm will not requeue these jobs. After their end, repeat the command")
 
 
-def _hosts_and_data(machines: Machines, config: Config, resume: bool | None) -> tuple[Sequence[Host], Machines]:
+def _hosts_and_data(
+    machines: RemoteOptions, config: Config, resume: bool | None
+) -> tuple[Sequence[Host], RemoteOptions]:
     """Returns the nodes, and the options with absolute paths. A resumed run keeps its own."""
     run = config.run.directory
     plan = load_plan(run) if resume and run is not None and is_on_machines(run) else None
@@ -396,7 +402,7 @@ def _shown_warnings() -> Iterator[list[str]]:
 
 
 @contextmanager
-def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
+def _taken_run(command: Invocation, resume: ResumeMode) -> Iterator[Path]:
     """Yields the run directory for ``command``, locked so that no other ``zpala launch`` uses it.
 
     The nodes' own locks are not enough, because the nodes need seconds to take them.
@@ -414,7 +420,7 @@ def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
         if command.config.run.directory is not None:
             raise
         # An identical command has just begun to resume that run, so this one starts a new run.
-        run = choose_run(command, Resume.NEVER)
+        run = choose_run(command, ResumeMode.NEVER)
         descriptor = lock(run)
     try:
         with suppress(OSError):
@@ -427,7 +433,7 @@ def _taken_run(command: Command, resume: Resume) -> Iterator[Path]:
 
 
 @contextmanager
-def _local_plan(command: Command, run: Path, resume: bool) -> Iterator[Plan]:
+def _local_plan(command: Invocation, run: Path, resume: bool) -> Iterator[LaunchPlan]:
     """Gives local nodes keys for the time of the block, and writes hosts.txt and config.toml."""
     config_toml = command.config.to_toml()
     plan = new_plan(run, remote=False)

@@ -30,7 +30,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from zpala.cluster.plan import is_on_machines
-from zpala.cluster.reconciler import State
+from zpala.cluster.reconciler import DisplayState
 from zpala.cluster.status import node_table, state_text
 from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ExitCode
@@ -92,11 +92,11 @@ _LASTING = (
 
 
 @dataclass(slots=True)
-class ShownNode:
+class NodeRow:
     """The data that the display has about one node."""
 
     name: str
-    state: State = State.STARTING
+    state: DisplayState = DisplayState.STARTING
     queue_reason: str = ""
     row: dict[str, float] = field(default_factory=dict)  # the newest value of each metric
     new_rows: int = 0  # number of its rows in the current interval
@@ -108,11 +108,11 @@ class ShownNode:
 
     @property
     def has_ended(self) -> bool:
-        return self.state in (State.FINISHED, State.STOPPED, State.FAILED)
+        return self.state in (DisplayState.FINISHED, DisplayState.STOPPED, DisplayState.FAILED)
 
     @property
     def is_active(self) -> bool:
-        return not self.has_ended and self.state is not State.QUEUED
+        return not self.has_ended and self.state is not DisplayState.QUEUED
 
     def end(self, facts: ProcessFacts | None) -> None:
         """Takes the reason from its run.json, and the whole run's speed instead of the last one."""
@@ -143,7 +143,7 @@ class Display:
         facts: Sequence[str] = (),
         verbose: bool = False,
     ) -> None:
-        self.nodes = {name: ShownNode(name) for name in names}
+        self.nodes = {name: NodeRow(name) for name in names}
         self.seeds: Mapping[int, Path] = {}
         self._seeds_table: list[Table] = []
         self._seeds_read_at = -math.inf
@@ -268,7 +268,9 @@ class Display:
         now = time.monotonic()
         self.tell(*self._messages.take_due(now))
         states = {node.state for node in self.nodes.values()}
-        is_training = State.RUNNING in states and states.isdisjoint((State.FINISHING, State.FINISHED))
+        is_training = DisplayState.RUNNING in states and states.isdisjoint(
+            (DisplayState.FINISHING, DisplayState.FINISHED)
+        )
         pause_s = NOTICE_INTERVAL_S if states == self._news else FIRST_NOTICE_S
         if self.seeds and now >= self._seeds_read_at + (SEEDS_INTERVAL_S if self._live else SEEDS_PRINTED_S):
             self._read_seeds()
@@ -285,7 +287,7 @@ class Display:
         for seed, run in self.seeds.items():
             lasts = map(last_row, run.glob("nodes/*"))
             row = max(lasts, key=lambda last: last.get("cluster_env_steps", 0), default={})
-            state = State.FINISHED if has_finished(run) else ""
+            state = DisplayState.FINISHED if has_finished(run) else ""
             env_steps = f"{row.get('cluster_env_steps', 0):,.0f}"
             rows.append(
                 {
@@ -305,14 +307,14 @@ class Display:
             **summarise(self._totals(), verbose=self._verbose and self._gossips),
         }
         parts = [self._elapsed(), as_line(texts)]
-        if queued := sum(node.state is State.QUEUED for node in self.nodes.values()):
+        if queued := sum(node.state is DisplayState.QUEUED for node in self.nodes.values()):
             parts.append(f"{queued} queued")
         return "  ".join([*parts, self._time_left()]).rstrip()
 
     def _totals(self) -> dict[str, float]:
         """Returns the run's row of metrics. The counts of peers are those of the worst node."""
         nodes = list(self.nodes.values())
-        healthy = [node for node in nodes if node.state not in (State.FAILED, State.QUEUED)]
+        healthy = [node for node in nodes if node.state not in (DisplayState.FAILED, DisplayState.QUEUED)]
         # A node that has left early knows an old return, and has an old speed.
         furthest = max((node.row.get("cluster_env_steps", 0) for node in healthy), default=0)
         current = [
@@ -351,7 +353,7 @@ class Display:
 
     def _count_states(self) -> str:
         """Returns a line such as "0:00:04  nodes: 3 starting, 1 unreachable"."""
-        nodes = sorted(self.nodes.values(), key=lambda node: list(State).index(node.state))
+        nodes = sorted(self.nodes.values(), key=lambda node: list(DisplayState).index(node.state))
         counts = Counter(state_text(node.state, node.queue_reason) for node in nodes)
         states = ", ".join(f"{count} {state}" for state, count in counts.items())
         return f"{self._elapsed()}  nodes: {states}"
@@ -382,7 +384,7 @@ class Display:
             rows[rows_max - 1 :] = [{"node": f"{len(rows) - rows_max + 1} more"}]
         return node_table(rows)
 
-    def _cells(self, node: ShownNode) -> dict[str, str]:
+    def _cells(self, node: NodeRow) -> dict[str, str]:
         cells = {
             "node": node.name,
             "env_steps": format_number(node.row, "env_steps"),
@@ -448,7 +450,7 @@ class Display:
             problem = f"{absent} may still be running, and may have files that are not here yet"
             return [problem, f"stop: {self._command('stop')}", f"watch and fetch: {resume}"]
         # The run is over if any node has finished, even if another one was killed before.
-        if status in FINISHED_CODES or any(node.state is State.FINISHED for node in nodes):
+        if status in FINISHED_CODES or any(node.state is DisplayState.FINISHED for node in nodes):
             lines = [f"next: {self._command('eval', 'best' if has_best else '')}"]
             if self._config.environment.controller is not None:
                 lines.append(f"picture: {self._command('plot', 'best' if has_best else '')} --episode")
@@ -592,7 +594,7 @@ def _connectivity(row: Mapping[str, float]) -> tuple[float, float]:
     return row.get("gossip/averaged", 0) / max(live, 1), live
 
 
-def _names(nodes: Iterable[ShownNode]) -> str:
+def _names(nodes: Iterable[NodeRow]) -> str:
     return ", ".join(node.name for node in nodes)
 
 

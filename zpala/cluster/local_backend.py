@@ -15,9 +15,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
-from zpala.cluster.plan import Plan
+from zpala.cluster.plan import LaunchPlan
 from zpala.cluster.preload import preload_nodes
-from zpala.cluster.reconciler import NodeAction, Sighting, Signal, Stage, Start, ended
+from zpala.cluster.reconciler import NodeAction, ObservedStatus, ProcessStage, SignalNode, StartNode, ended
 from zpala.cluster.timeouts import stop_limit_s
 from zpala.config.sections import Config
 from zpala.errors import Error, ExitCode
@@ -29,10 +29,10 @@ from zpala.system.child_process import ChildProcess, run_command
 from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
 
 if TYPE_CHECKING:
-    from zpala.environments.stepping.preflight import Trial
+    from zpala.environments.stepping.preflight import PreflightResult
 
 
-class ChildNode:
+class LocalBackend:
     """Starts, signals and observes the node ``host`` of ``plan`` on this machine.
 
     ``trial`` is the launcher's test of the environment, which the node needn't repeat. ``resume``
@@ -41,7 +41,9 @@ class ChildNode:
 
     poll_s = 0.1
 
-    def __init__(self, plan: Plan, host: Host, config: Config, run: Path, trial: Trial, *, resume: bool) -> None:
+    def __init__(
+        self, plan: LaunchPlan, host: Host, config: Config, run: Path, trial: PreflightResult, *, resume: bool
+    ) -> None:
         self.host = host
         self.output: deque[str] = deque()  # the lines of its stderr that nobody has taken yet
         self._directory = node_path(run, host.name)
@@ -56,18 +58,18 @@ class ChildNode:
         self._resume = resume
         self._lock = threading.Lock()  # ``close`` may come while the process starts or ends.
         self._process: ChildProcess | None = None
-        self._ended = Sighting()
+        self._ended = ObservedStatus()
         self._limiter = ProcessOutput()
         self._reader = threading.Thread()
         self._earlier_facts: ProcessFacts | None = None
 
-    def observe(self) -> Sighting:
+    def observe(self) -> ObservedStatus:
         with self._lock:
             if self._process is None:
                 return self._ended
             exit_code = self._process.poll()
             if exit_code is None:
-                return Sighting(Stage.TRAINING)
+                return ObservedStatus(ProcessStage.TRAINING)
             self._end_process()
         facts = read_process_facts(self._directory)
         has_reason = facts is not None and facts != self._earlier_facts and facts.reason is not None
@@ -78,9 +80,9 @@ class ChildNode:
 
     def perform(self, action: NodeAction) -> None:
         with self._lock:
-            if isinstance(action, Start):
+            if isinstance(action, StartNode):
                 self._start()
-            elif isinstance(action, Signal) and self._process is not None:
+            elif isinstance(action, SignalNode) and self._process is not None:
                 self._process.send_signal(action.number)
 
     def close(self) -> None:
@@ -122,7 +124,7 @@ class ChildNode:
             self._process = None
 
 
-def _run_node(connection: Connection, trial: Trial, arguments: Sequence[str]) -> None:
+def _run_node(connection: Connection, trial: PreflightResult, arguments: Sequence[str]) -> None:
     from zpala.node.setup.preflight import inherited_trials
 
     inherited_trials.append(trial)

@@ -29,7 +29,7 @@ _FILE = "plan.json"
 
 
 @dataclass(frozen=True, slots=True)
-class Machines:
+class RemoteOptions:
     """The options of ``zpala launch`` for other machines. A resumed run keeps those not given."""
 
     peers: Path | None = None
@@ -44,7 +44,7 @@ class Machines:
     no_trial: bool = False
 
 
-class Plan(BaseModel):
+class LaunchPlan(BaseModel):
     """Everything that a later command needs to find the nodes of a run, and to start them again."""
 
     id: str
@@ -55,7 +55,7 @@ class Plan(BaseModel):
     # that start; see ``Helper.view``.
     launch: str = "none yet"
     config: str = ""  # the settings, in TOML
-    record: str = ""  # the ``Record`` in TOML; the run directory's copy might have been changed
+    record: str = ""  # the ``Manifest`` in TOML; the run directory's copy might have been changed
     cwd: Path = Path()
     init_files: list[Path] = []  # the checkpoint files of ``run.init_from``
     step_files: list[Path] = []  # the logs of ``run.steps_from``
@@ -64,7 +64,7 @@ class Plan(BaseModel):
     variables: dict[str, str] = {}
     data: list[Path] = []
     slurm: str | None = None
-    site: dict[str, str] | None = None  # see ``Slurm``; None until a cluster is chosen
+    site: dict[str, str] | None = None  # see ``SlurmClient``; None until a cluster is chosen
     no_trial: bool = False
 
     @property
@@ -74,7 +74,7 @@ class Plan(BaseModel):
     def key_file(self, host: Host) -> Path:
         return _folder_of(self.id) / f"{host.rank}{SUFFIX}"
 
-    def take_options(self, machines: Machines) -> None:
+    def take_options(self, machines: RemoteOptions) -> None:
         """Takes the options that a command has given, and keeps the earlier values of the rest."""
         if machines.python is not None:
             self.python = machines.python or None
@@ -104,11 +104,11 @@ class Plan(BaseModel):
         shutil.rmtree(_folder_of(self.id), ignore_errors=True)
 
 
-def new_plan(run: Path, *, remote: bool) -> Plan:
+def new_plan(run: Path, *, remote: bool) -> LaunchPlan:
     """Returns a plan without nodes for the run directory ``run``. It is not saved yet."""
     identifier = secrets.token_hex(8)
     folder = f"{directory_name(run.name)[:100]}-{identifier[:8]}" if remote else ""
-    return Plan(id=identifier, folder=folder, run=run.resolve())
+    return LaunchPlan(id=identifier, folder=folder, run=run.resolve())
 
 
 def is_on_machines(run: Path) -> bool:
@@ -117,7 +117,7 @@ def is_on_machines(run: Path) -> bool:
     return facts.launcher is Launcher.SSH and bool(facts.id)
 
 
-def find_plan(run: Path) -> Plan | None:
+def find_plan(run: Path) -> LaunchPlan | None:
     """Returns the plan of ``run``, or None if this user has not launched it from this machine.
 
     The directory may have been moved. A copy of one that still exists raises RunDirectoryError,
@@ -130,7 +130,7 @@ def find_plan(run: Path) -> Plan | None:
         file = _folder_of(identifier) / _FILE
         if file.stat().st_uid != os.geteuid():
             return None
-        plan = Plan.model_validate_json(file.read_bytes())
+        plan = LaunchPlan.model_validate_json(file.read_bytes())
     except (OSError, ValueError, RunDirectoryError):
         return None
     if plan.run != run.resolve() and read_facts(plan.run).id == plan.id:
@@ -139,7 +139,7 @@ def find_plan(run: Path) -> Plan | None:
     return plan
 
 
-def load_plan(run: Path) -> Plan:
+def load_plan(run: Path) -> LaunchPlan:
     """Returns the plan of ``run`` as ``find_plan`` does, but raises if there is none."""
     if (plan := find_plan(run)) is None:
         raise RunDirectoryError(

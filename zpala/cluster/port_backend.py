@@ -9,7 +9,7 @@ from __future__ import annotations
 import platform
 from pathlib import Path
 
-from zpala.cluster.reconciler import NodeAction, Sighting, Stage
+from zpala.cluster.reconciler import NodeAction, ObservedStatus, ProcessStage
 from zpala.errors import Error, NetworkError, RunDirectoryError
 from zpala.gossip.hosts import Host
 from zpala.gossip.messages import Status
@@ -17,14 +17,14 @@ from zpala.gossip.phases import Phase
 from zpala.runs.directory import STOP_REQUEST, write_atomically
 from zpala.runs.process_status import ProcessFacts, read_process_facts
 from zpala.transport.keys import SecretKey
-from zpala.transport.status_client import Answer, NoAnswer, ask_node, probe
+from zpala.transport.status_client import NoReplyReason, StatusReply, ask_node, probe
 
 
 class NodeAbsent(NetworkError):
     """No node is behind a node's port, and no files tell why."""
 
 
-class PortNode:
+class PortBackend:
     """Observes and stops the node ``host``, whose ``directory`` the user may have named.
 
     ``launched`` says that ``zpala launch`` has started the run, so that its directory is complete.
@@ -43,16 +43,16 @@ class PortNode:
         self._is_stopping = False
         self._has_left_file = False
 
-    def observe(self) -> Sighting:
+    def observe(self) -> ObservedStatus:
         facts = self._facts()
         if facts is None and self._launched:
-            return Sighting(Stage.IDLE)
+            return ObservedStatus(ProcessStage.IDLE)
         if facts is not None and facts.alive and _is_silent(facts):
-            return Sighting(Stage.TRAINING, phase=Phase.LEAVING if facts.reason else "")
+            return ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING if facts.reason else "")
         # Another program may have the port of an ended node. Files from elsewhere may be outdated.
         is_current = facts is not None and (self._launched or facts.host == platform.node())
         if facts is not None and is_current and facts.exit_code is not None:
-            return Sighting(Stage.ENDED, facts.exit_code)
+            return ObservedStatus(ProcessStage.ENDED, facts.exit_code)
         if self._has_left_file and facts is not None and not _is_silent(facts):
             self._stop()  # The node has begun to answer, and may not have seen the file.
         if self._is_stopping:
@@ -60,38 +60,38 @@ class PortNode:
         answer = ask_node(self.host, self._key, self._answer_s)
         if (status := answer.status) is not None:
             if facts is not None and is_current and _is_replaced(facts, status):
-                return Sighting(Stage.ENDED)
+                return ObservedStatus(ProcessStage.ENDED)
             phase = status.condition.phase
-            return Sighting(Stage.TRAINING, phase=phase, status=status, round_trip_s=answer.round_trip_s)
+            return ObservedStatus(ProcessStage.TRAINING, phase=phase, status=status, round_trip_s=answer.round_trip_s)
         return self._without_answer(answer, self._facts())  # It may have ended meanwhile.
 
-    def _while_stopping(self) -> Sighting:
+    def _while_stopping(self) -> ObservedStatus:
         """Observes a node that was told to stop. It no longer answers, but holds its port until it has ended."""
         answer = probe(self.host)
         if answer is None:
-            return Sighting(Stage.TRAINING, phase=Phase.LEAVING)
+            return ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING)
         if answer.is_absent:
-            return Sighting(Stage.ENDED)
+            return ObservedStatus(ProcessStage.ENDED)
         # A container's name and address may vanish with its node, but so they do if the network fails.
         raise NetworkError(f"it has accepted the request to stop, but its end was not seen: {answer.advice}")
 
-    def _without_answer(self, answer: Answer, facts: ProcessFacts | None) -> Sighting:
+    def _without_answer(self, answer: StatusReply, facts: ProcessFacts | None) -> ObservedStatus:
         """Returns what the files tell about a node that hasn't answered, or raises the problem."""
         error_type = NodeAbsent if answer.is_absent else NetworkError
         error = error_type(f"{answer.problem}: {answer.advice}")
         if facts is None:
             raise error
         if facts.alive and (answer.is_absent or facts.reason):
-            return Sighting(Stage.TRAINING, phase=Phase.LEAVING)
+            return ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING)
         if facts.exit_code is not None:
-            return Sighting(Stage.ENDED, facts.exit_code)
+            return ObservedStatus(ProcessStage.ENDED, facts.exit_code)
         has_no_keys = self._launched and self._key is None  # They go when a launch has ended.
         if facts.host != platform.node() and self.host.address.startswith("127."):
             raise NetworkError(
                 f"it was started on {facts.host}, and only programs there can connect to it: run this command there"
             )
         if answer.is_absent or (has_no_keys and not facts.alive):
-            return Sighting(Stage.ENDED)
+            return ObservedStatus(ProcessStage.ENDED)
         raise error
 
     def perform(self, action: NodeAction) -> None:
@@ -110,7 +110,7 @@ class PortNode:
             self._has_left_file = True
         else:
             answer = ask_node(self.host, self._key, self._answer_s, stop=self._run_id())
-            if answer.problem is NoAnswer.REJECTED:
+            if answer.problem is NoReplyReason.REJECTED:
                 raise Error(f"refused: {answer.advice}")
             if answer.problem is not None:
                 raise NetworkError(f"{answer.problem}: {answer.advice}")

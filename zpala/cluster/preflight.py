@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING
 
 from pydantic import BaseModel, ValidationError
 
-from zpala.cluster.plan import Plan
+from zpala.cluster.plan import LaunchPlan
 from zpala.cluster.slurm.script import fixed_variables, preparation_lines, python_command, shell_line
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.config.toml_files import toml_source
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
-from zpala.runs.directory import Resume
-from zpala.runs.manifest import Record, make_record
+from zpala.runs.directory import ResumeMode
+from zpala.runs.manifest import Manifest, make_record
 from zpala.system.child_process import end_programs_with_this_process
 from zpala.system.global_state import torch_threads
 from zpala.system.stdio import STDERR, STDOUT, end_process
@@ -29,32 +29,32 @@ from zpala.system.user_code.objects import add_pickles
 from zpala.version import exact_version
 
 if TYPE_CHECKING:
-    from zpala.environments.stepping.preflight import Trial
+    from zpala.environments.stepping.preflight import PreflightResult
 
 NO_TRIAL = "If it can run only on the nodes' machines, or only after their --setup, add --no-trial."
 
 
-class Request(BaseModel):
+class PreflightRequest(BaseModel):
     """The run that the prepared process shall try."""
 
     config: str  # in TOML
-    record: Record
-    resume: Resume
+    record: Manifest
+    resume: ResumeMode
     version: str
     variables: dict[str, str]  # A container may remove or replace those of --export.
 
 
-class Findings(BaseModel):
+class PreflightReport(BaseModel):
     """The run's record with the spaces of its environment, and lines for the user. Or the error of the trial."""
 
-    record: Record
+    record: Manifest
     facts: list[str] = []
     option: str = ""  # see ``better_option``
     error: str = ""
     exit_code: int = 0
 
 
-def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Trial, Findings]:
+def try_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> tuple[PreflightResult, PreflightReport]:
     """Raises early if the environment, controller, neural network, callbacks or earlier run would fail a node.
 
     It also checks that ``local_nodes`` fit into this machine's memory.
@@ -86,14 +86,14 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
     for callback in config.run.callbacks:
         find_callback(callback)
     record = make_record(config, spec)
-    if config.run.init_from is not None and resume is not Resume.AUTO:
+    if config.run.init_from is not None and resume is not ResumeMode.AUTO:
         trained = weights(config.run.init_from)
         if config.run.init_state:
             trained.whole_state(record, network)
         trained.chosen(network, config.run.init_parts)
-    imported = {} if resume is Resume.AUTO else read_earlier_runs(config, trial.format, record.task)
+    imported = {} if resume is ResumeMode.AUTO else read_earlier_runs(config, trial.format, record.task)
     # Check this now, before config.toml gets settings that the nodes would refuse.
-    if resume is Resume.AUTO and config.run.directory is not None:
+    if resume is ResumeMode.AUTO and config.run.directory is not None:
         folders = sorted(config.run.directory.glob("nodes/*/checkpoints"))
         if saved := next(filter(checkpoint_paths, folders), None):
             check_resumable(load_checkpoint(saved.parent), record, network)
@@ -108,14 +108,14 @@ def try_here(config: Config, resume: Resume, local_nodes: int = 0) -> tuple[Tria
         *describe_controller(config),
         *describe_earlier_runs(imported),
     ]
-    return trial, Findings(record=record, facts=facts, option=better_option(config, spec))
+    return trial, PreflightReport(record=record, facts=facts, option=better_option(config, spec))
 
 
-def try_as_in_a_job(config: Config, resume: Resume, plan: Plan) -> Findings:
+def try_as_in_a_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> PreflightReport:
     """Makes the trial of ``try_here`` with the ``--export``, ``--setup`` and ``--python`` of ``plan``."""
     python = [*python_command(plan.python or sys.executable), "-P", "-m", "zpala.cluster.preflight"]
     lines = [*preparation_lines(plan.variables, plan.setup), f"exec {shlex.join(python)}"]
-    request = Request(
+    request = PreflightRequest(
         config=config.to_toml(),
         record=make_record(config, None),
         resume=resume,
@@ -134,7 +134,7 @@ def try_as_in_a_job(config: Config, resume: Resume, plan: Plan) -> Findings:
             raise ConfigError(f"the trial has not ended within {limit_s:g} s.") from None
     for line in reversed(result.stdout.splitlines()):  # A login shell or a container may print further lines.
         with suppress(ValidationError):
-            findings = Findings.model_validate_json(line)
+            findings = PreflightReport.model_validate_json(line)
             if findings.error:
                 error_type = ConfigError if findings.exit_code == ExitCode.USAGE else Error
                 raise error_type(findings.error, findings.exit_code)
@@ -146,10 +146,10 @@ def try_as_in_a_job(config: Config, resume: Resume, plan: Plan) -> Findings:
 
 
 def main() -> None:
-    """Reads a ``Request`` from stdin, and writes the ``Findings`` to stdout."""
+    """Reads a ``PreflightRequest`` from stdin, and writes the ``PreflightReport`` to stdout."""
     end_programs_with_this_process()
     prepare_import()
-    request = Request.model_validate_json(sys.stdin.buffer.read())
+    request = PreflightRequest.model_validate_json(sys.stdin.buffer.read())
     os.environ.update(request.variables | dict(os.environ) | fixed_variables(request.variables))
     answers = os.fdopen(os.dup(STDOUT), "w", encoding="utf-8")
     os.dup2(STDERR, STDOUT)  # The simulator may print.
@@ -163,7 +163,7 @@ def main() -> None:
         config = load_config(toml_source(request.config, "the settings"), {})
         _, findings = try_here(config, request.resume)
     except Error as error:
-        findings = Findings(record=request.record, error=str(error), exit_code=error.exit_code)
+        findings = PreflightReport(record=request.record, error=str(error), exit_code=error.exit_code)
     print(f"\n{findings.model_dump_json()}", file=answers, flush=True)
     end_process(0)
 

@@ -2,11 +2,11 @@
 
 This module has no I/O, threads or clocks. ``action_executor.py`` performs its actions through one backend per
 node, and ``tests/cluster/simulation.py`` performs them on simulated machines. Launching, returning
-to a run, ``--detach`` and ``zpala stop`` differ only in ``Wanted``.
+to a run, ``--detach`` and ``zpala stop`` differ only in ``DesiredState``.
 
-A node on another machine is started in two steps. ``Start`` lets it check its machine, and
-``Release`` lets it train. So no node trains before all machines have passed. A backend whose nodes
-need no checks goes from ``Start`` straight to ``Stage.TRAINING``. On Slurm, the jobs bring their
+A node on another machine is started in two steps. ``StartNode`` lets it check its machine, and
+``ReleaseNode`` lets it train. So no node trains before all machines have passed. A backend whose nodes
+need no checks goes from ``StartNode`` straight to ``ProcessStage.TRAINING``. On Slurm, the jobs bring their
 nodes back themselves, so the launcher only follows and stops them.
 """
 
@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
 
 from zpala.cluster.restart_policy import RESTARTS_MAX, plan_restart
-from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, Unknown
+from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, SlurmStateUnknown
 from zpala.gossip.messages import Status
 from zpala.gossip.phases import ENDED, EXITING, Phase
 from zpala.gossip.settings import DRAIN_S
@@ -34,8 +34,8 @@ STOPPED_CODES = (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED)
 SETUP_CODES = (ExitCode.USAGE, ExitCode.NETWORK)  # They would hit every node.
 
 
-class Stage(StrEnum):
-    """How far a node's process is, for the reconciler. The user sees a ``State``."""
+class ProcessStage(StrEnum):
+    """How far a node's process is, for the reconciler. The user sees a ``DisplayState``."""
 
     IDLE = auto()  # It has not been started since the run was last launched as a whole.
     OUTDATED = auto()  # A process of a lost connection, or with other settings, still runs.
@@ -46,7 +46,7 @@ class Stage(StrEnum):
     ENDED = auto()
 
 
-class State(StrEnum):
+class DisplayState(StrEnum):
     """The words for a node's state in ``zpala launch``, ``status``, ``stop`` and the dashboard."""
 
     NOT_STARTED = "not started"
@@ -62,15 +62,15 @@ class State(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Sighting:
+class ObservedStatus:
     """What a backend reports about its node."""
 
-    stage: Stage = Stage.IDLE
+    stage: ProcessStage = ProcessStage.IDLE
     exit_code: int | None = None  # An ended process may have left none.
     failure: Error | None = None  # The process has failed its checks, ended early, or is silent.
     problem: Error | None = None  # The backend can't see the node, so the other fields are older.
     fetched: bool = True  # The run directory has all files of the node.
-    listens: bool = False  # The node's port is open for a ``Probe``.
+    listens: bool = False  # The node's port is open for a ``ProbePeers``.
     phase: str = ""  # the ``Phase`` of a training node, or "" if it is unknown
     status: Status | None = None  # the node's own answer, if the backend has asked it
     round_trip_s: float = 0.0
@@ -80,31 +80,31 @@ class Sighting:
 
     @property
     def is_alive(self) -> bool:
-        return self.stage not in (Stage.IDLE, Stage.ENDED)
+        return self.stage not in (ProcessStage.IDLE, ProcessStage.ENDED)
 
     @property
     def was_killed(self) -> bool:
-        return self.stage is Stage.ENDED and self.exit_code in (None, KILLED)
+        return self.stage is ProcessStage.ENDED and self.exit_code in (None, KILLED)
 
     @property
-    def state(self) -> State:
-        if self.stage is Stage.ENDED and self.exit_code in FINISHED_CODES:
-            return State.FINISHED
-        if self.stage is Stage.ENDED and self.exit_code in STOPPED_CODES:
-            return State.STOPPED
-        if isinstance(self.problem, Unknown):
-            return State.UNKNOWN
-        if self.problem is not None or (self.stage is Stage.TRAINING and self.failure is not None):
-            return State.UNREACHABLE
-        if self.stage is Stage.IDLE:
-            return State.NOT_STARTED
-        if self.stage is Stage.QUEUED:
-            return State.QUEUED
-        if self.stage is Stage.ENDED:
-            return State.FAILED
+    def state(self) -> DisplayState:
+        if self.stage is ProcessStage.ENDED and self.exit_code in FINISHED_CODES:
+            return DisplayState.FINISHED
+        if self.stage is ProcessStage.ENDED and self.exit_code in STOPPED_CODES:
+            return DisplayState.STOPPED
+        if isinstance(self.problem, SlurmStateUnknown):
+            return DisplayState.UNKNOWN
+        if self.problem is not None or (self.stage is ProcessStage.TRAINING and self.failure is not None):
+            return DisplayState.UNREACHABLE
+        if self.stage is ProcessStage.IDLE:
+            return DisplayState.NOT_STARTED
+        if self.stage is ProcessStage.QUEUED:
+            return DisplayState.QUEUED
+        if self.stage is ProcessStage.ENDED:
+            return DisplayState.FAILED
         if self.phase in ENDED | EXITING:
-            return State.FINISHING
-        return State.RUNNING if self.phase == Phase.RUNNING else State.STARTING
+            return DisplayState.FINISHING
+        return DisplayState.RUNNING if self.phase == Phase.RUNNING else DisplayState.STARTING
 
 
 _EXITED = Error(
@@ -112,11 +112,11 @@ _EXITED = Error(
 )
 
 
-def ended(exit_code: int | None, *, has_reason: bool) -> Sighting:
+def ended(exit_code: int | None, *, has_reason: bool) -> ObservedStatus:
     """Returns the sighting of an ended process, which may have recorded why its training ended."""
     if exit_code == ExitCode.FINISHED and not has_reason:
-        return Sighting(Stage.ENDED, ExitCode.UNEXPECTED, _EXITED)
-    return Sighting(Stage.ENDED, exit_code)
+        return ObservedStatus(ProcessStage.ENDED, ExitCode.UNEXPECTED, _EXITED)
+    return ObservedStatus(ProcessStage.ENDED, exit_code)
 
 
 class Goal(Enum):
@@ -130,7 +130,7 @@ class Goal(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class DesiredState:
     """A command's goal, which it has had ``since`` a monotonic time."""
 
     goal: Goal
@@ -143,11 +143,11 @@ class Wanted:
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class TrackedNode:
     """Everything that a command knows about one node. All times are monotonic."""
 
     rank: int
-    last: Sighting
+    last: ObservedStatus
     since: float  # the time at which the stage last changed
     lost_at: float  # the time at which the current problem began
     busy: bool = False  # An action is under way, or no sighting has followed it yet.
@@ -172,16 +172,16 @@ class Seen:
 
 
 @dataclass(frozen=True, slots=True)
-class Observed:
+class ObservedState:
     """The nodes by rank at the time ``now``. ``begun`` tells whether they may train."""
 
     now: float
-    nodes: Sequence[Seen]
+    nodes: Sequence[TrackedNode]
     begun: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class StartNode:
     """Copies the run to the node's machine, and starts its process. The user sees ``reason``."""
 
     rank: int
@@ -191,7 +191,7 @@ class Start:
 
 
 @dataclass(frozen=True, slots=True)
-class Probe:
+class ProbePeers:
     """Tests whether the node's machine can connect to the ports of the ranks ``peers``."""
 
     rank: int
@@ -199,14 +199,14 @@ class Probe:
 
 
 @dataclass(frozen=True, slots=True)
-class Release:
+class ReleaseNode:
     """Lets a node that is ready train."""
 
     rank: int
 
 
 @dataclass(frozen=True, slots=True)
-class Signal:
+class SignalNode:
     """Sends a signal to the node's process. The user sees ``reason``."""
 
     rank: int
@@ -216,13 +216,13 @@ class Signal:
 
 
 @dataclass(frozen=True, slots=True)
-class Fetch:
+class FetchFiles:
     """Copies the node's new files into the run directory."""
 
     rank: int
 
 
-class Step(Enum):
+class LauncherAction(Enum):
     """A step of the command itself."""
 
     BEGIN = auto()  # It saves the run, so that a later command finds the nodes.
@@ -230,19 +230,19 @@ class Step(Enum):
     WAIT = auto()  # ``reconcile`` never returns this; it stands for a node that isn't done.
 
 
-NodeAction = Start | Probe | Release | Signal | Fetch
-Action = NodeAction | Step
+NodeAction = StartNode | ProbePeers | ReleaseNode | SignalNode | FetchFiles
+Action = NodeAction | LauncherAction
 
 
 # ---- remembering ---------------------------------------------------------------------------------
 
 
-def first_seen(rank: int, sighting: Sighting, now: float, *, used: bool = False) -> Seen:
-    unknown = Seen(rank, Sighting(fetched=not used), now, now, used=used)
+def first_seen(rank: int, sighting: ObservedStatus, now: float, *, used: bool = False) -> TrackedNode:
+    unknown = TrackedNode(rank, ObservedStatus(fetched=not used), now, now, used=used)
     return after_sighting(unknown, sighting, now)
 
 
-def after_sighting(node: Seen, sighting: Sighting, now: float) -> Seen:
+def after_sighting(node: TrackedNode, sighting: ObservedStatus, now: float) -> TrackedNode:
     if sighting.problem is not None:
         lost_at = node.lost_at if node.last.problem else now
         return replace(node, last=replace(node.last, problem=sighting.problem), lost_at=lost_at)
@@ -252,46 +252,46 @@ def after_sighting(node: Seen, sighting: Sighting, now: float) -> Seen:
         node = replace(node, since=now, tries=0)
         if sighting.is_alive:
             node = replace(node, signal=0, rows=None, unmet=frozenset())
-    if sighting.stage is Stage.TRAINING:
+    if sighting.stage is ProcessStage.TRAINING:
         node = replace(node, used=True, was_alive=True)
-    elif sighting.stage is Stage.QUEUED:
+    elif sighting.stage is ProcessStage.QUEUED:
         node = replace(node, was_alive=True)
     return replace(node, last=sighting)
 
 
-def submitted(node: Seen, action: NodeAction) -> Seen:
+def submitted(node: TrackedNode, action: NodeAction) -> TrackedNode:
     """Returns what is known about ``node`` while ``action`` is under way."""
-    return replace(node, busy=True, used=node.used or isinstance(action, Release))
+    return replace(node, busy=True, used=node.used or isinstance(action, ReleaseNode))
 
 
-def after_action(node: Seen, action: NodeAction, error: Error | None, now: float) -> Seen:
+def after_action(node: TrackedNode, action: NodeAction, error: Error | None, now: float) -> TrackedNode:
     """Returns what is known about ``node`` after ``action``, which may have raised ``error``."""
-    if isinstance(action, Start):
+    if isinstance(action, StartNode):
         node = replace(node, starts=(*node.starts, now), attempts=action.attempts, late=action.late, since=now)
         node = replace(node, failures=(), probed=False)
         node = replace(node, was_alive=node.was_alive or not error, signal=0, dismissed=False)
-    elif isinstance(action, Probe):
+    elif isinstance(action, ProbePeers):
         node = replace(node, probed=True)
-    elif isinstance(action, Signal) and error is None:
+    elif isinstance(action, SignalNode) and error is None:
         dismissed = node.dismissed or action.dismisses
         node = replace(node, signal=action.number, signalled_at=now, dismissed=dismissed)
-    elif not (isinstance(action, Fetch) and node.last.is_alive):
+    elif not (isinstance(action, FetchFiles) and node.last.is_alive):
         node = replace(node, tries=node.tries + 1)
-    is_retried = isinstance(action, Fetch) and node.tries < TRIES_MAX
+    is_retried = isinstance(action, FetchFiles) and node.tries < TRIES_MAX
     if error is None or isinstance(error, NetworkError) or is_retried:
         return replace(node, busy=False)
-    tries = TRIES_MAX if isinstance(action, Signal) else node.tries  # The node has refused.
+    tries = TRIES_MAX if isinstance(action, SignalNode) else node.tries  # The node has refused.
     return replace(node, busy=False, failures=(*node.failures, error), tries=tries)
 
 
-def after_row(node: Seen, unmet: frozenset[int], now: float) -> Seen:
+def after_row(node: TrackedNode, unmet: frozenset[int], now: float) -> TrackedNode:
     return replace(node, rows=(node.rows[0] if node.rows else now, now), unmet=unmet)
 
 
 # ---- deciding ------------------------------------------------------------------------------------
 
 
-def reconcile(wanted: Wanted, observed: Observed) -> list[Action]:
+def reconcile(wanted: DesiredState, observed: ObservedState) -> list[Action]:
     """Returns the actions that are due: at most one per node, or else BEGIN or FINISH.
 
     The caller applies ``submitted``, and later ``after_action`` together with a newer sighting.
@@ -302,44 +302,44 @@ def reconcile(wanted: Wanted, observed: Observed) -> list[Action]:
     limits_s = {Goal.KILL: ENDING_S, Goal.STOP: wanted.stop_s + ABSENT_S}  # A machine may lie.
     gives_up = observed.now > wanted.since + limits_s.get(wanted.goal, math.inf)
     if gives_up or wanted.goal is Goal.LEAVE or (run.is_stopping and not observed.begun):
-        return [Step.FINISH]
-    steps = [(node, Step.WAIT if node.busy else run.step(node)) for node in observed.nodes]
+        return [LauncherAction.FINISH]
+    steps = [(node, LauncherAction.WAIT if node.busy else run.step(node)) for node in observed.nodes]
     present = [step for node, step in steps if step and (node.busy or not node.last.problem)]
-    actions: list[Action] = [step for step in present if step is not Step.WAIT]
+    actions: list[Action] = [step for step in present if step is not LauncherAction.WAIT]
     if not observed.begun:
         return run.preparation(actions, is_waiting=bool(present))
     if present or run.awaits([node for node, step in steps if step]):
         return actions
-    return [Step.FINISH]
+    return [LauncherAction.FINISH]
 
 
-def must_attach(sightings: Sequence[Sighting], *, may_fetch: bool) -> bool:
+def must_attach(sightings: Sequence[ObservedStatus], *, may_fetch: bool) -> bool:
     """Returns whether a launcher follows the nodes that it finds, instead of starting all anew.
 
     It does if one trains. It also does if one has finished, and ``may_fetch`` says that files of
     this very run are still on the machines.
     """
-    has_finished = may_fetch and any(sighting.state is State.FINISHED for sighting in sightings)
-    return has_finished or any(sighting.stage is Stage.TRAINING for sighting in sightings)
+    has_finished = may_fetch and any(sighting.state is DisplayState.FINISHED for sighting in sightings)
+    return has_finished or any(sighting.stage is ProcessStage.TRAINING for sighting in sightings)
 
 
-def renewed(sighting: Sighting) -> Sighting:
+def renewed(sighting: ObservedStatus) -> ObservedStatus:
     """Returns a sighting as it is for a launch that starts all nodes anew."""
-    if sighting.stage is not Stage.ENDED:
+    if sighting.stage is not ProcessStage.ENDED:
         return sighting
-    return replace(sighting, stage=Stage.IDLE, exit_code=None, failure=None)
+    return replace(sighting, stage=ProcessStage.IDLE, exit_code=None, failure=None)
 
 
-def is_finished(observed: Observed) -> bool:
-    return any(node.last.state is State.FINISHED for node in observed.nodes)
+def is_finished(observed: ObservedState) -> bool:
+    return any(node.last.state is DisplayState.FINISHED for node in observed.nodes)
 
 
-def is_fetched(node: Seen) -> bool:
+def is_fetched(node: TrackedNode) -> bool:
     """Returns whether the node no longer runs, and has no files that the run directory lacks."""
     return not node.used or (node.last.fetched and not node.last.is_alive)
 
 
-def is_apart(node: Seen, observed: Observed) -> bool:
+def is_apart(node: TrackedNode, observed: ObservedState) -> bool:
     """Returns whether ``node`` trains without a larger group of nodes that has never heard of it.
 
     Both would spend the whole budget. Of two equal groups, that with the lowest rank goes on.
@@ -348,43 +348,43 @@ def is_apart(node: Seen, observed: Observed) -> bool:
         if node.rank not in other.unmet or node.rows is None or other.rows is None:
             continue
         overlap_s = min(node.rows[1], other.rows[1]) - max(node.rows[0], other.rows[0])
-        if other.last.state is State.FINISHED:
+        if other.last.state is DisplayState.FINISHED:
             return True
         if overlap_s > APART_S and _group(other, observed) < _group(node, observed):
             return True
     return False
 
 
-def _group(node: Seen, observed: Observed) -> tuple[int, int]:
+def _group(node: TrackedNode, observed: ObservedState) -> tuple[int, int]:
     """Returns a key for the nodes that ``node`` has met. The larger group has the smaller key."""
     met = set(range(len(observed.nodes))) - node.unmet
     return len(node.unmet), min(met, default=node.rank)
 
 
-def never_reached(observed: Observed) -> list[int]:
+def never_reached(observed: ObservedState) -> list[int]:
     """Returns the ranks of the nodes that never ran, or that the others have never heard of."""
     trained = [node for node in observed.nodes if node.rows is not None]
     ranks = []
     for node in observed.nodes:
-        has_run = node.used or node.was_alive or node.last.stage is Stage.ENDED
+        has_run = node.used or node.was_alive or node.last.stage is ProcessStage.ENDED
         is_unheard = bool(trained) and all(node.rank in other.unmet for other in trained)
         if not has_run or is_unheard or is_apart(node, observed):
             ranks.append(node.rank)
     return ranks
 
 
-def exit_status(observed: Observed) -> int:
+def exit_status(observed: ObservedState) -> int:
     """Returns the exit status of the node that failed first, or 0.
 
     A node that was killed or never started is no failure if the others have finished the run.
     """
     is_done = is_finished(observed)
-    is_stopped = any(node.last.state is State.STOPPED for node in observed.nodes)
+    is_stopped = any(node.last.state is DisplayState.STOPPED for node in observed.nodes)
     for node in sorted(observed.nodes, key=lambda node: node.since):
         last = node.last
         if not is_fetched(node) or is_apart(node, observed):
             return ExitCode.NETWORK
-        if last.stage is not Stage.ENDED:
+        if last.stage is not ProcessStage.ENDED:
             if node.failures and not is_done:
                 return node.failures[0].exit_code
         elif last.was_killed and not node.dismissed:
@@ -394,108 +394,108 @@ def exit_status(observed: Observed) -> int:
             return last.exit_code
     if is_done:
         return ExitCode.FINISHED
-    has_ended = any(node.last.stage is Stage.ENDED for node in observed.nodes)
+    has_ended = any(node.last.stage is ProcessStage.ENDED for node in observed.nodes)
     return ExitCode.STOPPED if has_ended else ExitCode.NETWORK
 
 
 class _Run:
     """The facts about the whole run on which the next step of each node depends."""
 
-    def __init__(self, wanted: Wanted, observed: Observed) -> None:
+    def __init__(self, wanted: DesiredState, observed: ObservedState) -> None:
         self._wanted = wanted
         self._observed = observed
         self._now = observed.now
         nodes = observed.nodes
-        gone = [node for node in nodes if node.last.stage is Stage.ENDED]
+        gone = [node for node in nodes if node.last.stage is ProcessStage.ENDED]
         self._has_trained = any(node.has_joined or node.late for node in nodes)
         is_misconfigured = any(node.last.exit_code in SETUP_CODES for node in gone)
         self.is_stopping = wanted.goal in (Goal.STOP, Goal.KILL) or (
             is_misconfigured and wanted.starts and not self._has_trained
         )
         # A node that is started after the end would find no peers, and begin a run of its own.
-        ends = [node.since for node in gone if node.last.state is State.FINISHED]
+        ends = [node.since for node in gone if node.last.state is DisplayState.FINISHED]
         if not any(map(self._may_have_peers, nodes)):
-            ends += [node.since for node in gone if node.last.state is State.STOPPED]
+            ends += [node.since for node in gone if node.last.state is DisplayState.STOPPED]
         self._over_at = min(ends, default=None)
 
     @staticmethod
-    def _may_have_peers(node: Seen) -> bool:
-        is_training = node.last.stage is Stage.TRAINING and not node.last.problem
-        is_queued = node.last.stage is Stage.QUEUED
+    def _may_have_peers(node: TrackedNode) -> bool:
+        is_training = node.last.stage is ProcessStage.TRAINING and not node.last.problem
+        is_queued = node.last.stage is ProcessStage.QUEUED
         return is_queued or (is_training and (node.has_joined or not node.late))
 
-    def step(self, node: Seen) -> Action | None:
+    def step(self, node: TrackedNode) -> Action | None:
         """Returns the node's next action if its machine answers, WAIT, or None if it is done."""
         if not node.last.is_alive:
             if start := self._start(node):
                 return start
             wants_files = self._observed.begun and self._wanted.goal is not Goal.DETACH
             if wants_files and not node.last.fetched and node.tries < TRIES_MAX:
-                return Fetch(node.rank)
+                return FetchFiles(node.rank)
             return None
         if node.tries >= TRIES_MAX:
             return None
         if node.signal or self._signal(node):
             return self._end(node)
-        if node.last.stage is Stage.READY:
-            return Release(node.rank) if self._observed.begun else None
-        if node.last.stage in (Stage.QUEUED, Stage.TRAINING) and self._wanted.goal is Goal.DETACH:
+        if node.last.stage is ProcessStage.READY:
+            return ReleaseNode(node.rank) if self._observed.begun else None
+        if node.last.stage in (ProcessStage.QUEUED, ProcessStage.TRAINING) and self._wanted.goal is Goal.DETACH:
             return None
         return self._follow(node)
 
-    def _follow(self, node: Seen) -> Action:
-        return Step.WAIT if node.last.fetched else Fetch(node.rank)
+    def _follow(self, node: TrackedNode) -> Action:
+        return LauncherAction.WAIT if node.last.fetched else FetchFiles(node.rank)
 
-    def _start(self, node: Seen) -> Action | None:
+    def _start(self, node: TrackedNode) -> Action | None:
         """Starts a node that was never started, was killed, or had ended before this command."""
-        is_due = node.last.stage is Stage.IDLE or node.last.was_killed or not node.was_alive
+        is_due = node.last.stage is ProcessStage.IDLE or node.last.was_killed or not node.was_alive
         if not (is_due and self._wanted.starts) or self.is_stopping or self._over_at is not None:
             return None
         if not node.starts:
             if not self._observed.begun or not self._has_trained:
-                return Start(node.rank)
-            return Start(node.rank, True, "the node is not running: starting it")
+                return StartNode(node.rank)
+            return StartNode(node.rank, True, "the node is not running: starting it")
         lifetime_s = node.since - node.starts[-1]
         restart = plan_restart(node.attempts, made_progress=node.has_joined, crashed_after_s=lifetime_s)
         must_report = self._wanted.goal is Goal.DETACH or not self._observed.begun
         if restart is None or (must_report and node.failures):
             return None
         if self._now < node.since + restart.pause_s:
-            return Step.WAIT
+            return LauncherAction.WAIT
         count = f" ({restart.failures} of at most {RESTARTS_MAX} times in a row)" if restart.failures else ""
-        return Start(node.rank, self._observed.begun, f"starting it again{count}", restart.failures + 1)
+        return StartNode(node.rank, self._observed.begun, f"starting it again{count}", restart.failures + 1)
 
-    def _signal(self, node: Seen) -> Signal | None:
+    def _signal(self, node: TrackedNode) -> SignalNode | None:
         """Returns the signal that asks a living node to end, or None if it shall go on."""
-        if node.last.stage is Stage.OUTDATED:
-            return Signal(node.rank, signal.SIGTERM, "ending the process of an earlier launch")
+        if node.last.stage is ProcessStage.OUTDATED:
+            return SignalNode(node.rank, signal.SIGTERM, "ending the process of an earlier launch")
         if self.is_stopping:
-            return Signal(node.rank, self._wanted.stop_signal)
+            return SignalNode(node.rank, self._wanted.stop_signal)
         if is_apart(node, self._observed):
             reason = "it can't reach the other nodes, and would spend the budget again: stopping it"
-            return Signal(node.rank, signal.SIGTERM, reason)
+            return SignalNode(node.rank, signal.SIGTERM, reason)
         # Within ``DRAIN_S``, every node that has taken part in the run has logged its last row.
-        grace_s = 0.0 if node.late or node.last.stage is Stage.QUEUED else DRAIN_S
+        grace_s = 0.0 if node.late or node.last.stage is ProcessStage.QUEUED else DRAIN_S
         is_over = self._over_at is not None and self._now >= self._over_at + grace_s
-        if is_over and (not node.has_joined or node.last.stage is not Stage.TRAINING):
+        if is_over and (not node.has_joined or node.last.stage is not ProcessStage.TRAINING):
             reason = "the run is over, so this node can't join it"
-            return Signal(node.rank, signal.SIGTERM, reason, dismisses=True)
+            return SignalNode(node.rank, signal.SIGTERM, reason, dismisses=True)
         return None
 
-    def _end(self, node: Seen) -> Action | None:
+    def _end(self, node: TrackedNode) -> Action | None:
         """Signals a node that shall end, kills it if it doesn't, and at last gives it up."""
         wanted = self._wanted
         waited_s = self._now - node.signalled_at
         if node.signal == signal.SIGKILL:
-            return Step.WAIT if waited_s < ENDING_S else None
+            return LauncherAction.WAIT if waited_s < ENDING_S else None
         if wanted.goal is Goal.KILL:
-            return Signal(node.rank, signal.SIGKILL)
+            return SignalNode(node.rank, signal.SIGKILL)
         if not node.signal:
             return self._signal(node)
         if waited_s < wanted.stop_s:
             return self._follow(node)
         reason = f"still running {wanted.stop_s:g} s after the signal: killed"
-        return Signal(node.rank, signal.SIGKILL, reason) if wanted.kills else None
+        return SignalNode(node.rank, signal.SIGKILL, reason) if wanted.kills else None
 
     def preparation(self, actions: list[Action], *, is_waiting: bool) -> list[Action]:
         """Returns the actions before the run begins. ``is_waiting`` says that checks go on."""
@@ -507,22 +507,22 @@ class _Run:
             or not all(isinstance(problem, NetworkError) for problem in problems)
             or len(present) < self._wanted.wait_for
         )
-        is_running = any(node.last.stage is Stage.TRAINING for node in nodes)  # It answered late.
+        is_running = any(node.last.stage is ProcessStage.TRAINING for node in nodes)  # It answered late.
         if is_running or (must_fail and is_waiting and self._now > self._wanted.since + REPORT_S):
-            return [Step.FINISH]
+            return [LauncherAction.FINISH]
         if is_waiting:
             return actions
         ranks = [node.rank for node in present if node.last.listens]
         if unprobed := [rank for rank in ranks if not nodes[rank].probed]:
-            return [Probe(rank, tuple(peer for peer in ranks if peer != rank)) for rank in unprobed]
-        ready = sum(node.last.stage is Stage.READY for node in present)
-        return [Step.FINISH if must_fail or ready < self._wanted.wait_for else Step.BEGIN]
+            return [ProbePeers(rank, tuple(peer for peer in ranks if peer != rank)) for rank in unprobed]
+        ready = sum(node.last.stage is ProcessStage.READY for node in present)
+        return [LauncherAction.FINISH if must_fail or ready < self._wanted.wait_for else LauncherAction.BEGIN]
 
-    def awaits(self, absent: Sequence[Seen]) -> bool:
+    def awaits(self, absent: Sequence[TrackedNode]) -> bool:
         """Returns whether to wait for the machines of the ``absent`` nodes, which aren't done."""
         if self._wanted.goal is Goal.DETACH:
             return False
-        running = [node for node in absent if node.used or node.last.stage is Stage.QUEUED]
+        running = [node for node in absent if node.used or node.last.stage is ProcessStage.QUEUED]
         awaited = [node for node in absent if node.was_alive] if self.is_stopping else running
         lost_at = [node.lost_at for node in awaited]
         changed_at = [node.since for node in self._observed.nodes]

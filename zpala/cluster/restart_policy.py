@@ -14,14 +14,14 @@ PAUSES_S = (0.0, 1.0, 5.0, 25.0)  # the pause after a crash, by the number of fa
 STABLE_S = 600.0
 
 
-class Restart(NamedTuple):
+class RestartDecision(NamedTuple):
     """The decision to start a node after ``pause_s`` seconds. Its last ``failures`` starts have failed."""
 
     failures: int
     pause_s: float
 
 
-def plan_restart(attempts: int, *, made_progress: bool, crashed_after_s: float | None) -> Restart | None:
+def plan_restart(attempts: int, *, made_progress: bool, crashed_after_s: float | None) -> RestartDecision | None:
     """Judges the last start of a node, and returns its next start, or None to give the node up.
 
     Args:
@@ -33,4 +33,4 @@ def plan_restart(attempts: int, *, made_progress: bool, crashed_after_s: float |
     failures = 0 if made_progress and is_stable else attempts
     if failures > RESTARTS_MAX:
         return None
-    return Restart(failures, 0.0 if crashed_after_s is None else PAUSES_S[failures])
+    return RestartDecision(failures, 0.0 if crashed_after_s is None else PAUSES_S[failures])

@@ -20,13 +20,13 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from zpala.cluster.action_executor import Loop, sight
-from zpala.cluster.control_loop import Watch
+from zpala.cluster.action_executor import ActionExecutor, sight
+from zpala.cluster.control_loop import ControlLoop
 from zpala.cluster.launch_display import Display
-from zpala.cluster.plan import Machines, find_plan, new_plan
-from zpala.cluster.reconciler import Goal, Sighting, Stage, Wanted
-from zpala.cluster.slurm.backends import SlurmNode, queue_of
-from zpala.cluster.slurm.commands import CLUSTER_FILE, FOLDER, Queue, Slurm, job_file
+from zpala.cluster.plan import RemoteOptions, find_plan, new_plan
+from zpala.cluster.reconciler import DesiredState, Goal, ObservedStatus, ProcessStage
+from zpala.cluster.slurm.backends import SlurmBackend, queue_of
+from zpala.cluster.slurm.commands import CLUSTER_FILE, FOLDER, Queue, SlurmClient, job_file
 from zpala.cluster.slurm.script import (
     ANNOUNCEMENT,
     preparation_lines,
@@ -38,8 +38,8 @@ from zpala.cluster.slurm.script import (
 from zpala.cluster.slurm.submission import Submission, sbatch_options
 from zpala.cluster.ssh_launch import changed_settings, check_changes
 from zpala.cluster.timeouts import checkpoint_limit_s, stop_limit_s
-from zpala.errors import ConfigError, RunDirectoryError, Unknown
-from zpala.node.setup.resume import Command
+from zpala.errors import ConfigError, RunDirectoryError, SlurmStateUnknown
+from zpala.node.setup.resume import Invocation
 from zpala.runs.code_snapshot import freeze, protect
 from zpala.runs.directory import (
     LAUNCH_FILE,
@@ -52,12 +52,12 @@ from zpala.runs.directory import (
     writing,
 )
 from zpala.runs.manifest import add_revision, newest_record
-from zpala.runs.rendezvous import Meeting, hosts_of, node_name, open_meeting
+from zpala.runs.rendezvous import Rendezvous, hosts_of, node_name, open_meeting
 
 _log = logging.getLogger(__name__)
 
 
-class SlurmRun:
+class SlurmLaunch:
     """Runs ``command`` as Slurm jobs, in the locked directory ``run``.
 
     Call ``open``, ``submit`` for every rank, and ``prepare``. Then release its ``submission``, and ``watch``.
@@ -66,7 +66,7 @@ class SlurmRun:
     """
 
     def __init__(
-        self, command: Command, run: Path, machines: Machines, display: Display, check: Callable[[], None]
+        self, command: Invocation, run: Path, machines: RemoteOptions, display: Display, check: Callable[[], None]
     ) -> None:
         self.display = display
         self._command = command
@@ -103,7 +103,7 @@ class SlurmRun:
             _log.warning(text, earlier_options)
         before = newest_record(run)
         changes = "" if before is None else changed_settings(before, self._command.record)
-        self._is_finished = not changes and Meeting(run).listing().is_finished()
+        self._is_finished = not changes and Rendezvous(run).listing().is_finished()
         self._attaches = before is not None and (bool(existing) or self._is_finished)
         if before is not None:
             check_changes(run, changes, before, self._command.record, attaches=self._attaches)
@@ -124,11 +124,11 @@ class SlurmRun:
         submission = self.submission
         slurm = submission.queue.slurm
         if self._machines.slurm is not None:
-            slurm = Slurm.of_this_shell(self._options.cluster, plan.site)
+            slurm = SlurmClient.of_this_shell(self._options.cluster, plan.site)
         if re.search("^all$|,", slurm.site.get("SLURM_CLUSTERS", "")):
             raise ConfigError("the nodes of a run must be on one cluster. Name it in --slurm: -M NAME.")
         if not self._is_new and slurm.site != submission.queue.slurm.site:
-            with suppress(Unknown):  # Held jobs of an earlier attempt would stay on the other cluster.
+            with suppress(SlurmStateUnknown):  # Held jobs of an earlier attempt would stay on the other cluster.
                 submission.confirm()
         plan.site = slurm.site
         name = submission.patiently(slurm.cluster_name)
@@ -189,7 +189,7 @@ class SlurmRun:
 
     def stop_surplus_jobs(self) -> None:
         queue = self.submission.queue
-        meeting = Meeting(self._run)
+        meeting = Rendezvous(self._run)
         for rank, job in self.submission.existing.items():
             if rank >= self._facts.nodes:
                 self.submission.patiently(partial(queue.slurm.stop_job, job, meeting, meeting.newest(rank)))
@@ -197,14 +197,14 @@ class SlurmRun:
 
     def watch(self, goal: Goal, received: list[int]) -> int:
         """Follows the jobs, and returns the exit status. It obeys the signals in ``received``, and adds new ones."""
-        nodes = [SlurmNode(self._run, host, self.submission.queue) for host in hosts_of((), self._facts.nodes)]
-        wanted = Wanted(goal, time.monotonic(), stop_limit_s(self._command.config), starts=False)
+        nodes = [SlurmBackend(self._run, host, self.submission.queue) for host in hosts_of((), self._facts.nodes)]
+        wanted = DesiredState(goal, time.monotonic(), stop_limit_s(self._command.config), starts=False)
         sightings = list(map(sight, nodes))
         for rank in self.submission.ids.keys() | self.submission.existing.keys():
             if rank < len(nodes) and sightings[rank].problem:  # Its job exists, even if Slurm is silent now.
-                sightings[rank] = Sighting(Stage.QUEUED)
-        watch = Watch(self._run, nodes, wanted, self.display, received=received)
-        with self.display, closing(Loop(nodes, sightings)) as loop:
+                sightings[rank] = ObservedStatus(ProcessStage.QUEUED)
+        watch = ControlLoop(self._run, nodes, wanted, self.display, received=received)
+        with self.display, closing(ActionExecutor(nodes, sightings)) as loop:
             for rank in self.submission.ids:
                 loop.nodes[rank] = replace(loop.nodes[rank], starts=(wanted.since,))
             self.display.introduce()
@@ -241,7 +241,7 @@ class SlurmRun:
         if not self._attaches:
             plan.cwd = Path.cwd()
             freeze(run, add_revision(run, command.record))
-            Meeting(run).reopen()
+            Rendezvous(run).reopen()
             # The directory may be moved between two launches.
             config_toml = command.config.with_run(directory=None).to_toml()
             write_run_files(run, config_toml=config_toml, hosts_text="", resume=True)

@@ -13,30 +13,30 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
-from zpala.cluster.action_executor import Loop, at_once, close_all, sight
-from zpala.cluster.control_loop import Watch
+from zpala.cluster.action_executor import ActionExecutor, at_once, close_all, sight
+from zpala.cluster.control_loop import ControlLoop
 from zpala.cluster.launch_display import Display
-from zpala.cluster.plan import Machines, is_on_machines, load_plan, new_plan
+from zpala.cluster.plan import RemoteOptions, is_on_machines, load_plan, new_plan
 from zpala.cluster.reconciler import (
     Action,
+    DesiredState,
     Goal,
-    Observed,
-    Release,
-    Sighting,
-    Stage,
-    Step,
-    Wanted,
+    LauncherAction,
+    ObservedState,
+    ObservedStatus,
+    ProcessStage,
+    ReleaseNode,
     is_fetched,
     is_finished,
     must_attach,
     renewed,
 )
-from zpala.cluster.remote.backend import RemoteNode
+from zpala.cluster.remote.backend import SshBackend
 from zpala.cluster.timeouts import stop_limit_s
 from zpala.errors import ConfigError, Error, ExitCode, NetworkError, RunDirectoryError, list_names
 from zpala.experience.earlier_runs import step_files
 from zpala.gossip.hosts import Host
-from zpala.node.setup.resume import Command
+from zpala.node.setup.resume import Invocation
 from zpala.runs.checkpoints import portable_files
 from zpala.runs.directory import (
     LAUNCH_FILE,
@@ -49,18 +49,18 @@ from zpala.runs.directory import (
     write_run_files,
     writing,
 )
-from zpala.runs.manifest import Record, add_revision, describe_differences, digest, parse_record
+from zpala.runs.manifest import Manifest, add_revision, describe_differences, digest, parse_record
 from zpala.runs.trained_models import load_agents
 from zpala.system.tables_and_progress import progress
 
 _log = logging.getLogger(__name__)
 
 
-class RemoteRun:
+class SshLaunch:
     """Runs ``command`` on the machines ``hosts``, with ``run`` as the locked run directory."""
 
     def __init__(
-        self, command: Command, run: Path, hosts: Sequence[Host], machines: Machines, display: Display
+        self, command: Invocation, run: Path, hosts: Sequence[Host], machines: RemoteOptions, display: Display
     ) -> None:
         self._command = command
         self._run = run
@@ -85,7 +85,7 @@ class RemoteRun:
         self._unfetched: set[str] = set()
         with suppress(OSError, ValueError):
             self._unfetched = set((run / UNFETCHED).read_text(encoding="utf-8").split())
-        self._nodes = [RemoteNode(plan, host, run) for host in plan.hosts]
+        self._nodes = [SshBackend(plan, host, run) for host in plan.hosts]
 
     def run(self) -> int:
         """Starts or finds the nodes, watches them, and returns the launcher's exit status."""
@@ -98,11 +98,14 @@ class RemoteRun:
         config = self._command.config
         wait_for = config.gossip.wait_for
         needed = len(sightings) if wait_for == "all" else min(wait_for, len(sightings))
-        wanted = Wanted(self._goal, time.monotonic(), stop_limit_s(config), wait_for=needed)
-        watch = Watch(self._run, self._nodes, wanted, self._display, self._before_action)
+        wanted = DesiredState(self._goal, time.monotonic(), stop_limit_s(config), wait_for=needed)
+        watch = ControlLoop(self._run, self._nodes, wanted, self._display, self._before_action)
         if attaches:
             self._save()
-        with self._display, closing(Loop(self._nodes, sightings, begun=attaches, used=self._unfetched)) as loop:
+        with (
+            self._display,
+            closing(ActionExecutor(self._nodes, sightings, begun=attaches, used=self._unfetched)) as loop,
+        ):
             observed = watch.run(loop)
             if not observed.begun:
                 return watch.cancelled() or self._raise_problems(observed)
@@ -126,7 +129,7 @@ class RemoteRun:
                 self._run.rmdir()
                 RUNS.rmdir()
 
-    def _attaches(self, sightings: Sequence[Sighting]) -> bool:
+    def _attaches(self, sightings: Sequence[ObservedStatus]) -> bool:
         """Returns whether to follow the nodes of an earlier command, instead of starting them.
 
         Raises RunDirectoryError if they still run, and this command would change the run.
@@ -157,10 +160,10 @@ class RemoteRun:
 
     def _before_action(self, action: Action) -> None:
         """Saves what a later command must know of ``action``, in case this one is killed."""
-        if action is Step.BEGIN:
+        if action is LauncherAction.BEGIN:
             add_revision(self._run, self._command.record)
             self._save()
-        elif isinstance(action, Release):
+        elif isinstance(action, ReleaseNode):
             self._unfetched.add(self._nodes[action.rank].host.name)
             self._save_unfetched()
 
@@ -180,8 +183,8 @@ class RemoteRun:
             else:
                 (self._run / UNFETCHED).unlink(missing_ok=True)
 
-    def _tidy(self, nodes: Sequence[RemoteNode]) -> None:
-        def tidy(node: RemoteNode) -> str:
+    def _tidy(self, nodes: Sequence[SshBackend]) -> None:
+        def tidy(node: SshBackend) -> str:
             try:
                 folder = node.tidy()
             except Error as error:
@@ -191,9 +194,9 @@ class RemoteRun:
         for node, text in zip(nodes, at_once(nodes, tidy), strict=True):
             self._display.note(node.host.name, text)
 
-    def _raise_problems(self, observed: Observed) -> int:
+    def _raise_problems(self, observed: ObservedState) -> int:
         """Raises one error that lists the problems of all machines."""
-        if any(node.last.stage is Stage.TRAINING for node in observed.nodes):
+        if any(node.last.stage is ProcessStage.TRAINING for node in observed.nodes):
             raise NetworkError("a machine has answered late, and the run goes on there. Repeat the command.")
         labels: dict[str, list[str]] = {}  # the nodes, by error message
         errors = []
@@ -212,14 +215,14 @@ class RemoteRun:
         raise error_type("\n".join(lines), errors[0].exit_code)
 
 
-def changed_settings(before: Record, now: Record) -> str:
+def changed_settings(before: Manifest, now: Manifest) -> str:
     """Describes what differs between two records of a run besides files, or returns ""."""
     differences = before.differences(now)
     files = before.checksums().keys() | now.checksums().keys()
     return describe_differences({name: differences[name] for name in differences.keys() - files})
 
 
-def check_changes(run: Path, changes: str, before: Record, now: Record, *, attaches: bool) -> None:
+def check_changes(run: Path, changes: str, before: Manifest, now: Manifest, *, attaches: bool) -> None:
     """Refuses ``changes`` to a run that is still running, and warns of edited files."""
     if changes and attaches:
         raise RunDirectoryError(

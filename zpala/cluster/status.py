@@ -22,9 +22,9 @@ from rich.text import Text
 
 from zpala.cluster.action_executor import Backend, at_once, close_all, sight
 from zpala.cluster.plan import copy_error, find_plan, is_on_machines, load_plan
-from zpala.cluster.port_backend import PortNode
-from zpala.cluster.reconciler import Sighting, State
-from zpala.cluster.remote.backend import RemoteNode
+from zpala.cluster.port_backend import PortBackend
+from zpala.cluster.reconciler import DisplayState, ObservedStatus
+from zpala.cluster.remote.backend import SshBackend
 from zpala.cluster.slurm.backends import Backends
 from zpala.errors import RunDirectoryError, describe_status
 from zpala.gossip.hosts import Host, HostList
@@ -50,12 +50,12 @@ class NodeReport(NamedTuple):
     """A node's sighting, with a message that says what is wrong and what to do, or ""."""
 
     host: Host
-    sighting: Sighting
+    sighting: ObservedStatus
     advice: str = ""
     last_row: Mapping[str, float] = MappingProxyType({})  # the final metrics of a node that has ended
 
 
-class Nodes:
+class StatusPoller:
     """The nodes of a run that another command has started. It keeps its connections until closed.
 
     ``peers`` is a hosts.txt or a run directory, which also tells how nodes have ended, and where
@@ -70,7 +70,7 @@ class Nodes:
         self._fetches = fetches
         self._source: object = None  # what the backends were made from
 
-    def sightings(self) -> list[Sighting]:
+    def sightings(self) -> list[ObservedStatus]:
         """Observes all nodes at once. Raises ``Error`` if ``peers`` or the key can't be used."""
         self._find_backends()
         return at_once(self.backends, sight)
@@ -107,7 +107,7 @@ class Nodes:
                 self.close()
                 self._source = plan
                 self.backends = [
-                    RemoteNode(plan, host, run, fetches=self._fetches, answer_s=self._answer_s) for host in plan.hosts
+                    SshBackend(plan, host, run, fetches=self._fetches, answer_s=self._answer_s) for host in plan.hosts
                 ]
             return
         self.close()
@@ -120,7 +120,9 @@ class Nodes:
                 _refuse_copy(directory)
         keys = self._keys(hosts, run or peers.parent) if hosts.keyed else ()
         self.backends = [
-            PortNode(host, directory, key_among(hosts, keys), self._answer_s, launched=launcher is not Launcher.MANUAL)
+            PortBackend(
+                host, directory, key_among(hosts, keys), self._answer_s, launched=launcher is not Launcher.MANUAL
+            )
             for host, directory in zip(hosts, directories, strict=True)
         ]
 
@@ -143,11 +145,11 @@ def _refuse_copy(directory: Path) -> None:
             raise copy_error(directory.parents[1], facts.directory.parent.parent)
 
 
-def advice_of(sighting: Sighting) -> str:
+def advice_of(sighting: ObservedStatus) -> str:
     """Returns why a node can't be reached or has failed, or "" if neither is so."""
     if error := sighting.problem or sighting.failure:
         return str(error)
-    if sighting.state is not State.FAILED:
+    if sighting.state is not DisplayState.FAILED:
         return ""
     if sighting.exit_code is None:
         return "its process was killed, or its machine went down"
@@ -157,7 +159,7 @@ def advice_of(sighting: Sighting) -> str:
 def watch(peers: Path, key: Path | None, render: Callable[[Sequence[NodeReport]], str]) -> None:
     """Keeps showing the status of all nodes until Ctrl-C."""
     console = Console(file=own_stdout())
-    with suppress(KeyboardInterrupt), closing(Nodes(peers, key)) as nodes:
+    with suppress(KeyboardInterrupt), closing(StatusPoller(peers, key)) as nodes:
         if not console.is_terminal or console.is_dumb_terminal:
             while print_result(render(nodes.reports())):
                 time.sleep(WATCH_S)
@@ -168,7 +170,7 @@ def watch(peers: Path, key: Path | None, render: Callable[[Sequence[NodeReport]]
                 time.sleep(WATCH_S)
 
 
-def compared(hosts: Sequence[Host], sightings: Sequence[Sighting]) -> list[NodeReport]:
+def compared(hosts: Sequence[Host], sightings: Sequence[ObservedStatus]) -> list[NodeReport]:
     """Returns a report for each node, with advice if it has a problem or doesn't fit the others."""
     statuses = [sighting.status for sighting in sightings if sighting.status is not None]
     run_id = mode([status.run_id for status in statuses if status.run_id] or [b""])
@@ -263,7 +265,7 @@ def node_table(rows: Sequence[Mapping[str, str]]) -> Table:
     return table
 
 
-def state_text(state: State, queue_reason: str) -> str:
+def state_text(state: DisplayState, queue_reason: str) -> str:
     return f"{state} ({queue_reason})" if queue_reason else state
 
 

@@ -8,10 +8,18 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from zpala.cluster.action_executor import TICK_S, Loop
+from zpala.cluster.action_executor import TICK_S, ActionExecutor
 from zpala.cluster.port_backend import NodeAbsent
-from zpala.cluster.reconciler import Goal, Seen, Sighting, State, Step, Wanted, reconcile
-from zpala.cluster.status import Nodes, advice_of
+from zpala.cluster.reconciler import (
+    DesiredState,
+    DisplayState,
+    Goal,
+    LauncherAction,
+    ObservedStatus,
+    TrackedNode,
+    reconcile,
+)
+from zpala.cluster.status import StatusPoller, advice_of
 from zpala.cluster.timeouts import REPLAY_CHECKPOINT_S
 from zpala.environments.settings import EnvironmentConfig
 from zpala.errors import RunDirectoryError
@@ -23,7 +31,7 @@ START_S = 15.0  # A starting node may need this long to answer, because it loads
 END_S = REPLAY_CHECKPOINT_S + EnvironmentConfig().timeout_s  # The run's settings are unknown here.
 
 
-class Result(NamedTuple):
+class StopResult(NamedTuple):
     """A node's name, the message for the user, and whether the node no longer runs."""
 
     node: str
@@ -31,22 +39,22 @@ class Result(NamedTuple):
     ended: bool
 
 
-def stop(peers: Path, key: Path | None) -> list[Result]:
+def stop(peers: Path, key: Path | None) -> list[StopResult]:
     """Stops the nodes of a run directory or hosts.txt, and waits until they have ended."""
     with ExitStack() as stack:
         is_watched = peers.is_dir() and not _take_over(peers, stack)
-        nodes = stack.enter_context(closing(Nodes(peers, key, START_S, fetches=not is_watched)))
+        nodes = stack.enter_context(closing(StatusPoller(peers, key, START_S, fetches=not is_watched)))
         try:
             before = nodes.sightings()  # A launcher that got the request first could end the nodes unseen.
         finally:
             if is_watched:
                 with suppress(OSError):  # The nodes still get the request themselves.
                     write_atomically(peers / STOP_REQUEST, "")
-        loop = stack.enter_context(closing(Loop(nodes.backends, before)))
-        wanted = Wanted(Goal.STOP, time.monotonic(), END_S, kills=False)
-        while (actions := reconcile(wanted, loop.observed)) != [Step.FINISH]:
+        loop = stack.enter_context(closing(ActionExecutor(nodes.backends, before)))
+        wanted = DesiredState(Goal.STOP, time.monotonic(), END_S, kills=False)
+        while (actions := reconcile(wanted, loop.observed)) != [LauncherAction.FINISH]:
             for action in actions:
-                assert not isinstance(action, Step)  # noqa: S101  # The run has begun.
+                assert not isinstance(action, LauncherAction)  # noqa: S101  # The run has begun.
                 loop.submit(action)
             loop.collect()
         # The launcher ends the nodes that were just being started, and fetches the last files.
@@ -54,7 +62,7 @@ def stop(peers: Path, key: Path | None) -> list[Result]:
         while is_watched and is_locked(peers) and time.monotonic() < deadline:
             time.sleep(TICK_S)
         return [
-            Result(backend.host.name, *_outcome(node, before[node.rank].phase in ENDED))
+            StopResult(backend.host.name, *_outcome(node, before[node.rank].phase in ENDED))
             for backend, node in zip(nodes.backends, loop.nodes, strict=True)
         ]
 
@@ -68,13 +76,13 @@ def _take_over(run: Path, stack: ExitStack) -> bool:
     return True
 
 
-def _outcome(node: Seen, had_finished: bool) -> tuple[str, bool]:
+def _outcome(node: TrackedNode, had_finished: bool) -> tuple[str, bool]:
     """Returns the message about a node after the attempt to stop it, and whether it has ended."""
     last = node.last
     if isinstance(last.problem, NodeAbsent):
         return f"not running: {last.problem}", True
     if last.problem:
-        return f"{Sighting(problem=last.problem).state}: {last.problem}", False
+        return f"{ObservedStatus(problem=last.problem).state}: {last.problem}", False
     if last.is_alive and node.failures:
         return str(node.failures[-1]), False
     if last.is_alive:
@@ -82,14 +90,14 @@ def _outcome(node: Seen, had_finished: bool) -> tuple[str, bool]:
     if not last.fetched:
         reasons = map(str, node.failures)
         return " ".join(["ended, but its last files are not fetched.", *reasons]), False
-    if had_finished or last.state is State.FINISHED:
+    if had_finished or last.state is DisplayState.FINISHED:
         return "finished already", True
     if node.signal and last.exit_code is None:  # A port doesn't tell an exit status.
-        return State.STOPPED, True
-    if last.state is State.STOPPED and not node.was_alive:
+        return DisplayState.STOPPED, True
+    if last.state is DisplayState.STOPPED and not node.was_alive:
         return "stopped already", True
     return ": ".join(filter(None, (last.state, advice_of(last)))), True
 
 
-def as_text(results: list[Result]) -> str:
+def as_text(results: list[StopResult]) -> str:
     return "\n".join(f"{result.node}: {printable(result.text)}" for result in results)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, get_origin
 
 from zpala.config.score_metrics import AT_LEAST, AT_MOST, RETURN
 from zpala.config.sections import fields
-from zpala.config.source import Source
+from zpala.config.source import SettingsSource
 from zpala.config.toml_files import restore_none
 from zpala.errors import ConfigError
 
@@ -79,7 +79,7 @@ def table_of(key: str) -> str | None:
     return next((table for table in TABLES if key.startswith(f"{table}.")), None)
 
 
-def command_line_source(overrides: Mapping[str, object]) -> Source:
+def command_line_source(overrides: Mapping[str, object]) -> SettingsSource:
     """Returns the command line's settings, with the options that error messages cite for them."""
     places = {}
     for key in overrides:
@@ -90,7 +90,7 @@ def command_line_source(overrides: Mapping[str, object]) -> Source:
             places[key] = f"{_FLAGS[key]} (or --set {key})"
         else:
             places[key] = f"--set {key}"
-    return Source("", dict(overrides), places)
+    return SettingsSource("", dict(overrides), places)
 
 
 def parse_option(setting: str, text: str) -> object:

@@ -16,12 +16,12 @@ from pydantic import ValidationError
 
 from zpala.config.options import TABLES, command_line_source
 from zpala.config.sections import Config, fields
-from zpala.config.source import Source
+from zpala.config.source import SettingsSource
 from zpala.config.toml_files import file_source, preset_source
 from zpala.config.validation import check_source, explain_invalid_value
 from zpala.errors import ConfigError
 from zpala.system.user_code.files import absolute_file, file_label
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 if TYPE_CHECKING:
     from zpala.rl.learning.algorithm import Algorithm
@@ -43,16 +43,16 @@ _TUNED = (
 _ATARI_ONLY = ("environment.life_loss", "algorithm.clip_rewards")
 
 
-def load_config(run_file: Path | Source | None, overrides: Mapping[str, object]) -> Config:
+def load_config(run_file: Path | SettingsSource | None, overrides: Mapping[str, object]) -> Config:
     """Merges the settings from all sources into one validated ``Config``, or raises ConfigError.
 
     ``overrides`` has the settings of the command line, by dotted name such as "run.seed".
     """
     sources = [command_line_source(overrides)]
     if run_file is not None:
-        sources.append(run_file if isinstance(run_file, Source) else file_source(run_file))
+        sources.append(run_file if isinstance(run_file, SettingsSource) else file_source(run_file))
     if _is_plain_atari(sources):
-        sources.append(Source("the default for Atari games", {"preset": "pala"}, {}))
+        sources.append(SettingsSource("the default for Atari games", {"preset": "pala"}, {}))
     if with_preset := [source for source in sources if source.values.get("preset") is not None]:
         sources.append(preset_source(with_preset[0].values["preset"], with_preset[0]))
     name, algorithm = _choose_algorithm(sources)
@@ -60,7 +60,7 @@ def load_config(run_file: Path | Source | None, overrides: Mapping[str, object])
     sources = _without_values_for_others(sources, label, algorithm)
     if with_preset:
         sources[-1] = _adapt_atari_preset(sources, algorithm)
-    sources.append(Source(f"DEFAULTS of {label}", algorithm.DEFAULTS, {}))
+    sources.append(SettingsSource(f"DEFAULTS of {label}", algorithm.DEFAULTS, {}))
 
     tree: dict[str, Any] = {"algorithm": {}}
     places: dict[str, str] = {}
@@ -84,7 +84,7 @@ def load_config(run_file: Path | Source | None, overrides: Mapping[str, object])
         raise ConfigError(f"{label}: invalid settings: {type(error).__name__}: {error}{raised_at(error)}.") from error
 
 
-def _is_plain_atari(sources: Sequence[Source]) -> bool:
+def _is_plain_atari(sources: Sequence[SettingsSource]) -> bool:
     """Returns whether the ``sources`` name an Atari game, and no preset, algorithm or network."""
     values: dict[str, Any] = dict(ChainMap(*(dict(source.values) for source in sources)))
     env_id = values.get("environment.id")
@@ -95,7 +95,7 @@ def _is_plain_atari(sources: Sequence[Source]) -> bool:
     return is_atari(env_id)
 
 
-def _adapt_atari_preset(sources: Sequence[Source], algorithm: type[Algorithm]) -> Source:
+def _adapt_atari_preset(sources: Sequence[SettingsSource], algorithm: type[Algorithm]) -> SettingsSource:
     """Returns the preset, the last of the ``sources``, without its values for Atari if the environment is another.
 
     Only ALE reports lives. Clipping would make a reward of 100 worth as much as one of 1, so the
@@ -117,12 +117,13 @@ def _adapt_atari_preset(sources: Sequence[Source], algorithm: type[Algorithm]) -
     return replace(preset, values=values)
 
 
-def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
+def _choose_algorithm(sources: Sequence[SettingsSource]) -> tuple[str, type[Algorithm]]:
     """Returns the name, with an absolute path, and the class of the run's algorithm."""
     from zpala.rl.registry import find_algorithm
 
     source = next(
-        (source for source in sources if "algorithm.name" in source.values), Source("", {"algorithm.name": "a2c"}, {})
+        (source for source in sources if "algorithm.name" in source.values),
+        SettingsSource("", {"algorithm.name": "a2c"}, {}),
     )
     try:
         name = absolute_file(str(source.values["algorithm.name"]))
@@ -131,7 +132,9 @@ def _choose_algorithm(sources: Sequence[Source]) -> tuple[str, type[Algorithm]]:
         raise ConfigError(f"{source.place('algorithm.name')}: algorithm.name: {error}.") from None
 
 
-def _without_values_for_others(sources: Sequence[Source], name: str, algorithm: type[Algorithm]) -> list[Source]:
+def _without_values_for_others(
+    sources: Sequence[SettingsSource], name: str, algorithm: type[Algorithm]
+) -> list[SettingsSource]:
     """Returns ``sources`` without the hyperparameters that were tuned for another algorithm.
 
     A TOML file or preset may be written for DQN while the command line selects PPO. Its values for
@@ -141,7 +144,7 @@ def _without_values_for_others(sources: Sequence[Source], name: str, algorithm: 
     """
     names = (source.values.get("algorithm.name") for source in sources)
     requested = next(filter(None, names), None)
-    kept: list[Source] = []
+    kept: list[SettingsSource] = []
     dropped_keys: set[str] = set()
     tuned_by_source: dict[str, str] = {}
     tuned_for: object = None
@@ -169,7 +172,7 @@ def _without_values_for_others(sources: Sequence[Source], name: str, algorithm: 
     return kept
 
 
-def _tuned_keys(source: Source) -> set[str]:
+def _tuned_keys(source: SettingsSource) -> set[str]:
     """Returns the names of the settings that ``source`` has tuned for its algorithm."""
     if not source.name:
         return set()  # The command line is written for the run's algorithm.
@@ -183,7 +186,7 @@ def _is_subclass(algorithm: type[Algorithm], name: str) -> bool:
     """Returns whether ``algorithm`` is the algorithm called ``name``, or a subclass of it."""
     from zpala.rl.registry import find_algorithm
 
-    reference = Reference.parse(name)
+    reference = CodeReference.parse(name)
     if reference.is_stored:  # Each stored copy is a distinct class, so compare the names.
         return reference.label in [base.__name__ for base in algorithm.__mro__]
     try:

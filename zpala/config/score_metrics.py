@@ -13,7 +13,7 @@ AT_MOST = "<="
 HIGHER_IS_BETTER = (RETURN, "env/is_success", "env/success")
 
 
-class Measure(NamedTuple):
+class ScoreMetric(NamedTuple):
     """The return or a metric of the environment, by which models are judged.
 
     As a string, it has the form of the setting ``run.best_by``: "min env/waiting_time".
@@ -33,7 +33,7 @@ class Measure(NamedTuple):
 class Target(NamedTuple):
     """A condition that ends training when the mean of ``measure`` reaches ``value``."""
 
-    measure: Measure
+    measure: ScoreMetric
     value: float
 
     def __str__(self) -> str:
@@ -43,14 +43,14 @@ class Target(NamedTuple):
         return f"{self.measure.name} {comparison} {self.value:g}"
 
 
-def parse_measure(text: str) -> Measure:
+def parse_measure(text: str) -> ScoreMetric:
     """Parses a string such as "max return" or "min env/waiting_time", or raises ValueError."""
     match = re.fullmatch(rf"(min|max)\s+({RETURN}|env/\S+)", text.strip())
     if match is None:
         raise ValueError(
             "expected min or max, then return or a metric of the environment, such as 'min env/waiting_time'"
         )
-    return Measure(match[2], lower_is_better=match[1] == "min")
+    return ScoreMetric(match[2], lower_is_better=match[1] == "min")
 
 
 def parse_bound(bound: object) -> tuple[str, float]:
@@ -66,18 +66,18 @@ def parse_bound(bound: object) -> tuple[str, float]:
     return comparison, value
 
 
-def parse_target(name: str, bound: float | str, best_by: Measure) -> Target:
+def parse_target(name: str, bound: float | str, best_by: ScoreMetric) -> Target:
     """Returns the target that the metric ``name`` reaches ``bound``, or raises ValueError.
 
     A bound without a comparison takes its direction from ``best_by`` or ``HIGHER_IS_BETTER``.
     """
     comparison, value = parse_bound(bound)
     if comparison:
-        return Target(Measure(name, lower_is_better=comparison == AT_MOST), value)
+        return Target(ScoreMetric(name, lower_is_better=comparison == AT_MOST), value)
     if name == best_by.name:
         return Target(best_by, value)
     if name in HIGHER_IS_BETTER:
-        return Target(Measure(name), value)
+        return Target(ScoreMetric(name), value)
     raise ValueError(
         f"the target of {name} doesn't say whether lower or higher is better. "
         f"Write --target '{name}<={value:g}' or '{name}>={value:g}', with the quotes; "

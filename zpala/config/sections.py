@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
-from zpala.config.score_metrics import RETURN, Measure, Target, parse_bound, parse_measure, parse_target
+from zpala.config.score_metrics import RETURN, ScoreMetric, Target, parse_bound, parse_measure, parse_target
 from zpala.config.toml_files import toml_document, toml_source
 from zpala.environments.settings import EnvironmentConfig
 from zpala.gossip.hosts import NODE_ENVS_MAX
@@ -31,7 +31,7 @@ from zpala.rl.models.settings import NetworkConfig, Patterns
 from zpala.settings_base import Section
 from zpala.system.paths import user_path
 from zpala.system.user_code.files import absolute_file, shipped_path
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 UserPath = Annotated[Path | None, AfterValidator(lambda path: path and user_path(path))]
 
@@ -156,7 +156,7 @@ class RunConfig(Section):
     @classmethod
     def _check_callbacks(cls, callbacks: tuple[str, ...]) -> tuple[str, ...]:
         for text in callbacks:
-            reference = Reference.parse(text)
+            reference = CodeReference.parse(text)
             reference.literals()  # It raises for arguments that can't be read.
             if not reference.place:
                 raise ValueError(f"{text!r} has no colon: write path/to/mine.py:Class or module:Class")
@@ -206,7 +206,7 @@ class RunConfig(Section):
         return {name: value for name, value in sorted(target.items()) if value is not None}
 
     @property
-    def measure(self) -> Measure:
+    def measure(self) -> ScoreMetric:
         """The parsed ``best_by``: the metric and direction by which the best model is chosen."""
         return parse_measure(self.best_by)
 
@@ -215,7 +215,7 @@ class RunConfig(Section):
         """The thresholds that stop training once all are reached, the episode return's first."""
         targets = [parse_target(name, bound, self.measure) for name, bound in self.target.items() if bound is not None]
         if self.target_return is not None:
-            targets.insert(0, Target(Measure(RETURN), self.target_return))
+            targets.insert(0, Target(ScoreMetric(RETURN), self.target_return))
         return targets
 
 
@@ -347,7 +347,7 @@ class Config(Section):
         ``[algorithm]``. Built-in names such as "CartPole-v1" are not filtered out.
         """
         wrappers_and_callbacks = [
-            Reference.parse(text).name for text in (*self.environment.wrappers, *self.run.callbacks)
+            CodeReference.parse(text).name for text in (*self.environment.wrappers, *self.run.callbacks)
         ]
         algorithm_names = [value for value in dict(self.algorithm).values() if isinstance(value, str) and ":" in value]
         environment_names = [self.environment.id, *self.environment.controller_names]

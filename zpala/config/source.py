@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class SettingsSource:
     """The settings from one origin, and the line or option that an error cites for each."""
 
     name: str  # The command line has none.

@@ -11,7 +11,7 @@ from typing import Any
 
 import tomli_w
 
-from zpala.config.source import Source
+from zpala.config.source import SettingsSource
 from zpala.errors import ConfigError, suggest_names
 from zpala.system.paths import decode_text
 
@@ -21,7 +21,7 @@ _HEADER = re.compile(r"\s*\[\s*([^\[\]]+?)\s*\]\s*(#.*)?$")
 _ASSIGNMENT = re.compile(rf"\s*({_KEY}(?:\s*\.\s*{_KEY})*)\s*=")
 
 
-def file_source(path: Path) -> Source:
+def file_source(path: Path) -> SettingsSource:
     """Reads the settings of a run file, or raises ConfigError."""
     try:
         return toml_source(decode_text(path.read_bytes()), str(path))
@@ -31,7 +31,7 @@ def file_source(path: Path) -> Source:
         raise ConfigError(f"{path}: the run file is not UTF-8 text. Save it as UTF-8.") from None
 
 
-def preset_source(name: object, asked_by: Source) -> Source:
+def preset_source(name: object, asked_by: SettingsSource) -> SettingsSource:
     """Reads the settings of a preset. The ConfigError for an unknown name cites ``asked_by``."""
     names = preset_names()
     if name not in names:
@@ -43,7 +43,7 @@ def preset_names() -> list[str]:
     return sorted(file.stem for file in _PRESETS.glob("*.toml"))
 
 
-def toml_source(text: str, name: str) -> Source:
+def toml_source(text: str, name: str) -> SettingsSource:
     """Parses a run file into settings by dotted name. Tables below the sections stay dicts."""
     try:
         tables = tomllib.loads(text)
@@ -57,7 +57,7 @@ def toml_source(text: str, name: str) -> Source:
             values.update({f"{key}.{field}": restore_none(entry) for field, entry in value.items()})
         else:
             values[key] = value
-    return Source(name, values, {key: f"line {number}" for key, number in key_lines(text).items()})
+    return SettingsSource(name, values, {key: f"line {number}" for key, number in key_lines(text).items()})
 
 
 def key_lines(text: str) -> dict[str, int]:

@@ -14,13 +14,13 @@ from pydantic_core import ErrorDetails
 from zpala.config.options import table_of
 from zpala.config.sb3_cleanrl_names import COUNTERPARTS, translation
 from zpala.config.sections import SECTIONS, fields
-from zpala.config.source import Source
+from zpala.config.source import SettingsSource
 from zpala.config.toml_files import toml_document
 from zpala.errors import ConfigError, suggest_names
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 
 
-def check_source(source: Source, algorithm_name: str, algorithm: type[AlgorithmSettings]) -> None:
+def check_source(source: SettingsSource, algorithm_name: str, algorithm: type[AlgorithmSettings]) -> None:
     """Raises ConfigError for an unknown setting, or for a value that config.toml couldn't hold."""
     settings = dict(fields(algorithm))
     for key, value in source.values.items():

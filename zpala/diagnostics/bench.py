@@ -59,10 +59,10 @@ class NodeSpeed:
 def bench(config: Config, *, as_json: bool = False) -> int:
     """Trains one node briefly, prints its speed and its bottleneck, and returns the exit status."""
     from zpala.node.node import StopTraining, run_node  # Only this function needs PyTorch.
-    from zpala.node.setup.preparation import Peers
+    from zpala.node.setup.preparation import InitialPeers
 
     facts = machine()  # This comes first, because the measurement increases the load.
-    stopwatch = Stopwatch()
+    stopwatch = SpeedMeter()
 
     def watch(totals: Totals) -> None:
         stopwatch.record(totals)
@@ -77,7 +77,7 @@ def bench(config: Config, *, as_json: bool = False) -> int:
         waiting_for("the measurement"),
     ):
         hosts_text = f"n0 127.0.0.1:{port}\n"
-        peers = Peers(parse_hosts(hosts_text, "hosts.txt"), hosts_text, Path("hosts.txt"))
+        peers = InitialPeers(parse_hosts(hosts_text, "hosts.txt"), hosts_text, Path("hosts.txt"))
         status = run_node(endless(config, Path(folder, "run")), peers, watch=watch)
     if status == ExitCode.FINISHED and stopwatch.speed is None:
         raise Error("a callback has stopped the measurement. Add --set 'run.callbacks=[]'.")
@@ -105,7 +105,7 @@ def endless(config: Config, directory: Path | None = None) -> Config:
     )
 
 
-class Stopwatch:
+class SpeedMeter:
     """Follows the totals of a training node. ``speed`` is None until it has seen enough."""
 
     def __init__(self) -> None:

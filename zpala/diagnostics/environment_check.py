@@ -21,14 +21,14 @@ from gymnasium.utils.env_checker import check_env
 from numpy.typing import NDArray
 
 from zpala.config.sections import Config
-from zpala.diagnostics.environment_report import Examination
-from zpala.environments.adapters.base import MASK_METHOD, Simulator, SingleSimulator, mask_of
+from zpala.diagnostics.environment_report import EnvironmentReport
+from zpala.environments.adapters.base import MASK_METHOD, EnvAdapter, SingleEnvAdapter, mask_of
 from zpala.environments.adapters.create import has_step_limit, is_vector
 from zpala.environments.registry import resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.actor import Actor
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.environments.stepping.preflight import first_results, is_shipped, random_steps, trial_pool, try_environment
 from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.node.setup.build import check_parts
@@ -59,7 +59,7 @@ def examine(
     *,
     episode: bool = False,
     in_process: bool = False,
-) -> Examination:
+) -> EnvironmentReport:
     """Makes ``steps`` random steps in all, and passes each line of the report to ``show`` at once.
 
     With ``episode``, the first simulator goes on until an episode ends. With ``in_process``,
@@ -99,7 +99,7 @@ class _Check:
     def __init__(
         self, settings: EnvironmentConfig, steps: int, show: Callable[[str], object], in_process: bool
     ) -> None:
-        self.report = Examination(settings.id, settings.wrappers, num_envs=settings.num_envs)
+        self.report = EnvironmentReport(settings.id, settings.wrappers, num_envs=settings.num_envs)
         self._settings = settings
         self._steps = steps
         self._show = show
@@ -171,7 +171,7 @@ class _Check:
         workers = self._workers
         if not (workers or self._in_process or is_shipped(self._settings)):
             workers = 1
-        options = Options(workers=workers, kept=kept, avoids_main_thread=not self._workers)
+        options = PoolOptions(workers=workers, kept=kept, avoids_main_thread=not self._workers)
         with ExitStack() as stack:
             with self._phase("starting the environment"):
                 pool = stack.enter_context(trial_pool(self._settings, num_envs, options))
@@ -303,13 +303,13 @@ def _first_difference(one: _Play, other: _Play) -> int | None:
     return next((step for step, pair in pairs if not np.array_equal(*pair)), None)
 
 
-def _checker_warnings(simulator: Simulator) -> list[str]:
+def _checker_warnings(simulator: EnvAdapter) -> list[str]:
     """Runs Gymnasium's ``check_env`` where the simulator lives, and returns the relevant warnings.
 
     The checker knows only single environments, and would take illegal actions despite a mask.
     """
     spec = simulator.format.spec
-    if not isinstance(simulator, SingleSimulator) or spec.masked is not None:
+    if not isinstance(simulator, SingleEnvAdapter) or spec.masked is not None:
         return []
     problems = []
     if isinstance(spec.actions, Box) and (

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 
 
 @dataclass(slots=True)
-class Examination:
+class EnvironmentReport:
     """The report on one environment. A field is None while it is unknown."""
 
     id: str

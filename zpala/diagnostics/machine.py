@@ -25,7 +25,7 @@ DISK_MIN_BYTES = 1_000_000_000
 MEMORY_MIN_BYTES = 2_000_000_000
 
 
-class Finding(NamedTuple):
+class CheckResult(NamedTuple):
     """One row of the report. ``advice`` is empty if ``value`` is not a problem."""
 
     subject: str
@@ -33,7 +33,7 @@ class Finding(NamedTuple):
     advice: str = ""
 
 
-def examine(root: Path = Path("/")) -> list[Finding]:
+def examine(root: Path = Path("/")) -> list[CheckResult]:
     """Reports on this machine, whose /proc and /sys are below ``root``."""
     cores = available_cores(root)
     quota = cpu_quota(root)
@@ -44,20 +44,20 @@ def examine(root: Path = Path("/")) -> list[Finding]:
     if quota is not None:
         quota_note = f", because the quota of this container or batch job is {quota:g}"
     return [
-        Finding("zpala", __version__),
-        Finding("Python, PyTorch", f"{platform.python_version()}, {torch.__version__}"),
-        Finding("cores", f"{cores}{quota_note}"),
-        Finding(
+        CheckResult("zpala", __version__),
+        CheckResult("Python, PyTorch", f"{platform.python_version()}, {torch.__version__}"),
+        CheckResult("cores", f"{cores}{quota_note}"),
+        CheckResult(
             "memory", _gigabytes(memory), "" if memory >= MEMORY_MIN_BYTES else "a node for images needs about 0.6 GB"
         ),
         _try_gpus(),
-        Finding("Atari games", str(len(roms.get_all_rom_ids()))),
-        Finding(
+        CheckResult("Atari games", str(len(roms.get_all_rom_ids()))),
+        CheckResult(
             "open files",
             f"{files:,}",
             "" if files >= FILES_MIN else f"raise the limit for many nodes: ulimit -n {FILES_MIN}",
         ),
-        Finding(
+        CheckResult(
             "disk",
             f"{_gigabytes(disk)} free here",
             "" if disk >= DISK_MIN_BYTES else "checkpoints may not fit; give another --run-dir",
@@ -65,7 +65,7 @@ def examine(root: Path = Path("/")) -> list[Finding]:
     ]
 
 
-def _try_gpus() -> Finding:
+def _try_gpus() -> CheckResult:
     """Names the GPUs that work, and gives the errors of the others as advice."""
     names = []
     problems = []
@@ -76,17 +76,17 @@ def _try_gpus() -> Finding:
         else:
             names.append(torch.cuda.get_device_name(device))
     reason = "none works" if problems else why_gpu_is_missing()
-    return Finding("CUDA devices", ", ".join(names) or f"{reason}, so nodes use the CPU", "\n".join(problems))
+    return CheckResult("CUDA devices", ", ".join(names) or f"{reason}, so nodes use the CPU", "\n".join(problems))
 
 
-def as_text(findings: list[Finding]) -> str:
+def as_text(findings: list[CheckResult]) -> str:
     table = Table("this machine", "", "advice", box=box.SIMPLE_HEAD, pad_edge=False)
     for finding in findings:
         table.add_row(*finding)
     return render_table(table)
 
 
-def as_json(findings: list[Finding]) -> str:
+def as_json(findings: list[CheckResult]) -> str:
     return json.dumps({"machine": [finding._asdict() for finding in findings]}, indent=2)
 
 

@@ -16,13 +16,13 @@ from numpy.typing import NDArray
 
 from zpala.environments.settings import ControllerSetting
 from zpala.environments.spaces.actions import sizes, starts
-from zpala.environments.spaces.formats import Format
+from zpala.environments.spaces.formats import StorageFormat
 from zpala.errors import ConfigError
 from zpala.rl.action_spaces import Actions
 from zpala.rl.observations import unpack
 from zpala.rl.spec import MASK
 from zpala.system.user_code.imports import load
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 ROUNDING = 1e-6  # An action may exceed a bound by this share of the bound, because of float32.
 
@@ -35,7 +35,7 @@ class Controller:
     It raises ConfigError for an action that doesn't fit, and passes on the exceptions of the user's code.
     """
 
-    def __init__(self, setting: ControllerSetting, format: Format) -> None:
+    def __init__(self, setting: ControllerSetting, format: StorageFormat) -> None:
         self._format = format
         self._space = format.action_space
         self._generator = np.random.default_rng(0)
@@ -115,7 +115,7 @@ class Controller:
 
 def _factory(name: str) -> Callable[[], Act]:
     """Returns a function that creates the controller ``name`` for one episode."""
-    reference = Reference.parse(name)
+    reference = CodeReference.parse(name)
     args, kwargs = reference.literals()
     loaded = load(reference.name)
     if isinstance(loaded, type):

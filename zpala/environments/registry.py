@@ -25,7 +25,7 @@ from ale_py import roms
 
 from zpala.errors import ConfigError, UnsupportedEnvironment
 from zpala.system.user_code.imports import NotDefined, load
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 OLD_GYM = "use --env examples/old_gym.py:make --env-arg id=PACKAGE:NAME"
 
@@ -75,7 +75,7 @@ def is_atari(env_id: str) -> bool:
 
 
 def _resolve_in_module(env_id: str) -> Factory | str:
-    reference = Reference.parse(env_id)
+    reference = CodeReference.parse(env_id)
     if reference.arguments:
         raise ConfigError(f"environment {env_id!r}: its name takes no arguments. Give each with --env-arg KEY=VALUE.")
     try:
@@ -98,7 +98,7 @@ def _resolve_in_module(env_id: str) -> Factory | str:
 
 def _registered_by(module: ModuleType, env_id: str) -> str:
     """Returns the Gymnasium id after the colon in ``env_id``, or raises ConfigError."""
-    reference = Reference.parse(env_id)
+    reference = CodeReference.parse(env_id)
     attribute = reference.attribute
     _register_plugin(attribute)
     # Some packages register their environments only when a function is called.

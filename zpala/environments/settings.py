@@ -9,7 +9,7 @@ from pydantic import Field, field_validator
 
 from zpala.settings_base import Section
 from zpala.system.user_code.files import absolute_file, file_label
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 WORKERS_MAX = 500  # Each worker needs two of the 1,023 sockets that ZeroMQ allows.
 ControllerSetting = str | float | list[Any]  # the name of the user's code, or a constant action
@@ -112,7 +112,7 @@ class EnvironmentConfig(Section):
     def _check_controller(cls, controller: ControllerSetting | None) -> ControllerSetting | None:
         if not isinstance(controller, str):
             return controller
-        reference = Reference.parse(controller)
+        reference = CodeReference.parse(controller)
         reference.literals()  # It raises for arguments that can't be read.
         if not reference.place:
             raise ValueError("write path/to/file.py:function, module:function, a number, or a list of numbers")
@@ -126,7 +126,7 @@ class EnvironmentConfig(Section):
     @property
     def controller_names(self) -> list[str]:
         """The name of the controller's code, without arguments. A constant action has none."""
-        return [Reference.parse(self.controller).name] if isinstance(self.controller, str) else []
+        return [CodeReference.parse(self.controller).name] if isinstance(self.controller, str) else []
 
     @property
     def controller_label(self) -> str:

@@ -10,14 +10,14 @@ from typing import NamedTuple
 import numpy as np
 
 from zpala.errors import ConfigError
-from zpala.experience.files import Header, Part, log_files, read_file
+from zpala.experience.files import LogFileHeader, LogFilePart, log_files, read_file
 from zpala.experience.steps import IMPORTED, VERSION, StepFormat, Steps
 from zpala.gossip.messages import LogId
 
 PART_BYTES = 2**21
 
 
-class Imported(NamedTuple):
+class ImportedSteps(NamedTuple):
     """Consecutive steps of a log in an earlier run, from the position ``first`` on."""
 
     run: Path
@@ -41,8 +41,8 @@ def step_files(run: Path) -> list[Path]:
 
 
 def read_runs(
-    runs: Sequence[Path], header: Header, step_format: StepFormat, *, has_wrappers: bool, insists: bool
-) -> Iterator[Imported]:
+    runs: Sequence[Path], header: LogFileHeader, step_format: StepFormat, *, has_wrappers: bool, insists: bool
+) -> Iterator[ImportedSteps]:
     """Yields the steps of the ``runs``, oldest first, in the format of a new run whose files have this ``header``.
 
     They keep their log and their position, so a step comes once, however many of the runs have it.
@@ -73,12 +73,12 @@ def read_runs(
                 raise ConfigError(
                     f"run.steps_from: the log of {run} is damaged: {'; '.join(problems)}. Leave out that run."
                 )
-            yield Imported(run, log, first, steps)
+            yield ImportedSteps(run, log, first, steps)
     if empty:
         raise ConfigError(f"run.steps_from: the log of {empty[0]} has no whole step. Leave out that run.")
 
 
-def _check_fit(run: Path, file: Part, header: Header, step_format: StepFormat, insists: bool) -> None:
+def _check_fit(run: Path, file: LogFilePart, header: LogFileHeader, step_format: StepFormat, insists: bool) -> None:
     units = file.header.units
     differences = {
         "observations": units.observations != header.units.observations,

@@ -5,7 +5,7 @@ process that has made them writes it, and only by appending. The file is a seque
 
     u32 size | u32 size | u64 xxh3_64 digest of the content | content
 
-The first frame is a ``Header`` in JSON, which describes the records. The others have whole records.
+The first frame is a ``LogFileHeader`` in JSON, which describes the records. The others have whole records.
 A reader stops at the first frame that is incomplete or damaged. The size comes twice, so that a
 damaged one isn't mistaken for an incomplete frame. Numbers are little-endian.
 """
@@ -28,7 +28,7 @@ import numpy as np
 from pydantic import BaseModel, Field, NonNegativeInt, PositiveInt
 
 from zpala.errors import RunDirectoryError
-from zpala.gossip.events import Piece
+from zpala.gossip.events import Chunk
 from zpala.gossip.messages import STEPS_MAX, LogId
 from zpala.gossip.snapshots import checksum
 from zpala.system.stdio import printable
@@ -46,7 +46,7 @@ _NumberType = Annotated[str, Field(pattern=r"^[<|][biuf][1248]$")]  # as NumPy n
 _log = logging.getLogger(__name__)
 
 
-class Array(BaseModel):
+class ArrayLayout(BaseModel):
     """Describes an array of the environment by its numbers in a field.
 
     Its values are ``stored * scale + start``, clipped to ``bounds``, and rounded if they are integers.
@@ -70,17 +70,17 @@ class Array(BaseModel):
         return sum(self.one_hot) or math.prod(self.shape)
 
 
-class Units(BaseModel, frozen=True):
+class SpaceLayout(BaseModel, frozen=True):
     """Describes the observations that the environment has given, and the actions that it has got."""
 
-    observations: list[Array] = []
-    actions: list[Array] = []
+    observations: list[ArrayLayout] = []
+    actions: list[ArrayLayout] = []
     agents: list[str] = Field([""], min_length=1)  # Each environment has a column for each of these names.
     has_action_memory: bool = False
     has_action_masks: bool = False
 
 
-class Header(BaseModel, frozen=True):
+class LogFileHeader(BaseModel, frozen=True):
     """Describes the steps in one file."""
 
     format: Literal["zpala steps 1"] = "zpala steps 1"
@@ -89,24 +89,24 @@ class Header(BaseModel, frozen=True):
     task: str  # the checksum of the environment's settings and code; see ``runs/manifest.py``
     # The name, NumPy type and shape of each field of a record, in their order and without padding.
     fields: list[tuple[str, _NumberType, tuple[NonNegativeInt, ...]]]
-    units: Units = Units()
+    units: SpaceLayout = SpaceLayout()
 
     @property
     def dtype(self) -> np.dtype[np.void]:
         return np.dtype(self.fields)
 
 
-class Part(NamedTuple):
+class LogFilePart(NamedTuple):
     """Intact steps of a file, whose frames begin at the byte ``offset``."""
 
     path: Path
-    header: Header
-    piece: Piece
+    header: LogFileHeader
+    piece: Chunk
     offset: int
 
 
 def fields_of(dtype: np.dtype[Any]) -> list[tuple[str, str, tuple[int, ...]]]:
-    """Returns the description of a record for a ``Header``."""
+    """Returns the description of a record for a ``LogFileHeader``."""
     return [(name, dtype[name].base.str, dtype[name].shape) for name in dtype.names or ()]
 
 
@@ -115,7 +115,7 @@ def log_files(node: Path) -> list[Path]:
     return sorted((node / FOLDER).glob("*.steps"))
 
 
-def read_files(nodes: Iterable[Path], part_bytes: float = math.inf) -> Iterator[Part]:
+def read_files(nodes: Iterable[Path], part_bytes: float = math.inf) -> Iterator[LogFilePart]:
     """Yields the parts of all files in the directories of ``nodes``, oldest first, and warns of unreadable ones."""
     for path in sorted((path for node in nodes for path in log_files(node)), key=lambda path: path.name):
         try:
@@ -125,8 +125,8 @@ def read_files(nodes: Iterable[Path], part_bytes: float = math.inf) -> Iterator[
 
 
 def read_file(
-    path: Path, part_bytes: float = math.inf, *, is_strict: bool = False, start: Part | None = None
-) -> Iterator[Part]:
+    path: Path, part_bytes: float = math.inf, *, is_strict: bool = False, start: LogFilePart | None = None
+) -> Iterator[LogFilePart]:
     """Yields the steps of a file in parts of about ``part_bytes``. The file may still grow, or be gone.
 
     ``start`` is a part of an earlier reading, at which this one begins.
@@ -143,7 +143,7 @@ def read_file(
             frames = _contents(file, is_strict)
             if (text := next(frames, None)) is None:
                 return
-            header = Header.model_validate_json(text)
+            header = LogFileHeader.model_validate_json(text)
             # NumPy's sum can overflow, and its arrays would then reach beyond their memory.
             step_bytes = sum(np.dtype(number).itemsize * math.prod(shape) for _, number, shape in header.fields)
             first = header.first if start is None else start.piece.first
@@ -151,7 +151,7 @@ def read_file(
             while data := _joined(frames, part_bytes):
                 if not 0 < step_bytes == header.dtype.itemsize or len(data) % step_bytes:
                     raise ValueError("its records don't match its header")
-                yield Part(path, header, Piece(header.log, first, data), offset)
+                yield LogFilePart(path, header, Chunk(header.log, first, data), offset)
                 first += len(data) // step_bytes
                 offset = file.tell()
     except FileNotFoundError:
@@ -188,18 +188,18 @@ def _frame(content: bytes) -> bytes:
     return _FRAME.pack(len(content), len(content), checksum(content)) + content
 
 
-class Writer:
+class LogWriter:
     """Appends pieces to the logs in a node's directory, in a thread. Errors cost these steps, and are logged once.
 
     All files of the ``node`` together stay below ``bytes_max``. ``header`` describes the records.
     """
 
-    def __init__(self, node: Path, header: Header, bytes_max: int) -> None:
+    def __init__(self, node: Path, header: LogFileHeader, bytes_max: int) -> None:
         self._node = node
         self._header = header
         self._step_bytes = header.dtype.itemsize
         self._bytes_max = bytes_max
-        self._queued: list[Piece] = []
+        self._queued: list[Chunk] = []
         self._path: Path | None = None  # the file that gets the next steps, if they follow its last one
         self._end = (header.log, 0)
         self._room = 0  # the bytes that this file may still get
@@ -209,7 +209,7 @@ class Writer:
         self._thread = threading.Thread(target=self._run, name="steps", daemon=True)
         self._thread.start()
 
-    def append(self, piece: Piece) -> None:
+    def append(self, piece: Chunk) -> None:
         self._queued.append(piece)
 
     def flush(self) -> None:

@@ -1,4 +1,4 @@
-"""One node's log of experience: every step goes through ``Log``, to the disk, the peers and the learning."""
+"""One node's log of experience: every step goes through ``ExperienceLog``, to the disk, the peers and the learning."""
 
 from __future__ import annotations
 
@@ -11,25 +11,34 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from zpala.experience.files import PIECE_BYTES, Writer
-from zpala.experience.replay import LogReplay
-from zpala.experience.steps import COLUMN, IMPORTED, VERSION, Numbers, Packer, StepFormat, Steps, places_of_whole_pieces
-from zpala.experience.strategies.pending_steps import Batch, Step
-from zpala.experience.strategies.strategy import Way
-from zpala.gossip.events import Piece
+from zpala.experience.files import PIECE_BYTES, LogWriter
+from zpala.experience.replay import LogReplayBuffer
+from zpala.experience.steps import (
+    COLUMN,
+    IMPORTED,
+    VERSION,
+    Numbers,
+    RolloutPacker,
+    StepFormat,
+    Steps,
+    places_of_whole_pieces,
+)
+from zpala.experience.strategies.pending_steps import Batch, LoggedStep
+from zpala.experience.strategies.strategy import Strategy
+from zpala.gossip.events import Chunk
 from zpala.gossip.messages import LogId
-from zpala.gossip.store import Store
+from zpala.gossip.store import StepStore
 from zpala.rl.rollout import Rollout
 
 # The way has a copy of each new step. With a replay buffer, it gets only this much at a time, or this many rounds.
 NEW_BYTES_MAX = 1_000_000
 NEW_ROUNDS_MIN = 4
-STEP_OBJECT_BYTES = 200  # about the memory of a ``Step`` besides its record
+STEP_OBJECT_BYTES = 200  # about the memory of a ``LoggedStep`` besides its record
 
 _log = logging.getLogger(__name__)
 
 
-class Log:
+class ExperienceLog:
     """Gives each step once to those who need it. Only the learner's thread uses it.
 
     Attributes:
@@ -43,11 +52,11 @@ class Log:
     def __init__(
         self,
         step_format: StepFormat,
-        way: Way,
+        way: Strategy,
         *,
-        store: Store | None = None,
-        writer: Writer | None = None,
-        replay: LogReplay | None = None,
+        store: StepStore | None = None,
+        writer: LogWriter | None = None,
+        replay: LogReplayBuffer | None = None,
     ) -> None:
         self.format = step_format
         self.way = way
@@ -56,7 +65,7 @@ class Log:
         self.replay = replay
         self.rejected = 0
         self.backlog: Counter[LogId] = Counter()
-        self._packer = Packer()
+        self._packer = RolloutPacker()
         self._width = way.rules.columns  # the columns of a rollout with room for reused steps
         if replay is not None and store is not None:
             replay.view(store, step_format.dtype)
@@ -87,7 +96,7 @@ class Log:
     def append(self, steps: Steps, *, is_new: bool) -> None:
         """Adds steps that this node has just made. They are not ``is_new`` if a rollout has them already."""
         own = self.way.log
-        piece = Piece(own, self.way.steps.lengths[own], steps.tobytes())
+        piece = Chunk(own, self.way.steps.lengths[own], steps.tobytes())
         if self.writer is not None:
             self.writer.append(piece)
         if self.store is not None:
@@ -137,13 +146,13 @@ class Log:
             self._tell_way(piece, steps, self._needed(piece, steps, self._check(log, steps, is_repeated=True)))
             self.backlog -= Counter({log: piece.first + len(steps) - length})
 
-    def _needed(self, piece: Piece, steps: Steps, is_possible: NDArray[np.bool_]) -> Numbers:
+    def _needed(self, piece: Chunk, steps: Steps, is_possible: NDArray[np.bool_]) -> Numbers:
         """Returns the indices of those ``steps`` of ``piece`` that the way needs."""
         indices = np.flatnonzero(is_possible & (steps[VERSION] != IMPORTED))
         first_needed = self.way.first_needed(piece.log, int(steps[COLUMN].max(initial=0)) + 1)
         return indices[piece.first + indices >= first_needed]
 
-    def _unseen(self) -> Iterator[tuple[Piece, Numbers]]:
+    def _unseen(self) -> Iterator[tuple[Chunk, Numbers]]:
         """Yields the steps in the store that are not checked yet, in small pieces."""
         if self.store is not None:
             for log, length in self.store.lengths().items():
@@ -189,13 +198,13 @@ class Log:
             is_possible &= ~has_problem
         return is_possible
 
-    def _tell_way(self, piece: Piece, steps: Steps, needed: Numbers) -> None:
+    def _tell_way(self, piece: Chunk, steps: Steps, needed: Numbers) -> None:
         """Tells the way of the ``steps`` of ``piece``, and gives it those with the indices ``needed``."""
         log, first, data = piece
         size = steps.itemsize
         fields = zip(needed.tolist(), steps[COLUMN][needed].tolist(), steps[VERSION][needed].tolist(), strict=True)
         entries = (
-            (column, Step(first + index, version, data[index * size : (index + 1) * size]))
+            (column, LoggedStep(first + index, version, data[index * size : (index + 1) * size]))
             for index, column, version in fields
         )
         self.way.add(log, first + len(steps), entries)

@@ -6,13 +6,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from zpala.experience.steps import IMPORTED, NEXT, VERSION, Numbers, Steps, Trajectories
+from zpala.experience.steps import IMPORTED, NEXT, VERSION, Numbers, Steps, TrajectoryLinker
 from zpala.gossip.messages import LogId
-from zpala.gossip.store import Store
-from zpala.rl.learning.replay_buffer import Replay, Transitions
+from zpala.gossip.store import StepStore
+from zpala.rl.learning.replay_buffer import ReplayBuffer, Transitions
 
 
-class LogReplay(Replay):
+class LogReplayBuffer(ReplayBuffer):
     """Samples from the last ``capacity`` steps that this node has got, whoever made them and when.
 
     Observations and actions stay in the store. The buffer has one column, in which a step's row is its serial number.
@@ -22,10 +22,10 @@ class LogReplay(Replay):
 
     def __init__(self, capacity: int, *, clips_rewards: bool, pinned: bool) -> None:
         super().__init__(capacity, 1, pinned)
-        self._trajectories = Trajectories()
+        self._trajectories = TrajectoryLinker()
         self._reward_max = 1.0 if clips_rewards else np.inf
 
-    def view(self, store: Store, dtype: np.dtype[np.void]) -> None:
+    def view(self, store: StepStore, dtype: np.dtype[np.void]) -> None:
         """Reads from ``store`` from now on. It must hold at least ``capacity`` records of ``dtype``."""
         self._store = store
         self._steps = store.rows.view(dtype)[:, 0]

@@ -142,7 +142,7 @@ def has_ended(steps: Steps) -> NDArray[np.bool_]:
     return ended
 
 
-class Trajectories:
+class TrajectoryLinker:
     """Finds the predecessor of each step, also among the steps of earlier calls."""
 
     def __init__(self) -> None:
@@ -172,7 +172,7 @@ class Trajectories:
         return np.array(previous, np.int64)
 
 
-class Packer:
+class RolloutPacker:
     """Fills rollouts with steps, so that an algorithm learns as from lock-step environments.
 
     The method is the variable experience rollout of Wijmans et al. 2022 (arXiv 2210.05064). If the
@@ -188,11 +188,11 @@ class Packer:
     """
 
     def __init__(self) -> None:
-        self.trajectories = Trajectories()
+        self.trajectories = TrajectoryLinker()
         self._first_cell = 0  # the number of cells in all earlier rollouts
 
     def pack(self, logs: Numbers, steps: Steps, rollout: Rollout, places: Places | None = None) -> None:
-        """Fills ``rollout`` with the ``steps``, which must fit into it. ``logs`` is as for ``Trajectories.link``.
+        """Fills ``rollout`` with the ``steps``, which must fit into it. ``logs`` is as for ``TrajectoryLinker.link``.
 
         Without ``places``, all columns get fewer rows if there are too few steps. Other cells are marked as invalid.
         """

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from zpala.gossip.events import RunRecord
+from zpala.gossip.events import RunCounts
 from zpala.gossip.hosts import HostList
 from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
-from zpala.gossip.store import Store
+from zpala.gossip.store import StepStore
 from zpala.gossip.topology import Topology
 
 # The buffers hold the learner's next snapshot, the shadow (see ``snapshots``), the shadow's frozen
@@ -19,7 +19,7 @@ BUFFERS_MIN = 6
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class NodeIdentity:
     """Identifies one process of a node."""
 
     rank: int
@@ -32,7 +32,7 @@ class Identity:
 
 
 @dataclass(frozen=True, slots=True)
-class Cluster:
+class ClusterSpec:
     """The nodes of a run at its start, and the rules by which they average."""
 
     hosts: HostList
@@ -43,11 +43,11 @@ class Cluster:
     agreement: Mapping[str, str]
     versions: str = ""  # A peer with other versions of Python or packages causes a warning.
     start_limit_s: float = 0.0  # the longest time that a node may need to start its simulators
-    store: Store | None = None  # It has the steps of all nodes, if they share them.
+    store: StepStore | None = None  # It has the steps of all nodes, if they share them.
 
 
 @dataclass(frozen=True, slots=True)
-class Goal:
+class StopConditions:
     """The conditions that end a run: a total of environment steps, or thresholds for metrics."""
 
     budget: int
@@ -57,20 +57,20 @@ class Goal:
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class PriorTraining:
     """The training that preceded this process. The defaults describe a new model in a new run."""
 
     version: int = 0  # see ``events``
     optimizer_steps: int = 0
     # This run continues with its id and its env_steps, unless other nodes are already running it.
-    resumed: RunRecord | None = None
+    resumed: RunCounts | None = None
     # A node that starts anew refuses to join a run in which its rank has trained before. Such a run
     # is the old one, which an overlooked node has kept alive.
     starts_anew: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class ModelMemory:
+class TransferBuffers:
     """The arrays through which copies of the model pass between the learner and the network."""
 
     schema: Schema

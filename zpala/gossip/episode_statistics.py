@@ -46,7 +46,7 @@ class ClusterEpisodes:
         return crashes / max(self.count, 1)
 
     def metric_mean(self, index: int) -> float | None:
-        """Returns the mean of the metric of ``Goal.targets[index]``; None if no episode has it."""
+        """Returns the mean of the metric of ``StopConditions.targets[index]``; None if no episode has it."""
         total = 0.0
         episodes = 0.0
         for node, count in self._counted:

@@ -5,17 +5,17 @@ peer adds to them. A *version* is the number of updates in a model, including th
 or join. If the nodes share their steps, it is the number of env_steps that the model has learned from.
 A *state* is the parameters together with the optimiser's vectors, and *notes*: bytes with everything else.
 
-Events don't contain these vectors. A snapshot or delta is in ``ModelMemory.buffers[buffer]``, and a
-state is in ``ModelMemory.state_parts``. The event passes the *ownership* of these arrays to the
+Events don't contain these vectors. A snapshot or delta is in ``TransferBuffers.buffers[buffer]``, and a
+state is in ``TransferBuffers.state_parts``. The event passes the *ownership* of these arrays to the
 other thread:
 
 * ``SnapshotLent`` lends a buffer to the learner for writing, until the learner publishes its next
   snapshot in it.
-* ``DeltaQueued`` lends a buffer to the learner for reading, until a ``Published`` whose
+* ``DeltaQueued`` lends a buffer to the learner for reading, until a ``SnapshotPublished`` whose
   ``applied_through`` reaches ``sequence``.
 * ``CaptureState`` lends the state parts to the learner for writing, until ``StateCaptured`` with
   the same ``state_id``.
-* ``AdoptState`` lends the state parts to the learner for reading, until ``Protocol.on_adopted``.
+* ``LoadPeerState`` lends the state parts to the learner for reading, until ``Protocol.on_adopted``.
 
 The fields of the learner's events are immutable values. The proxy carries out the actions of one
 event in their order.
@@ -26,12 +26,21 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from zpala.gossip.messages import RETURNS, UNDECIDED, Decision, DownMessage, LogId, Progress, Round, UpMessage
+from zpala.gossip.messages import (
+    RETURNS,
+    UNDECIDED,
+    DownMessage,
+    EnvArgsUpdate,
+    LogId,
+    ProcessProgress,
+    RoundStatus,
+    UpMessage,
+)
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 
 
-class Piece(NamedTuple):
+class Chunk(NamedTuple):
     """Consecutive steps of a log of experience, from the position ``first`` on."""
 
     log: LogId
@@ -43,12 +52,12 @@ class Piece(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Start:
+class StartTraining:
     """Tells the learner to publish a first snapshot, and to start training."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AdoptState:
+class LoadPeerState:
     """Tells the learner to load a peer's state between two updates, unless it has finished.
 
     A learner that is already training drops its queued deltas, keeps its own version if that is
@@ -87,7 +96,7 @@ class StepsArrived:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class View:
+class ClusterView:
     """The state of the cluster, as the protocol reports it to the learner.
 
     A view is sent with every heartbeat, and when ``eligible``, ``neighbours_live``, ``joining``,
@@ -95,7 +104,7 @@ class View:
     """
 
     eligible: tuple[int, ...] = ()  # the ranks that the learner may wait for; see ``staleness``
-    rounds: tuple[tuple[int, Round], ...] = ()  # the rank and round of every other live node
+    rounds: tuple[tuple[int, RoundStatus], ...] = ()  # the rank and round of every other live node
     leading: int = -1  # the highest version of a reachable neighbour that learns
     round_trip_s: float = 0.0  # the duration of a request for steps
     live: int = 0  # the number of other live nodes in this run
@@ -122,7 +131,7 @@ class View:
     crashed_share: float = 0.0
     return_share: int = RETURNS  # the number of last episodes that the learner should report
     decides: bool = True  # whether this node's callbacks set the environment arguments for all
-    decision: Decision = UNDECIDED
+    decision: EnvArgsUpdate = UNDECIDED
     finish_reason: str = ""  # With one, the learner stops, publishes, and calls ``on_finished``.
 
 
@@ -131,7 +140,7 @@ INHERITED = 2**16 - 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RunRecord:
+class RunCounts:
     """The run's id and step counts, which checkpoints store so that a resumed run keeps counting.
 
     The learner gets a record with every heartbeat.
@@ -142,7 +151,7 @@ class RunRecord:
     incarnation: int
     # (rank, incarnation, env_steps) of each rank's newest process. The incarnation 0 has the sum of the earlier ones.
     counts: tuple[tuple[int, int, int], ...]
-    decision: Decision = UNDECIDED
+    decision: EnvArgsUpdate = UNDECIDED
     reaped_env_steps: int = 0  # the steps of this process that are in that sum; see ``KnownProcesses.set_own``
     has_predecessor: bool = False  # whether an earlier process of this rank has trained in the run
 
@@ -174,19 +183,28 @@ class Fatal:
 
 
 ToLearnerEvent = (
-    Start | AdoptState | SnapshotLent | DeltaQueued | StepsArrived | View | RunRecord | CaptureState | Drained | Fatal
+    StartTraining
+    | LoadPeerState
+    | SnapshotLent
+    | DeltaQueued
+    | StepsArrived
+    | ClusterView
+    | RunCounts
+    | CaptureState
+    | Drained
+    | Fatal
 )
 
 # ---- from the learner ----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Published:
+class SnapshotPublished:
     """Describes a new snapshot of the learner."""
 
     version: int
     applied_through: int  # the sequence number of the last delta in the snapshot
-    progress: Progress
+    progress: ProcessProgress
     waiting: bool = False  # A waiting learner may have made no update since its last snapshot.
 
 
@@ -235,14 +253,14 @@ class SendDown:
 
 
 @dataclass(frozen=True, slots=True)
-class Dial:
+class Connect:
     """Tells the proxy to open a connection to the peer ``rank``, unless it has one."""
 
     rank: int
 
 
 @dataclass(frozen=True, slots=True)
-class Hangup:
+class Disconnect:
     """Tells the proxy to close its connection to the peer ``rank``, if it has one."""
 
     rank: int
@@ -259,12 +277,12 @@ class ToLearner:
 
 
 @dataclass(frozen=True, slots=True)
-class Log:
+class LogMessage:
     level: LogLevel
     text: str
 
 
-Action = SendUp | SendDown | Dial | Hangup | Terminate | ToLearner | Log
+Action = SendUp | SendDown | Connect | Disconnect | Terminate | ToLearner | LogMessage
 
 
 class Outbox(list[Action]):
@@ -274,7 +292,7 @@ class Outbox(list[Action]):
         self.append(ToLearner(event))
 
     def log(self, level: LogLevel, text: str) -> None:
-        self.append(Log(level, text))
+        self.append(LogMessage(level, text))
 
     def take(self) -> list[Action]:
         actions = list(self)

@@ -28,10 +28,10 @@ from enum import Enum, auto
 
 from zpala.gossip.events import DeltaQueued, Payload
 from zpala.gossip.membership import Member, NodeState
-from zpala.gossip.messages import Data, Done, ExchangeId, Offer
+from zpala.gossip.messages import ExchangeData, ExchangeDone, ExchangeId, ExchangeOffer
 from zpala.gossip.phases import ENDED, EXITING
 from zpala.gossip.schema import Schema
-from zpala.gossip.snapshots import BufferPool, Shadow, Snapshot, Snapshots
+from zpala.gossip.snapshots import BufferPool, ShadowParameters, Snapshot, Snapshots
 
 DURATIONS_KEPT = 64  # The number of recent exchanges whose durations are kept.
 FIRST_DURATION_S = 0.01  # The assumed median duration before the first exchange.
@@ -40,7 +40,7 @@ TIMEOUT = "timeout"
 CONNECTION = "connection"
 
 
-class State(Enum):
+class ExchangeState(Enum):
     OFFERED = auto()  # A waits for B's copy.
     ANSWERED = auto()  # B has sent its copy and waits for A's.
     SENT = auto()  # A has sent its copy, too, and waits for DONE.
@@ -52,7 +52,7 @@ class Exchange:
 
     xid: ExchangeId
     peer: Member
-    state: State
+    state: ExchangeState
     delta: int  # the buffer for the delta
     final: bool  # whether both nodes had finished training when the exchange began
     started_at: float
@@ -71,9 +71,9 @@ class Exchange:
 class Exchanges:
     """Averages this node's parameters with those of peers, in one exchange at a time."""
 
-    def __init__(self, node: NodeState, schema: Schema, pool: BufferPool, shadow: Shadow) -> None:
+    def __init__(self, node: NodeState, schema: Schema, pool: BufferPool, shadow: ShadowParameters) -> None:
         self.current: Exchange | None = None
-        # ``Partners`` sets this function. It gets every exchange that has released its buffers.
+        # ``PartnerSelector`` sets this function. It gets every exchange that has released its buffers.
         self.ended: Callable[[Exchange, float], None] = lambda exchange, now: None
         self.last_distance = 0.0
         self.has_timed_out = False  # whether an exchange has timed out since the last successful one
@@ -115,11 +115,11 @@ class Exchanges:
         self._number += 1
         self._counters["offers"] += 1
         xid = ExchangeId(self._node.rank, self._node.incarnation, self._number)
-        exchange = self._begin(xid, member, State.OFFERED, now)
-        offer = Offer(session=member.session_out, xid=xid, version=exchange.version)
+        exchange = self._begin(xid, member, ExchangeState.OFFERED, now)
+        offer = ExchangeOffer(session=member.session_out, xid=xid, version=exchange.version)
         self._node.send(member, offer)
 
-    def on_offer(self, member: Member, message: Offer, now: float) -> None:
+    def on_offer(self, member: Member, message: ExchangeOffer, now: float) -> None:
         """Answers with this node's snapshot, or declines."""
         if (message.xid.rank, message.xid.incarnation) != (member.rank, member.incarnation):
             self._counters["foreign_offers"] += 1
@@ -131,7 +131,7 @@ class Exchanges:
             self._counters["busy_sent"] += 1
             self._send_done(member, message.xid, refusal)
             return
-        exchange = self._begin(message.xid, member, State.ANSWERED, now)
+        exchange = self._begin(message.xid, member, ExchangeState.ANSWERED, now)
         exchange.peer_version = message.version
         snapshot = self._freeze(exchange, now)
         if snapshot is not None:
@@ -147,7 +147,7 @@ class Exchanges:
             return "not_running"
         return self._unready_reason()
 
-    def _begin(self, xid: ExchangeId, member: Member, state: State, now: float) -> Exchange:
+    def _begin(self, xid: ExchangeId, member: Member, state: ExchangeState, now: float) -> Exchange:
         self.current = Exchange(
             xid=xid,
             peer=member,
@@ -178,10 +178,10 @@ class Exchanges:
 
     # ---- the peer's answers ----------------------------------------------------------------------
 
-    def on_data(self, member: Member, message: Data, payload: memoryview | None, now: float) -> None:
+    def on_data(self, member: Member, message: ExchangeData, payload: memoryview | None, now: float) -> None:
         """Checks the peer's snapshot, and computes the delta. Then A sends DATA, and B adds."""
         exchange = self._find(member, message.xid)
-        if exchange is None or exchange.state is State.SENT:
+        if exchange is None or exchange.state is ExchangeState.SENT:
             self._counters["late"] += 1
             self._send_done(member, message.xid, "late")
             return
@@ -199,8 +199,8 @@ class Exchanges:
         if problem is not None:
             self._counters[f"rejected_{problem}"] += 1
             self._abort(exchange, problem, now)
-        elif exchange.state is State.OFFERED:
-            exchange.state = State.SENT
+        elif exchange.state is ExchangeState.OFFERED:
+            exchange.state = ExchangeState.SENT
             exchange.deadline = now + 2 * self._timeout_s
             self._send_data(exchange, snapshot)
         elif member.link != exchange.link:
@@ -210,14 +210,14 @@ class Exchanges:
             self._send_done(member, exchange.xid, "")
             self._add(exchange, now)
 
-    def on_done(self, member: Member, message: Done, now: float) -> None:
+    def on_done(self, member: Member, message: ExchangeDone, now: float) -> None:
         exchange = self._find(member, message.xid)
         if exchange is None:
             return
         if message.reason:
             exchange.refused_by_peer = True
             self._end(exchange, message.reason, now)
-        elif exchange.state is State.SENT:
+        elif exchange.state is ExchangeState.SENT:
             self._add(exchange, now)
 
     def _find(self, member: Member, xid: ExchangeId) -> Exchange | None:
@@ -235,13 +235,13 @@ class Exchanges:
 
     def on_pause_ended(self, now: float) -> None:
         """Extends the wait for DONE, which may have arrived during this process's pause."""
-        if self.current is not None and self.current.state is State.SENT:
+        if self.current is not None and self.current.state is ExchangeState.SENT:
             self.current.deadline = max(self.current.deadline, now + self._timeout_s)
 
     def on_peer_silent(self, member: Member, now: float) -> None:
         """Aborts an exchange with a silent peer, unless that peer may already have added."""
         current = self.current
-        if current is not None and current.peer is member and current.state is not State.SENT:
+        if current is not None and current.peer is member and current.state is not ExchangeState.SENT:
             self._abort(current, TIMEOUT, now)
 
     def on_disconnected(self, member: Member, now: float) -> None:
@@ -256,7 +256,7 @@ class Exchanges:
 
     def _abort(self, exchange: Exchange, reason: str, now: float) -> None:
         """Ends the exchange without a delta, and tells the peer the reason."""
-        if exchange.state is State.SENT:
+        if exchange.state is ExchangeState.SENT:
             exchange.unconfirmed = True
             self._counters["unconfirmed"] += 1
         self._send_done(exchange.peer, exchange.xid, reason)
@@ -295,11 +295,11 @@ class Exchanges:
     # ---- sending ---------------------------------------------------------------------------------
 
     def _send_done(self, member: Member, xid: ExchangeId, reason: str) -> None:
-        self._node.answer(member, Done(session=member.session_in, xid=xid, reason=reason))
+        self._node.answer(member, ExchangeDone(session=member.session_in, xid=xid, reason=reason))
 
     def _send_data(self, exchange: Exchange, snapshot: Snapshot) -> None:
         """Sends the snapshot, whose buffer stays in use until ``Protocol.on_sent``."""
-        data = Data(
+        data = ExchangeData(
             session=exchange.peer.session_in, xid=exchange.xid, version=snapshot.version, checksum=snapshot.checksum
         )
         if self._node.answer(exchange.peer, data, Payload("buffer", snapshot.buffer)):

@@ -34,7 +34,7 @@ DETOUR_FACTOR = 2  # Around a dead node, a path may be this many times as long, 
 
 
 @dataclass(slots=True)
-class Process:
+class ProcessRecord:
     """The row of one rank: its newest known process, and the steps of all earlier ones."""
 
     entry: ProcessEntry  # the highest counts and the newest sign of life; ``heard_at`` replaces its age
@@ -47,7 +47,7 @@ class FailureDetector:
     """Records the signs of life of all nodes, and judges their silence."""
 
     def __init__(self, members: Membership, settings: GossipSettings) -> None:
-        self.processes: dict[int, Process] = {}  # The keys are ranks.
+        self.processes: dict[int, ProcessRecord] = {}  # The keys are ranks.
         self._members = members
         self._settings = settings
         self._relay_s = 0.0  # the longest time for which a sign of life travels to this node
@@ -66,12 +66,14 @@ class FailureDetector:
         """The silence after which a node that is not a neighbour counts as dead."""
         return DISTANT_DEAD_FACTOR * self._settings.dead_s + self._relay_s
 
-    def newest(self, rank: int, incarnation: int) -> Process:
+    def newest(self, rank: int, incarnation: int) -> ProcessRecord:
         """Returns the row of ``rank``. If ``incarnation`` is newer, the row's process is reaped first."""
         process = self.processes.get(rank)
         if process is None or process.entry.incarnation < incarnation:
             earlier = 0 if process is None else process.entry.total_env_steps
-            process = self.processes[rank] = Process(ProcessEntry(rank, incarnation, 0, earlier_env_steps=earlier))
+            process = self.processes[rank] = ProcessRecord(
+                ProcessEntry(rank, incarnation, 0, earlier_env_steps=earlier)
+            )
         return process
 
     # ---- signs of life ---------------------------------------------------------------------------

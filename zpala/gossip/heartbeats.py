@@ -14,7 +14,7 @@ nodes are live, and the cluster's mean return.
 * Heartbeats also carry the newest decision of the user's callbacks, so it reaches all nodes over
   several hops.
 
-The learner gets the same numbers as a ``View`` with every heartbeat.
+The learner gets the same numbers as a ``ClusterView`` with every heartbeat.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from zpala.gossip.episode_statistics import ClusterEpisodes
-from zpala.gossip.events import RunRecord, View
+from zpala.gossip.events import ClusterView, RunCounts
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.failure_detector import FailureDetector
-from zpala.gossip.log_replication import FIRST_ROUND_TRIP_S, Logs
+from zpala.gossip.log_replication import FIRST_ROUND_TRIP_S, LogReplicator
 from zpala.gossip.membership import NodeState
 from zpala.gossip.messages import (
     AGE_UNIT_S,
@@ -36,10 +36,10 @@ from zpala.gossip.messages import (
     COUNT_MAX,
     ENTRIES_SENT_MAX,
     UNDECIDED,
-    Decision,
+    EnvArgsUpdate,
     Heartbeat,
     ProcessEntry,
-    Round,
+    RoundStatus,
 )
 from zpala.gossip.phases import ACTIVE, COMMITTED, COPYING, EXITING, TRANSITIONS, Phase
 
@@ -60,7 +60,7 @@ STARTING = COPYING | {Phase.WAITING}
 class KnownProcesses:
     """Spreads the table of the failure detector, and sums up its environment steps and episodes."""
 
-    def __init__(self, node: NodeState, detector: FailureDetector, budget: int, resumed: RunRecord | None) -> None:
+    def __init__(self, node: NodeState, detector: FailureDetector, budget: int, resumed: RunCounts | None) -> None:
         self.budget = budget
         self.decision = UNDECIDED
         self.total = 0  # The known env_steps of the cluster never exceed the true number.
@@ -124,7 +124,7 @@ class KnownProcesses:
         self._own_env_steps = max(self._own_env_steps, env_steps)
         self._record_env_steps(ProcessEntry(node.rank, self._incarnation, self._own_env_steps - self._reaped_env_steps))
 
-    def decide(self, decision: Decision) -> None:
+    def decide(self, decision: EnvArgsUpdate) -> None:
         self.decision = max(self.decision, decision)
 
     def merge(self, entries: Iterable[ProcessEntry], run_id: bytes, now: float) -> None:
@@ -189,12 +189,12 @@ class KnownProcesses:
         age = min(max(0.0, now - process.heard_at) / AGE_UNIT_S, AGE_UNKNOWN)
         return process.entry._replace(age=math.ceil(age))
 
-    def run_record(self) -> RunRecord:
+    def run_record(self) -> RunCounts:
         """Returns the counts and the decision, for checkpoints."""
         entries = [process.entry for process in self._processes.values()]
         earlier = [(entry.rank, 0, entry.earlier_env_steps) for entry in entries if entry.earlier_env_steps]
         newest = [(entry.rank, entry.incarnation, entry.env_steps) for entry in entries if entry.total_env_steps]
-        return RunRecord(
+        return RunCounts(
             run_id=self._node.run_id,
             rank=self._node.rank,
             incarnation=self._incarnation,
@@ -260,19 +260,19 @@ class KnownProcesses:
 
 
 class _Urgent(NamedTuple):
-    """The fields of a ``View`` that can't wait for the next heartbeat."""
+    """The fields of a ``ClusterView`` that can't wait for the next heartbeat."""
 
     eligible: tuple[int, ...] = ()
     neighbours_live: int = 0
     joining: int = 0
-    rounds: tuple[tuple[int, Round], ...] = ()
+    rounds: tuple[tuple[int, RoundStatus], ...] = ()
     leading: int = -1
 
 
 class Heartbeats:
     """Sends heartbeats to the connected peers, and the cluster's state to the learner."""
 
-    def __init__(self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, logs: Logs) -> None:
+    def __init__(self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, logs: LogReplicator) -> None:
         self.due_at = math.inf
         self._told = _Urgent()
         self.announced: tuple[object, ...] = ()  # the ``NodeState.announcement`` of the last heartbeat
@@ -310,7 +310,7 @@ class Heartbeats:
         self.send_view(now)
 
     def send_view_if_changed(self, now: float) -> None:
-        """Sends the learner a ``View`` if one of its urgent fields has changed."""
+        """Sends the learner a ``ClusterView`` if one of its urgent fields has changed."""
         if self._urgent(now) != self._told:
             self.send_view(now)
 
@@ -334,7 +334,7 @@ class Heartbeats:
         live = [entry.rank for entry in self._detector.live(node.in_run(), now) if entry.phase in COMMITTED]
         averaged = [member for member in node.live_or_drained() if node.averaged_with(member, now)]
         episodes = known.episodes(now)
-        view = View(
+        view = ClusterView(
             **self._told._asdict(),
             live=len(live),
             unmet=known.unmet(),

@@ -1,7 +1,7 @@
 """The factor by which a node's learning rate grows because other nodes average with it.
 
 This module runs in the learner thread. The mean of n equally long steps u_i with correlation rho
-has the length |u| sqrt(rho + (1 - rho) / n). ``StepFactor.value`` is the inverse of that root, so
+has the length |u| sqrt(rho + (1 - rho) / n). ``LearningRateFactor.value`` is the inverse of that root, so
 that the averaged model moves as far per update as one node does alone. It is 1 for equal steps, and
 sqrt(n) for independent ones.
 
@@ -26,7 +26,7 @@ from zpala.gossip.settings import MIXING_WEIGHT
 SMOOTHING = 0.1  # The weight of the newest value in running means.
 
 
-class StepFactor:
+class LearningRateFactor:
     """Estimates the factor on the learning rate. Its ``value`` is in [1, sqrt(nodes)].
 
     ``momentum`` is the decay of the optimiser's first moment, in [0, 1).

@@ -5,7 +5,7 @@ grows, so its length says which steps a node has. Every node tells its neighbour
 (LOGS), and asks a random neighbour that is further for the rest (STEPS_REQ, STEPS_DATA). So a step is
 passed on in any topology, arrives only once, and outlives the node that has made it.
 
-The same message spreads each node's ``Round``. All this goes on whatever the learner does, so a node
+The same message spreads each node's ``RoundStatus``. All this goes on whatever the learner does, so a node
 whose learner is slow or hangs still connects its neighbours.
 """
 
@@ -15,20 +15,20 @@ import math
 from dataclasses import dataclass
 from itertools import islice
 
-from zpala.gossip.events import Payload, Piece, StepsArrived
+from zpala.gossip.events import Chunk, Payload, StepsArrived
 from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import (
     ENTRIES_SENT_MAX,
+    LogDigest,
     LogId,
     LogLength,
-    LogNews,
-    Round,
     RoundEntry,
+    RoundStatus,
     StepsData,
     StepsRequest,
 )
 from zpala.gossip.snapshots import checksum
-from zpala.gossip.store import Store
+from zpala.gossip.store import StepStore
 
 NEWS_INTERVAL_S = 0.01  # Changes within this time are told in one message.
 PAYLOAD_BYTES = 4 * 2**20  # One message has at most this many bytes of steps, or one step.
@@ -47,10 +47,10 @@ class _Request:
     length: int  # the length that the peer had told by then
 
 
-class Logs:
+class LogReplicator:
     """Fetches the steps that ``store`` lacks, passes on those that it has, and tells the learner of new ones."""
 
-    def __init__(self, node: NodeState, store: Store) -> None:
+    def __init__(self, node: NodeState, store: StepStore) -> None:
         self.round_trip_s = 0.0  # the mean duration of a request, or 0 before the first
         self._node = node
         self._store = store
@@ -82,7 +82,7 @@ class Logs:
 
     # ---- from the learner ------------------------------------------------------------------------
 
-    def on_round(self, own_round: Round) -> None:
+    def on_round(self, own_round: RoundStatus) -> None:
         """Takes the learner's round. The store has its steps, and from the first call on those of the disk."""
         node = self._node
         earlier = node.rounds.get(node.rank)
@@ -97,7 +97,7 @@ class Logs:
 
     # ---- from peers ------------------------------------------------------------------------------
 
-    def on_news(self, member: Member, news: LogNews, now: float) -> None:
+    def on_news(self, member: Member, news: LogDigest, now: float) -> None:
         node = self._node
         if news.has_distant_nodes:
             self._relays_until = now + node.settings.dead_s
@@ -139,7 +139,7 @@ class Logs:
             return
         length = self._store.length(log)
         if self._accepts(log):
-            self._store.add(Piece(log, message.first, data))
+            self._store.add(Chunk(log, message.first, data))
         if not self._accepts(log) or self._store.length(log) == length:
             member.ahead.pop(log, None)
             return
@@ -210,7 +210,7 @@ class Logs:
         self._has_news = bool(self._untold)
         self._told_at = now
         for member in node.members:
-            news = LogNews(
+            news = LogDigest(
                 session=member.session_out,
                 run_id=node.run_id,
                 rounds=tuple(rounds),

@@ -56,11 +56,11 @@ LIVE = frozenset({Liveness.ALIVE, Liveness.SUSPECT})
 
 
 @dataclass(slots=True, eq=False)
-class ProcessState:
+class PeerProcessState:
     """This node's record of a peer's process. A restart of the peer resets it."""
 
     liveness: Liveness = Liveness.UNKNOWN
-    condition: m.Condition = field(default_factory=lambda: m.Condition(phase=Phase.WAITING))
+    condition: m.ReportedState = field(default_factory=lambda: m.ReportedState(phase=Phase.WAITING))
     run_id: bytes = b""  # It is empty while the peer waits for a run.
     heard_at: float = 0.0
     progress_at: float = 0.0  # the time at which it last reported a new update or phase
@@ -80,7 +80,7 @@ class ProcessState:
 
 
 @dataclass(slots=True, eq=False)
-class Member(ProcessState):
+class Member(PeerProcessState):
     """One peer: its rank, its current process, and the connections to it."""
 
     rank: int = -1
@@ -191,8 +191,8 @@ class Membership:
         """Clears a restarted peer's sessions, liveness and progress."""
         self.unbind(member)
         member.session_out = 0
-        defaults = ProcessState()
-        for state_field in fields(ProcessState):
+        defaults = PeerProcessState()
+        for state_field in fields(PeerProcessState):
             setattr(member, state_field.name, getattr(defaults, state_field.name))
         member.incarnation = incarnation
         member.progress_at = now
@@ -206,7 +206,7 @@ class Membership:
 
     # ---- messages from peers ---------------------------------------------------------------------
 
-    def record_progress(self, member: Member, condition: m.Condition, run_id: bytes, now: float) -> None:
+    def record_progress(self, member: Member, condition: m.ReportedState, run_id: bytes, now: float) -> None:
         """Records the progress that ``member`` reports. A report with fewer updates is ignored."""
         new_updates = condition.progress.updates - member.updates
         if new_updates < 0:
@@ -286,7 +286,7 @@ class NodeState:
     run_id: bytes = b""  # It is empty in the phase WAITING.
     version: int = 0
     published_version: int | None = None  # the version of the learner's last snapshot
-    progress: m.Progress = m.NO_PROGRESS
+    progress: m.ProcessProgress = m.NO_PROGRESS
     finish_reason: str = ""
     learner_waits: bool = False  # whether the learner is at its staleness limit
     has_notes: bool = False  # whether a state has notes besides its vectors; see ``state_transfer``
@@ -316,8 +316,8 @@ class NodeState:
         return self.active and self.settings.enabled and self.progress.learns
 
     @property
-    def round(self) -> m.Round:
-        return self.rounds[self.rank].round if self.rank in self.rounds else m.Round()
+    def round(self) -> m.RoundStatus:
+        return self.rounds[self.rank].round if self.rank in self.rounds else m.RoundStatus()
 
     @property
     def is_learning(self) -> bool:
@@ -362,8 +362,8 @@ class NodeState:
             self.leave("fatal")
             self.out.learner(Fatal(exit_code=exit_code, text=text))
 
-    def condition(self) -> m.Condition:
-        return m.Condition(
+    def condition(self) -> m.ReportedState:
+        return m.ReportedState(
             phase=self.phase.value,
             version=self.version if self.published_version is None else self.published_version,
             progress=self.progress,
@@ -409,14 +409,14 @@ class NodeState:
             return ()
         return tuple(peer.rank for peer in self.in_run() if self.members.may_wait_for(peer, now))
 
-    def round_of(self, member: Member) -> m.Round | None:
+    def round_of(self, member: Member) -> m.RoundStatus | None:
         """Returns the last round that the peer's current process has reported, if any."""
         entry = self.rounds.get(member.rank)
         return entry.round if entry is not None and entry.incarnation == member.incarnation else None
 
     def version_of(self, member: Member) -> int:
         """Returns the peer's version. A round tells it sooner than a heartbeat."""
-        return max(member.condition.version, (self.round_of(member) or m.Round()).learned)
+        return max(member.condition.version, (self.round_of(member) or m.RoundStatus()).learned)
 
     def is_level(self, version: int, other_version: int) -> bool:
         """Returns whether two models may be averaged.

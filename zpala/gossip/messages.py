@@ -92,7 +92,7 @@ STEPS_MAX = 2**48
 Count = Annotated[int, Field(ge=0, le=COUNT_MAX)]
 Rank = Annotated[int, Field(ge=0, lt=2**16)]  # A node's position in hosts.txt.
 Part = Annotated[int, Field(ge=0, lt=16)]  # The index of one vector of a node's state.
-Columns = Annotated[int, Field(ge=0, le=2**20)]  # A number of environments or agents.
+SlotCount = Annotated[int, Field(ge=0, le=2**20)]  # A number of environments or agents.
 Episodes = Annotated[int, Field(ge=0, le=RETURNS)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 RunId = Annotated[bytes, Field(max_length=8)]
@@ -144,7 +144,7 @@ class EpisodeMeans(NamedTuple):
 NO_EPISODES = EpisodeMeans()
 
 
-class Progress(NamedTuple):
+class ProcessProgress(NamedTuple):
     """The updates and environment steps that one process has made itself, and its last episodes."""
 
     updates: Count = 0
@@ -153,7 +153,7 @@ class Progress(NamedTuple):
     learns: bool = True  # A node that only simulates doesn't average, and is not copied.
 
 
-NO_PROGRESS = Progress()
+NO_PROGRESS = ProcessProgress()
 
 
 class ProcessEntry(NamedTuple):
@@ -178,7 +178,7 @@ class ProcessEntry(NamedTuple):
 ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
 
 
-class Decision(NamedTuple):
+class EnvArgsUpdate(NamedTuple):
     """Environment arguments that a user's callback has set for all nodes.
 
     The decision with the higher number wins. In a tie, the greater ``args`` wins.
@@ -188,7 +188,7 @@ class Decision(NamedTuple):
     args: Arguments = "{}"  # a JSON object, which only ``node/callbacks.py`` interprets
 
 
-UNDECIDED = Decision()
+UNDECIDED = EnvArgsUpdate()
 
 
 class LogId(NamedTuple):
@@ -203,11 +203,11 @@ class LogLength(NamedTuple):
     length: Count  # the number of its steps, including those that were dropped
 
 
-class Round(NamedTuple):
+class RoundStatus(NamedTuple):
     """A node's progress towards its next update; see ``experience/strategies/``."""
 
     log: Count = 0  # the number of the log that it writes
-    columns: Columns = 0
+    columns: SlotCount = 0
     learned: Count = 0  # the env_steps that its model has learned from
     size: Count = 0  # the env_steps of a round
     closed: Count = 0  # ``learned`` at the end of the last round that it has closed
@@ -215,21 +215,21 @@ class Round(NamedTuple):
 
 
 class RoundEntry(NamedTuple):
-    """The ``Round`` of one process, which is passed from node to node. The higher ``serial`` is the newer."""
+    """The ``RoundStatus`` of one process, which is passed from node to node. The higher ``serial`` is the newer."""
 
     rank: Rank
     incarnation: Count
     serial: Count
-    round: Round
+    round: RoundStatus
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Condition:
+class ReportedState:
     """A node's phase and training progress, as it reports them to its peers."""
 
     phase: Word  # a value of ``phases.Phase``
     version: Count = 0
-    progress: Progress = NO_PROGRESS
+    progress: ProcessProgress = NO_PROGRESS
     finish_reason: Annotated[Word, AfterValidator(_check_finish_reason)] = ""
 
 
@@ -243,7 +243,7 @@ class Hello:
     run_id: RunId = b""  # It is empty while the sender waits for the start.
     agreement: dict[Word, Text] = field(default_factory=dict)  # the settings that must be equal
     versions: Text = ""  # the versions of Python and packages
-    condition: Condition
+    condition: ReportedState
     needs_receiver: bool = True  # see ``Heartbeat``
 
 
@@ -256,7 +256,7 @@ class Welcome:
     rank: Rank
     incarnation: Count
     run_id: RunId
-    condition: Condition
+    condition: ReportedState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -282,14 +282,14 @@ class Heartbeat:
 
     session: Count
     run_id: RunId
-    condition: Condition
+    condition: ReportedState
     processes: ProcessEntries = ()  # The sender's own entry comes first.
-    decision: Decision = UNDECIDED
+    decision: EnvArgsUpdate = UNDECIDED
     needs_receiver: bool = True  # Two nodes disconnect if neither needs the other.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Offer:
+class ExchangeOffer:
     """Asks a peer for an exchange."""
 
     session: Count
@@ -298,7 +298,7 @@ class Offer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Data:
+class ExchangeData:
     """The header of the sender's snapshot for an exchange."""
 
     session: Count
@@ -308,7 +308,7 @@ class Data:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Done:
+class ExchangeDone:
     """Ends an exchange. The ``reason`` is empty on success.
 
     An offer is declined with "busy", "deltas", "buffers", "not_running" or "leaving". An exchange
@@ -346,7 +346,7 @@ class StateData:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LogNews:
+class LogDigest:
     """Tells a neighbour how far the sender has some logs, and the newest rounds that it knows."""
 
     session: Count
@@ -385,7 +385,7 @@ class Leave:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Query:
+class StatusQuery:
     """Asks a node for its ``Status``."""
 
 
@@ -413,12 +413,12 @@ class Status:
     rank: Rank
     run_id: RunId
     agreement: dict[Word, Text]
-    condition: Condition
+    condition: ReportedState
     peers: Annotated[tuple[PeerStatus, ...], Field(max_length=ENTRIES_SENT_MAX)]
     isolation: Text = ""  # While no exchange succeeds, this is the node's warning without its subject.
     returns: dict[Word, Finite] = field(default_factory=dict)  # the returns in its newest row of metrics, by name
 
 
-UpMessage = Hello | Heartbeat | Offer | StateRequest | Query | Stop | LogNews | StepsRequest
-DownMessage = Welcome | Reject | Data | Done | StateData | Leave | Status | StepsData
+UpMessage = Hello | Heartbeat | ExchangeOffer | StateRequest | StatusQuery | Stop | LogDigest | StepsRequest
+DownMessage = Welcome | Reject | ExchangeData | ExchangeDone | StateData | Leave | Status | StepsData
 Message = UpMessage | DownMessage

@@ -22,7 +22,7 @@ from zpala.gossip.state_transfer import Joiner
 from zpala.gossip.topology import Topology
 
 
-class Bridges:
+class OverlayRepair:
     """Adds peers while nodes are missing, and removes them when those nodes return."""
 
     def __init__(

@@ -24,7 +24,7 @@ AVOID_MAX_S = 30.0
 BAD_DATA = frozenset({"size", "checksum", "nonfinite", "norm"})
 
 
-class Pacing:
+class OfferRateLimit:
     """Limits the rate of offers. Answers to peers never wait.
 
     An offer needs a new snapshot, and the proxy must have used less than ``max_share`` of a core.
@@ -48,12 +48,12 @@ class Pacing:
         return max(self.not_before, self._paid_at) if self.news else math.inf
 
 
-class Partners:
+class PartnerSelector:
     """Chooses the peers of exchanges, and decides how to treat a peer after one."""
 
     def __init__(self, node: NodeState, exchanges: Exchanges, startup: Startup) -> None:
         self.due_at = math.inf  # The time to call ``offer`` again, if no event comes before.
-        self.pacing = Pacing(node.settings.max_share)
+        self.pacing = OfferRateLimit(node.settings.max_share)
         self._node = node
         self._exchanges = exchanges
         self._startup = startup

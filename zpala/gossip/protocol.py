@@ -23,15 +23,15 @@ from collections import Counter
 from dataclasses import replace
 
 from zpala.gossip import messages as m
-from zpala.gossip.arguments import Cluster, Goal, History, Identity, ModelMemory
+from zpala.gossip.arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
 from zpala.gossip.codec import clip
 from zpala.gossip.events import (
     Action,
-    Hangup,
+    Disconnect,
     Payload,
-    Published,
     SendDown,
     SnapshotLent,
+    SnapshotPublished,
     StateCaptured,
     Terminate,
 )
@@ -39,17 +39,17 @@ from zpala.gossip.exchange import Exchanges
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
 from zpala.gossip.hosts import HostList
-from zpala.gossip.log_replication import PAYLOAD_BYTES, Logs
+from zpala.gossip.log_replication import PAYLOAD_BYTES, LogReplicator
 from zpala.gossip.membership import WARM_UPDATES, Liveness, Member, Membership, NodeState
-from zpala.gossip.overlay_repair import Bridges
-from zpala.gossip.partners import Partners
+from zpala.gossip.overlay_repair import OverlayRepair
+from zpala.gossip.partners import PartnerSelector
 from zpala.gossip.phases import ENDED, EXITING, FINAL, Phase, Trigger
 from zpala.gossip.sessions import Sessions
 from zpala.gossip.shutdown import Shutdown
-from zpala.gossip.snapshots import BufferPool, Shadow
+from zpala.gossip.snapshots import BufferPool, ShadowParameters
 from zpala.gossip.startup import Startup
 from zpala.gossip.state_transfer import Donor, Joiner
-from zpala.gossip.store import Store
+from zpala.gossip.store import StepStore
 from zpala.gossip.topology import Topology
 
 # After a peer has rejected this node's key, this node starts no run for this time. It exceeds the
@@ -66,11 +66,11 @@ class Protocol:
 
     def __init__(
         self,
-        identity: Identity,
-        cluster: Cluster,
-        goal: Goal,
-        history: History,
-        memory: ModelMemory,
+        identity: NodeIdentity,
+        cluster: ClusterSpec,
+        goal: StopConditions,
+        history: PriorTraining,
+        memory: TransferBuffers,
         *,
         rng: random.Random,
         now: float,
@@ -106,7 +106,7 @@ class Protocol:
         self._lent = -1  # the buffer that the learner holds for its next snapshot
 
         self._pool = BufferPool(memory.buffers)
-        self._shadow = Shadow(self._pool)
+        self._shadow = ShadowParameters(self._pool)
         self._exchanges = Exchanges(node, memory.schema, self._pool, self._shadow)
         detector = self._detector = FailureDetector(node.members, node.settings)
         known = self._known = KnownProcesses(node, detector, goal.budget, history.resumed)
@@ -114,9 +114,9 @@ class Protocol:
         self._donor = Donor(node, memory.state_parts, known)
         self._startup = Startup(node, known, self._joiner, self._donor, identity.run_id, history, cluster.start_limit_s)
         self._sessions = Sessions(node, cluster, self._exchanges, self._startup)
-        self._bridges = Bridges(node, cluster.topology, detector, self._sessions, self._exchanges, self._joiner)
-        self._partners = Partners(node, self._exchanges, self._startup)
-        self._logs = Logs(node, cluster.store or Store(1, 1))
+        self._bridges = OverlayRepair(node, cluster.topology, detector, self._sessions, self._exchanges, self._joiner)
+        self._partners = PartnerSelector(node, self._exchanges, self._startup)
+        self._logs = LogReplicator(node, cluster.store or StepStore(1, 1))
         self._heartbeats = Heartbeats(node, known, self._exchanges, self._logs)
         self._shutdown = Shutdown(node, known, self._exchanges, self._heartbeats, self._shadow, goal)
 
@@ -161,7 +161,7 @@ class Protocol:
         )
 
     def metrics(self) -> Counter[str]:
-        """Returns the counts of events and buffers, for tests. Users get metrics from ``View``."""
+        """Returns the counts of events and buffers, for tests. Users get metrics from ``ClusterView``."""
         buffers = {"deltas_queued": self._shadow.queued, "buffers_free": self._pool.free}
         return Counter({**self._counters, **buffers})
 
@@ -314,7 +314,7 @@ class Protocol:
             if (member := self._sessions.on_hello(link, message, key, now)) is not None:
                 self._record_message(member, now)
                 self._record_progress(member, message, now)
-        elif isinstance(message, m.Query):
+        elif isinstance(message, m.StatusQuery):
             node.out.append(SendDown(link, self.status(now)))
         elif isinstance(message, m.Stop):
             self._on_stop_message(link, message, key, now)
@@ -360,11 +360,11 @@ class Protocol:
         match message:
             case m.Heartbeat():
                 self._on_heartbeat(member, message, now)
-            case m.Offer():
+            case m.ExchangeOffer():
                 self._exchanges.on_offer(member, message, now)
             case m.StateRequest() if node.active:
                 self._donor.on_request(member, message, now)
-            case m.LogNews() if node.shares_steps and message.run_id == node.run_id:
+            case m.LogDigest() if node.shares_steps and message.run_id == node.run_id:
                 self._logs.on_news(member, message, now)
             case m.StepsRequest():
                 self._logs.on_request(member, message)
@@ -406,9 +406,9 @@ class Protocol:
 
     def _on_answer(self, member: Member, message: m.DownMessage, payload: memoryview | None, now: float) -> None:
         match message:
-            case m.Data():
+            case m.ExchangeData():
                 self._exchanges.on_data(member, message, payload, now)
-            case m.Done():
+            case m.ExchangeDone():
                 self._exchanges.on_done(member, message, now)
             case m.StateData():
                 self._joiner.on_data(member, message, payload, now)
@@ -428,7 +428,7 @@ class Protocol:
         node.members.record_leave(member)
         member.has_drained = reason == "drained"
         self._known.record_sign_of_life(member.entry._replace(phase=Phase.LEAVING), member.run_id, now)
-        node.out.append(Hangup(member.rank))
+        node.out.append(Disconnect(member.rank))
 
     def _record_message(self, member: Member, now: float) -> None:
         before = self._detector.record_message(member, now)
@@ -498,7 +498,7 @@ class Protocol:
 
     # ---- from the learner ------------------------------------------------------------------------
 
-    def on_published(self, published: Published, buffer: int, now: float) -> list[Action]:
+    def on_published(self, published: SnapshotPublished, buffer: int, now: float) -> list[Action]:
         """Takes the snapshot in ``buffer``, and lends the learner a buffer for its next one."""
         if buffer != self._lent:
             raise ValueError(f"the learner has published buffer {buffer}, which was not lent to it")
@@ -522,7 +522,7 @@ class Protocol:
         self._lend()
         return self._advance(now)
 
-    def on_progress(self, progress: m.Progress, rollout_env_steps: int, now: float) -> list[Action]:
+    def on_progress(self, progress: m.ProcessProgress, rollout_env_steps: int, now: float) -> list[Action]:
         """Takes the learner's newest returns during a long rollout, without a snapshot.
 
         Only ``zpala status`` counts the ``rollout_env_steps``. If they used up the budget, the run
@@ -538,7 +538,7 @@ class Protocol:
         self._returns = returns
         return []
 
-    def _set_progress(self, progress: m.Progress) -> None:
+    def _set_progress(self, progress: m.ProcessProgress) -> None:
         node = self._node
         # The peers have learned while this node only simulated, so its model would pull theirs back.
         if progress.learns and not node.progress.learns and node.is_learning and node.settings.enabled:
@@ -566,7 +566,7 @@ class Protocol:
         self._begin_event(now)
         return self._advance(now)
 
-    def on_round(self, own_round: m.Round, now: float) -> list[Action]:
+    def on_round(self, own_round: m.RoundStatus, now: float) -> list[Action]:
         """Offers the learner's steps to the other nodes, and tells them its progress."""
         if self._begin_event(now):
             self._logs.on_round(own_round)
@@ -590,7 +590,7 @@ class Protocol:
             node.out.log("info", f"this node has missed an update, and copies {node.name(leader)}'s state")
         return self._advance(now)
 
-    def on_decided(self, decision: m.Decision, now: float) -> list[Action]:
+    def on_decided(self, decision: m.EnvArgsUpdate, now: float) -> list[Action]:
         """Stores environment arguments that a local callback has set; heartbeats spread them."""
         self._known.decide(decision)
         self._begin_event(now)
@@ -618,7 +618,7 @@ class Protocol:
         return self._advance(now)
 
     def on_adopted(self, now: float) -> list[Action]:
-        """Enters RUNNING after ``AdoptState``, unless the learner has finished in the meantime."""
+        """Enters RUNNING after ``LoadPeerState``, unless the learner has finished in the meantime."""
         if self._begin_event(now) and (state := self._joiner.arrived) is not None:
             self._shadow.ready = False
             self._adopted_version = state.version

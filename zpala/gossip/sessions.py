@@ -18,9 +18,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from zpala.errors import ExitCode
-from zpala.gossip.arguments import Cluster
+from zpala.gossip.arguments import ClusterSpec
 from zpala.gossip.codec import clip
-from zpala.gossip.events import Dial, Hangup, SendDown, SendUp
+from zpala.gossip.events import Connect, Disconnect, SendDown, SendUp
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.hosts import HostList, agreed_node_count
 from zpala.gossip.membership import Liveness, Member, NodeState
@@ -48,7 +48,7 @@ REFUSALS = ("agreement", "other_run")  # These rejections show that the peer run
 class Sessions:
     """Connects this node to its peers by a handshake that checks keys, settings and run."""
 
-    def __init__(self, node: NodeState, cluster: Cluster, exchanges: Exchanges, startup: Startup) -> None:
+    def __init__(self, node: NodeState, cluster: ClusterSpec, exchanges: Exchanges, startup: Startup) -> None:
         self.agreement = dict(cluster.agreement)
         self._node = node
         self._counters = node.counters
@@ -66,7 +66,7 @@ class Sessions:
     # ---- dialling --------------------------------------------------------------------------------
 
     def connect(self, member: Member, now: float) -> None:
-        self._node.out.append(Dial(member.rank))
+        self._node.out.append(Connect(member.rank))
         member.dialled_at = now
         member.hello_wait_s = 0.0
         self._send_hello(member, now)
@@ -76,8 +76,8 @@ class Sessions:
         self._counters["redials"] += 1
         member.session_out = 0
         member.dialled_at = now
-        self._node.out.append(Hangup(member.rank))
-        self._node.out.append(Dial(member.rank))
+        self._node.out.append(Disconnect(member.rank))
+        self._node.out.append(Connect(member.rank))
         member.hello_wait_s = 0.0
         member.hello_at = now + HELLO_FIRST_S
 
@@ -85,7 +85,7 @@ class Sessions:
         """Disconnects from a peer that is no longer needed, and forgets it."""
         self._exchanges.on_disconnected(member, now)
         self._members.remove(member)
-        self._node.out.append(Hangup(member.rank))
+        self._node.out.append(Disconnect(member.rank))
 
     def lost(self, member: Member, now: float) -> None:
         """Drops the session of a broken connection to the peer, and schedules a new HELLO."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 
-from zpala.gossip.arguments import Goal
+from zpala.gossip.arguments import StopConditions
 from zpala.gossip.episode_statistics import CRASHED_MAX
 from zpala.gossip.events import Drained
 from zpala.gossip.exchange import Exchanges
@@ -18,7 +18,7 @@ from zpala.gossip.membership import NodeState
 from zpala.gossip.messages import RETURNS, EndReason
 from zpala.gossip.phases import COPYING, ENDED, Phase, Trigger
 from zpala.gossip.settings import DRAIN_S
-from zpala.gossip.snapshots import Shadow
+from zpala.gossip.snapshots import ShadowParameters
 
 # The targets wait at least this long for the first episodes of all nodes.
 FIRST_EPISODES_S = 30.0
@@ -34,8 +34,8 @@ class Shutdown:
         known: KnownProcesses,
         exchanges: Exchanges,
         heartbeats: Heartbeats,
-        shadow: Shadow,
-        goal: Goal,
+        shadow: ShadowParameters,
+        goal: StopConditions,
     ) -> None:
         self._node = node
         self._known = known

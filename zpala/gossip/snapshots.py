@@ -1,7 +1,7 @@
 """Snapshots of the parameters: their buffers, freezing them, and the arithmetic of averaging.
 
 * ``BufferPool`` counts the holders of each buffer.
-* ``Shadow`` has the parameters that the learner will have after all queued deltas: the last
+* ``ShadowParameters`` has the parameters that the learner will have after all queued deltas: the last
   published snapshot plus the deltas that it doesn't contain yet. Exchanges freeze the shadow. If
   they froze the last snapshot, several exchanges would correct the same difference. Freezing copies
   nothing: the exchange becomes a holder of the buffer, which is then read-only.
@@ -81,7 +81,7 @@ class BufferPool:
         return self._holders[index] == 1
 
 
-class Shadow:
+class ShadowParameters:
     """The last published snapshot plus the queued deltas that it doesn't contain.
 
     While the shadow's buffer is shared, the pool must keep one buffer free: the shadow moves to it,
@@ -151,14 +151,14 @@ class Shadow:
 # ---- the arithmetic of one exchange --------------------------------------------------------------
 
 
-class Squares(NamedTuple):
+class SquaredNorms(NamedTuple):
     """Squared norms, which are inf or nan if an element is not finite."""
 
     norm: float  # ||peer||^2
     distance: float  # ||peer - own||^2
 
 
-def delta_into(peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | None = None) -> Squares:
+def delta_into(peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | None = None) -> SquaredNorms:
     """Writes ``MIXING_WEIGHT`` * (peer - own) to ``out``, and hashes ``peer``, in one pass.
 
     The peer's delta is exactly the negative, because rounding is symmetric in sign. So averaging
@@ -176,7 +176,7 @@ def delta_into(peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | 
             block = np.subtract(block, own[start:stop], out=out[start:stop])
             distance += _block_square_norm(block)
             np.multiply(block, factor, out=block)
-    return Squares(norm, distance)
+    return SquaredNorms(norm, distance)
 
 
 def checksum(buffer: Vector | bytes) -> int:
@@ -246,7 +246,7 @@ class Snapshot(NamedTuple):
 class Snapshots:
     """Freezes this node's shadow, and compares it with a peer's snapshot."""
 
-    def __init__(self, schema: Schema, pool: BufferPool, shadow: Shadow) -> None:
+    def __init__(self, schema: Schema, pool: BufferPool, shadow: ShadowParameters) -> None:
         self._nbytes = schema.nbytes
         self._trainable_from = schema.trainable_from
         self._pool = pool

@@ -20,8 +20,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from zpala.errors import ExitCode
-from zpala.gossip.arguments import History
-from zpala.gossip.events import Start
+from zpala.gossip.arguments import PriorTraining
+from zpala.gossip.events import StartTraining
 from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.hosts import Host, labels_of
 from zpala.gossip.membership import Member, NodeState
@@ -35,7 +35,7 @@ MISSING_SHOWN = 10  # The largest number of node names in one log line.
 # After this many failed transfers, a node that joins again keeps its own state.
 REJOIN_FAILURES = 3
 RUN_ID_PATTERN = re.compile("[0-9a-f]{16}")
-# A run never joins another one if it is older than this plus ``Cluster.start_limit_s``.
+# A run never joins another one if it is older than this plus ``ClusterSpec.start_limit_s``.
 YOUNG_S = 30.0
 
 
@@ -60,7 +60,7 @@ class Startup:
         joiner: Joiner,
         donor: Donor,
         new_run_id: bytes,
-        history: History,
+        history: PriorTraining,
         start_limit_s: float,
     ) -> None:
         self._node = node
@@ -168,7 +168,7 @@ class Startup:
         elif self._node.fire(Trigger.RUN_STARTED, now):
             self._node.run_id = self._own_run_id
             self._node.version = version
-            self._node.out.learner(Start())
+            self._node.out.learner(StartTraining())
 
     # ---- joining ---------------------------------------------------------------------------------
 
@@ -216,7 +216,7 @@ class Startup:
         self._report_earlier_training()
         if node.phase is Phase.JOINING:
             node.version = state.version
-            node.out.learner(Start())
+            node.out.learner(StartTraining())
         else:
             node.version = max(node.version, state.version)  # A learner's version never falls.
         node.fire(Trigger.STATE_LOADED, now)

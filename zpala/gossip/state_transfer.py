@@ -5,7 +5,7 @@ state is sent as whole parts, one after the other, each with its checksum. If th
 are the last part. For the others, both ends use the node's state
 parts (arrays f32[numel]):
 
-* The joiner writes the received parts to them. From ``AdoptState`` until the learner has installed
+* The joiner writes the received parts to them. From ``LoadPeerState`` until the learner has installed
   them, they belong to the learner.
 * On the donor's side, they belong to the learner from ``CaptureState`` to ``StateCaptured``; then
   transfers read them. A new state is captured only when no transfer is active. A node that has
@@ -19,7 +19,7 @@ from collections.abc import Collection, Mapping
 
 import numpy as np
 
-from zpala.gossip.events import AdoptState, CaptureState, Payload, StateCaptured
+from zpala.gossip.events import CaptureState, LoadPeerState, Payload, StateCaptured
 from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import STEPS_MAX, StateData, StateRequest
@@ -136,7 +136,7 @@ class Joiner:
             return
         self.reset()
         self.arrived = message
-        adoption = AdoptState(version=message.version, optimizer_steps=message.optimizer_steps, notes=self.notes)
+        adoption = LoadPeerState(version=message.version, optimizer_steps=message.optimizer_steps, notes=self.notes)
         self._node.out.learner(adoption)
 
     def _store(self, payload: memoryview | None, digest: int) -> bool:

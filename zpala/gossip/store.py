@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from zpala.gossip.events import Piece
+from zpala.gossip.events import Chunk
 from zpala.gossip.messages import STEPS_MAX, LogId
 
 INDEX_BYTES = 20  # A step has two entries in its log's index, and dropped ones stay there for a while.
@@ -28,7 +28,7 @@ class _Index:
     serials: array[int] = field(default_factory=lambda: array("q"))
 
 
-class Store:
+class StepStore:
     """Holds the last ``capacity`` steps that have arrived, each of ``step_bytes`` bytes.
 
     Steps get *serial numbers* in the order of their arrival. Two threads need a reentrant ``lock``.
@@ -54,7 +54,7 @@ class Store:
         with self.lock:
             return dict(self._lengths)
 
-    def add(self, piece: Piece) -> range:
+    def add(self, piece: Chunk) -> range:
         """Holds the steps of ``piece`` that lengthen its log, and returns their serial numbers."""
         steps = np.frombuffer(piece.data, np.uint8).reshape(-1, self.step_bytes)
         stop = piece.first + len(steps)
@@ -75,7 +75,7 @@ class Store:
                 self._prune()
             return serials
 
-    def read(self, log: LogId, first: int, bytes_max: int) -> tuple[Piece, NDArray[np.int64]]:
+    def read(self, log: LogId, first: int, bytes_max: int) -> tuple[Chunk, NDArray[np.int64]]:
         """Copies consecutive steps, from the first held one at or after ``first``, with their serial numbers.
 
         The piece has at most ``bytes_max`` bytes, or one step. Without such a step, it is empty and at the log's end.
@@ -89,7 +89,7 @@ class Store:
             # The difference between a position and its place in the index grows at each gap in the log.
             count = bisect_right(range(start, stop), first - start, key=lambda place: positions[place] - place)
             serials = np.array(index.serials[start : start + count], np.int64)
-            return Piece(log, first, self.rows[serials % self.capacity].tobytes()), serials
+            return Chunk(log, first, self.rows[serials % self.capacity].tobytes()), serials
 
     def _prune(self) -> None:
         self._pruned_at = self.count

@@ -16,14 +16,14 @@ from pydantic import TypeAdapter
 
 from zpala.averaging.connection import Connection
 from zpala.callback import Callback, FinishedEpisode
-from zpala.environments.wrapping.attributes import Argument, Arguments
+from zpala.environments.wrapping.attributes import Arguments, AttributeOverride
 from zpala.environments.wrapping.wrapper_state import decoded, encoded
 from zpala.errors import ConfigError, Error, ExitCode
-from zpala.gossip.messages import ARGUMENTS_MAX_BYTES, Decision
+from zpala.gossip.messages import ARGUMENTS_MAX_BYTES, EnvArgsUpdate
 from zpala.system.global_state import preserve_global_state
 from zpala.system.user_code.files import file_label
 from zpala.system.user_code.imports import load, raised_at
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 _ADVICE = "Write a subclass of zpala.Callback"
 _METHODS = [name for name in vars(Callback) if name.startswith("on_")]
@@ -31,8 +31,8 @@ _METHODS = [name for name in vars(Callback) if name.startswith("on_")]
 _log = logging.getLogger(__name__)
 
 
-# Parses the JSON in ``Decision.args``. Raises ValueError.
-_parse_arguments = TypeAdapter(dict[str, Argument]).validate_json
+# Parses the JSON in ``EnvArgsUpdate.args``. Raises ValueError.
+_parse_arguments = TypeAdapter(dict[str, AttributeOverride]).validate_json
 
 
 class _Metrics(dict[str, Any]):
@@ -56,7 +56,7 @@ def find_callback(text: str) -> Callable[[], Any]:
 
     Instead of a class, ``text`` may name a function that returns a callback, or a callback object.
     """
-    reference = Reference.parse(text)
+    reference = CodeReference.parse(text)
     args, kwargs = reference.literals()
     try:
         loaded = load(reference.name)
@@ -83,7 +83,7 @@ class Callbacks:
         self.stopped = False
         self.logged: dict[str, float] = {}
         self.state: dict[str, list[Any]] = {}  # by class name, one for each callback of the class
-        self._args = "{}"  # the environments' arguments, as JSON like ``Decision.args``
+        self._args = "{}"  # the environments' arguments, as JSON like ``EnvArgsUpdate.args``
         self._connection: Connection
         self._set_args: Callable[[Arguments], None]
         self._callbacks: list[tuple[Callback, str]] = []  # every callback with its name
@@ -120,11 +120,11 @@ class Callbacks:
         """The attributes that callbacks have set, for a new pool."""
         return _parse_arguments(self._args)
 
-    def resume_decision(self, decision: Decision) -> Decision:
+    def resume_decision(self, decision: EnvArgsUpdate) -> EnvArgsUpdate:
         """Takes the environments' arguments from a checkpoint, and returns the decision that now holds."""
         # Only callbacks set these arguments. Without this condition, a run that needs no trust could pass some.
         if not self._callbacks:
-            return Decision()
+            return EnvArgsUpdate()
         self._args = decision.args
         return decision
 
@@ -200,7 +200,7 @@ class Callbacks:
         arguments = _parse_arguments(self._args)
         for name, value in args.items():
             calls = arguments[name].calls if name in arguments else 0
-            arguments[name] = Argument(value, calls + 1)
+            arguments[name] = AttributeOverride(value, calls + 1)
         try:
             text = json.dumps(arguments, default=_to_python, allow_nan=False, sort_keys=True, separators=(",", ":"))
         except (TypeError, ValueError) as error:

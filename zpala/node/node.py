@@ -18,12 +18,12 @@ from functools import partial
 from torch import Tensor
 
 from zpala.averaging.connection import JOIN_MARGIN_S, Connection
-from zpala.averaging.transport_threads import ProcessControl
+from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.sections import Config
 from zpala.environments.adapters.instances import BLOCK, numbered_instances
-from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.errors import FINISHED_CODES, EnvironmentFailed, Error, ExitCode, Interrupted
-from zpala.gossip.arguments import Cluster, Goal
+from zpala.gossip.arguments import ClusterSpec, StopConditions
 from zpala.gossip.codec import shortened
 from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.gossip.settings import GossipSettings
@@ -31,9 +31,9 @@ from zpala.node.loop.learner import Learner
 from zpala.node.loop.peer_link import PeerLink
 from zpala.node.reporting.console import Console
 from zpala.node.reporting.episode_budget import EpisodeBudget
-from zpala.node.reporting.evaluation import Evaluations
-from zpala.node.reporting.metrics import Report, Totals
-from zpala.node.reporting.metrics_writer import Rows
+from zpala.node.reporting.evaluation import Evaluator
+from zpala.node.reporting.metrics import MetricsAggregator, Totals
+from zpala.node.reporting.metrics_writer import MetricsWriter
 from zpala.node.setup.build import agreement, build_collector, build_updates
 from zpala.node.setup.experience import (
     import_earlier_runs,
@@ -42,27 +42,27 @@ from zpala.node.setup.experience import (
     read_earlier_steps,
     restore_steps,
 )
-from zpala.node.setup.preparation import Peers, Setup
-from zpala.node.setup.rendezvous_client import Attendance
+from zpala.node.setup.preparation import InitialPeers, Setup
+from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.node.setup.strategy_choice import why_no_log
-from zpala.node.shutdown import Ending, exit_code_of, log_error
-from zpala.node.state.averaged_model import LiveModel
+from zpala.node.shutdown import ShutdownHandler, exit_code_of, log_error
+from zpala.node.state.averaged_model import NodeModel
 from zpala.node.state.entries import RunState, training_state
-from zpala.node.state.environment_states import SimulatorStates
-from zpala.node.state.replay_checkpoints import ReplayKeeping
+from zpala.node.state.environment_states import EnvironmentStates
+from zpala.node.state.replay_checkpoints import ReplayCheckpointer
 from zpala.node.state.restore import (
     all_checkpoints,
     furthest_checkpoint,
     restore,
 )
-from zpala.node.state.saver import Saver, content_of
-from zpala.node.state.training_state import Scope
+from zpala.node.state.saver import CheckpointSaver, content_of
+from zpala.node.state.training_state import StateScope
 from zpala.results.step_table import units_of
 from zpala.rl.learning.algorithm import reseed
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.rl.seeding import environment_seeds, seed_process
-from zpala.runs.checkpoints import CheckpointFolder, Content
-from zpala.runs.directory import STOP_REQUEST, Resume, create_node_directory
+from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
+from zpala.runs.directory import STOP_REQUEST, ResumeMode, create_node_directory
 from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.manifest import add_revision, newest_record
 from zpala.runs.metrics_log import MetricsLog
@@ -70,7 +70,7 @@ from zpala.runs.trust import note_as_trusted
 from zpala.runs.wandb_upload import WandbUpload
 from zpala.system.logging_guard import restore_loggers
 from zpala.system.signals import SAME_SIGNAL_S
-from zpala.system.threads import Supervisor
+from zpala.system.threads import ThreadSupervisor
 from zpala.system.waiting import waiting_for
 
 _log = logging.getLogger(__name__)
@@ -81,7 +81,10 @@ class StopTraining(Exception):
 
 
 def run_node(
-    config: Config, peers: Peers, resume: Resume = Resume.NEVER, watch: Callable[[Totals], None] | None = None
+    config: Config,
+    peers: InitialPeers,
+    resume: ResumeMode = ResumeMode.NEVER,
+    watch: Callable[[Totals], None] | None = None,
 ) -> int:
     """Runs one node to the end of the run, and returns its exit status.
 
@@ -92,7 +95,7 @@ def run_node(
     """
     with (
         Console(followed=FOLLOWED_VARIABLE in os.environ, quiet=watch is not None) as console,
-        Ending() as ending,
+        ShutdownHandler() as ending,
         ExitStack() as stack,
     ):
         ending.preparing = True
@@ -115,7 +118,7 @@ class Node:
     ``finish``. Closing ``stack`` stops everything that the node has started.
     """
 
-    def __init__(self, setup: Setup, console: Console, ending: Ending, stack: ExitStack) -> None:
+    def __init__(self, setup: Setup, console: Console, ending: ShutdownHandler, stack: ExitStack) -> None:
         self._setup = setup
         self._config = setup.config
         self._name = setup.host.name
@@ -124,8 +127,8 @@ class Node:
         self._attendance = setup.peers.attendance
         self._console = console
         self._ending = ending
-        self._supervisor = Supervisor()
-        self._simulators = SimulatorStates(is_new=setup.earlier is None)
+        self._supervisor = ThreadSupervisor()
+        self._simulators = EnvironmentStates(is_new=setup.earlier is None)
         self._run_id = b""
 
         self._open_files(stack)
@@ -145,7 +148,7 @@ class Node:
             self._name,
             config_toml=setup.requested.to_toml(),
             hosts_text=setup.peers.text,
-            resume=setup.resume is not Resume.NEVER,
+            resume=setup.resume is not ResumeMode.NEVER,
         )
         # Without a checkpoint, only its directory shows that a node has started before.
         continues = setup.earlier is not None or setup.origin is not None
@@ -198,19 +201,21 @@ class Node:
         setup = self._setup
         run = self._config.run
         measures = [target.measure for target in run.targets]
-        self.report = Report(self._progress, setup.spec.frame_skip, run.log_interval_s, time.monotonic(), measures)
+        self.report = MetricsAggregator(
+            self._progress, setup.spec.frame_skip, run.log_interval_s, time.monotonic(), measures
+        )
         self._run = RunState(self._progress, self._callbacks)
         self._state = training_state(
             setup.algorithm, self._way, self.report, self._callbacks, self._simulators, self._run
         )
-        self._replay = ReplayKeeping(setup.algorithm, self._directory.path)
+        self._replay = ReplayCheckpointer(setup.algorithm, self._directory.path)
         if setup.earlier is not None:
-            restore(setup.earlier, Scope.NODE, self._state, self._config, setup.record)
+            restore(setup.earlier, StateScope.NODE, self._state, self._config, setup.record)
             self._replay.load(setup.earlier.path, setup.record.task)
             if setup.earlier.summary.task != setup.record.task:
                 self.report.forget_episodes()
         elif setup.origin is not None:
-            restore(setup.origin, Scope.RUN_FILES, self._state, self._config, setup.record)
+            restore(setup.origin, StateScope.RUN_FILES, self._state, self._config, setup.record)
         elif setup.initial is not None:
             self._state.load(setup.initial)
             _log.info("starting with the weights of %s", run.init_from)
@@ -228,12 +233,12 @@ class Node:
         if setup.earlier is None and not any(name.startswith(STATISTICS) for name in loaded):
             algorithm.network.inputs.start(observations.to(algorithm.device))
 
-    def _continue_meeting(self, attendance: Attendance) -> None:
+    def _continue_meeting(self, attendance: ThreadedRendezvousClient) -> None:
         """Loads the furthest checkpoint of any node, in case this one finds no live peer."""
         setup = self._setup
         attendance.await_checkpoints(self._check)
         if (furthest := furthest_checkpoint(setup.run, setup.earlier)) is not None:
-            restore(furthest, Scope.RUN_FILES, self._state, self._config, setup.record)
+            restore(furthest, StateScope.RUN_FILES, self._state, self._config, setup.record)
             self._skip_to(furthest.summary.cluster_env_steps)
             self._pool.set_args(self._callbacks.arguments)
         self._run.rename(attendance.run_id)
@@ -259,8 +264,8 @@ class Node:
         folder.prepare()
         # The last checkpoint that the callbacks were told about.
         self._announced = None if setup.earlier is None else setup.earlier.path
-        self._saver = Saver(run, folder, self._capture, self._replay, self._announced)
-        self._evaluations = Evaluations(
+        self._saver = CheckpointSaver(run, folder, self._capture, self._replay, self._announced)
+        self._evaluations = Evaluator(
             setup.run_config,
             self._record,
             self._directory,
@@ -269,7 +274,7 @@ class Node:
             self._capture_for_evaluation,
         )
         stack.callback(self._evaluations.stop)
-        self._rows = Rows(
+        self._rows = MetricsWriter(
             name=self._name,
             hosts=len(self._hosts),
             report=self.report,
@@ -287,7 +292,7 @@ class Node:
         """Creates the link that averages the model with the peers. It doesn't open it yet."""
         setup = self._setup
         config = self._config
-        model = LiveModel(self._state)
+        model = NodeModel(self._state)
         hosts = self._hosts
         topology = setup.topology if self._attendance is None else self._attendance.topology(hosts)
         versions = [f"{package} {version}" for package, version in setup.record.versions.items()]
@@ -295,7 +300,7 @@ class Node:
         terminate = partial(_terminate, setup.claim.listener.fileno())
         return Connection(
             setup.claim,
-            Cluster(
+            ClusterSpec(
                 hosts,
                 topology,
                 self._gossip,
@@ -304,10 +309,10 @@ class Node:
                 config.environment.start_limit_s,
                 self._log.store if self._way.SHARES_STEPS else None,
             ),
-            Goal(config.run.total_env_steps, targets),
+            StopConditions(config.run.total_env_steps, targets),
             replace(self._run.history, optimizer_steps=setup.algorithm.optimizer.steps, starts_anew=setup.starts_anew),
             model,
-            ProcessControl(self._supervisor, self._setup.interrupted, terminate),
+            ProcessHooks(self._supervisor, self._setup.interrupted, terminate),
             hosts_file=setup.peers.file,
         )
 
@@ -320,7 +325,9 @@ class Node:
             raise Interrupted
 
     def _obey_stop_file(self) -> None:
-        """Lets ``zpala stop`` reach the node while its port is silent. In a meeting, ``Attendance`` does so."""
+        """Lets ``zpala stop`` reach the node while its port is silent. In a meeting, ``ThreadedRendezvousClient`` does
+        so.
+        """
         if self._attendance is None:
             self._ending.stop_file = self._directory.path / STOP_REQUEST
 
@@ -336,7 +343,7 @@ class Node:
             reseed(setup.algorithm, start)
         seeds = environment_seeds(self._config.run.seed, rank, settings.num_envs, start)
         seed_process(seeds[0])
-        options = Options(
+        options = PoolOptions(
             # A GPU chooses actions for one half of the environments while the other half steps.
             # On a CPU, that is slower than one batch. Only Atari games are known to be thread-safe.
             actors=2 if setup.device.type == "cuda" and setup.spec.atari else 1,
@@ -478,11 +485,11 @@ class Node:
             self._run_id = run.run_id
             self._directory.record(run=run.run_id.hex())
 
-    def _capture(self, reason: EndReason | None, complete: bool = True) -> Content:
+    def _capture(self, reason: EndReason | None, complete: bool = True) -> CheckpointContent:
         facts = {"finish_reason": reason or "running", "drained": self._connection.drained or ""}
         return content_of(self._state, self._progress, self._record, complete=complete, **facts)
 
-    def _capture_for_evaluation(self) -> Content:
+    def _capture_for_evaluation(self) -> CheckpointContent:
         """Copies the model without its optimiser, and warns if the user's code has been edited."""
         if edited := self._record.edited_files():
             text = (

@@ -26,7 +26,7 @@ STOP_FILE_S = 0.5  # time between two looks for the file of ``zpala stop``
 _log = logging.getLogger(__name__)
 
 
-class Ending:
+class ShutdownHandler:
     """Handles the signals of a node, and logs the exception that ends it.
 
     Use it as a context manager around the life of a node, in the main thread.
@@ -54,7 +54,7 @@ class Ending:
         self._timer: threading.Timer | None = None
         self._handlers: dict[int, Any] = {}
 
-    def __enter__(self) -> Ending:
+    def __enter__(self) -> ShutdownHandler:
         self._handlers = {number: signal.signal(number, self._handle) for number in ending_signals()}
         return self
 

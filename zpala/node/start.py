@@ -9,8 +9,8 @@ from pathlib import Path
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode
-from zpala.node.setup.rendezvous_client import Attendance, RunIsFinished
-from zpala.runs.directory import Resume
+from zpala.node.setup.rendezvous_client import RunIsFinished, ThreadedRendezvousClient
+from zpala.runs.directory import ResumeMode
 from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.manifest import digest, newest_record
 from zpala.runs.rendezvous import written_by_owner
@@ -23,7 +23,7 @@ from zpala.transport.topology_files import load_topology
 
 
 def start_node(
-    config: Config, *, peers: Path, resume: Resume = Resume.NEVER, environ: Mapping[str, str] = os.environ
+    config: Config, *, peers: Path, resume: ResumeMode = ResumeMode.NEVER, environ: Mapping[str, str] = os.environ
 ) -> int:
     """Runs ``zpala node``: trains as one node of a run until it ends, and returns the exit status.
 
@@ -36,7 +36,7 @@ def start_node(
     if run is not None:
         with written_by_owner():
             return _attend(config, run, resume, environ)
-    if resume is Resume.AUTO and config.run.directory is None:
+    if resume is ResumeMode.AUTO and config.run.directory is None:
         raise ConfigError(
             f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found."
         )
@@ -44,22 +44,22 @@ def start_node(
     text, hosts = read_hosts(peers)
     load_topology(config.gossip.topology, len(hosts))
     from zpala.node.node import run_node  # These imports are slow, so they follow the checks.
-    from zpala.node.setup.preparation import Peers
+    from zpala.node.setup.preparation import InitialPeers
 
     # The path is absolute, because an environment may change the working directory.
-    return run_node(config, Peers(hosts, text, peers, peers.absolute()), resume)
+    return run_node(config, InitialPeers(hosts, text, peers, peers.absolute()), resume)
 
 
-def _attend(config: Config, run: Path, resume: Resume, environ: Mapping[str, str]) -> int:
+def _attend(config: Config, run: Path, resume: ResumeMode, environ: Mapping[str, str]) -> int:
     """Runs a node that meets the others in the directory ``run``, and returns its exit status."""
-    if resume is Resume.NEVER:
+    if resume is ResumeMode.NEVER:
         raise ConfigError(
             f"--resume {resume}: a node continues the run in {run} if there is one, and else "
             "starts it. Leave out the option."
         )
     _refuse_other_seed(config, run)
     try:
-        attendance = Attendance(run, config, environ)
+        attendance = ThreadedRendezvousClient(run, config, environ)
     except RunIsFinished:
         print_result(f"{run}: this run has finished. A larger --total-env-steps trains it further.")
         return ExitCode.FINISHED
@@ -67,10 +67,10 @@ def _attend(config: Config, run: Path, resume: Resume, environ: Mapping[str, str
     try:
         _preload_workers(config)
         from zpala.node.node import run_node
-        from zpala.node.setup.preparation import Peers
+        from zpala.node.setup.preparation import InitialPeers
 
-        peers = Peers(attendance.hosts(), "", run, attendance=attendance)
-        exit_code = run_node(config.with_run(directory=run), peers, Resume.AUTO)
+        peers = InitialPeers(attendance.hosts(), "", run, attendance=attendance)
+        exit_code = run_node(config.with_run(directory=run), peers, ResumeMode.AUTO)
     finally:
         attendance.close(exit_code)
     return exit_code

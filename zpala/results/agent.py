@@ -16,7 +16,7 @@ from zpala.environments.adapters.create import is_vector, takes_num_envs
 from zpala.environments.adapters.instances import EVALUATION_MAX, Instance, temporary_instances
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.environments.stepping.preflight import is_shipped
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.rl.learning.algorithm import Algorithm, Context
@@ -25,12 +25,12 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import build_algorithm, find_algorithm
 from zpala.rl.spec import EnvironmentSpec
-from zpala.runs.manifest import Record, check_observation_parts, make_record, warn_of_changes
+from zpala.runs.manifest import Manifest, check_observation_parts, make_record, warn_of_changes
 from zpala.runs.trained_models import Parameters
 from zpala.system.global_state import network_lock, preserved_random_states
 
 
-class Turn(NamedTuple):
+class PolicyStep(NamedTuple):
     """The episodes that the previous step has ended, and the actions for the next step."""
 
     ended: list[Episode]
@@ -47,7 +47,7 @@ def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
 
 @contextmanager
 def playing_pool(
-    settings: EnvironmentConfig, instances: Sequence[Instance], seeds: Sequence[int], options: Options
+    settings: EnvironmentConfig, instances: Sequence[Instance], seeds: Sequence[int], options: PoolOptions
 ) -> Iterator[Pool]:
     """Yields a started pool for a trained agent, whose wrappers keep their statistics frozen."""
     with (
@@ -63,7 +63,7 @@ def playing_pool(
 
 
 @contextmanager
-def recording_pool(settings: EnvironmentConfig, seed: int, options: Options) -> Iterator[Pool]:
+def recording_pool(settings: EnvironmentConfig, seed: int, options: PoolOptions) -> Iterator[Pool]:
     """Yields a ``playing_pool`` with one simulator, whose first reset gets ``seed``."""
     count = settings.num_envs if takes_num_envs(settings.id) else 1  # The user's factory may have only one size.
     with (
@@ -73,7 +73,7 @@ def recording_pool(settings: EnvironmentConfig, seed: int, options: Options) -> 
         yield pool
 
 
-def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iterator[Turn]:
+def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iterator[PolicyStep]:
     """Lets ``agent`` play without end, and yields before every step.
 
     ``sampler`` is the random generator for actions. With None, the agent takes its best action.
@@ -85,21 +85,21 @@ def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iter
         observations = torch.from_numpy(row.next_observation)
         with torch.no_grad():
             actions = agent.choose(observations, torch.from_numpy(episode_starts), sampler).numpy()
-        yield Turn(ended, actions)
+        yield PolicyStep(ended, actions)
         ended = pool.step(actions)
         episode_starts = row.terminated | row.truncated | ~row.valid
 
 
-def controller_turns(pool: Pool) -> Iterator[Turn]:
+def controller_turns(pool: Pool) -> Iterator[PolicyStep]:
     """Lets the controller whose actions come with the observations play without end, and yields before every step."""
     ended: list[Episode] = []
     while True:
         actions = pool.format.spec.controller_actions(pool.row.next_observation)
-        yield Turn(ended, actions)
+        yield PolicyStep(ended, actions)
         ended = pool.step(actions)
 
 
-def compare_with_training(config: Config, spec: EnvironmentSpec, record: Record) -> None:
+def compare_with_training(config: Config, spec: EnvironmentSpec, record: Manifest) -> None:
     """Warns of changes since the training of ``record``, and raises if the model can't work."""
     current_record = make_record(config, spec)
     check_observation_parts(record, current_record, "the model")

@@ -16,7 +16,7 @@ from pathlib import Path
 from zpala.environments.adapters.atari_arguments import atari_arguments, atari_protocol
 from zpala.environments.registry import AtariGame, is_atari, resolve
 from zpala.environments.settings import EnvironmentConfig
-from zpala.runs.manifest import Record
+from zpala.runs.manifest import Manifest
 
 # The weights of Aitchison et al. 2023, "Atari-5: Distilling the Arcade Learning Environment down to Five Games"
 # (arXiv 2210.02019).
@@ -40,7 +40,7 @@ def protocol_of(settings: EnvironmentConfig) -> str:
     return atari_protocol(settings) if is_atari(settings.id) else ""
 
 
-def recorded_environment(record: Record) -> EnvironmentConfig:
+def recorded_environment(record: Manifest) -> EnvironmentConfig:
     """Returns the settings for ``game_name`` and ``protocol_of``, without loading code that the record names."""
     settings = record.settings
     return EnvironmentConfig.model_construct(
@@ -51,7 +51,7 @@ def recorded_environment(record: Record) -> EnvironmentConfig:
     )
 
 
-def experiment_of(record: Record) -> dict[str, object]:
+def experiment_of(record: Manifest) -> dict[str, object]:
     """Returns the settings that make an experiment. In place of an Atari game's id and spaces, it has the protocol."""
     settings = {name: value for name, value in record.learning().items() if name not in _REPETITION_SETTINGS}
     protocol = protocol_of(recorded_environment(record))

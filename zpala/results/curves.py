@@ -17,7 +17,7 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.results.atari_scores import experiment_of, game_name, protocol_of, recorded_environment
 from zpala.runs.directory import directory_name, node_directories, read_facts
-from zpala.runs.manifest import Record, read_revisions
+from zpala.runs.manifest import Manifest, read_revisions
 from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.runs.rendezvous import started_runs
 from zpala.system.paths import decode_text
@@ -203,7 +203,7 @@ def _training_rows(node: Path) -> list[Row]:
     return [row for row in kept if row["env_steps"] > 0]
 
 
-def _learning_settings(records: Sequence[Record]) -> dict[str, Any]:
+def _learning_settings(records: Sequence[Manifest]) -> dict[str, Any]:
     """Returns a run's settings as strings, with all variants of its nodes and resumes."""
     revisions = [experiment_of(record) for record in records]
     names = dict.fromkeys(name for revision in revisions for name in revision)

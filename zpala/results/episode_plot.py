@@ -16,12 +16,12 @@ import numpy as np
 import torch
 from gymnasium import spaces
 
-from zpala.environments.adapters.base import Simulator
+from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.adapters.episode_metrics import metrics_of
-from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.errors import ConfigError, list_names
 from zpala.results.agent import (
-    Turn,
+    PolicyStep,
     compare_with_training,
     controller_turns,
     load_agent,
@@ -32,7 +32,7 @@ from zpala.results.evaluate import CONTROLLER, cut_off_steps, has_declared_end
 from zpala.results.output import points_file, writing
 from zpala.results.plot import COLOURS, GREY, check_picture, drawing
 from zpala.rl.action_spaces import NO_BOUND
-from zpala.runs.trained_models import Trained, load_agents, load_trained
+from zpala.runs.trained_models import TrainedModel, load_agents, load_trained
 from zpala.runs.trust import settings_for_comparing
 from zpala.system.tables_and_progress import progress
 
@@ -53,7 +53,7 @@ Panel = tuple[str, ...]  # the names of the quantities that share their axes
 
 
 @dataclass(slots=True)
-class Trace:
+class EpisodeTrace:
     """One episode, with the names of its quantities and the bounds of its actions."""
 
     points: list[Point]
@@ -112,11 +112,11 @@ def draw_episode(
     return "\n".join([*labels.values(), *hint, f"picture: {out}", f"points:  {points}"])
 
 
-def _play(trained: Trained, player: str, seed: int, limit: float) -> Trace:
+def _play(trained: TrainedModel, player: str, seed: int, limit: float) -> EpisodeTrace:
     """Plays the episode whose reset gets ``seed``, with the agent or the controller."""
     config, parameters, wrapper_states, record = trained
     settings = config.environment
-    options = Options(states=wrapper_states, reseeds=True)
+    options = PoolOptions(states=wrapper_states, reseeds=True)
     with recording_pool(settings, seed, options) as pool:
         if has_declared_end(settings, pool):
             limit = math.inf
@@ -127,11 +127,11 @@ def _play(trained: Trained, player: str, seed: int, limit: float) -> Trace:
         return _record(turns(agent, pool, None), pool, limit)
 
 
-def _record(steps: Iterator[Turn], pool: Pool, limit: float) -> Trace:
+def _record(steps: Iterator[PolicyStep], pool: Pool, limit: float) -> EpisodeTrace:
     """Follows the first environment to the end of its episode. Each agent's quantities end with its name."""
     suffixes = [f" of {agent}" for agent in pool.format.agents] or [""]
     row = pool.row.part(slice(len(suffixes)))
-    trace = Trace([], {})
+    trace = EpisodeTrace([], {})
     if isinstance(space := pool.format.action_space, spaces.Box):
         highs = _numbers("action", space.high)
         for (name, low), suffix in product(_numbers("action", space.low).items(), suffixes):
@@ -171,11 +171,11 @@ def _numbers(name: str, value: Any) -> Point:
     return {".".join([name, *map(str, index)]): float(array[index]) for index in np.ndindex(array.shape)}
 
 
-def _observation_numbers(simulator: Simulator) -> dict[int, Point]:
+def _observation_numbers(simulator: EnvAdapter) -> dict[int, Point]:
     return {column: _numbers("observation", value) for column, value in simulator.own_observations().items()}
 
 
-def _info_numbers(simulator: Simulator) -> Point:
+def _info_numbers(simulator: EnvAdapter) -> Point:
     return {name.replace("env/", "info.", 1): value for name, value in metrics_of(simulator.step_info()).items()}
 
 
@@ -209,7 +209,7 @@ def _matching(names: Sequence[str], pattern: str) -> list[str]:
     return matching
 
 
-def _draw_panel(axes: Axes, names: Panel, traces: Mapping[str, Trace]) -> None:
+def _draw_panel(axes: Axes, names: Panel, traces: Mapping[str, EpisodeTrace]) -> None:
     """Draws the first quantity in the players' colours, and each further one in a colour of its own."""
     further_colours = ((colour, colour) for colour in cycle(("black", *COLOURS[2:])))
     for name, colours in zip(names, chain([COLOURS], further_colours), strict=False):

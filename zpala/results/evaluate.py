@@ -29,16 +29,16 @@ from zpala.environments.adapters.instances import EVALUATION_MAX, Instance, numb
 from zpala.environments.registry import AtariGame, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.environments.stepping.preflight import time_limit_of
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError
-from zpala.results.agent import Turn, compare_with_training, controller_turns, load_agent, playing_pool, turns
+from zpala.results.agent import PolicyStep, compare_with_training, controller_turns, load_agent, playing_pool, turns
 from zpala.results.atari_scores import game_name, human_normalized, protocol_of, recorded_environment
 from zpala.results.comparison import Comparison, compare
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
-from zpala.runs.manifest import Record
+from zpala.runs.manifest import Manifest
 from zpala.runs.metrics_log import format_number, format_return
 from zpala.runs.ranking import Outcome
 from zpala.runs.trained_models import (
@@ -213,7 +213,7 @@ def _cells(score: Score, metrics: Sequence[str]) -> dict[str, str]:
 
 
 @dataclass(slots=True)
-class Played:
+class PlayedEpisodes:
     """The episodes of one agent so far."""
 
     episodes: list[Episode] = field(default_factory=list)  # including those that were cut off
@@ -222,7 +222,7 @@ class Played:
     env_steps: int = 0  # the env_steps of these episodes, and of the running ones that will count
 
 
-def _ignore(played: Played) -> None:
+def _ignore(played: PlayedEpisodes) -> None:
     """Stands for no ``watch``. A lambda couldn't be sent to a child process."""
 
 
@@ -237,10 +237,10 @@ class PlayOptions:
     num_envs: int | None = None  # The default is that of training, as far as the cores allow.
     instances: Sequence[Instance] = ()  # The default is temporary ones.
     has_worked: bool = False  # If the simulator is known to work, an outage is waited out.
-    watch: Callable[[Played], None] = _ignore  # called in every step and every wait
+    watch: Callable[[PlayedEpisodes], None] = _ignore  # called in every step and every wait
 
 
-class Agent(NamedTuple):
+class EvaluatedAgent(NamedTuple):
     name: str
     parameters: Parameters
     wrapper_states: Sequence[WrapperState] = ()
@@ -270,7 +270,7 @@ def evaluate_runs(
         agents = [_average(f"seed {number}", group) for number, group in by_seed.items()]
     else:
         checkpoints, missing = load_agents(runs, node, checkpoint)
-        agents = [Agent(saved.node, saved.model, saved.wrapper_states) for saved in checkpoints]
+        agents = [EvaluatedAgent(saved.node, saved.model, saved.wrapper_states) for saved in checkpoints]
         if len(agents) > 1:
             agents.append(_average(MEAN, checkpoints))
     record = record_of(*checkpoints)
@@ -289,7 +289,7 @@ def evaluate_runs(
     warnings: set[str] = set()
     with progress(f"evaluating {config.environment.label}") as advance:
 
-        def show_progress(played: Played) -> None:
+        def show_progress(played: PlayedEpisodes) -> None:
             estimate = min(played.env_steps / expected_length, episodes - 0.1)
             advance((len(scores) * episodes + max(len(played.episodes), estimate)) / total)
             options.watch(played)
@@ -325,7 +325,7 @@ def evaluate_runs(
     return Evaluation(config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol)
 
 
-def _describe_protocol(settings: EnvironmentConfig, record: Record) -> str:
+def _describe_protocol(settings: EnvironmentConfig, record: Manifest) -> str:
     played = protocol_of(settings)
     trained = protocol_of(recorded_environment(record))
     if played and trained and played != trained:
@@ -352,8 +352,8 @@ def _longest_episode(checkpoint: Checkpoint) -> int:
     return max((int(length) for _, length, *_ in episodes), default=0)
 
 
-def _average(name: str, checkpoints: Sequence[Checkpoint]) -> Agent:
-    return Agent(name, mean_parameters(checkpoints), wrapper_states_of(checkpoints))
+def _average(name: str, checkpoints: Sequence[Checkpoint]) -> EvaluatedAgent:
+    return EvaluatedAgent(name, mean_parameters(checkpoints), wrapper_states_of(checkpoints))
 
 
 def _score_of_seeds(scores: Sequence[Score]) -> Score:
@@ -384,17 +384,21 @@ def relative_distance(parameters: Parameters, mean: Parameters) -> float:
 
 
 def play(
-    config: Config, agent: Agent, options: PlayOptions, limit: float = CUT_OFF_STEPS, record: Record | None = None
-) -> Played:
+    config: Config,
+    agent: EvaluatedAgent,
+    options: PlayOptions,
+    limit: float = CUT_OFF_STEPS,
+    record: Manifest | None = None,
+) -> PlayedEpisodes:
     """Plays exactly ``options.episodes`` episodes, and warns of changes since ``record``.
 
     An episode without a declared end is cut off after ``limit`` env_steps.
     """
     settings = config.environment
-    played = Played()
+    played = PlayedEpisodes()
     cores = available_cores()
     threads = min(torch.get_num_threads(), cores)
-    pool_options = Options(
+    pool_options = PoolOptions(
         threads=threads,
         states=agent.wrapper_states,
         reseeds=settings.controller is not None,
@@ -437,7 +441,9 @@ def environment_seeds(seed: int, episodes: int, count: int) -> list[int]:
     return [*(word & 0x7FFFFFFF for word in words), sampler_seed]
 
 
-def _play_equal_shares(steps: Iterator[Turn], pool: Pool, episodes: int, limit: float, played: Played) -> None:
+def _play_equal_shares(
+    steps: Iterator[PolicyStep], pool: Pool, episodes: int, limit: float, played: PlayedEpisodes
+) -> None:
     """Iterates ``steps``, and adds up to ``episodes`` episodes to ``played``.
 
     Each environment contributes an equal share, so that short episodes don't count more often. An

@@ -24,8 +24,8 @@ from torch.onnx.errors import OnnxExporterError
 
 from zpala.environments.spaces.action_memory import PART
 from zpala.environments.spaces.actions import sizes, starts
-from zpala.environments.spaces.formats import Format
-from zpala.environments.spaces.observations import SINGLE_PART, Choices, Leaf, Numbers
+from zpala.environments.spaces.formats import StorageFormat
+from zpala.environments.spaces.observations import SINGLE_PART, BoxEncoder, LeafEncoder, OneHotEncoder
 from zpala.errors import ConfigError
 from zpala.results.agent import load_agent
 from zpala.results.output import writing
@@ -42,13 +42,13 @@ RANGE_MAX = 1000.0  # Wider bounds of a Box say nothing about its usual values.
 TOLERANCE = 1e-4  # The tolerance is absolute for values below 1, and relative above.
 
 
-class Graph(nn.Module):
+class OnnxPolicy(nn.Module):
     """The trained policy as a module for ONNX export: from raw observations to greedy actions.
 
     It modifies the network of ``agent``, so don't use that elsewhere.
     """
 
-    def __init__(self, agent: Algorithm, format: Format) -> None:
+    def __init__(self, agent: Algorithm, format: StorageFormat) -> None:
         super().__init__()
         self._network: Any = agent.network
         self._network.inputs.masked = None  # The file takes masks as a separate input.
@@ -93,7 +93,7 @@ class Graph(nn.Module):
             policy = self._network.policies(observation)
         if mask is not None:
             choices = torch.split(mask != 0, list(sizes(self._space)), dim=-1)
-            # A mask without a legal action allows all actions, as in ``Format.pack_mask``.
+            # A mask without a legal action allows all actions, as in ``StorageFormat.pack_mask``.
             legal = [choice | ~choice.any(dim=-1, keepdim=True) for choice in choices]
             policy = torch.where(torch.cat(legal, dim=-1), policy, ILLEGAL)
         actions = self.decide(policy)
@@ -121,31 +121,31 @@ class Graph(nn.Module):
         return actions.to(getattr(torch, dtype.name)).reshape(-1, *(space.shape or ()))
 
 
-def _controller_leaf(format: Format) -> Leaf | None:
+def _controller_leaf(format: StorageFormat) -> LeafEncoder | None:
     """Describes the controller's action as a further array of the observation, if the policy needs it."""
     space: Any = format.action_space
     if format.spec.controller is None:
         return None
     if isinstance(space, spaces.Box):
-        return Numbers((), spaces.Box(-np.inf, np.inf, format.spec.actions.shape))
-    return Choices((), space)
+        return BoxEncoder((), spaces.Box(-np.inf, np.inf, format.spec.actions.shape))
+    return OneHotEncoder((), space)
 
 
-def stored(leaf: Leaf, values: Tensor) -> Tensor:
+def stored(leaf: LeafEncoder, values: Tensor) -> Tensor:
     """Repeats ``leaf.write`` in PyTorch, so that ONNX can export it: [B, ...] to [B, *shape]."""
-    if isinstance(leaf, Choices):
+    if isinstance(leaf, OneHotEncoder):
         columns = values.reshape(-1, math.prod(leaf.space_shape))[:, torch.from_numpy(leaf.number)]
         return (columns == torch.from_numpy(leaf.value)).to(torch.float32)
-    if isinstance(leaf, Numbers) and leaf.order is not None:
+    if isinstance(leaf, BoxEncoder) and leaf.order is not None:
         values = values.permute(0, *(axis + 1 for axis in leaf.order))
     values = values.reshape(-1, *leaf.shape)
-    if isinstance(leaf, Numbers) and leaf.divisor:
+    if isinstance(leaf, BoxEncoder) and leaf.divisor:
         exact = np.result_type(leaf.space_dtype, np.float32)  # NumPy divides in this dtype.
         values = values.to(getattr(torch, exact.name)) / torch.from_numpy(leaf.divisors)
     return values.to(getattr(torch, leaf.dtype.name))
 
 
-class Sample(NamedTuple):
+class OnnxTestCase(NamedTuple):
     """A test case for the ONNX file: one observation, and the action of the PyTorch policy."""
 
     inputs: dict[str, NDArray[Any]]  # by name, each with shape [1, ...]
@@ -168,7 +168,7 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
     settings = agent.config.environment
     policy = Policy(agent)
     algorithm = load_agent(agent.config, policy.spec, agent.parameters, torch.device("cpu"))
-    graph = Graph(algorithm, policy.format).eval()
+    graph = OnnxPolicy(algorithm, policy.format).eval()
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "in training")  # The summary names these statistics.
         steps = list(_samples(policy))
@@ -202,7 +202,7 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
     )
 
 
-def _samples(policy: Policy) -> Iterator[Sample]:
+def _samples(policy: Policy) -> Iterator[OnnxTestCase]:
     """Yields random observations and masks, with the policy's actions for them."""
     format = policy.format
     generator = np.random.default_rng(0)
@@ -227,11 +227,11 @@ def _samples(policy: Policy) -> Iterator[Sample]:
             given = inputs[CONTROLLER_ACTION][0]
         if format.agents:
             agent = format.agents[0]
-            yield Sample(
+            yield OnnxTestCase(
                 inputs, policy({agent: observation}, {agent: mask}, controller_action={agent: given})[agent], begins
             )
         else:
-            yield Sample(inputs, policy(observation, mask, controller_action=given), begins)
+            yield OnnxTestCase(inputs, policy(observation, mask, controller_action=given), begins)
 
 
 def _random_observation(space: spaces.Space[Any], generator: np.random.Generator) -> Any:
@@ -249,7 +249,7 @@ def _random_observation(space: spaces.Space[Any], generator: np.random.Generator
             return space.sample()
 
 
-def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:
+def _write(graph: OnnxPolicy, example: dict[str, NDArray[Any]], path: Path) -> None:
     """Writes ``graph`` as ONNX, for inputs like ``example`` with any batch size."""
     # The example gets two rows, because the exporter treats a size of 1 as a constant.
     rows = [torch.from_numpy(np.repeat(array, 2, axis=0)) for array in example.values()]
@@ -274,7 +274,7 @@ def _write(graph: Graph, example: dict[str, NDArray[Any]], path: Path) -> None:
 
 
 def _compare(
-    graph: Graph, initial_state: dict[str, NDArray[Any]], steps: Sequence[Sample], path: Path
+    graph: OnnxPolicy, initial_state: dict[str, NDArray[Any]], steps: Sequence[OnnxTestCase], path: Path
 ) -> tuple[float, dict[str, NDArray[Any]]]:
     """Returns the largest difference of the file ``path`` from ``graph``, and its last outputs.
 

@@ -20,7 +20,7 @@ from zpala.results.atari_scores import (
 )
 from zpala.results.evaluate import Evaluation, PlayOptions, evaluate_runs
 from zpala.runs.checkpoints import refers_to_best
-from zpala.runs.manifest import Record
+from zpala.runs.manifest import Manifest
 from zpala.runs.trained_models import are_separate_runs, load_agents, load_seeds, record_of
 
 
@@ -76,7 +76,7 @@ def evaluate_games(
     if len(runs) == 1:
         return evaluate(runs)
     by_game: dict[str, list[Path]] = {}
-    records: dict[str, Record] = {}
+    records: dict[str, Manifest] = {}
     warnings = []
     for run in runs:
         try:
@@ -103,7 +103,7 @@ def _count_seeds(runs: Sequence[Path], node: str | None, checkpoint: str | None)
     return 1
 
 
-def _differences(records: Mapping[str, Record]) -> list[str]:
+def _differences(records: Mapping[str, Manifest]) -> list[str]:
     """Returns a warning for each setting that differs between the summarised games."""
     experiments = {game: experiment_of(record) for game, record in records.items() if game in reference_scores()}
     warnings = []

@@ -17,7 +17,7 @@ from zpala.environments.stepping.preflight import find_format
 from zpala.environments.wrapping.wrapper_state import load_wrapper_state
 from zpala.errors import ConfigError, UnsupportedEnvironment
 from zpala.results.agent import compare_with_training, isolated, load_agent
-from zpala.runs.trained_models import Trained
+from zpala.runs.trained_models import TrainedModel
 
 
 class Policy:
@@ -58,7 +58,7 @@ class Policy:
         ```
     """
 
-    def __init__(self, agent: Trained, *, stochastic: bool = False, seed: int = 0) -> None:
+    def __init__(self, agent: TrainedModel, *, stochastic: bool = False, seed: int = 0) -> None:
         config, parameters, wrapper_states, record = agent
         self._wrapper_states = wrapper_states
         self.statistics = [

@@ -16,10 +16,10 @@ from gymnasium import spaces
 from numpy.typing import ArrayLike, NDArray
 
 from zpala.environments.spaces.actions import sizes, starts
-from zpala.environments.spaces.formats import Format
-from zpala.environments.spaces.observations import Numbers, leaves
+from zpala.environments.spaces.formats import StorageFormat
+from zpala.environments.spaces.observations import BoxEncoder, leaves
 from zpala.errors import RunDirectoryError
-from zpala.experience.files import Array, Part, Units, read_files
+from zpala.experience.files import ArrayLayout, LogFilePart, SpaceLayout, read_files
 from zpala.experience.steps import COLUMN, EPISODE, NEXT, RESTART, STEP, Steps
 from zpala.gossip.messages import LogId
 from zpala.runs.directory import check_run_format, node_directories
@@ -31,15 +31,15 @@ Columns = dict[str, NDArray[Any]]
 _log = logging.getLogger(__name__)
 
 
-def units_of(environment: Format) -> Units:
+def units_of(environment: StorageFormat) -> SpaceLayout:
     """Describes how stored observations and actions turn into those of the environment (``environments/spaces/``)."""
     packing = environment.packing
     offsets = [part.offset for part in packing.parts[: len(packing.leaves)]] or [0]
     observations = []
     for leaf, offset, (_, space) in zip(packing.leaves, offsets, leaves(environment.observation_space), strict=True):
         dtype = leaf.dtype if leaf.space_dtype.kind == "f" else leaf.space_dtype
-        array = Array(name=leaf.name, offset=offset, shape=leaf.space_shape, dtype=dtype.str)
-        if isinstance(leaf, Numbers):
+        array = ArrayLayout(name=leaf.name, offset=offset, shape=leaf.space_shape, dtype=dtype.str)
+        if isinstance(leaf, BoxEncoder):
             array.stored_dtype = leaf.dtype.str
             array.axes = leaf.order or ()
             array.scale = _shortest(leaf.divisors)
@@ -48,12 +48,12 @@ def units_of(environment: Format) -> Units:
             array.start = _shortest(starts(space))
         observations.append(array)
     space = environment.action_space
-    action = Array(shape=space.shape or (), dtype=np.dtype(space.dtype).str)
+    action = ArrayLayout(shape=space.shape or (), dtype=np.dtype(space.dtype).str)
     if isinstance(space, spaces.Box):
         action.bounds = (_shortest(space.low), _shortest(space.high))
     else:
         action.start = _shortest(starts(space))
-    return Units(
+    return SpaceLayout(
         observations=observations,
         actions=[action],
         agents=[*map(str, environment.agents)] or [""],
@@ -108,7 +108,7 @@ def _tables(nodes: list[Path]) -> Iterator[Columns]:
             _log.warning("%s: its header doesn't describe its steps, so they are left out", file.path)
 
 
-def _columns(file: Part, steps: Steps) -> Columns:
+def _columns(file: LogFilePart, steps: Steps) -> Columns:
     units = file.header.units
     count = len(steps)
 
@@ -134,7 +134,7 @@ def _columns(file: Part, steps: Steps) -> Columns:
     }
 
 
-def _in_units(prefix: str, stored: NDArray[Any], arrays: list[Array]) -> Columns:
+def _in_units(prefix: str, stored: NDArray[Any], arrays: list[ArrayLayout]) -> Columns:
     """Returns a column for each number of the ``arrays`` in the field ``stored`` [N, ...]."""
     rows = np.ascontiguousarray(stored).reshape(len(stored), -1).view(np.uint8)
     bytes_left = rows.shape[1]
@@ -152,7 +152,7 @@ def _in_units(prefix: str, stored: NDArray[Any], arrays: list[Array]) -> Columns
     return columns
 
 
-def _decoded(values: NDArray[Any], array: Array) -> NDArray[Any]:
+def _decoded(values: NDArray[Any], array: ArrayLayout) -> NDArray[Any]:
     """Converts the stored ``values`` [N, width] to the environment's [N, *shape]."""
     if array.one_hot:
         blocks = np.split(values, np.cumsum(array.one_hot[:-1], dtype=int), axis=1)

@@ -16,10 +16,10 @@ import torch
 from gymnasium.vector import VectorEnv
 from numpy.typing import NDArray
 
-from zpala.environments.adapters.base import Simulator
+from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.registry import Factory, resolve
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.errors import ConfigError
 from zpala.results.agent import compare_with_training, load_agent, recording_pool, turns
 from zpala.results.output import writing
@@ -72,7 +72,7 @@ def record_video(
     settings = _with_render_mode(config.environment)
     with (
         progress(f"recording {settings.label}") as advance,
-        recording_pool(settings, seed % 2**31, Options(states=wrapper_states)) as pool,
+        recording_pool(settings, seed % 2**31, PoolOptions(states=wrapper_states)) as pool,
     ):
         spec = pool.format.spec
         compare_with_training(config, spec, record)
@@ -88,7 +88,7 @@ def record_video(
         score = 0.0
         frame_count = 0
         add_score = ScoreOverlay()
-        repetitions = Repetitions()
+        repetitions = RepetitionDetector()
 
         def frames() -> Iterator[Frame]:
             nonlocal score, frame_count
@@ -173,11 +173,11 @@ def _renderer(settings: EnvironmentConfig, pool: Pool) -> tuple[Render, float]:
     return render, pool.inspect(_frames_per_second)
 
 
-def _frames_per_second(simulator: Simulator) -> float:
+def _frames_per_second(simulator: EnvAdapter) -> float:
     return float(getattr(simulator.env, "metadata", {}).get("render_fps") or 30)
 
 
-def _draw(simulator: Simulator) -> Frame | str | None:
+def _draw(simulator: EnvAdapter) -> Frame | str | None:
     """Returns the simulator's frame, None if it has none, or a description of the fault."""
     try:
         rendered = simulator.env.render()
@@ -195,7 +195,7 @@ def _draw(simulator: Simulator) -> Frame | str | None:
     return np.broadcast_to(np.atleast_3d(frame)[..., :3], (*frame.shape[:2], 3))
 
 
-class Repetitions:
+class RepetitionDetector:
     """Finds the longest stretch of frames that their episode has shown before, as when an agent waits or jitters."""
 
     def __init__(self) -> None:

@@ -18,10 +18,10 @@ from zpala.rl.algorithms.dqn import DQN
 from zpala.rl.algorithms.nstep_q import NStepQ
 from zpala.rl.algorithms.ppo import PPO
 from zpala.rl.algorithms.sac import SAC
-from zpala.rl.learning.algorithm import Algorithm, Context, Needs
+from zpala.rl.learning.algorithm import Algorithm, Capabilities, Context
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.system.user_code.imports import NotDefined, load, raised_at
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 ALGORITHMS: Mapping[str, type[Algorithm]] = {"a2c": A2C, "ppo": PPO, "nstep_q": NStepQ, "dqn": DQN, "sac": SAC}
 
@@ -30,7 +30,7 @@ def find_algorithm(name: str) -> type[Algorithm]:
     """Returns the class of the algorithm ``name``. Raises ConfigError if it is missing or unfit."""
     if name in ALGORITHMS:
         return ALGORITHMS[name]
-    reference = Reference.parse(name)
+    reference = CodeReference.parse(name)
     attribute = reference.attribute
     if not reference.place:
         similar = difflib.get_close_matches(name.lower(), ALGORITHMS, n=1, cutoff=0.5)
@@ -74,8 +74,8 @@ def find_algorithm(name: str) -> type[Algorithm]:
     if not (inspect.isclass(settings_class) and issubclass(settings_class, AlgorithmSettings)):
         raise ConfigError(f"{name}: {attribute}.Settings must be a subclass of zpala.AlgorithmSettings")
     needs: object = algorithm_class.NEEDS
-    if not isinstance(needs, Needs):
-        raise ConfigError(f"{name}: {attribute}.NEEDS must be an instance of zpala.Needs")
+    if not isinstance(needs, Capabilities):
+        raise ConfigError(f"{name}: {attribute}.NEEDS must be an instance of zpala.Capabilities")
     for base in ALGORITHMS.values():
         if issubclass(algorithm_class, base) and needs.heads != base.NEEDS.heads:
             raise ConfigError(

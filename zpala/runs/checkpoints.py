@@ -52,7 +52,7 @@ from pydantic import BaseModel, Field
 from safetensors import SafetensorError
 from safetensors.numpy import load_file, save, save_file
 
-from zpala.config.score_metrics import RETURN, Measure, parse_measure
+from zpala.config.score_metrics import RETURN, ScoreMetric, parse_measure
 from zpala.errors import RunDirectoryError
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.runs.directory import FORMAT_VERSION, REPLAY_FILE, check_format
@@ -97,7 +97,7 @@ Tensors = Mapping[str, NDArray[Any]]
 _log = logging.getLogger(__name__)
 
 
-class State(BaseModel, strict=True, frozen=True):
+class CheckpointSummary(BaseModel, strict=True, frozen=True):
     """The entries of state.json that commands compute with. Another machine may have written it."""
 
     class Report(BaseModel, strict=True, frozen=True):
@@ -112,20 +112,20 @@ class State(BaseModel, strict=True, frozen=True):
     updates: _Count = 0
     budget: _Count = 0  # ``run.total_env_steps``
     finish_reason: str = ""
-    task: str | None = None  # see ``Record.task``
-    evaluation_task: str = ""  # see ``Record.evaluation_task``
-    best_by: str = str(Measure(RETURN))
+    task: str | None = None  # see ``Manifest.task``
+    evaluation_task: str = ""  # see ``Manifest.evaluation_task``
+    best_by: str = str(ScoreMetric(RETURN))
     report: Report = Report()
     run: Run = Run()
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
+class CheckpointContent:
     """The data that a checkpoint saves. The module's head describes the file of each field."""
 
     model: Tensors  # float32
     optimizer: Tensors  # flat float32 vectors
-    state: Mapping[str, Any]  # serialisable as JSON, with the entries of ``State`` and more
+    state: Mapping[str, Any]  # serialisable as JSON, with the entries of ``CheckpointSummary`` and more
     local: Tensors = field(default_factory=dict)
     replay: Tensors = field(default_factory=dict)  # Reading leaves it empty: ``verified_replay``.
     wrapper_states: Sequence[Any] = ()  # one per environment, serialisable as JSON
@@ -133,11 +133,11 @@ class Content:
 
 
 @dataclass(frozen=True, slots=True)
-class Checkpoint(Content):
+class Checkpoint(CheckpointContent):
     """A checkpoint that was read from the folder ``path``."""
 
     path: Path = Path()
-    summary: State = field(default_factory=State)  # the validated part of ``state``
+    summary: CheckpointSummary = field(default_factory=CheckpointSummary)  # the validated part of ``state``
 
     @property
     def node(self) -> str:
@@ -165,7 +165,7 @@ class CheckpointFolder:
         paths = checkpoint_paths(self._path)
         return paths[-1] if paths else None
 
-    def write(self, content: Content, *, final: bool = False) -> Path:
+    def write(self, content: CheckpointContent, *, final: bool = False) -> Path:
         """Writes one checkpoint, removes those that are no longer needed, and returns its folder.
 
         A process's ``final`` checkpoint keeps its model if the disk becomes full after that. After
@@ -189,7 +189,7 @@ class CheckpointFolder:
         self._remove_superseded()
         return target
 
-    def write_model(self, content: Content) -> Path:
+    def write_model(self, content: CheckpointContent) -> Path:
         """Writes a hidden checkpoint to evaluate. Pass it to ``keep_as_best`` or remove it."""
         path = self._path / f".{secrets.token_hex(4)}.tmp"
         with _creating(path):
@@ -315,13 +315,13 @@ def verified_replay(path: Path) -> Path:
     return file
 
 
-def newest_state(node: Path) -> State | None:
+def newest_state(node: Path) -> CheckpointSummary | None:
     """Returns the state of the newest checkpoint in a node's directory that has all its files."""
     states = map(_read_state, reversed(checkpoint_paths(node / "checkpoints")))
     return next(filter(None, states), None)
 
 
-def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None, like: Path | None = None) -> Path | None:
+def best_checkpoint(nodes: Iterable[Path], measure: ScoreMetric | None = None, like: Path | None = None) -> Path | None:
     """Returns the checkpoint in the directories ``nodes`` whose evaluation scored best, if any.
 
     Only models with the ``evaluation_task`` of the checkpoint ``like`` count, by default of the newest, because
@@ -330,7 +330,7 @@ def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None, like:
     folders = [node / "checkpoints" for node in nodes]
     paths = [path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder))]
     states = _read_states(paths)
-    newest = max(states.values(), key=lambda state: state.cluster_env_steps, default=State())
+    newest = max(states.values(), key=lambda state: state.cluster_env_steps, default=CheckpointSummary())
     if like is not None:
         newest = _read_state(like) or newest
     evaluations = {
@@ -342,13 +342,13 @@ def best_checkpoint(nodes: Iterable[Path], measure: Measure | None = None, like:
 
 
 def task_of(path: Path) -> str | None:
-    """Returns the ``Record.task`` of checkpoint ``path``, or None if it is incomplete."""
-    return (_read_state(path) or State()).task
+    """Returns the ``Manifest.task`` of checkpoint ``path``, or None if it is incomplete."""
+    return (_read_state(path) or CheckpointSummary()).task
 
 
 def cluster_env_steps_of(path: Path) -> int:
     """Returns the env_steps of all nodes at checkpoint ``path``, or 0 if it is incomplete."""
-    return (_read_state(path) or State()).cluster_env_steps
+    return (_read_state(path) or CheckpointSummary()).cluster_env_steps
 
 
 def _best_in(folder: Path) -> Path:
@@ -459,7 +459,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
                 raise RunDirectoryError(f"{file}: damaged: its checksum differs from {_MANIFEST}")
             parts[name] = _load(file)
         file = path / _STATE
-        summary = State.model_validate_json(file.read_bytes())
+        summary = CheckpointSummary.model_validate_json(file.read_bytes())
     except _UNREADABLE as error:
         raise RunDirectoryError(f"{file}: can't be read ({error})") from None
     return Checkpoint(
@@ -474,7 +474,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
     )
 
 
-def _read_state(path: Path) -> State | None:
+def _read_state(path: Path) -> CheckpointSummary | None:
     """Returns the state of a checkpoint, or None if it can't be read or any file is missing."""
     with suppress(*_UNREADABLE):
         if all((path / name).exists() for name in _load(path / _MANIFEST)["files"]):
@@ -482,11 +482,11 @@ def _read_state(path: Path) -> State | None:
     return None
 
 
-def _read_summary(path: Path) -> State | None:
+def _read_summary(path: Path) -> CheckpointSummary | None:
     """Returns the state of a checkpoint, also if the files for resuming are missing."""
     with suppress(*_UNREADABLE):
         if is_checkpoint(path):
-            return State.model_validate_json((path / _STATE).read_bytes())
+            return CheckpointSummary.model_validate_json((path / _STATE).read_bytes())
     return None
 
 
@@ -496,7 +496,7 @@ def _model_digest(path: Path) -> object:
     return None
 
 
-def _read_states(paths: Iterable[Path]) -> dict[Path, State]:
+def _read_states(paths: Iterable[Path]) -> dict[Path, CheckpointSummary]:
     return {path: state for path in paths if (state := _read_state(path))}
 
 
@@ -587,7 +587,7 @@ def _files_in(path: Path) -> list[Path]:
         return []
 
 
-def _write_files(folder: Path, content: Content, node: str, *, allow_partial: bool) -> None:
+def _write_files(folder: Path, content: CheckpointContent, node: str, *, allow_partial: bool) -> None:
     """Writes ``content`` into ``folder``, except for the replay buffer.
 
     The model comes before the state for resuming, in case the disk becomes full. With

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from zpala.errors import RunDirectoryError
 from zpala.runs.directory import LAUNCH_FILE
-from zpala.runs.manifest import Record, newest_record
+from zpala.runs.manifest import Manifest, newest_record
 from zpala.runs.rendezvous import refuse_foreign
 from zpala.system.user_code.files import FROZEN_VARIABLE, SHIPPED_VARIABLE
 from zpala.system.user_code.objects import add_pickles
@@ -22,7 +22,7 @@ from zpala.system.user_code.objects import add_pickles
 FOLDER = "code"
 
 
-def freeze(run: Path, record: Record) -> None:
+def freeze(run: Path, record: Manifest) -> None:
     """Replaces the frozen code of ``run`` with the source files and the topology of ``record``. Raises OSError."""
     if (run / FOLDER).is_symlink():
         (run / FOLDER).unlink()
@@ -66,7 +66,7 @@ def load_frozen_objects() -> None:
         add_pickles(record.pickles())
 
 
-def _checked_record(run: Path) -> Record:
+def _checked_record(run: Path) -> Manifest:
     for path in _deciding_paths(run):
         refuse_foreign(path, path.stat())
     if (record := newest_record(run)) is None:

@@ -64,7 +64,7 @@ _log = logging.getLogger(__name__)
 _PACKAGES = ("torch", "numpy", "pyzmq", "msgpack", "gymnasium", "ale-py")
 
 
-class Resume(StrEnum):
+class ResumeMode(StrEnum):
     """The values of ``--resume``: whether to continue an earlier run or to start a new one."""
 
     UNFINISHED = "unfinished"  # continue the last run with these settings, unless it has finished
@@ -86,7 +86,7 @@ class RunFacts(BaseModel, frozen=True):
     """The content of a run's launch.json. A run without that file has the defaults."""
 
     launcher: Launcher = Launcher.MANUAL
-    # It names the launcher's ``Plan``, once that is saved. In a meeting, it is also the protocol's run id.
+    # It names the launcher's ``LaunchPlan``, once that is saved. In a meeting, it is also the protocol's run id.
     id: str = Field("", pattern="^([0-9a-f]{16})?$")
     nodes: int = Field(0, ge=0, le=2**16)  # the number of nodes that zpala launch has started
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from zpala.runs.log_file import LogLine, parse_log_line
 from zpala.runs.metrics_log import parse_rows
-from zpala.system.line_buffer import Lines
+from zpala.system.line_buffer import LineSplitter
 
 # After a long absence, only this many of a file's new bytes are read. No line is longer.
 BACKLOG_BYTES = 4_000_000
@@ -66,7 +66,7 @@ class GrowingFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._position = path.stat().st_size if path.exists() else 0
-        self._lines = Lines(BACKLOG_BYTES)
+        self._lines = LineSplitter(BACKLOG_BYTES)
 
     def take_lines(self) -> list[str]:
         """Returns the lines that were completed since the last call."""

@@ -27,7 +27,7 @@ from zpala.gossip.codec import shortened
 from zpala.runs.directory import FORMAT_VERSION, check_format, package_versions, write_atomically, writing
 from zpala.system.user_code.files import original_path, shipped_path, source_bytes
 from zpala.system.user_code.objects import pickle_of
-from zpala.system.user_code.references import Reference, comparable_name
+from zpala.system.user_code.references import CodeReference, comparable_name
 from zpala.system.user_code.sources import checksum, code_checksum, source_files
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class DataFile(BaseModel, frozen=True):
     checksum: str
 
 
-class Record(BaseModel, frozen=True):
+class Manifest(BaseModel, frozen=True):
     """The settings, spaces, user code and package versions that a node trains with."""
 
     format_version: int = FORMAT_VERSION
@@ -117,7 +117,7 @@ class Record(BaseModel, frozen=True):
         """Returns the checksums of the user's source and data files, by name."""
         return {name: file.checksum for name, file in (self.data | self.sources).items()}
 
-    def differences(self, now: Record) -> Differences:
+    def differences(self, now: Manifest) -> Differences:
         """Returns (old, new) for each entry of ``learning`` that differs in the record ``now``.
 
         A setting that only one record has doesn't count, so a run continues with a later version
@@ -149,13 +149,13 @@ class Record(BaseModel, frozen=True):
         return toml_document(self.model_dump(), multiline_strings=True)
 
 
-def make_record(config: Config, spec: EnvironmentSpec | None) -> Record:
+def make_record(config: Config, spec: EnvironmentSpec | None) -> Manifest:
     """Describes a run whose code has been imported. On any machine, it has the launcher's paths.
 
     The record of a launcher that has not tried the environment has no spaces.
     """
     names = config.user_code_names()
-    return Record(
+    return Manifest(
         task=task_checksum(config),
         controller=_controller_checksum(config) if config.environment.is_corrected else "",
         # A launch has new keys each time, which don't make a new revision.
@@ -164,17 +164,17 @@ def make_record(config: Config, spec: EnvironmentSpec | None) -> Record:
         spaces={name: shortened(space) for name, space in (spec.spaces if spec else {}).items()},
         versions=package_versions(),
         sources={name: _source_file(path) for name, path in source_files(names).items()},
-        objects={name: b64encode(pickle_of(name)).decode() for name in names if Reference.parse(name).is_stored},
+        objects={name: b64encode(pickle_of(name)).decode() for name in names if CodeReference.parse(name).is_stored},
     )
 
 
-def parse_record(text: str, place: Path) -> Record:
+def parse_record(text: str, place: Path) -> Manifest:
     """Parses the TOML of a record, or raises a RunDirectoryError that names ``place``."""
     try:
         tables: Any = toml_tables(text)
         with suppress(LookupError, TypeError):  # The validation names these faults.
             check_format(place, tables["format_version"], tables["versions"]["zpala"])
-        return Record.model_validate(tables)
+        return Manifest.model_validate(tables)
     except (ValueError, RecursionError) as error:
         reason = str(error).partition("\n")[0]
         raise RunDirectoryError(
@@ -182,18 +182,18 @@ def parse_record(text: str, place: Path) -> Record:
         ) from None
 
 
-def read_revisions(node: Path) -> list[Record]:
+def read_revisions(node: Path) -> list[Manifest]:
     """Returns the records in a node's directory, oldest first."""
     return [_read(file) for file in sorted(node.glob(_REVISIONS))]
 
 
-def newest_record(node: Path) -> Record | None:
+def newest_record(node: Path) -> Manifest | None:
     """Returns the last record in a node's directory, if any. May raise RunDirectoryError."""
     files = sorted(node.glob(_REVISIONS))
     return _read(files[-1]) if files else None
 
 
-def add_revision(node: Path, record: Record) -> Record:
+def add_revision(node: Path, record: Manifest) -> Manifest:
     """Saves ``record`` in a node's directory if it has changed, and returns it with its number."""
     newest = newest_record(node)
     number = 0 if newest is None else newest.revision
@@ -208,7 +208,7 @@ def add_revision(node: Path, record: Record) -> Record:
     return added
 
 
-def check_observation_parts(trained: Record, now: Record, model: str) -> None:
+def check_observation_parts(trained: Manifest, now: Manifest, model: str) -> None:
     """Raises ConfigError if the model would mistake one part of a Dict observation for another."""
     if trained.spaces.keys() != now.spaces.keys():
         changes = describe_differences(_differences(trained.spaces, now.spaces))
@@ -218,7 +218,7 @@ def check_observation_parts(trained: Record, now: Record, model: str) -> None:
         )
 
 
-def warn_of_changes(trained: Record, now: Record, model: str) -> None:
+def warn_of_changes(trained: Manifest, now: Manifest, model: str) -> None:
     """Logs warnings for spaces, source files and package versions that changed since training."""
     if changed := _differences(trained.spaces, now.spaces):
         _log.warning(
@@ -287,7 +287,7 @@ def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Dif
     return {name: (old, new) for name, (old, new) in pairs.items() if old != new and digest(old) != digest(new)}
 
 
-def _read(file: Path) -> Record:
+def _read(file: Path) -> Manifest:
     try:
         return parse_record(file.read_text(encoding="utf-8", errors="replace"), file)
     except OSError as error:

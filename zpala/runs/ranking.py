@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
 
-from zpala.config.score_metrics import Measure
+from zpala.config.score_metrics import ScoreMetric
 from zpala.gossip.episode_statistics import CRASHED_MAX
 
 # One episode of an evaluation: "return", "crashed", and the environment's metrics such as
@@ -20,11 +20,11 @@ from zpala.gossip.episode_statistics import CRASHED_MAX
 Outcome = Mapping[str, float]
 
 
-def is_measured(outcomes: Sequence[Outcome], measure: Measure) -> bool:
+def is_measured(outcomes: Sequence[Outcome], measure: ScoreMetric) -> bool:
     return any(measure.name in outcome for outcome in outcomes)
 
 
-def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> Path | None:
+def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: ScoreMetric) -> Path | None:
     """Returns the model whose episodes have the best mean of ``measure``, if any has a value.
 
     The first of equally good models wins.
@@ -39,7 +39,7 @@ def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: Measure) -> 
     return max(measured, key=lambda path: _sort_key(measured[path], measure, worst))
 
 
-def _sort_key(outcomes: Sequence[Outcome], measure: Measure, worst: float) -> tuple[float, float, float]:
+def _sort_key(outcomes: Sequence[Outcome], measure: ScoreMetric, worst: float) -> tuple[float, float, float]:
     """Returns a key that prefers fewer crashes beyond ``CRASHED_MAX``, then a better mean, then fewer crashes."""
     crashes = [worst for outcome in outcomes if outcome["crashed"]]
     merits = [

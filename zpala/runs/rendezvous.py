@@ -1,6 +1,6 @@
 """The folder of a run directory in which nodes meet if no hosts.txt lists their addresses.
 
-    rendezvous/n3.2         the ``Entry`` of the second process of the node n3
+    rendezvous/n3.2         the ``RendezvousEntry`` of the second process of the node n3
     rendezvous/n3.2.stop    written by zpala stop, to end that process
     rendezvous/finished-GOAL   written when the run has reached its budget or target
 
@@ -40,7 +40,7 @@ _FINISHED = "finished-"
 _ENTRY_BYTES_MAX = 100_000
 
 
-class Entry(BaseModel, frozen=True):
+class RendezvousEntry(BaseModel, frozen=True):
     """The facts that one process of a node tells the others. None of them is secret."""
 
     rank: int = Field(ge=0, lt=RANKS_MAX)
@@ -72,14 +72,14 @@ class Entry(BaseModel, frozen=True):
         return Host(self.rank, name, addresses[0], self.port, self.key, 0, addresses=addresses)
 
 
-class Listing(NamedTuple):
+class FolderListing(NamedTuple):
     """The names in the folder, and the ``start`` of each node's newest process, by rank."""
 
     names: frozenset[str]
     starts: dict[int, int]
 
     @classmethod
-    def of(cls, names: Collection[str]) -> Listing:
+    def of(cls, names: Collection[str]) -> FolderListing:
         starts: dict[int, int] = {}
         for match in filter(None, map(_ENTRY.fullmatch, names)):
             if (rank := int(match[1])) < RANKS_MAX:
@@ -90,11 +90,11 @@ class Listing(NamedTuple):
         """Returns whether the run has reached ``goal``, or by default any goal."""
         return any(name.startswith(_FINISHED + goal) for name in self.names)
 
-    def must_stop(self, entry: Entry) -> bool:
+    def must_stop(self, entry: RendezvousEntry) -> bool:
         return f"{entry.file_name}.stop" in self.names
 
 
-class Meeting:
+class Rendezvous:
     """Reads and writes the folder of the run directory ``run``. The methods raise OSError.
 
     With ``checks``, reading raises SecurityError if another user could have written the folder.
@@ -104,16 +104,16 @@ class Meeting:
         self.path = run.resolve() / FOLDER
         self._checks = checks
 
-    def listing(self) -> Listing:
+    def listing(self) -> FolderListing:
         descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             if self._checks:
                 refuse_foreign(self.path, os.fstat(descriptor))
-            return Listing.of(os.listdir(descriptor))
+            return FolderListing.of(os.listdir(descriptor))
         finally:
             os.close(descriptor)
 
-    def read(self, rank: int, start: int) -> Entry | None:
+    def read(self, rank: int, start: int) -> RendezvousEntry | None:
         """Returns the entry of a process, or None if it is not written or not visible yet."""
         path = self.path / f"{node_name(rank)}.{start}"
         with (
@@ -122,16 +122,16 @@ class Meeting:
         ):
             if self._checks:
                 refuse_foreign(path, os.fstat(file.fileno()))
-            entry = Entry.model_validate_json(file.read(_ENTRY_BYTES_MAX) or b"")
+            entry = RendezvousEntry.model_validate_json(file.read(_ENTRY_BYTES_MAX) or b"")
             if entry.file_name == path.name:
                 return entry
         return None
 
-    def newest(self, rank: int) -> Entry | None:
+    def newest(self, rank: int) -> RendezvousEntry | None:
         """Returns the entry of the node's newest process. No file has the start 0."""
         return self.read(rank, self.listing().starts.get(rank, 0))
 
-    def create(self, entry: Entry) -> bool:
+    def create(self, entry: RendezvousEntry) -> bool:
         """Writes the first version of ``entry``. Returns False if another process has its name."""
         try:
             (self.path / entry.file_name).touch(0o644, exist_ok=False)
@@ -140,10 +140,10 @@ class Meeting:
         self.write(entry)
         return True
 
-    def write(self, entry: Entry) -> None:
+    def write(self, entry: RendezvousEntry) -> None:
         write_atomically(self.path / entry.file_name, entry.model_dump_json(), 0o644)
 
-    def request_stop(self, entry: Entry) -> None:
+    def request_stop(self, entry: RendezvousEntry) -> None:
         (self.path / f"{entry.file_name}.stop").touch(0o644)
 
     def finish(self, goal: str) -> None:
@@ -183,7 +183,7 @@ def open_meeting(run: Path) -> RunFacts:
         time.sleep(1.0)
     with writing(run):
         (run / FOLDER).mkdir(0o755, exist_ok=True)
-        Meeting(run, checks=True).listing()
+        Rendezvous(run, checks=True).listing()
     return facts
 
 
@@ -222,7 +222,7 @@ def rank_of(name: str) -> int | None:
     return int(match[1]) if match and int(match[1]) < RANKS_MAX else None
 
 
-def hosts_of(entries: Collection[Entry], size: int) -> tuple[Host, ...]:
+def hosts_of(entries: Collection[RendezvousEntry], size: int) -> tuple[Host, ...]:
     """Returns a host for each rank below ``size``. One without an entry has no address or key."""
     known = {entry.rank: entry.host for entry in entries}
     return tuple(known.get(rank) or Host(rank, node_name(rank), "", 0, "", 0) for rank in range(size))

@@ -27,7 +27,7 @@ from zpala.runs.checkpoints import (
     refers_to_best,
 )
 from zpala.runs.directory import directory_name, node_directories
-from zpala.runs.manifest import Record, describe_differences, parse_record
+from zpala.runs.manifest import Manifest, describe_differences, parse_record
 from zpala.runs.rendezvous import facts_of, started_runs
 from zpala.runs.trust import settings_of_agent
 from zpala.transport.discovery import read_hosts
@@ -38,13 +38,13 @@ Parameters = Mapping[str, NDArray[np.float32]]
 _log = logging.getLogger(__name__)
 
 
-class Trained(NamedTuple):
+class TrainedModel(NamedTuple):
     """A loaded model, with everything that is needed to run it in its environment."""
 
     config: Config
     parameters: Parameters
     wrapper_states: Sequence[WrapperState]  # one for each environment of the training
-    record: Record
+    record: Manifest
 
 
 def load_trained(
@@ -54,12 +54,12 @@ def load_trained(
     overrides: Mapping[str, object] = MappingProxyType({}),
     *,
     trust: bool = False,
-) -> Trained:
+) -> TrainedModel:
     """Loads the mean of the models that ``load_agents`` selects, with the settings to run it."""
     checkpoints = load_with_warnings(run, node, checkpoint)
     record = record_of(*checkpoints)
     config = settings_of_agent(record, run, overrides, trust=trust)
-    return Trained(config, mean_parameters(checkpoints), wrapper_states_of(checkpoints), record)
+    return TrainedModel(config, mean_parameters(checkpoints), wrapper_states_of(checkpoints), record)
 
 
 def load_with_warnings(run: Path, node: str | None = None, checkpoint: str | None = None) -> list[Checkpoint]:
@@ -121,7 +121,7 @@ def load_seeds(
     """Does ``load_agents`` for runs that differ only in their seeds, and sorts them by seed."""
     by_seed: dict[int, list[Checkpoint]] = {}
     runs, missing = started_runs(runs, "checkpoints/*")
-    first: Record | None = None
+    first: Manifest | None = None
     for run in runs:
         checkpoints, absent = load_agents([run], node, checkpoint)
         record = record_of(*checkpoints)
@@ -142,7 +142,7 @@ def load_seeds(
     return dict(sorted(by_seed.items())), missing
 
 
-def record_of(*checkpoints: Checkpoint) -> Record:
+def record_of(*checkpoints: Checkpoint) -> Manifest:
     """Returns the record of the checkpoint with the most env_steps."""
     newest = max(checkpoints, key=_cluster_env_steps)
     return parse_record(newest.record, newest.path)

@@ -22,17 +22,17 @@ from typing import Any
 from zpala.config.options import TABLES, table_of
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.config.source import Source
+from zpala.config.source import SettingsSource
 from zpala.config.toml_files import file_source
 from zpala.environments.adapters.instances import EVALUATION_MAX
 from zpala.errors import RunDirectoryError
 from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.runs.directory import check_run_format
-from zpala.runs.manifest import Record, digest, newest_record
+from zpala.runs.manifest import Manifest, digest, newest_record
 from zpala.system.paths import state_folder
 from zpala.system.user_code.files import SHIPPED_VARIABLE, absolute_file, import_root, shipped_path
 from zpala.system.user_code.objects import add_pickles
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 from zpala.system.user_code.sources import source_files
 from zpala.transport.topology_files import shipped_topologies
 
@@ -47,7 +47,7 @@ _noted: set[str] = set()
 _log = logging.getLogger(__name__)
 
 
-def note_as_trusted(record: Record) -> None:
+def note_as_trusted(record: Manifest) -> None:
     """Remembers that this user trains with the settings and code in ``record``. Never raises."""
     if not _needing_trust(record.settings):
         return
@@ -68,20 +68,20 @@ def note_as_trusted(record: Record) -> None:
         )
 
 
-def settings_for_playing(record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
+def settings_for_playing(record: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
     """Returns the settings of ``record`` that a trained model needs, with ``overrides``.
 
     ``place`` names the run in messages. If ``environment.workers`` is "auto", worker processes are
     used only if training used them.
     """
     settings = _admitted(record.settings, record, overrides, place, trust, _PLAYING_SETTINGS)
-    config = load_config(Source(f"the record of {place}", settings, {}), overrides)
+    config = load_config(SettingsSource(f"the record of {place}", settings, {}), overrides)
     if config.environment.workers == "auto":
         return config.with_workers(EVALUATION_MAX if record.workers else 0)
     return config
 
 
-def settings_of_agent(record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
+def settings_of_agent(record: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
     """Returns ``settings_for_playing`` with the controller that the policy corrects, whatever ``overrides`` says.
 
     A policy that acts alone gets none, so a baseline's code needs no trust.
@@ -93,7 +93,7 @@ def settings_of_agent(record: Record, place: Path, overrides: Mapping[str, objec
 
 
 def settings_for_comparing(
-    record: Record, place: Path, overrides: Mapping[str, object], *, trust: bool
+    record: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool
 ) -> tuple[Config, Config | None]:
     """Returns the settings with which the agent plays, and those of the controller that it is compared with, if any."""
     config = settings_for_playing(record, place, {**overrides, "environment.compare_only": True}, trust=trust)
@@ -112,12 +112,12 @@ def settings_for_resuming(run: Path, overrides: Mapping[str, object], *, trust: 
     directories = [run, *sorted(run.glob("nodes/*"))]
     record = next(filter(None, map(newest_record, directories)), None)
     settings = _admitted(source.values, record, overrides, run, trust)
-    return load_config(Source(source.name, settings, source.places), overrides)
+    return load_config(SettingsSource(source.name, settings, source.places), overrides)
 
 
 def _admitted(
     stored: Mapping[str, Any],
-    record: Record | None,
+    record: Manifest | None,
     given: Mapping[str, object],
     place: Path,
     trust: bool,
@@ -223,7 +223,7 @@ def _is_harmless_wrapper(text: object) -> bool:
 
     A string among the arguments could be a path.
     """
-    reference = Reference.parse(str(text))
+    reference = CodeReference.parse(str(text))
     try:
         args, kwargs = reference.literals()
     except ValueError:
@@ -240,7 +240,7 @@ def _has_only_numbers(value: object) -> bool:
     return value is None or isinstance(value, int | float)
 
 
-def _was_trained_here(settings: Mapping[str, Any], record: Record | None) -> bool:
+def _was_trained_here(settings: Mapping[str, Any], record: Manifest | None) -> bool:
     pickles = [] if record is None else _object_checksums(record)
     return all(map(_is_trusted, [_settings_checksum(settings), *pickles]))
 
@@ -265,11 +265,11 @@ def _settings_checksum(settings: Mapping[str, Any]) -> str:
     return digest(_needing_trust(settings))
 
 
-def _object_checksums(record: Record) -> list[str]:
+def _object_checksums(record: Manifest) -> list[str]:
     return [digest(["object", name, pickle]) for name, pickle in record.objects.items()]
 
 
-def _source_checksums(record: Record) -> list[str]:
+def _source_checksums(record: Manifest) -> list[str]:
     return [_source_checksum(name, file.text) for name, file in record.sources.items()]
 
 
@@ -282,7 +282,7 @@ def _folder_checksum(folder: Path) -> str:
     return digest(["folder", str(folder)])
 
 
-def _with_recorded_code(settings: Mapping[str, Any], record: Record, place: Path, *, trust: bool) -> dict[str, Any]:
+def _with_recorded_code(settings: Mapping[str, Any], record: Manifest, place: Path, *, trust: bool) -> dict[str, Any]:
     """Registers a run's pickled objects, and points the settings at copies of missing files."""
     add_pickles(record.pickles())
     if all(os.path.exists(shipped_path(file.path)) for file in record.sources.values()):
@@ -296,7 +296,7 @@ def _with_recorded_code(settings: Mapping[str, Any], record: Record, place: Path
     return {name: _with_copies(value, copies) for name, value in settings.items()}
 
 
-def _write_copies(record: Record, place: Path) -> dict[str, Path]:
+def _write_copies(record: Manifest, place: Path) -> dict[str, Path]:
     """Writes the recorded files to a new folder on ``sys.path``. The keys are the originals."""
     copies = {}
     try:

@@ -12,7 +12,7 @@ SHOWN_LINES = 50  # within ``INTERVAL_S``
 INTERVAL_S = 10.0
 
 
-class Lines:
+class LineSplitter:
     """Splits a stream of bytes into lines. An unfinished line ends after ``longest`` bytes."""
 
     def __init__(self, longest: int) -> None:
@@ -32,7 +32,7 @@ class ProcessOutput:
     """Splits a child's output into lines, of which ``SHOWN_LINES`` pass every ``INTERVAL_S``."""
 
     def __init__(self) -> None:
-        self._lines = Lines(LINE_MAX)
+        self._lines = LineSplitter(LINE_MAX)
         self._interval_start = float("-inf")
         self._line_count = 0
         self._hidden: deque[str] = deque(maxlen=KEPT_LINES)

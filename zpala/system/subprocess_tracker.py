@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 
-class Programs:
+class SubprocessTracker:
     """The subprocesses of ``count`` simulators. Only the thread that calls them may use it."""
 
     def __init__(self, count: int) -> None:

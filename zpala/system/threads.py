@@ -14,7 +14,7 @@ POLL_INTERVAL_S = 0.1  # interval at which a wait checks whether it should end
 _log = logging.getLogger(__name__)
 
 
-class Supervisor:
+class ThreadSupervisor:
     """Collects the errors that end background threads, so that another thread can raise them."""
 
     def __init__(self) -> None:
@@ -28,14 +28,14 @@ class Supervisor:
             raise self.failures[0]
 
 
-class Worker:
+class BackgroundThread:
     """A background thread that runs ``body(worker)``, and reports its errors to ``supervisor``.
 
     ``body`` calls ``worker.ready()`` once, and returns soon after ``worker.stopping`` is set. The
     thread is a daemon, so that it doesn't keep the process alive if it hangs.
     """
 
-    def __init__(self, name: str, body: Callable[[Worker], None], supervisor: Supervisor) -> None:
+    def __init__(self, name: str, body: Callable[[BackgroundThread], None], supervisor: ThreadSupervisor) -> None:
         self.name = name
         self.stopping = threading.Event()
         self._body = body

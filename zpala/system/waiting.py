@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 printers: list[Callable[[str], None]] = [print_error]
 
 
-class Notices:
+class WaitNotices:
     """Logs "waiting for ..." once a wait has lasted five seconds, and then twice a minute."""
 
     # The time of this process's last notice, which makes a more general reminder superfluous.
@@ -35,7 +35,7 @@ class Notices:
     def tell(self, subject: str, now: float) -> None:
         """Logs a notice. ``subject`` completes the words "waiting for"."""
         self._told_at = now
-        Notices.last_told_at = time.monotonic()
+        WaitNotices.last_told_at = time.monotonic()
         tell(subject)
 
 
@@ -56,7 +56,7 @@ def waiting_for(subject: str) -> AbstractContextManager[None]:
 def reminders(remind: Callable[[float], None]) -> Iterator[None]:
     """Calls ``remind`` in a thread once the block has lasted five seconds, then twice a minute.
 
-    ``remind`` gets the seconds since the block began. It isn't called while ``Notices`` are told.
+    ``remind`` gets the seconds since the block began. It isn't called while ``WaitNotices`` are told.
     """
     began = time.monotonic()
     ended = threading.Event()
@@ -65,8 +65,8 @@ def reminders(remind: Callable[[float], None]) -> Iterator[None]:
         pause_s = FIRST_NOTICE_S
         while not ended.wait(pause_s):
             now = time.monotonic()
-            pause_s = Notices.last_told_at + NOTICE_INTERVAL_S + FIRST_NOTICE_S - now
-            if pause_s <= 0.0 or Notices.last_told_at < began:
+            pause_s = WaitNotices.last_told_at + NOTICE_INTERVAL_S + FIRST_NOTICE_S - now
+            if pause_s <= 0.0 or WaitNotices.last_told_at < began:
                 remind(now - began)
                 pause_s = NOTICE_INTERVAL_S
 

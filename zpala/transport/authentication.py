@@ -19,7 +19,7 @@ LOGGED_MAX: Final = 64  # the most distinct rejection messages that are logged
 _log = logging.getLogger(__name__)
 
 
-class Rejections:
+class HandshakeFailures:
     """Counts the failed handshakes of a node's connections, and logs each reason once.
 
     With ``are_normal``, they are logged only for debugging. In a meeting, a node rejects a new
@@ -41,21 +41,23 @@ class Rejections:
     def note_incoming(self, router: sockets.NetworkSocket, *, keyed: bool) -> None:
         """Counts and logs the new failed handshakes of connections to this node."""
         for event, value in router.failed_handshakes():
-            if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # ``Gatekeeper`` has counted it
+            if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # ``Authenticator`` has counted it
                 continue
             self.handshakes_failed += 1
             if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
                 self.log(f"a connection to this node was rejected: {explain_failure(value, keyed)}")
 
 
-class Gatekeeper:
+class Authenticator:
     """Answers libzmq's authentication requests, and admits only the public keys in ``allowed``.
 
     Create it before the ROUTER of the same context, and close its socket after the ROUTER. A ROUTER
     without a key sends no requests.
     """
 
-    def __init__(self, context: sockets.Context, rejections: Rejections, allowed: Collection[str | None]) -> None:
+    def __init__(
+        self, context: sockets.Context, rejections: HandshakeFailures, allowed: Collection[str | None]
+    ) -> None:
         self.allowed = allowed
         self.socket = context.socket(zmq.ROUTER)
         self.socket.bind(ZAP_ADDRESS)

@@ -33,7 +33,7 @@ class PortInUse(NetworkError):
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class RankClaim:
     """The line of hosts.txt that this process has reserved, by listening on its port."""
 
     rank: int
@@ -57,7 +57,7 @@ def is_own_address(address: str) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class LocalMachine:
     """This machine's name, and functions to recognise its addresses. Tests pass a fake machine."""
 
     hostname: str = field(default_factory=socket.gethostname)
@@ -79,9 +79,9 @@ def claim_rank(
     listen: str | None = None,
     insecure: bool = False,
     keys: Sequence[SecretKey] = (),
-    machine: Machine | None = None,
+    machine: LocalMachine | None = None,
     resumed: Collection[str] = (),
-) -> Claim:
+) -> RankClaim:
     """Finds this process's line in hosts.txt, and reserves it by listening on its port.
 
     It takes the first line with an address of this machine and an unused port. If no address
@@ -93,7 +93,7 @@ def claim_rank(
     Raises PortInUse if the ports of all possible lines are in use, and SecurityError if the secret
     key is missing or other machines could connect without keys.
     """
-    machine = machine or Machine()
+    machine = machine or LocalMachine()
     if name is not None:
         candidates = [_named(hosts, name, machine)]
     else:
@@ -115,7 +115,7 @@ def claim_rank(
     for host, address in sorted(candidates, key=lambda candidate: candidate[0].name not in resumed):
         if (listener := _listen(host, address)) is not None:
             secret_key = next((key for key in keys if key.public == host.key), None)
-            return Claim(host.rank, listener, secret_key)
+            return RankClaim(host.rank, listener, secret_key)
     used = "; ".join(f"line {host.source_line} ({host.name}, port {host.port})" for host, _ in candidates)
     raise PortInUse(
         f"all lines of the hosts file for this node are in use: {used}. Stop the node or program "
@@ -123,14 +123,14 @@ def claim_rank(
     )
 
 
-def _named(hosts: HostList, name: str, machine: Machine) -> _Candidate:
+def _named(hosts: HostList, name: str, machine: LocalMachine) -> _Candidate:
     for host in hosts:
         if name in (host.name, host.host_port):
             return host, _listening_address(host, machine.own_addresses(hosts)[host], machine)
     raise ConfigError(f"the hosts file has no node {name!r}. It has: {labels_of(hosts.hosts)}.")
 
 
-def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[_Candidate]:
+def _nodes_on_this_machine(hosts: HostList, machine: LocalMachine) -> list[_Candidate]:
     """Returns this machine's nodes. There may be several only if all have loopback addresses."""
     local_addresses = machine.own_addresses(hosts)
     matching = [host for host in hosts if local_addresses[host]]
@@ -147,7 +147,7 @@ def _nodes_on_this_machine(hosts: HostList, machine: Machine) -> list[_Candidate
     return candidates
 
 
-def _no_line_error(hosts: HostList, machine: Machine) -> NetworkError:
+def _no_line_error(hosts: HostList, machine: LocalMachine) -> NetworkError:
     """Returns the error for a machine that has found no line, which denies only the addresses that it could test."""
     addresses = machine.look_up(tuple(host.address for host in hosts))
     findings = []
@@ -194,7 +194,7 @@ def _keep_nodes_with_secret_key(candidates: list[_Candidate], keys: Sequence[Sec
     )
 
 
-def _listening_address(host: Host, local_addresses: list[str], machine: Machine) -> str:
+def _listening_address(host: Host, local_addresses: list[str], machine: LocalMachine) -> str:
     """Returns the address on which the node ``host`` listens: a loopback address, or "*" for all.
 
     ``local_addresses`` are the node's IP addresses on this machine. If all are loopback addresses,

@@ -27,7 +27,7 @@ class HostsChange(NamedTuple):
     topology: Topology
 
 
-class HostsFile:
+class HostsWatcher:
     """Watches hosts.txt for nodes that are added to ``hosts``, and for changed addresses."""
 
     def __init__(self, path: Path, hosts: HostList, topology: Topology) -> None:

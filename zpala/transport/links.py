@@ -21,7 +21,7 @@ import zmq
 
 from zpala.gossip.hosts import Host, HostList
 from zpala.transport import sockets
-from zpala.transport.authentication import Rejections, explain_failure
+from zpala.transport.authentication import HandshakeFailures, explain_failure
 from zpala.transport.dns import look_up
 from zpala.transport.keys import SecretKey
 
@@ -52,7 +52,7 @@ def _addresses_of(host: Host) -> Future[tuple[str, ...]]:
     return announced
 
 
-class Links:
+class OutgoingLinks:
     """Opens a node's outgoing connections to its peers, sends on them, and replaces failed ones.
 
     The attribute ``hosts`` may be replaced at any time. Times are seconds of a monotonic clock.
@@ -66,7 +66,7 @@ class Links:
         payload_bytes: int,
         dead_link_s: float,
         own_key: SecretKey | None,
-        rejections: Rejections,
+        rejections: HandshakeFailures,
     ) -> None:
         self.hosts = hosts
         self._context = context

@@ -24,11 +24,11 @@ from zpala.gossip import messages as m
 from zpala.gossip.hosts import HostList
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.topology import Topology
-from zpala.system.threads import Supervisor, Worker
+from zpala.system.threads import BackgroundThread, ThreadSupervisor
 from zpala.transport import sockets
-from zpala.transport.authentication import Gatekeeper, Rejections
-from zpala.transport.binding import Claim
-from zpala.transport.links import Links
+from zpala.transport.authentication import Authenticator, HandshakeFailures
+from zpala.transport.binding import RankClaim
+from zpala.transport.links import OutgoingLinks
 
 POLL_MAX_S: Final = 0.1
 MESSAGES_PER_TURN: Final = 32  # the most messages read from a socket before the next one
@@ -40,7 +40,7 @@ LEAVE_LIMIT_S: Final = 1.5
 _log = logging.getLogger(__name__)
 
 
-class News(NamedTuple):
+class CachedStatus(NamedTuple):
     """A node's status, and whether it is connected to a live peer."""
 
     status: m.Status
@@ -58,30 +58,30 @@ class Proxy:
 
     def __init__(
         self,
-        supervisor: Supervisor,
+        supervisor: ThreadSupervisor,
         protocol: Protocol,
         hosts: HostList,
-        claim: Claim,
+        claim: RankClaim,
         dead_link_s: float = sockets.DEAD_LINK_S,
         terminate: Callable[[], None] = lambda: None,
     ) -> None:
         self.events: SimpleQueue[events.ToLearnerEvent] = SimpleQueue()
-        self.rejections = Rejections(are_normal=hosts.is_meeting)
-        self._news: News | None = None
+        self.rejections = HandshakeFailures(are_normal=hosts.is_meeting)
+        self._news: CachedStatus | None = None
         self._protocol = protocol
         self._hosts = hosts
         self._claim = claim
         self._dead_link_s = dead_link_s
         self._terminate = terminate
-        self._worker = Worker("proxy", self._run, supervisor)
+        self._worker = BackgroundThread("proxy", self._run, supervisor)
         self._calls: deque[tuple[Callable[..., Iterable[events.Action]], tuple[Any, ...]]] = deque()
         self._wake_reader, self._wake_writer = os.pipe()
         os.set_blocking(self._wake_writer, False)
         self._left = False  # whether the protocol has told all peers that this node leaves
         # The proxy thread creates these, and no other thread uses them.
         self._router: sockets.NetworkSocket
-        self._links: Links
-        self._gatekeeper: Gatekeeper
+        self._links: OutgoingLinks
+        self._gatekeeper: Authenticator
 
     def start(self) -> None:
         """Starts the thread, and waits until it listens and has begun to connect to the peers."""
@@ -116,13 +116,13 @@ class Proxy:
         """Queues the returns for the node's status. Any thread may call this, also after ``stop``."""
         self._calls.append((self._protocol.on_returns, (returns,)))
 
-    def news(self) -> News | None:
+    def news(self) -> CachedStatus | None:
         """Returns the node's state at the last call, or None at first. Any thread may call it."""
         self._calls.append((self._renew_news, ()))
         return self._news
 
     def _renew_news(self, now: float) -> list[events.Action]:
-        self._news = News(self._protocol.status(now), self._protocol.has_peer)
+        self._news = CachedStatus(self._protocol.status(now), self._protocol.has_peer)
         return []
 
     def _on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[events.Action]:
@@ -130,7 +130,7 @@ class Proxy:
         self._hosts = self._links.hosts = hosts
         return self._protocol.on_hosts(hosts, topology, now)
 
-    def _run(self, worker: Worker) -> None:
+    def _run(self, worker: BackgroundThread) -> None:
         """Opens the sockets, handles events until ``worker`` stops, and then leaves the cluster."""
         encrypted = self._claim.key is not None
         with ExitStack() as stack:
@@ -141,7 +141,7 @@ class Proxy:
             # ``context.term`` would wait forever for a socket whose setup has failed.
             stack.callback(context.destroy)
             allowed_keys = {host.key for host in self._hosts}
-            self._gatekeeper = Gatekeeper(context, self.rejections, allowed_keys)
+            self._gatekeeper = Authenticator(context, self.rejections, allowed_keys)
             stack.callback(self._gatekeeper.socket.close, linger=0)
             self._router = sockets.router_socket(context, self._claim.listener, self._dead_link_s, self._claim.key)
             stack.callback(self._router.close, sockets.LEAVE_LINGER_MS)
@@ -150,7 +150,7 @@ class Proxy:
             poller.register(self._gatekeeper.socket, zmq.POLLIN)
             poller.register(self._router.socket, zmq.POLLIN)
             poller.register(self._router.monitor, zmq.POLLIN)
-            self._links = Links(
+            self._links = OutgoingLinks(
                 context,
                 poller,
                 self._hosts,
@@ -227,7 +227,7 @@ class Proxy:
             except codec.ProtocolError as error:
                 self._perform(self._protocol.on_bad_frame(None, link, error, now))
             else:
-                # ``Gatekeeper`` sets the User-Id, so the peer can't forge it.
+                # ``Authenticator`` sets the User-Id, so the peer can't forge it.
                 key = str(routing_id.get("User-Id")) if self._claim.key is not None else None
                 self._perform(self._protocol.on_up(link, message, now, key))
 
@@ -266,9 +266,9 @@ class Proxy:
                     todo.extend(self._send_up(rank, message))
                 case events.SendDown(link, message, payload):
                     todo.extend(self._send_down(link, message, payload))
-                case events.Dial(rank):
+                case events.Connect(rank):
                     self._links.dial(rank)
-                case events.Hangup(rank):
+                case events.Disconnect(rank):
                     self._links.hangup(rank)
                 case events.Terminate():
                     self._terminate()
@@ -276,7 +276,7 @@ class Proxy:
                     self.events.put(event)
                     if isinstance(event, events.Drained | events.Fatal):
                         self._left = True
-                case events.Log(level, text):
+                case events.LogMessage(level, text):
                     _log.log(logging.getLevelNamesMapping()[level.upper()], text)
 
     def _send_up(self, rank: int, message: m.UpMessage) -> Iterable[events.Action]:

@@ -20,7 +20,7 @@ Reasons for the options (measured with libzmq 4.3.5):
 * ``HANDSHAKE_IVL`` closes connections that send nothing after 3 s instead of 30.
 * High-water marks count messages, not bytes.
 * With keys every socket uses CURVE. ``ZAP_ENFORCE_DOMAIN`` makes the ROUTER ask
-  ``authentication.Gatekeeper`` about every key.
+  ``authentication.Authenticator`` about every key.
 """
 
 from __future__ import annotations

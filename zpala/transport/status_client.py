@@ -15,7 +15,7 @@ import zmq
 
 from zpala.gossip import codec
 from zpala.gossip.hosts import Host, HostList
-from zpala.gossip.messages import Query, Reject, Status, Stop
+from zpala.gossip.messages import Reject, Status, StatusQuery, Stop
 from zpala.gossip.phases import Phase
 from zpala.transport import dns, sockets
 from zpala.transport.authentication import explain_failure
@@ -28,7 +28,7 @@ ANSWER_S = 3.0
 ZMTP_SIGNATURE = b"\xff"  # ZeroMQ sends this byte first on every connection that it accepts.
 
 
-class NoAnswer(StrEnum):
+class NoReplyReason(StrEnum):
     """The reason why a node didn't send its status."""
 
     NO_KEY = "no key"
@@ -44,22 +44,22 @@ class NoAnswer(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class StatusReply:
     """One node's reply to ``zpala status`` or ``zpala stop``, or the reason why there is none."""
 
     host: Host
     status: Status | None = None
     round_trip_s: float = 0.0
-    problem: NoAnswer | None = None  # the reason why ``status`` is None
+    problem: NoReplyReason | None = None  # the reason why ``status`` is None
     advice: str = ""  # explains the problem, and says what to do
 
     @property
     def is_absent(self) -> bool:
         """Whether the port has shown that no node is behind it. Silence doesn't show that."""
-        return self.problem in (NoAnswer.PORT_CLOSED, NoAnswer.OTHER_PROGRAM)
+        return self.problem in (NoReplyReason.PORT_CLOSED, NoReplyReason.OTHER_PROGRAM)
 
 
-def ask(hosts: HostList, keys: Sequence[SecretKey] = ()) -> list[Answer]:
+def ask(hosts: HostList, keys: Sequence[SecretKey] = ()) -> list[StatusReply]:
     """Asks all nodes in parallel for their status, with one of this machine's secret ``keys``."""
     key = key_among(hosts, keys)
     with ThreadPoolExecutor(min(THREADS, len(hosts))) as pool:
@@ -71,7 +71,9 @@ def key_among(hosts: HostList, keys: Sequence[SecretKey]) -> SecretKey | None:
     return next((key for key in keys if any(host.key == key.public for host in hosts)), None)
 
 
-def ask_node(host: Host, key: SecretKey | None, answer_s: float = ANSWER_S, *, stop: bytes | None = None) -> Answer:
+def ask_node(
+    host: Host, key: SecretKey | None, answer_s: float = ANSWER_S, *, stop: bytes | None = None
+) -> StatusReply:
     """Returns one node's status, or the reason why none of its addresses gave one.
 
     It waits ``answer_s`` seconds at each address. ``stop`` is the id of a run whose node shall
@@ -79,10 +81,10 @@ def ask_node(host: Host, key: SecretKey | None, answer_s: float = ANSWER_S, *, s
     """
     if host.key is not None and key is None:
         advice = "no secret key of a line in hosts.txt; give --key, or run this on a node's machine"
-        return Answer(host, problem=NoAnswer.NO_KEY, advice=advice)
+        return StatusReply(host, problem=NoReplyReason.NO_KEY, advice=advice)
     if not (addresses := _addresses_of(host)):
         return _unresolved(host)
-    question = codec.encode(Query() if stop is None else Stop(node=host.name, run=stop))
+    question = codec.encode(StatusQuery() if stop is None else Stop(node=host.name, run=stop))
     failures = []
     for address in addresses:
         endpoint = sockets.endpoint(address, host.port)
@@ -96,26 +98,26 @@ def ask_node(host: Host, key: SecretKey | None, answer_s: float = ANSWER_S, *, s
     return _most_informative(failures)
 
 
-def _most_informative(failures: Sequence[Answer]) -> Answer:
+def _most_informative(failures: Sequence[StatusReply]) -> StatusReply:
     """Prefers an address that may have a node to one that has none, and that to an unreachable one."""
-    return min(failures, key=lambda answer: (answer.problem is NoAnswer.UNREACHABLE, answer.is_absent))
+    return min(failures, key=lambda answer: (answer.problem is NoReplyReason.UNREACHABLE, answer.is_absent))
 
 
-def _unresolved(host: Host) -> Answer:
+def _unresolved(host: Host) -> StatusReply:
     advice = f"this machine can't resolve {host.address}; check hosts.txt and the DNS server"
-    return Answer(host, problem=NoAnswer.UNKNOWN_NAME, advice=advice)
+    return StatusReply(host, problem=NoReplyReason.UNKNOWN_NAME, advice=advice)
 
 
 def _converse(
     host: Host, address: str, question: bytes, dealer: sockets.NetworkSocket, answer_s: float, *, keyed: bool
-) -> Answer:
+) -> StatusReply:
     """Sends ``question`` to one address of the node, and waits for the answer or a problem."""
     asked_at: float | None = None
     advice = (
         "its port is open but silent; the node may be starting, ending or hanging, "
         "or another program may have the port; read its log.txt"
     )
-    silence = Answer(host, problem=NoAnswer.SILENT, advice=advice)
+    silence = StatusReply(host, problem=NoReplyReason.SILENT, advice=advice)
     probe_at = time.monotonic() + PROBE_S
     deadline = probe_at + answer_s
     while (now := time.monotonic()) < deadline:
@@ -129,33 +131,33 @@ def _converse(
             try:
                 message = codec.decode_down(dealer.socket.recv())
             except codec.ProtocolError as error:
-                other_version = Answer(host, problem=NoAnswer.OTHER_VERSION, advice=error.detail)
+                other_version = StatusReply(host, problem=NoReplyReason.OTHER_VERSION, advice=error.detail)
                 return _probe(host, address, answer_s) or other_version
             if isinstance(message, Status):
                 if message.condition.phase not in set(Phase):
                     advice = f"its phase {message.condition.phase!r} is unknown here"
-                    return Answer(host, problem=NoAnswer.OTHER_VERSION, advice=advice)
-                return Answer(host, message, time.monotonic() - (asked_at or now))
+                    return StatusReply(host, problem=NoReplyReason.OTHER_VERSION, advice=advice)
+                return StatusReply(host, message, time.monotonic() - (asked_at or now))
             if isinstance(message, Reject):
-                rejection = NoAnswer.OTHER_VERSION if "version" in message.mine else NoAnswer.REJECTED
-                return Answer(host, problem=rejection, advice=message.mine)
+                rejection = NoReplyReason.OTHER_VERSION if "version" in message.mine else NoReplyReason.REJECTED
+                return StatusReply(host, problem=rejection, advice=message.mine)
         for event, value in dealer.failed_handshakes():
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                 advice = "its copy of hosts.txt doesn't contain this machine's public key"
-                return Answer(host, problem=NoAnswer.KEY_REJECTED, advice=advice)
+                return StatusReply(host, problem=NoReplyReason.KEY_REJECTED, advice=advice)
             if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                return Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=explain_failure(value, keyed))
+                return StatusReply(host, problem=NoReplyReason.KEY_MISMATCH, advice=explain_failure(value, keyed))
             # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
             if asked_at is None and keyed and value != errno.EAGAIN:
                 advice = "it breaks off the handshake; check that its line in hosts.txt has its key"
-                silence = Answer(host, problem=NoAnswer.KEY_MISMATCH, advice=advice)
+                silence = StatusReply(host, problem=NoReplyReason.KEY_MISMATCH, advice=advice)
     if asked_at is None:
         return silence
     # ZeroMQ takes any program's first bytes for an old version of its protocol, so a sent question proves nothing.
     return _probe(host, address, answer_s) or silence
 
 
-def probe(host: Host) -> Answer | None:
+def probe(host: Host) -> StatusReply | None:
     """Returns why the node's port has no node or can't be reached, or None if a node may be behind it."""
     answers = [_probe(host, address, ANSWER_S) for address in _addresses_of(host)]
     if not answers:
@@ -171,7 +173,7 @@ def _addresses_of(host: Host) -> tuple[str, ...]:
         return ()
 
 
-def _probe(host: Host, address: str, wait_s: float) -> Answer | None:
+def _probe(host: Host, address: str, wait_s: float) -> StatusReply | None:
     """Connects to the node's port, and waits ``wait_s`` seconds for the first byte. Returns the problem, or None.
 
     An accepted connection doesn't show a node, because a port forwarder accepts before it connects onwards. A node
@@ -184,22 +186,22 @@ def _probe(host: Host, address: str, wait_s: float) -> Answer | None:
             first_byte = _first_byte(connection, wait_s)
     except ConnectionRefusedError:
         advice = f"no program listens on port {host.port}; start the node, then read its log.txt"
-        return Answer(host, problem=NoAnswer.PORT_CLOSED, advice=advice)
+        return StatusReply(host, problem=NoReplyReason.PORT_CLOSED, advice=advice)
     except ConnectionResetError:
         first_byte = b""
     except OSError as error:
         advice = f"can't connect to {host.host_port} ({error.strerror or error}); check the machine and its firewall"
-        return Answer(host, problem=NoAnswer.UNREACHABLE, advice=advice)
+        return StatusReply(host, problem=NoReplyReason.UNREACHABLE, advice=advice)
     if first_byte in (None, ZMTP_SIGNATURE):
         return None
     if first_byte:
         advice = f"the program on port {host.port} doesn't speak ZeroMQ; check the port in hosts.txt"
-        return Answer(host, problem=NoAnswer.OTHER_PROGRAM, advice=advice)
+        return StatusReply(host, problem=NoReplyReason.OTHER_PROGRAM, advice=advice)
     advice = (
         f"port {host.port} hangs up without an answer, as a port forwarder does if it reaches no node; "
         "start the node, then read its log.txt"
     )
-    return Answer(host, problem=NoAnswer.PORT_CLOSED, advice=advice)
+    return StatusReply(host, problem=NoReplyReason.PORT_CLOSED, advice=advice)
 
 
 def _first_byte(connection: socket.socket, wait_s: float) -> bytes | None:

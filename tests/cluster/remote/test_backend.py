@@ -15,12 +15,12 @@ import pytest
 from tests.experience.test_files import HEADER, positions, write
 from tests.runs.test_checkpoints import content, folder
 from zpala.cluster.plan import new_plan
-from zpala.cluster.reconciler import Fetch, Signal, Stage
+from zpala.cluster.reconciler import FetchFiles, ProcessStage, SignalNode
 from zpala.cluster.remote import mirror
-from zpala.cluster.remote.backend import RemoteNode, _RemoteFolder
-from zpala.cluster.remote.files import Changed, Entry, Folder, Range, copy, node_files
+from zpala.cluster.remote.backend import SshBackend, _RemoteFolder
+from zpala.cluster.remote.files import FileChanged, FileInfo, LocalFolder, Range, copy, node_files
 from zpala.errors import Error, RunDirectoryError
-from zpala.experience.files import Writer, log_files
+from zpala.experience.files import LogWriter, log_files
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.directory import lock
@@ -30,27 +30,27 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RemoteNode]:
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SshBackend]:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     host = parse_hosts("n0 127.0.0.1:1", "")[0]
-    with closing(RemoteNode(new_plan(tmp_path, remote=True), host, tmp_path / "run")) as node:
+    with closing(SshBackend(new_plan(tmp_path, remote=True), host, tmp_path / "run")) as node:
         yield node
 
 
-def there(node: RemoteNode) -> Path:
+def there(node: SshBackend) -> Path:
     return Path(node._open()[1].folder)
 
 
-def original(node: RemoteNode) -> Path:
+def original(node: SshBackend) -> Path:
     return there(node) / "run/nodes/n0"
 
 
-def fetch(node: RemoteNode) -> None:
-    node.perform(Fetch(0))
+def fetch(node: SshBackend) -> None:
+    node.perform(FetchFiles(0))
     assert node.observe().fetched
 
 
-def test_the_copy_follows_a_node_that_ends_and_resumes(node: RemoteNode, tmp_path: Path) -> None:
+def test_the_copy_follows_a_node_that_ends_and_resumes(node: SshBackend, tmp_path: Path) -> None:
     copied = tmp_path / "run/nodes/n0"
     for number, final in enumerate((False, True, False, False, False, False)):
         folder(original(node)).write(content(number), final=final)
@@ -68,7 +68,7 @@ def steps_in(directory: Path) -> dict[str, bytes]:
 
 
 def test_the_copy_follows_the_steps_of_a_machine(
-    node: RemoteNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    node: SshBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes: list[int] = []
     read = _RemoteFolder.read
@@ -80,7 +80,7 @@ def test_the_copy_follows_the_steps_of_a_machine(
     monkeypatch.setattr(_RemoteFolder, "read", counted)
     copied = tmp_path / "run/nodes/n0"
     original(node).mkdir(parents=True)
-    with closing(Writer(original(node), HEADER, 200_000)) as writer:
+    with closing(LogWriter(original(node), HEADER, 200_000)) as writer:
         for first in range(0, 40_000, 1000):
             write(writer, first, first + 1000)
             fetch(node)
@@ -103,15 +103,15 @@ def test_the_copy_follows_the_steps_of_a_machine(
 
 
 def test_steps_delay_no_checkpoint_while_a_node_trains(
-    node: RemoteNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    node: SshBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fetch_while_training() -> int:
-        view = node._view().model_copy(update={"stage": Stage.TRAINING})
-        node._mirror.fetch(lambda name: Folder(original(node) / name), view)
+        view = node._view().model_copy(update={"stage": ProcessStage.TRAINING})
+        node._mirror.fetch(lambda name: LocalFolder(original(node) / name), view)
         return sum(map(len, steps_in(tmp_path / "run/nodes/n0").values()))
 
     folder(original(node)).write(content(1), final=True)
-    with closing(Writer(original(node), HEADER, 200_000)) as writer:
+    with closing(LogWriter(original(node), HEADER, 200_000)) as writer:
         write(writer, 0, 5000)
     with monkeypatch.context() as patch:
         patch.setattr(mirror, "STEPS_RESERVE_BYTES", shutil.disk_usage(tmp_path).total)
@@ -124,7 +124,7 @@ def test_steps_delay_no_checkpoint_while_a_node_trains(
     assert positions(tmp_path / "run/nodes/n0") == list(range(5000))
 
 
-def test_a_machine_with_an_older_state_does_not_replace_the_copy(node: RemoteNode, tmp_path: Path) -> None:
+def test_a_machine_with_an_older_state_does_not_replace_the_copy(node: SshBackend, tmp_path: Path) -> None:
     folder(original(node)).write(content(1, env_steps=10), final=True)
     snapshot = shutil.copytree(original(node), tmp_path / "snapshot")
     folder(original(node)).write(content(6, env_steps=60), final=True)
@@ -138,17 +138,17 @@ def test_a_machine_with_an_older_state_does_not_replace_the_copy(node: RemoteNod
     assert len(list(there(node).glob("outdated-*/run/nodes/n0/checkpoints/final"))) == 1
 
 
-def test_an_edit_is_shipped_although_size_and_time_are_the_same(node: RemoteNode, tmp_path: Path) -> None:
+def test_an_edit_is_shipped_although_size_and_time_are_the_same(node: SshBackend, tmp_path: Path) -> None:
     file = tmp_path / "map"
-    source = Folder(tmp_path, contents={"files/a": file, "files/b": file})
+    source = LocalFolder(tmp_path, contents={"files/a": file, "files/b": file})
     for text, names in (("1", ["files/a", "files/b"]), ("2", ["files/a"])):
         file.write_text(text)
         os.utime(file, ns=(1, 1))
-        copy(source, _RemoteFolder(node, Path()), dict.fromkeys(names, Entry(1, file_digest(file))))
+        copy(source, _RemoteFolder(node, Path()), dict.fromkeys(names, FileInfo(1, file_digest(file))))
         (there(node) / "files/output").write_text("of the simulator")
         node.call(type(None), "keep_shipped", digests=dict.fromkeys(names, file_digest(file)))
-    with pytest.raises(Changed):
-        copy(source, _RemoteFolder(node, Path()), {"files/a": Entry(1, 32 * "0")})
+    with pytest.raises(FileChanged):
+        copy(source, _RemoteFolder(node, Path()), {"files/a": FileInfo(1, 32 * "0")})
     assert {path.name: path.read_text() for path in (there(node) / "files").iterdir()} == {
         "a": "2",
         "output": "of the simulator",
@@ -169,7 +169,7 @@ def test_an_edit_is_shipped_although_size_and_time_are_the_same(node: RemoteNode
 
 
 @pytest.mark.parametrize("fault", ["cut short", "another path", "a word for a number"])
-def test_a_bad_checkpoint_does_not_replace_a_good_one(node: RemoteNode, tmp_path: Path, fault: str) -> None:
+def test_a_bad_checkpoint_does_not_replace_a_good_one(node: SshBackend, tmp_path: Path, fault: str) -> None:
     folder(original(node)).write(content(1), final=True)
     fetch(node)
     bad = folder(original(node)).write(content(2, cluster_env_steps="many" if "word" in fault else 1), final=True)
@@ -190,13 +190,13 @@ def test_a_bad_checkpoint_does_not_replace_a_good_one(node: RemoteNode, tmp_path
 @pytest.mark.parametrize(
     ("name", "entry"),
     [
-        ("checkpoints/final/model.safetensors", Entry(1 << 60, 32 * "0")),
-        ("run.json", Entry(10**9, 32 * "0")),
-        ("run.json", Entry(1, "")),
+        ("checkpoints/final/model.safetensors", FileInfo(1 << 60, 32 * "0")),
+        ("run.json", FileInfo(10**9, 32 * "0")),
+        ("run.json", FileInfo(1, "")),
     ],
 )
 def test_a_machine_cannot_fill_the_disk_or_the_memory(
-    node: RemoteNode, tmp_path: Path, name: str, entry: Entry
+    node: SshBackend, tmp_path: Path, name: str, entry: FileInfo
 ) -> None:
     view = node._view().model_copy(update={"files": {name: entry}})
     with pytest.raises(RunDirectoryError):
@@ -204,7 +204,7 @@ def test_a_machine_cannot_fill_the_disk_or_the_memory(
     assert not checkpoint_paths(tmp_path / "run/nodes/n0/checkpoints")
 
 
-def test_a_node_that_has_got_a_signal_is_not_asked_for_its_status(node: RemoteNode) -> None:
+def test_a_node_that_has_got_a_signal_is_not_asked_for_its_status(node: SshBackend) -> None:
     """``zpala stop`` would wait for the answer long after the node's end."""
     node._answer_s = 15.0
     there(node).mkdir(parents=True)
@@ -213,19 +213,19 @@ def test_a_node_that_has_got_a_signal_is_not_asked_for_its_status(node: RemoteNo
     descriptor = lock(there(node))
     with pytest.raises(Error, match=r"hosts\.txt"):  # The question needs this file.
         node.observe()
-    node.perform(Signal(0, signal.SIGCONT))
-    assert node.observe().stage is Stage.TRAINING
+    node.perform(SignalNode(0, signal.SIGCONT))
+    assert node.observe().stage is ProcessStage.TRAINING
     os.close(descriptor)
 
 
-def test_the_model_of_a_finished_run_is_fetched_after_an_extension(node: RemoteNode, tmp_path: Path) -> None:
+def test_the_model_of_a_finished_run_is_fetched_after_an_extension(node: SshBackend, tmp_path: Path) -> None:
     folder(original(node)).write(content(1, finish_reason="budget", budget=100), final=True)
     folder(original(node)).write(content(2))
     fetch(node)
     assert load_checkpoint(tmp_path / "run/nodes/n0/checkpoints/final-100").state["updates"] == 1
 
 
-def test_tidying_deletes_no_file_that_was_not_fetched(node: RemoteNode) -> None:
+def test_tidying_deletes_no_file_that_was_not_fetched(node: SshBackend) -> None:
     folder(original(node)).write(content(1), final=True)
     log = original(node) / "log.txt"
     log.write_text("fetched")

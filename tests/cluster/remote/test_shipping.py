@@ -11,13 +11,13 @@ import pytest
 from tests.faults.machines import make_key
 from zpala.cluster.plan import exported, load_plan, new_plan
 from zpala.cluster.remote.connection import with_real_address
-from zpala.cluster.remote.files import Changed, Folder
-from zpala.cluster.remote.shipping import Shipment, data_files
+from zpala.cluster.remote.files import FileChanged, LocalFolder
+from zpala.cluster.remote.shipping import UploadBundle, data_files
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.directory import Launcher, RunFacts, write_facts
-from zpala.runs.manifest import Record, SourceFile, _at_origin
+from zpala.runs.manifest import Manifest, SourceFile, _at_origin
 from zpala.system.user_code.files import SHIPPED_VARIABLE
 from zpala.transport.keys import new_key
 
@@ -72,7 +72,7 @@ def test_the_settings_find_the_shipped_copies_of_the_recorded_code(
         "mine.py": SourceFile(path=str(own), checksum="", text="recorded"),
         "sim/core.py": SourceFile(path=str(library), checksum="", text=""),
     }
-    record = Record(
+    record = Manifest(
         task="",
         settings=config.values(),
         spaces={},
@@ -88,8 +88,8 @@ def test_the_settings_find_the_shipped_copies_of_the_recorded_code(
     plan.variables = {"PYTHONPATH": "/exported"}
 
     there = tmp_path / "there"
-    shipment = Shipment(plan, plan.hosts[1], str(there))
-    shipment.send(Folder(there))
+    shipment = UploadBundle(plan, plan.hosts[1], str(there))
+    shipment.send(LocalFolder(there))
     assert Path(f"{there}/files{own}").read_text() == "recorded"
     assert (there / "node.key").read_bytes() == plan.key_file(plan.hosts[1]).read_bytes()
     assert shipment.variables()["PYTHONPATH"] == f"{there}/files{tmp_path}/editable:/exported"
@@ -101,9 +101,9 @@ def test_the_settings_find_the_shipped_copies_of_the_recorded_code(
     assert _at_origin(settings["run.callbacks"]) == callbacks
 
     prices.write_text("edited once again, too")
-    shipment.send(Folder(there))  # This machine has the earlier version.
-    with pytest.raises(Changed, match="prices"):
-        shipment.send(Folder(tmp_path / "late"))
+    shipment.send(LocalFolder(there))  # This machine has the earlier version.
+    with pytest.raises(FileChanged, match="prices"):
+        shipment.send(LocalFolder(tmp_path / "late"))
 
 
 def test_a_run_can_be_moved_but_its_copy_does_not_get_its_nodes(tmp_path: Path) -> None:

@@ -27,13 +27,13 @@ from unittest.mock import patch
 from tests.cluster.simulation import require
 from zpala.cluster import reconciler
 from zpala.cluster.action_executor import sight
-from zpala.cluster.reconciler import Goal, Observed, State, Step, Wanted
+from zpala.cluster.reconciler import DesiredState, DisplayState, Goal, LauncherAction, ObservedState
 from zpala.cluster.slurm import backends, commands, submission
-from zpala.cluster.slurm.commands import CLUSTER_FILE, LIMIT_S, Slurm, job_file
-from zpala.cluster.slurm.job import JobNote
+from zpala.cluster.slurm.commands import CLUSTER_FILE, LIMIT_S, SlurmClient, job_file
+from zpala.cluster.slurm.job import JobHistory
 from zpala.cluster.stop import _outcome
-from zpala.errors import Error, ExitCode, Unanswered
-from zpala.runs.rendezvous import BEAT_S, Entry, Meeting, hosts_of
+from zpala.errors import Error, ExitCode, SlurmUnanswered
+from zpala.runs.rendezvous import BEAT_S, Rendezvous, RendezvousEntry, hosts_of
 
 MODULES = {"commands": commands, "node": backends, "submission": submission}
 FAULTS = ("lost request", "lost answer", "late effect", "outage", "killed launcher", "other login machine", "job limit")
@@ -60,7 +60,7 @@ class SimulatedJob:
     is_held: bool = True
     changes_at: float = 0.0
     next_state: str = "PENDING"  # its state after COMPLETING
-    entry: Entry | None = None
+    entry: RendezvousEntry | None = None
     beat_at: float = 0.0
 
     @property
@@ -125,7 +125,7 @@ class World:
             self._late.append((self.now + self.random.uniform(0, 400), effect))
         if self.random.random() < 0.2:
             self.sleep(LIMIT_S)
-            raise Unanswered(f"{command[0]} has not answered.")
+            raise SlurmUnanswered(f"{command[0]} has not answered.")
         return 1, "", TIMED_OUT
 
     def _perform(self, cluster: str, launch: int, command: Sequence[str]) -> Answer:
@@ -169,7 +169,7 @@ class World:
     def _advance(self, job: SimulatedJob) -> None:
         if job.is_held or not (job.lives or job.state == "COMPLETING"):
             return
-        meeting = Meeting(job.run)
+        meeting = Rendezvous(job.run)
         if job.state == "COMPLETING" and self.now >= job.changes_at:
             job.state = job.next_state
             job.changes_at = self.now + (120.0 if job.lives else 0.0)
@@ -178,9 +178,9 @@ class World:
             job.changes_at = self.now + self.random.choice((100, 3000))
             start = meeting.listing().starts.get(job.rank, 0) + 1
             facts: Any = {"key": 64 * "0", "addresses": ["10.0.0.1"], "port": 1, "machine": "machine", "job": job.id}
-            job.entry = Entry(rank=job.rank, start=start, arrival=0, **facts)
+            job.entry = RendezvousEntry(rank=job.rank, start=start, arrival=0, **facts)
             meeting.create(job.entry)
-            job_file(job.run, job.rank, ".json").write_text(JobNote(job=job.id).model_dump_json())
+            job_file(job.run, job.rank, ".json").write_text(JobHistory(job=job.id).model_dump_json())
         elif job.state == "RUNNING" and job.entry is not None and self.now >= job.beat_at:
             job.beat_at = self.now + BEAT_S
             job.entry = job.entry.model_copy(update={"beat": job.entry.beat + 1})
@@ -196,13 +196,13 @@ class World:
         job.state = "COMPLETING"
         job.next_state = next_state
         job.changes_at = self.now + 2.0
-        Meeting(job.run).write(job.entry.model_copy(update={"exit_code": ExitCode.STOPPED}))
+        Rendezvous(job.run).write(job.entry.model_copy(update={"exit_code": ExitCode.STOPPED}))
         if not job.lives:
-            note = JobNote(job=job.id, exit_code=ExitCode.STOPPED)
+            note = JobHistory(job=job.id, exit_code=ExitCode.STOPPED)
             job_file(job.run, job.rank, ".json").write_text(note.model_dump_json())
 
 
-class SimulatedSlurm(Slurm):
+class SimulatedSlurm(SlurmClient):
     def __init__(self, world: World, cluster: str) -> None:
         super().__init__()
         self._world = world
@@ -256,7 +256,7 @@ class User:
             for backend in self._backends(run, cluster):
                 state = sight(backend).state
                 self._world.counts[f"state {state}"] += 1
-                if state in (State.STOPPED, State.FAILED, State.NOT_STARTED):
+                if state in (DisplayState.STOPPED, DisplayState.FAILED, DisplayState.NOT_STARTED):
                     self._require_no_job(run, backend.host.rank)
 
     def stop(self, cluster: str) -> None:
@@ -265,10 +265,12 @@ class User:
         for run in self._runs:
             backends = self._backends(run, cluster)
             nodes = [reconciler.first_seen(backend.host.rank, sight(backend), world.now) for backend in backends]
-            wanted = Wanted(Goal.STOP, world.now, 60.0, kills=False)
-            while (actions := reconciler.reconcile(wanted, Observed(world.now, nodes, True))) != [Step.FINISH]:
+            wanted = DesiredState(Goal.STOP, world.now, 60.0, kills=False)
+            while (actions := reconciler.reconcile(wanted, ObservedState(world.now, nodes, True))) != [
+                LauncherAction.FINISH
+            ]:
                 for action in actions:
-                    assert not isinstance(action, Step)
+                    assert not isinstance(action, LauncherAction)
                     error = None
                     try:
                         backends[action.rank].perform(action)
@@ -303,7 +305,7 @@ class User:
 
     def _backends(self, run: Path, cluster: str) -> list[Any]:
         queue = self._queue(run, cluster)
-        return [self._modules["node"].SlurmNode(run, host, queue) for host in hosts_of((), NODES)]
+        return [self._modules["node"].SlurmBackend(run, host, queue) for host in hosts_of((), NODES)]
 
 
 def simulate(seed: int, **mutants: ModuleType) -> Counter[str]:

@@ -9,16 +9,16 @@ import pytest
 
 from tests.cluster.slurm.simulation import HOME, SimulatedJob, SimulatedSlurm, World
 from tests.waiting import LIMIT_S
-from zpala.cluster.slurm.backends import SlurmNode
-from zpala.cluster.slurm.commands import Queue, Slurm, job_file, parse_job
-from zpala.cluster.slurm.job import STARTS, JobNote, is_cancelled, lead_s, write_note
+from zpala.cluster.slurm.backends import SlurmBackend
+from zpala.cluster.slurm.commands import Queue, SlurmClient, job_file, parse_job
+from zpala.cluster.slurm.job import STARTS, JobHistory, is_cancelled, lead_s, write_note
 from zpala.cluster.slurm.script import PREPARES, preparation_lines
 from zpala.cluster.slurm.submission import sbatch_options
-from zpala.errors import ConfigError, ExitCode, Unknown
+from zpala.errors import ConfigError, ExitCode, SlurmStateUnknown
 from zpala.runs.rendezvous import hosts_of
 
 
-def node_after(run: Path, output: str, note: JobNote, *listed: SimulatedJob) -> SlurmNode:
+def node_after(run: Path, output: str, note: JobHistory, *listed: SimulatedJob) -> SlurmBackend:
     """Returns the backend of a node whose job has left ``output`` and ``note``."""
     for folder in ("slurm", "rendezvous"):
         (run / folder).mkdir()
@@ -27,7 +27,7 @@ def node_after(run: Path, output: str, note: JobNote, *listed: SimulatedJob) -> 
     world = World(0)
     world.fault_rate = 0.0
     world.jobs = {job.id: job for job in listed}
-    return SlurmNode(run, hosts_of((), 1)[0], Queue(run, SimulatedSlurm(world, HOME)))
+    return SlurmBackend(run, hosts_of((), 1)[0], Queue(run, SimulatedSlurm(world, HOME)))
 
 
 @pytest.mark.parametrize(("status", "exit_code"), [("19200", 75), ("75:0", 75), ("4021", 0), ("9", 0)])
@@ -91,7 +91,7 @@ def test_options_pass_unchanged_unless_the_jobs_could_not_be_found_again(monkeyp
             sbatch_options(text)
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(ConfigError, match=r"sbatch.*login machine"):
-        Slurm().call("sbatch", "--version")
+        SlurmClient().call("sbatch", "--version")
 
 
 @pytest.mark.parametrize(
@@ -106,14 +106,14 @@ def test_options_pass_unchanged_unless_the_jobs_could_not_be_found_again(monkeyp
 def test_the_output_tells_of_too_little_memory_after_slurm_has_forgotten_the_job(
     output: str, is_stopped: bool, lacked_memory: bool, tmp_path: Path
 ) -> None:
-    note = JobNote(job="7", exit_code=ExitCode.STOPPED, memory_mb=900, is_stopped=is_stopped)
+    note = JobHistory(job="7", exit_code=ExitCode.STOPPED, memory_mb=900, is_stopped=is_stopped)
     sighting = node_after(tmp_path, f"job 7 starts the node on node1\n{output}", note).observe()
     assert sighting.state == ("failed" if lacked_memory else "stopped")
     assert ("--mem=1800M" in str(sighting.failure)) == lacked_memory
 
 
 def test_a_kill_for_memory_that_the_job_has_outlived_hides_no_later_failure(tmp_path: Path) -> None:
-    note = JobNote(job="7", exit_code=ExitCode.NUMERICAL, problem="The loss is NaN.")
+    note = JobHistory(job="7", exit_code=ExitCode.NUMERICAL, problem="The loss is NaN.")
     sighting = node_after(tmp_path, "error: Detected 1 oom_kill event in StepId=7.batch.", note).observe()
     assert (sighting.exit_code, str(sighting.failure)) == (note.exit_code, note.problem)
 
@@ -131,15 +131,15 @@ def test_the_output_tells_why_a_forgotten_job_has_ended_after_a_requeue(
     output: str, state: str, reason: str, tmp_path: Path
 ) -> None:
     before = f"job 7 {STARTS} node1\nerror: *** JOB 7 ON node1 CANCELLED AT 11:00 DUE TO JOB REQUEUE ***"
-    sighting = node_after(tmp_path, f"{before}\njob 7 {PREPARES}\n{output}", JobNote(job="7")).observe()
+    sighting = node_after(tmp_path, f"{before}\njob 7 {PREPARES}\n{output}", JobHistory(job="7")).observe()
     assert sighting.state == state
     assert str(sighting.failure).endswith(reason)
 
 
 def test_a_job_that_another_cluster_of_a_federation_has_taken_is_not_called_stopped(tmp_path: Path) -> None:
     revoked = SimulatedJob("7", tmp_path, rank=0, launch=1, state="REVOKED")
-    with pytest.raises(Unknown, match="federation"):
-        node_after(tmp_path, "", JobNote(job="7"), revoked).observe()
+    with pytest.raises(SlurmStateUnknown, match="federation"):
+        node_after(tmp_path, "", JobHistory(job="7"), revoked).observe()
 
 
 def test_a_set_up_sees_the_exported_variables_and_changes_only_search_paths() -> None:

@@ -12,16 +12,16 @@ import pytest
 
 from tests.node.test_rendezvous_client import entry
 from zpala.cluster.slurm import job
-from zpala.cluster.slurm.commands import Slurm
-from zpala.cluster.slurm.job import Supervisor, read_note
+from zpala.cluster.slurm.commands import SlurmClient
+from zpala.cluster.slurm.job import JobSupervisor, read_note
 from zpala.errors import ExitCode
-from zpala.runs.rendezvous import Meeting
+from zpala.runs.rendezvous import Rendezvous
 
 KILLED = 137
 STARTS_MAX = 10  # The run finishes after this number of starts.
 
 
-class Controller(Slurm):
+class Controller(SlurmClient):
     """A Slurm that accepts every command, and lists no job."""
 
     def call(self, *command: str) -> tuple[str, str]:
@@ -50,7 +50,7 @@ class Scenario:
         self.now += seconds
 
     def run_node(self, variables: dict[str, str]) -> int:
-        meeting = Meeting(self.run)
+        meeting = Rendezvous(self.run)
         self.starts += 1
         counts = {"env_steps": self.env_steps, "cluster_env_steps": 500 + self.growth * self.starts}
         meeting.create(entry(0, start=self.starts, machine=os.uname().nodename, **counts))
@@ -85,9 +85,9 @@ def test_a_node_is_restarted_only_while_it_makes_progress_itself(
     monkeypatch.setattr(job, "time", scenario)
     monkeypatch.setattr(job, "ending_signals", tuple)
     monkeypatch.setattr(job, "frozen_variables", lambda run: {})
-    monkeypatch.setattr(Supervisor, "_run_node", scenario.run_node)
+    monkeypatch.setattr(JobSupervisor, "_run_node", scenario.run_node)
     while read_note(tmp_path, 0).exit_code is None:
         with suppress(MachineLost):  # Slurm requeues the job.
-            Supervisor(tmp_path, 0, 60.0, Controller()).run()
+            JobSupervisor(tmp_path, 0, 60.0, Controller()).run()
     expected = ExitCode.FINISHED if starts == STARTS_MAX else ExitCode.UNEXPECTED
     assert (scenario.starts, read_note(tmp_path, 0).exit_code) == (starts, expected)

@@ -30,13 +30,13 @@ MUTANTS = {
     "is sure after an unanswered sbatch": ("submission", "return not self._was_unanswered", "return True"),
     "takes silence for an empty queue": (
         "submission",
-        "if isinstance(error, Unanswered) or may_have_jobs:",
+        "if isinstance(error, SlurmUnanswered) or may_have_jobs:",
         "if False:",
     ),
     "takes an unanswered release for done": (
         "submission",
         "        self.patiently(attempt)\n        self.queue.forget()",
-        "        try:\n            attempt()\n        except Unanswered:\n            pass",
+        "        try:\n            attempt()\n        except SlurmUnanswered:\n            pass",
     ),
     "believes any cluster": ("commands", "if self._cluster and has_none and", "if False and"),
     "takes an unknown job for ended": ("node", "if doubt and not is_finished and", "if False and"),

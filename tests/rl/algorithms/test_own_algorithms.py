@@ -48,7 +48,7 @@ class Mine(Algorithm):
         ...
 """
 NO_SETTINGS = ABSTRACT + "    def update(self, *a): ...\n    def choose(self, *a): ...\n    class Settings: ...\n"
-NO_HEADS = "from zpala import DQN, Needs\nclass Mine(DQN):\n    NEEDS = Needs(uneven_steps=True)\n"
+NO_HEADS = "from zpala import DQN, Capabilities\nclass Mine(DQN):\n    NEEDS = Capabilities(uneven_steps=True)\n"
 NEEDS = """
 from pydantic import model_validator
 from zpala import Algorithm, AlgorithmSettings

@@ -10,7 +10,7 @@ import torch
 from tests.environments.pools import started
 from tests.rl.lone_node import LoneNode
 from tests.rl.rollouts import spec
-from zpala import A2C, DQN, SAC, Algorithm, Needs, Rollout, Statistics
+from zpala import A2C, DQN, SAC, Algorithm, Capabilities, Rollout, Statistics
 from zpala.config.precedence import load_config
 
 
@@ -19,9 +19,11 @@ def subclass(*bases: type, **attributes: object) -> Any:
 
 
 @pytest.mark.parametrize("method", ["act", "begin"])
-@pytest.mark.parametrize(("base", "lapsed"), [(A2C, Needs(one_step=True)), (SAC, Needs(heads="twin_critics"))])
+@pytest.mark.parametrize(
+    ("base", "lapsed"), [(A2C, Capabilities(one_step=True)), (SAC, Capabilities(heads="twin_critics"))]
+)
 def test_promises_about_acting_lapse_until_they_are_declared_again(
-    method: str, base: type[Algorithm], lapsed: Needs
+    method: str, base: type[Algorithm], lapsed: Capabilities
 ) -> None:
     override = {method: lambda *arguments: None}
     acting = subclass(base, **override)

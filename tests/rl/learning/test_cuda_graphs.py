@@ -21,7 +21,7 @@ from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.algorithms.sac import SAC, SACSettings
 from zpala.rl.learning.algorithm import Algorithm, learn_from
-from zpala.rl.learning.cuda_graphs import SHAPES_MAX, WARM_UP_RUNS, CudaRecorder, Graphs
+from zpala.rl.learning.cuda_graphs import SHAPES_MAX, WARM_UP_RUNS, CudaRecorder, GraphExecutor
 from zpala.rl.learning.executor import Executor, Fixed
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
@@ -140,7 +140,7 @@ def test_replaying_equals_computing_on_cuda(case: str) -> None:
     device = torch.device("cuda")
     given, expected = CASES[case][2], CASES[case][4]
     plain, replaying = agent_of(case, device), agent_of(case, device)
-    replaying.executor = graphs = Graphs(CudaRecorder(device))
+    replaying.executor = graphs = GraphExecutor(CudaRecorder(device))
     for one, other in zip(learn(plain, given, device), learn(replaying, given, device), strict=True):
         for found, wanted in zip(other, one, strict=True):
             torch.testing.assert_close(found, wanted, rtol=1e-3, atol=1e-4)
@@ -194,11 +194,11 @@ class Counting:
 
 
 @pytest.fixture
-def graphs() -> Graphs:
-    return Graphs(TapeRecorder())
+def graphs() -> GraphExecutor:
+    return GraphExecutor(TapeRecorder())
 
 
-def test_every_run_counts_once_whether_it_warms_up_is_recorded_or_replayed(graphs: Graphs) -> None:
+def test_every_run_counts_once_whether_it_warms_up_is_recorded_or_replayed(graphs: GraphExecutor) -> None:
     counting = Counting()
     for number in range(1, WARM_UP_RUNS + 5):
         assert graphs.run(counting.add, Pair(torch.ones(2), None), {}).item() == 2.0 * number
@@ -207,7 +207,7 @@ def test_every_run_counts_once_whether_it_warms_up_is_recorded_or_replayed(graph
     assert graphs.recorded == {"Counting.add": 1}
 
 
-def test_another_shape_and_an_empty_place_are_other_recordings(graphs: Graphs) -> None:
+def test_another_shape_and_an_empty_place_are_other_recordings(graphs: GraphExecutor) -> None:
     counting = Counting()
     total = 0.0
     for number in range(WARM_UP_RUNS + 3):
@@ -222,7 +222,7 @@ def test_another_shape_and_an_empty_place_are_other_recordings(graphs: Graphs) -
     assert graphs.recorded == {"Counting.add": 3}
 
 
-def test_inputs_are_left_alone_and_may_be_anything_that_fits(graphs: Graphs) -> None:
+def test_inputs_are_left_alone_and_may_be_anything_that_fits(graphs: GraphExecutor) -> None:
     counting = Counting()
     x = torch.arange(12.0).view(3, 4)
     for _ in range(WARM_UP_RUNS + 2):
@@ -232,7 +232,7 @@ def test_inputs_are_left_alone_and_may_be_anything_that_fits(graphs: Graphs) -> 
     assert torch.equal(x, torch.arange(12.0).view(3, 4))
 
 
-def test_a_fixed_tensor_that_moved_is_not_read_at_its_old_place(graphs: Graphs) -> None:
+def test_a_fixed_tensor_that_moved_is_not_read_at_its_old_place(graphs: GraphExecutor) -> None:
     counting = Counting()
     first, second = torch.zeros(2), torch.full((2,), 5.0)
     for _ in range(WARM_UP_RUNS + 2):
@@ -244,7 +244,7 @@ def test_a_fixed_tensor_that_moved_is_not_read_at_its_old_place(graphs: Graphs) 
 
 
 def test_what_cannot_be_recorded_runs_eagerly_and_says_so_once(
-    graphs: Graphs, caplog: pytest.LogCaptureFixture
+    graphs: GraphExecutor, caplog: pytest.LogCaptureFixture
 ) -> None:
     counting = Counting()
     with caplog.at_level(logging.WARNING, logger="zpala"):
@@ -260,13 +260,13 @@ def test_what_cannot_be_recorded_runs_eagerly_and_says_so_once(
     ]
 
 
-def test_a_mistake_of_the_function_is_no_fallback(graphs: Graphs) -> None:
+def test_a_mistake_of_the_function_is_no_fallback(graphs: GraphExecutor) -> None:
     with pytest.raises(ValueError, match="of the function itself"):
         graphs.run(Counting().fail, Pair(torch.ones(1), None), {})
 
 
 def test_too_many_shapes_run_eagerly_and_the_known_ones_are_replayed(
-    graphs: Graphs, caplog: pytest.LogCaptureFixture
+    graphs: GraphExecutor, caplog: pytest.LogCaptureFixture
 ) -> None:
     counting = Counting()
     total = 0
@@ -280,14 +280,14 @@ def test_too_many_shapes_run_eagerly_and_the_known_ones_are_replayed(
     ]
 
 
-@pytest.mark.parametrize("executor", [Executor(CPU), Graphs(TapeRecorder())], ids=["eager", "graphs"])
+@pytest.mark.parametrize("executor", [Executor(CPU), GraphExecutor(TapeRecorder())], ids=["eager", "graphs"])
 def test_what_is_held_has_the_values_of_the_last_one(executor: Executor) -> None:
     for number in range(3):
         assert executor.hold("returns", torch.full((4,), float(number))).tolist() == [number] * 4
     assert executor.hold("returns", torch.ones(2)).tolist() == [1.0, 1.0]
 
 
-def test_what_is_held_stays_in_its_place(graphs: Graphs) -> None:
+def test_what_is_held_stays_in_its_place(graphs: GraphExecutor) -> None:
     places = {graphs.hold("returns", torch.full((4,), float(number))).data_ptr() for number in range(3)}
     assert len(places) == 1
     assert graphs.hold("values", torch.zeros(4)).data_ptr() not in places
@@ -296,7 +296,7 @@ def test_what_is_held_stays_in_its_place(graphs: Graphs) -> None:
 def test_a_rollout_that_is_not_finite_steps_nothing() -> None:
     """The optimiser's step is not part of the recording: the host looks at the numbers first."""
     agent = agent_of("a2c", CPU)
-    agent.executor = Graphs(TapeRecorder())
+    agent.executor = GraphExecutor(TapeRecorder())
     for _ in learn(agent, spec(), CPU, updates=4):
         pass
     columns = Slab(agent, spec(), CPU)
@@ -314,7 +314,7 @@ def test_a_rollout_that_is_not_finite_steps_nothing() -> None:
 
 def test_a_layer_that_is_frozen_later_has_no_gradient_in_a_recording() -> None:
     agent = agent_of("a2c", CPU)
-    agent.executor = Graphs(TapeRecorder(), agent.flat.learning)
+    agent.executor = GraphExecutor(TapeRecorder(), agent.flat.learning)
     for _ in learn(agent, spec(), CPU):
         pass
     gradient = agent.flat.views(agent.flat.gradients)["trunk.hidden.0.weight"]

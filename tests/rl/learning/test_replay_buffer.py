@@ -20,7 +20,7 @@ from tests.rl.recorded import Told, digest, recorded, spec_of
 from tests.rl.rollouts import spec
 from tests.rl.scripted import Game
 from zpala.environments.stepping.pool import Pool
-from zpala.rl.learning.replay_buffer import FrameReplay, Transitions, bytes_needed
+from zpala.rl.learning.replay_buffer import FrameReplayBuffer, Transitions, bytes_needed
 from zpala.rl.rollout import Rollout
 
 MODES = [AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP]
@@ -70,7 +70,7 @@ def told(batch: Transitions) -> list[Told]:
     ]
 
 
-def draw_all(replay: FrameReplay, generator: torch.Generator, times: int = 14) -> Counter[Told]:
+def draw_all(replay: FrameReplayBuffer, generator: torch.Generator, times: int = 14) -> Counter[Told]:
     """So many draws that none of the transitions is likely to be left out."""
     drawn: Counter[Told] = Counter()
     for _ in range(-(-times * len(replay) // 64)):
@@ -104,7 +104,7 @@ def test_it_returns_exactly_the_transitions_of_a_scripted_environment(mode: Auto
     environments, stories = recorded(scripts(3, seed=size), mode, size)
     player = Player(environments)
     rows = 13
-    replay = FrameReplay(environments.format.spec, 3 * rows + 2, 3)
+    replay = FrameReplayBuffer(environments.format.spec, 3 * rows + 2, 3)
     assert replay.capacity == 3 * rows
     generator = torch.Generator().manual_seed(0)
     valid = np.zeros((0, 3), dtype=np.bool_)
@@ -173,7 +173,7 @@ def test_transitions_of_several_steps_are_those_of_the_script(mode: AutoresetMod
     script = scripts(3, seed=size)
     environments, stories = recorded(script, mode, size)
     player, rows = Player(environments), 13
-    replay = FrameReplay(environments.format.spec, 3 * rows, 3)
+    replay = FrameReplayBuffer(environments.format.spec, 3 * rows, 3)
     generator = torch.Generator().manual_seed(0)
     valid = np.zeros((0, 3), dtype=np.bool_)
     why: Counter[tuple[int, str]] = Counter()
@@ -216,7 +216,7 @@ def test_what_is_behind_the_end_of_a_transition_does_not_touch_it() -> None:
     rollout.truncated.fill_(False)
     rollout.truncated[2] = True
     rollout.rewards[:, 0] = torch.tensor([1.0, 2.0, 4.0, float("nan"), 0.5, 0.25])
-    replay = FrameReplay(rollout.spec, 6, 1)
+    replay = FrameReplayBuffer(rollout.spec, 6, 1)
     replay.add(rollout)
     batch = replay.sample(100, torch.Generator().manual_seed(0), n_steps=4, gamma=0.5)
     expected = {
@@ -244,13 +244,13 @@ def test_what_is_behind_the_end_of_a_transition_does_not_touch_it() -> None:
 def test_a_saved_buffer_keeps_its_transitions_in_any_layout(capacity: int, num_envs: int, steps: int) -> None:
     environments, _ = recorded(scripts(3, seed=4), AutoresetMode.NEXT_STEP, 4)
     player = Player(environments)
-    saved = FrameReplay(environments.format.spec, 39, 3)
+    saved = FrameReplayBuffer(environments.format.spec, 39, 3)
     for _ in range(steps):
         saved.add(player.play(1))
-    loaded = FrameReplay(environments.format.spec, capacity, num_envs)
+    loaded = FrameReplayBuffer(environments.format.spec, capacity, num_envs)
     loaded.load_state(saved.state())
 
-    def transitions(replay: FrameReplay) -> set[tuple[Told, float]]:
+    def transitions(replay: FrameReplayBuffer) -> set[tuple[Told, float]]:
         batch = replay.sample(1000, torch.Generator().manual_seed(0), n_steps=3, gamma=GAMMA)
         return set(zip(told(batch), batch.discounts.tolist(), strict=True))
 
@@ -261,7 +261,7 @@ def test_a_saved_buffer_keeps_its_transitions_in_any_layout(capacity: int, num_e
 
 def test_only_the_filled_part_is_saved() -> None:
     environments, _ = recorded(scripts(3, seed=4), AutoresetMode.SAME_STEP)
-    replay = FrameReplay(environments.format.spec, 100_000, 3)
+    replay = FrameReplayBuffer(environments.format.spec, 100_000, 3)
     replay.add(Player(environments).play(10))
     assert sum(tensor.nbytes for tensor in replay.state().values()) < 200 * 30
 
@@ -273,7 +273,7 @@ def chi_square_limit(cells: int) -> float:
 
 def test_a_uniform_draw_is_uniform_over_the_steps_that_are_not_masked() -> None:
     environments, _ = recorded(scripts(3, seed=5), AutoresetMode.NEXT_STEP)
-    replay = FrameReplay(environments.format.spec, 60, 3)
+    replay = FrameReplayBuffer(environments.format.spec, 60, 3)
     rollout = Player(environments).play(20)
     replay.add(rollout)
     assert 30 < len(replay) < 55, "no step was masked"
@@ -294,7 +294,7 @@ def test_atari_is_returned_as_if_every_observation_were_stored_whole(
     """The slow reference keeps the rollouts as they were."""
     environments = started(game, 2, seeds=[1, 2], life_loss=life_loss, max_episode_steps=limit)
     player, rows = Player(environments), 60
-    replay = FrameReplay(environments.format.spec, 2 * rows, 2)
+    replay = FrameReplayBuffer(environments.format.spec, 2 * rows, 2)
     kept: deque[Rollout] = deque(maxlen=rows // 20)
     generator = torch.Generator().manual_seed(0)
     ends = {"truncated": 0, "terminated": 0}
@@ -336,7 +336,7 @@ def test_games_so_short_that_frames_run_out_of_room_cost_the_oldest_steps_only()
     """
     environments, stories = recorded([[Game(1, False, True)]] * 4, AutoresetMode.SAME_STEP, 84, noise_only=True)
     player = Player(environments)
-    replay = FrameReplay(environments.format.spec, 4000, 4)
+    replay = FrameReplayBuffer(environments.format.spec, 4000, 4)
     generator = torch.Generator().manual_seed(0)
     held = []
     for steps in (25, 25, 50, 75, 60, 220):
@@ -356,7 +356,7 @@ def test_very_little_memory_holds_at_least_the_newest_row() -> None:
     environments, stories = recorded([[Game(1, False, True)]] * 2, AutoresetMode.SAME_STEP, 84, noise_only=True)
     player, replay, generator = (
         Player(environments),
-        FrameReplay(environments.format.spec, 2, 2),
+        FrameReplayBuffer(environments.format.spec, 2, 2),
         torch.Generator().manual_seed(0),
     )
     for _ in range(40):
@@ -368,11 +368,11 @@ def test_very_little_memory_holds_at_least_the_newest_row() -> None:
 def test_the_memory_it_takes_is_known_before_and_taken_at_once(size: int) -> None:
     given, capacity = spec_of(size), 4_000
     rollout = endless_game(size)
-    FrameReplay(given, 1600, 16).add(rollout)  # NumPy imports parts of itself when they are first used
+    FrameReplayBuffer(given, 1600, 16).add(rollout)  # NumPy imports parts of itself when they are first used
     tracemalloc.start()
     try:
         before = tracemalloc.get_traced_memory()[0]
-        replay = FrameReplay(given, capacity, 16)
+        replay = FrameReplayBuffer(given, capacity, 16)
         made = tracemalloc.get_traced_memory()[0]
         for _ in range(2 * capacity // 1600):
             replay.add(rollout)
@@ -389,7 +389,7 @@ def test_its_memory_is_not_only_promised() -> None:
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)  # else it may be made of what earlier tests gave back, which is there already
     needed, before = bytes_needed(spec_of(84), 8_000, 16), anonymous_bytes()
-    replay = FrameReplay(spec_of(84), 8_000, 16)
+    replay = FrameReplayBuffer(spec_of(84), 8_000, 16)
     assert anonymous_bytes() - before > 0.95 * needed
     assert replay.capacity == 8_000
 
@@ -422,7 +422,7 @@ def test_frames_are_stored_once() -> None:
 def test_the_generator_decides_everything() -> None:
     environments, _ = recorded(scripts(2, seed=1), AutoresetMode.SAME_STEP, 4)
     replay, generator = (
-        FrameReplay(environments.format.spec, 100, 2),
+        FrameReplayBuffer(environments.format.spec, 100, 2),
         torch.Generator().manual_seed(1),
     )
     replay.add(Player(environments).play(50))
@@ -437,7 +437,7 @@ def test_the_generator_decides_everything() -> None:
 
 def test_a_batch_has_memory_of_its_own() -> None:
     environments, _ = recorded(scripts(2, seed=1), AutoresetMode.SAME_STEP, 4)
-    replay, generator = FrameReplay(environments.format.spec, 20, 2), torch.Generator().manual_seed(1)
+    replay, generator = FrameReplayBuffer(environments.format.spec, 20, 2), torch.Generator().manual_seed(1)
     player = Player(environments)
     replay.add(player.play(10))
     batch = replay.sample(16, generator)
@@ -460,7 +460,10 @@ def test_a_batch_has_memory_of_its_own() -> None:
 @pytest.mark.cuda
 def test_batches_of_a_pinned_replay_are_page_locked_and_not_written_while_they_are_copied() -> None:
     environments, _ = recorded(scripts(4, seed=1), AutoresetMode.SAME_STEP, 84)
-    replay, generator = FrameReplay(environments.format.spec, 400, 4, pinned=True), torch.Generator().manual_seed(1)
+    replay, generator = (
+        FrameReplayBuffer(environments.format.spec, 400, 4, pinned=True),
+        torch.Generator().manual_seed(1),
+    )
     replay.add(Player(environments).play(100))
     state = generator.get_state()
     copies = []

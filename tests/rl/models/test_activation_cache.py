@@ -17,7 +17,7 @@ from tests.rl.rollouts import (
     spec,
 )
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
-from zpala.rl.models.activation_cache import Activations, Convolution
+from zpala.rl.models.activation_cache import ActivationCache, CachedConv2d
 from zpala.rl.observations import ObservationPart
 from zpala.rl.rollout import Rollout
 
@@ -43,9 +43,9 @@ def test_the_images_of_a_dict_are_kept_too() -> None:
 @pytest.mark.parametrize("layout", ["contiguous", "channels_last"])
 def test_a_convolution_equals_a_plain_one_in_every_mode(layout: Literal["contiguous", "channels_last"]) -> None:
     torch.manual_seed(3)
-    one, two = Convolution(2, 3, 3, 2, 1), Convolution(3, 4, 2)
+    one, two = CachedConv2d(2, 3, 3, 2, 1), CachedConv2d(3, 4, 2)
     layers = torch.nn.Sequential(one, torch.nn.Tanh(), two)
-    memory = Activations(layers)
+    memory = ActivationCache(layers)
     x = torch.randn(6, 2, 10, 10).contiguous(
         memory_format=torch.channels_last if layout == "channels_last" else torch.contiguous_format
     )

@@ -9,9 +9,9 @@ from tests.rl.rollouts import assert_views, network_of, spec
 from zpala.gossip.snapshots import delta_into
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import ActorCritic, Inputs
+from zpala.rl.models.networks import ActorCritic, Preprocessor
 from zpala.rl.models.normalizer import HORIZON, Normalizer
-from zpala.rl.models.trunks import Combined
+from zpala.rl.models.trunks import CombinedTrunk
 from zpala.rl.observations import ObservationPart
 from zpala.rl.spec import EnvironmentSpec
 
@@ -222,12 +222,12 @@ def rows(count: int) -> tuple[torch.Tensor, dict[str, np.ndarray]]:
 
 def test_packed_rows_come_apart() -> None:
     packed, parts = rows(6)
-    vector, picture = Inputs(PACKED, ["picture"], None, unpacks=True)(packed)
+    vector, picture = Preprocessor(PACKED, ["picture"], None, unpacks=True)(packed)
     expected = np.concatenate([parts["place"], parts["bytes"] / np.float32(255), parts["grid"].reshape(6, 4)], axis=1)
     np.testing.assert_allclose(vector.numpy(), expected, rtol=1e-6)
     assert np.array_equal(picture.numpy(), parts["picture"])
     # A part of a bigger memory, as the rollout gives it.
-    again = Inputs(PACKED, ["picture"], None, unpacks=True)(packed[1:4])
+    again = Preprocessor(PACKED, ["picture"], None, unpacks=True)(packed[1:4])
     assert torch.equal(again[0], vector[1:4])
     assert torch.equal(again[1], picture[1:4])
 
@@ -237,7 +237,7 @@ def test_packed_rows_come_apart() -> None:
 def test_every_part_reaches_both_heads(name: str, separate: bool) -> None:
     network = network_of(PACKED, name=name, hidden_sizes=(8,), separate_critic=separate, normalize_observations=True)
     assert isinstance(network, ActorCritic)
-    assert isinstance(network.trunk, Combined)
+    assert isinstance(network.trunk, CombinedTrunk)
     packed, _ = rows(4)
     before = network(packed)
     for part in PARTS:

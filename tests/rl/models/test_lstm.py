@@ -24,7 +24,7 @@ from zpala.rl.algorithms.ppo import PPO, Minibatch, PPOLoss, PPOSettings, ppo_lo
 from zpala.rl.learning.algorithm import Context
 from zpala.rl.learning.executor import Fixed
 from zpala.rl.learning.policy_gradient import STATES, VALUES, PolicyGradient
-from zpala.rl.models.distributions import Evaluated
+from zpala.rl.models.distributions import LogProbsAndEntropy
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.lstm import LSTM
 from zpala.rl.models.networks import ActorCritic
@@ -236,7 +236,9 @@ def test_ppo_learns_from_every_valid_step_once_per_epoch(monkeypatch: pytest.Mon
     values = agent._forward(agent._fixed(rollout)).values
     chosen: list[int] = []
 
-    def seen(evaluated: Evaluated, new_values: Tensor, steps: Fixed, minibatch: Minibatch, *others: Any) -> PPOLoss:
+    def seen(
+        evaluated: LogProbsAndEntropy, new_values: Tensor, steps: Fixed, minibatch: Minibatch, *others: Any
+    ) -> PPOLoss:
         cells = torch.arange(20).view(5, 4)[:, minibatch.indices].flatten()
         torch.testing.assert_close(new_values, values[cells])  # the learning rate is 0: in every epoch
         chosen.extend(cells[minibatch.valid].tolist())

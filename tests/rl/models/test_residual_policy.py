@@ -17,7 +17,7 @@ from tests.rl.lone_node import LoneNode
 from tests.rl.rollouts import network_of, spec
 from zpala.config.precedence import load_config
 from zpala.rl.action_spaces import Box
-from zpala.rl.models.normalizer import Background
+from zpala.rl.models.normalizer import BackgroundSubtraction
 from zpala.rl.models.residual_policy import CorrectedGaussian
 from zpala.rl.observations import unpack
 from zpala.rl.rollout import Rollout
@@ -79,7 +79,7 @@ def test_a_new_policy_takes_the_controllers_choice_nine_times_in_ten(network: st
 def test_the_critics_see_the_controllers_action(shape: tuple[int, ...], name: str) -> None:
     given = replace(spec(shape), actions=Box((-1.0,), (1.0,))).with_controller()
     network = network_of(given, "twin_critics", name=name, normalize_observations=True)
-    assert isinstance(network.inputs.normalizer, Background) == given.images
+    assert isinstance(network.inputs.normalizer, BackgroundSubtraction) == given.images
     rows = np.zeros((2, *given.observation_shape), np.uint8)
     given.store_controller_actions(rows, np.array([[-1.0], [1.0]]))
     first, second = network(torch.from_numpy(rows), torch.zeros(2, 1))[0]

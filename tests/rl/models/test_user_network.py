@@ -14,7 +14,7 @@ from gymnasium import spaces
 from torch import Tensor, nn
 
 from tests.rl.rollouts import network_of, spec
-from zpala.environments.spaces.observations import Packing
+from zpala.environments.spaces.observations import ObservationEncoder
 from zpala.rl.action_spaces import Box
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActorCritic, Network, TwinCritics
@@ -54,7 +54,7 @@ def test_it_gets_the_shape_and_numbers_of_around_one(masked: bool) -> None:
 
 def test_it_gets_the_parts_of_a_dict_by_name() -> None:
     space = spaces.Dict(eye=spaces.Box(0, 255, (2, 9, 9), np.uint8), ear=spaces.Dict(tone=spaces.Discrete(3)))
-    packing = Packing(space)
+    packing = ObservationEncoder(space)
     row = np.zeros((1, *packing.shape), packing.dtype)
     packing.pack({"eye": np.full((2, 9, 9), 255, np.uint8), "ear": {"tone": 2}}, row)
     network = own(replace(spec(packing.shape, "uint8"), parts=packing.parts))
@@ -65,7 +65,7 @@ def test_it_gets_the_parts_of_a_dict_by_name() -> None:
 
 
 def test_the_critics_of_sac_have_one_each_and_get_the_action_beside_its_features() -> None:
-    packing = Packing(
+    packing = ObservationEncoder(
         spaces.Dict(camera=spaces.Box(0, 255, (1, 9, 9), np.uint8), joints=spaces.Box(-1, 1, (2,), np.float32))
     )
     given = replace(spec(packing.shape, "uint8"), parts=packing.parts, actions=Box((-1.0, -1.0), (1.0, 1.0)))

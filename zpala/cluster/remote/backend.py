@@ -14,25 +14,34 @@ from importlib import metadata
 from pathlib import Path
 from typing import TypeVar
 
-from zpala.cluster.plan import Plan
+from zpala.cluster.plan import LaunchPlan
 from zpala.cluster.reconciler import (
     STOPPED_CODES,
-    Fetch,
+    FetchFiles,
     NodeAction,
-    Probe,
-    Release,
-    Sighting,
-    Signal,
-    Stage,
-    Start,
+    ObservedStatus,
+    ProbePeers,
+    ProcessStage,
+    ReleaseNode,
+    SignalNode,
+    StartNode,
     ended,
 )
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.connection import Connection, Unreachable
-from zpala.cluster.remote.files import FILES_PER_MESSAGE, Changed, Folder, Listing, Piece, Range, copy, node_files
-from zpala.cluster.remote.messages import NodeAnswer, NodeView, Place
+from zpala.cluster.remote.connection import SshConnection, Unreachable
+from zpala.cluster.remote.files import (
+    FILES_PER_MESSAGE,
+    FileChanged,
+    FileChunk,
+    Listing,
+    LocalFolder,
+    Range,
+    copy,
+    node_files,
+)
+from zpala.cluster.remote.messages import NodeSnapshot, RelayedStatus, RemotePaths
 from zpala.cluster.remote.mirror import Mirror
-from zpala.cluster.remote.shipping import Shipment
+from zpala.cluster.remote.shipping import UploadBundle
 from zpala.config.toml_files import toml_tables
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, NetworkError, RunDirectoryError, describe_status
 from zpala.gossip import codec
@@ -53,7 +62,7 @@ SHOWN_LINES = 12  # number of output lines to show of a node whose checks have f
 T = TypeVar("T")
 
 
-class RemoteNode:
+class SshBackend:
     """Starts, signals and observes the node ``host``, and fetches its files into ``run``.
 
     Only a command that has locked the run directory ``fetches``. If ``answer_s`` is given,
@@ -62,15 +71,15 @@ class RemoteNode:
 
     poll_s = 0.4
 
-    def __init__(self, plan: Plan, host: Host, run: Path, *, fetches: bool = True, answer_s: float = 0.0) -> None:
+    def __init__(self, plan: LaunchPlan, host: Host, run: Path, *, fetches: bool = True, answer_s: float = 0.0) -> None:
         self.host = host
         self.output: deque[str] = deque(maxlen=1000)  # lines of stderr that nobody has taken yet
         self._plan = plan
         self._fetches = fetches
         self._answer_s = answer_s
         self._mirror = Mirror(node_path(run, host.name))
-        self._connection: Connection | None = None
-        self._place: Place | None = None
+        self._connection: SshConnection | None = None
+        self._place: RemotePaths | None = None
         self._closed = False
         self._limiter = ProcessOutput()
         self._output_size: int | None = None  # None skips the output of an earlier command.
@@ -78,32 +87,32 @@ class RemoteNode:
         self._check: tuple[deque[str], float] | None = None
         self._failure: Error | None = None
 
-    def observe(self) -> Sighting:
+    def observe(self) -> ObservedStatus:
         with self._errors():
             view = self._view()
-            sighting = Sighting(view.stage, failure=self._failure, listens=view.listens)
-            if view.stage is Stage.ENDED:
+            sighting = ObservedStatus(view.stage, failure=self._failure, listens=view.listens)
+            if view.stage is ProcessStage.ENDED:
                 sighting = ended(view.exit_code, has_reason=view.has_reason)
-            elif view.stage is Stage.TRAINING and self._answer_s:
+            elif view.stage is ProcessStage.TRAINING and self._answer_s:
                 sighting = self._ask()
             return replace(sighting, fetched=not self._fetches or self._mirror.is_complete(view))
 
     def perform(self, action: NodeAction) -> None:
         with self._errors():
             match action:
-                case Start():
+                case StartNode():
                     self._start()
-                case Probe(peers=peers):
+                case ProbePeers(peers=peers):
                     self._probe(peers)
-                case Release():
+                case ReleaseNode():
                     self.call(type(None), "release", launch=self._plan.launch)
                     self.output.extend(self._check[0] if self._check else ())
                     self._check = None
-                case Signal(number=number):
+                case SignalNode(number=number):
                     self._check = None  # Its end is no failure of its checks.
                     self.call(type(None), "signal", number=number)
                     self._answer_s = 0.0  # A node that ends may take a question, and never answer it.
-                case Fetch():
+                case FetchFiles():
                     self._fetch()
 
     def tidy(self) -> str:
@@ -119,7 +128,7 @@ class RemoteNode:
         self._disconnect()
 
     def call(self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
-        """Calls ``Helper.<method>`` on the machine; see ``Connection.call``."""
+        """Calls ``Helper.<method>`` on the machine; see ``SshConnection.call``."""
         return self._open()[0].call(result, method, extra_s, **arguments)
 
     @contextmanager
@@ -130,7 +139,7 @@ class RemoteNode:
         except Unreachable:
             self._disconnect()
             raise
-        except Changed as error:
+        except FileChanged as error:
             file = printable(str(error).removeprefix(messages.FILES))
             raise ConfigError(
                 f"{file} has changed since the run was started, so this machine can't get it. "
@@ -139,17 +148,17 @@ class RemoteNode:
         except OSError as error:
             raise RunDirectoryError(f"{error.filename}: {error.strerror}.") from None
 
-    def _open(self) -> tuple[Connection, Place]:
+    def _open(self) -> tuple[SshConnection, RemotePaths]:
         if self._connection is not None and self._place is not None:
             return self._connection, self._place
-        connection = Connection(self.host, self._plan.python, self._plan.setup)
+        connection = SshConnection(self.host, self._plan.python, self._plan.setup)
         self._place = None
         self._connection = connection
         try:
             if self._closed:
                 raise Unreachable("the connection was closed.")
             connection.open()
-            self._place = connection.call(Place, "open", run=self._plan.folder, name=self.host.name)
+            self._place = connection.call(RemotePaths, "open", run=self._plan.folder, name=self.host.name)
         except Error:
             self._disconnect()
             raise
@@ -162,15 +171,15 @@ class RemoteNode:
         if connection is not None:
             connection.close()
 
-    def _view(self) -> NodeView:
+    def _view(self) -> NodeSnapshot:
         """Returns a snapshot from the machine, and takes its new output and any failed check."""
         launch = self._plan.launch
-        view = self.call(NodeView, "view", launch=launch, output_size=self._output_size or 0)
+        view = self.call(NodeSnapshot, "view", launch=launch, output_size=self._output_size or 0)
         now = time.monotonic()
         lines = []
         has_crashed = view.exit_code not in (None, *FINISHED_CODES, *STOPPED_CODES)
         is_new = self._output_size is not None or has_crashed
-        if is_new and (view.output or view.stage in (Stage.IDLE, Stage.ENDED)):
+        if is_new and (view.output or view.stage in (ProcessStage.IDLE, ProcessStage.ENDED)):
             root = f"{self._open()[1].folder}/{messages.FILES}"
             lines = [line.replace(root, "") for line in self._limiter.take(view.output, now)]
         self._output_size = view.output_size
@@ -183,17 +192,17 @@ class RemoteNode:
         kept, heard_at = check
         kept.extend(line for line in lines if line not in notices)
         self._check = (kept, now if notices else heard_at)
-        if view.stage is Stage.IDLE:
+        if view.stage is ProcessStage.IDLE:
             kept.extend([*self._limiter.take(b"", now), *self._limiter.last_hidden()])
             self._failure = self._failed_check(view.exit_code, printable("\n".join(kept)))
             self._check = None
-        elif view.stage is Stage.CHECKING and now > heard_at + CHECK_S and not notices:
+        elif view.stage is ProcessStage.CHECKING and now > heard_at + CHECK_S and not notices:
             self._failure = ConfigError(f"its checks have made no progress for {CHECK_S:g} s.")
             self._disconnect()
         return view
 
-    def _ask(self) -> Sighting:
-        answer = self.call(NodeAnswer, "ask", answer_s=self._answer_s)
+    def _ask(self) -> ObservedStatus:
+        answer = self.call(RelayedStatus, "ask", answer_s=self._answer_s)
         try:
             status = None if answer.status is None else codec.decode_down(answer.status)
         except codec.ProtocolError as error:
@@ -202,11 +211,11 @@ class RemoteNode:
             raise Unreachable("its status is invalid.")
         # A node that hangs has no status, but its process can still get a signal.
         failure = NetworkError(printable(answer.problem)) if answer.problem else None
-        return Sighting(
-            Stage.TRAINING, failure=failure, phase=answer.phase, status=status, round_trip_s=answer.round_trip_s
+        return ObservedStatus(
+            ProcessStage.TRAINING, failure=failure, phase=answer.phase, status=status, round_trip_s=answer.round_trip_s
         )
 
-    def _fetch(self) -> NodeView:
+    def _fetch(self) -> NodeSnapshot:
         view = self._view()
         directory = node_path(Path(messages.RUN), self.host.name)
         damaged = self._mirror.fetch(lambda name: _RemoteFolder(self, directory / name), view)
@@ -228,12 +237,12 @@ class RemoteNode:
             self.output.append(
                 f"shipped files were changed on this machine; those versions are now in {printable(folder)}"
             )
-        shipment = Shipment(plan, self.host, self._open()[1].folder)
+        shipment = UploadBundle(plan, self.host, self._open()[1].folder)
         digests = shipment.send(_RemoteFolder(self, Path()))
         self.call(type(None), "keep_shipped", TRANSFER_S, digests=digests)
         copied = self._mirror.directory
         there = _RemoteFolder(self, node_path(Path(messages.RUN), self.host.name))
-        copy(Folder(copied), there, node_files(copied))
+        copy(LocalFolder(copied), there, node_files(copied))
         self.call(type(None), "start", cwd=shipment.cwd, variables=shipment.variables())
         self._output_size = 0
         self._limiter = ProcessOutput()
@@ -276,9 +285,9 @@ class RemoteNode:
 
 
 class _RemoteFolder:
-    """A ``Folder`` on the machine of ``node``. ``path`` is relative to the node's folder there."""
+    """A ``LocalFolder`` on the machine of ``node``. ``path`` is relative to the node's folder there."""
 
-    def __init__(self, node: RemoteNode, path: Path) -> None:
+    def __init__(self, node: SshBackend, path: Path) -> None:
         self._node = node
         self._path = str(path)
 
@@ -300,7 +309,7 @@ class _RemoteFolder:
             raise Unreachable("it has sent other files than it was asked for.")
         return contents
 
-    def write(self, pieces: Sequence[Piece]) -> str | None:
+    def write(self, pieces: Sequence[FileChunk]) -> str | None:
         extra_s = TRANSFER_S + sum(entry.size for _, entry, _, _ in pieces) / DIGEST_BYTES_PER_S
         return self._call(str | None, "write", extra_s, pieces)  # type: ignore[arg-type]
 

@@ -18,8 +18,8 @@ from pathlib import Path
 from zpala.cluster.remote import messages
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error
-from zpala.runs.directory import Resume
-from zpala.runs.manifest import Record, make_record, parse_record
+from zpala.runs.directory import ResumeMode
+from zpala.runs.manifest import Manifest, make_record, parse_record
 from zpala.system.child_process import end_programs_with_this_process, start_fork_server
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import STDERR, STDOUT, end_process, print_error
@@ -44,7 +44,7 @@ def check(folder: Path, name: str) -> None:
     check_wandb(config)
     _, hosts = read_hosts(folder / messages.HOSTS)
     host = next(host for host in hosts if host.name == name)
-    trial = check_environment(config, host.rank, Resume.AUTO, num_envs=host.num_envs, keep=True)
+    trial = check_environment(config, host.rank, ResumeMode.AUTO, num_envs=host.num_envs, keep=True)
     check_parts(config, trial.spec)
     for callback in config.run.callbacks:
         find_callback(callback)
@@ -52,7 +52,7 @@ def check(folder: Path, name: str) -> None:
     inherited_trials.append(trial)
 
 
-def _refuse_other_code(shipped: Record, here: Record) -> None:
+def _refuse_other_code(shipped: Manifest, here: Manifest) -> None:
     """Raises ConfigError if a source file that was imported ``here`` differs from the shipped one.
 
     That happens if the code imports from an absolute path, where this machine has an older copy.

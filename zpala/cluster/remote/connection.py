@@ -29,7 +29,7 @@ from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import ConfigError, Error, ExitCode, NetworkError, SecurityError
 from zpala.gossip.hosts import LOOPBACK, Host, HostList, parse_hosts
 from zpala.system.stdio import printable
-from zpala.transport.binding import Machine
+from zpala.transport.binding import LocalMachine
 from zpala.transport.dns import is_numeric, look_up_all
 from zpala.version import exact_version
 
@@ -70,7 +70,7 @@ class Unreachable(NetworkError):
     """A machine doesn't answer, or the connection to it has ended. It may come back."""
 
 
-class Connection:
+class SshConnection:
     """An ssh connection for calls to the ``Helper`` on the machine of one node.
 
     If ``host`` is this machine, the helper is started without ssh. The shell command ``setup`` runs
@@ -79,7 +79,7 @@ class Connection:
 
     def __init__(self, host: Host, python: str | None, setup: str | None) -> None:
         self._login = host.login
-        is_own = bool(Machine().own_addresses(HostList((host,)))[host])
+        is_own = bool(LocalMachine().own_addresses(HostList((host,)))[host])
         self._is_local = is_own and "@" not in host.login
         self._setup = setup
         named = host.python or (sys.executable if self._is_local else python)
@@ -125,7 +125,7 @@ class Connection:
                 with self._sending:
                     stream.settimeout(ANSWER_S + extra_s)
                     stream.sendall(messages.encode([method, arguments]))
-                reply = messages.Reply.model_validate(messages.receive(read))
+                reply = messages.RpcReply.model_validate(messages.receive(read))
             if reply.error is None:
                 return TypeAdapter(result).validate_python(reply.result)
         except (OSError, EOFError):

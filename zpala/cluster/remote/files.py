@@ -33,7 +33,7 @@ REPLACED = r"(run|controller|verdict|evaluations)\.json|config\.toml|records/[0-
 CHECKPOINT = rf"checkpoints/(best|final|{ARCHIVED}|[0-9]{{6,12}})/[a-z]{{1,20}}\.(json|toml|safetensors)"
 
 
-class Entry(NamedTuple):
+class FileInfo(NamedTuple):
     """A file's size in bytes, its ``file_digest`` or "" for a log, and whether it is a program."""
 
     size: NonNegativeInt
@@ -41,17 +41,17 @@ class Entry(NamedTuple):
     executable: bool = False
 
 
-Listing = Mapping[str, Entry]  # The keys are relative paths.
+Listing = Mapping[str, FileInfo]  # The keys are relative paths.
 Range = tuple[str, int, int]  # a file's name, an offset and a number of bytes
-Piece = tuple[str, Entry, int, bytes]  # a file's name and entry, an offset and the bytes there
+FileChunk = tuple[str, FileInfo, int, bytes]  # a file's name and entry, an offset and the bytes there
 
 
-class Changed(RunDirectoryError):
+class FileChanged(RunDirectoryError):
     """A file no longer has the content that was listed. The message is its name."""
 
 
-class Files(Protocol):
-    """A folder on this machine or on another; see ``Folder``."""
+class FileStore(Protocol):
+    """A folder on this machine or on another; see ``LocalFolder``."""
 
     def missing(self, files: Listing) -> dict[str, int]: ...
 
@@ -59,10 +59,10 @@ class Files(Protocol):
 
     def read(self, ranges: Sequence[Range]) -> list[bytes]: ...
 
-    def write(self, pieces: Sequence[Piece]) -> str | None: ...
+    def write(self, pieces: Sequence[FileChunk]) -> str | None: ...
 
 
-def copy(source: Files, target: Files, files: Listing) -> None:
+def copy(source: FileStore, target: FileStore, files: Listing) -> None:
     """Gives ``target`` those of the ``files`` of ``source`` that it doesn't have yet, in order.
 
     Raises:
@@ -81,13 +81,13 @@ def copy(source: Files, target: Files, files: Listing) -> None:
         pieces = []
         for (name, offset, size), data in zip(ranges, source.read(ranges), strict=True):
             if len(data) != size:
-                raise Changed(name)
+                raise FileChanged(name)
             pieces.append((name, files[name], offset, data))
         if (changed := target.write(pieces)) is not None:
-            raise Changed(changed)
+            raise FileChanged(changed)
 
 
-def _rewritten(source: Files, target: Files, offsets: Mapping[str, int]) -> list[str]:
+def _rewritten(source: FileStore, target: FileStore, offsets: Mapping[str, int]) -> list[str]:
     """Returns the files of steps whose copies are not the beginnings of the ``source``'s."""
     ends = [
         (name, max(0, offset - OVERLAP_BYTES), min(offset, OVERLAP_BYTES))
@@ -115,7 +115,7 @@ def _batches(files: Listing, offsets: Mapping[str, int]) -> Iterator[list[Range]
         yield ranges
 
 
-class Folder:
+class LocalFolder:
     """The files below ``root`` on this machine. The methods raise OSError.
 
     With ``private``, only this user may read the files that it writes, as a secret key needs. It
@@ -149,7 +149,7 @@ class Folder:
         """Returns the bytes of each range. They are fewer if the file has shrunk or is gone."""
         return [self._read(*piece) for piece in ranges]
 
-    def write(self, pieces: Sequence[Piece]) -> str | None:
+    def write(self, pieces: Sequence[FileChunk]) -> str | None:
         """Writes the ``pieces``. If a file gets another digest than listed, it returns its name."""
         for name, (size, digest, executable), offset, data in pieces:
             path = self._root / name
@@ -180,7 +180,7 @@ class Folder:
         return b""
 
 
-def node_files(directory: Path) -> dict[str, Entry]:
+def node_files(directory: Path) -> dict[str, FileInfo]:
     """Lists the files of a node's ``directory`` that are fetched, the newest checkpoint last."""
     folder = directory / "checkpoints"
     paths = [path for pattern in ("*", "tb/*", "records/*", "steps/*") for path in sorted(directory.glob(pattern))]
@@ -191,9 +191,9 @@ def node_files(directory: Path) -> dict[str, Entry]:
         name = str(path.relative_to(directory))
         with suppress(FileNotFoundError):  # The node is just removing it.
             if re.fullmatch(GROWING, name):
-                files[name] = Entry(path.stat().st_size, "")
+                files[name] = FileInfo(path.stat().st_size, "")
             elif re.fullmatch(f"{REPLACED}|{CHECKPOINT}", name):
-                files[name] = Entry(path.stat().st_size, digest_of(path))
+                files[name] = FileInfo(path.stat().st_size, digest_of(path))
     return files
 
 

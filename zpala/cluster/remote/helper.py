@@ -26,11 +26,11 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from zpala.cluster.port_backend import PortNode
-from zpala.cluster.reconciler import Stage
+from zpala.cluster.port_backend import PortBackend
+from zpala.cluster.reconciler import ProcessStage
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.files import PARTIAL, Folder, digest_of, node_files
-from zpala.cluster.remote.messages import NodeAnswer, NodeView, Place, Reply
+from zpala.cluster.remote.files import PARTIAL, LocalFolder, digest_of, node_files
+from zpala.cluster.remote.messages import NodeSnapshot, RelayedStatus, RemotePaths, RpcReply
 from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import Error, NetworkError
 from zpala.gossip import codec
@@ -88,24 +88,24 @@ class Helper:
         self._held: Any = None  # the ``Popen`` of a node that waits for ``release``
         self.reaper: threading.Thread | None = None  # It ends with the last node that this helper has released.
 
-    def open(self, run: str, name: str) -> Place:
+    def open(self, run: str, name: str) -> RemotePaths:
         """Sets the node that later calls refer to. Its folder is not created yet."""
         self._folder = (Path.home() / messages.RUNS / run / directory_name(name)).resolve()
         self._name = name
-        return Place(folder=str(self._folder), python=sys.executable)
+        return RemotePaths(folder=str(self._folder), python=sys.executable)
 
-    def view(self, launch: str, output_size: int) -> NodeView:
+    def view(self, launch: str, output_size: int) -> NodeSnapshot:
         """Returns the node's process and files, and its stderr after ``output_size`` bytes.
 
         ``launch`` is a digest of the run and a word for its launch. The exit status of another
         launch is ignored, and a process of a run with another digest is outdated.
         """
         stage = self._stage(launch)  # first, so that the files of an ended node are complete
-        has_ended = stage is Stage.ENDED or (stage is Stage.IDLE and self._held is not None)
+        has_ended = stage is ProcessStage.ENDED or (stage is ProcessStage.IDLE and self._held is not None)
         output, output_size = _tail(self._folder / _OUTPUT, output_size)
         facts = read_process_facts(self._directory)
         state = newest_state(self._directory)
-        return NodeView(
+        return NodeSnapshot(
             stage=stage,
             exit_code=self._number(_STATUS) if has_ended else None,
             has_reason=facts is not None and facts.reason is not None,
@@ -117,11 +117,11 @@ class Helper:
         )
 
     def files(self, folder: str, operation: str, arguments: Sequence[object]) -> object:
-        """Calls a method of ``Folder`` for ``folder``, a path relative to the node's folder."""
+        """Calls a method of ``LocalFolder`` for ``folder``, a path relative to the node's folder."""
         if operation == "write" and not self._folder.exists():
             self._folder.mkdir(mode=0o700, parents=True)
             self._is_new = True
-        return getattr(Folder(self._folder / folder, private=True), operation)(*arguments)
+        return getattr(LocalFolder(self._folder / folder, private=True), operation)(*arguments)
 
     def keep_shipped(self, digests: Mapping[str, str]) -> None:
         """Deletes the earlier uploads that ``digests`` lacks, unless they were changed here."""
@@ -235,17 +235,17 @@ class Helper:
                 return
             time.sleep(0.05)
 
-    def ask(self, answer_s: float) -> NodeAnswer:
+    def ask(self, answer_s: float) -> RelayedStatus:
         """Asks the node for its status, because the user's machine may not reach its port."""
         hosts = parse_hosts((self._folder / messages.HOSTS).read_text(), messages.HOSTS)
         host = next(host for host in hosts if host.name == self._name)
         key = read_key(self._folder / messages.KEY)
         try:
-            sighting = PortNode(host, self._directory, key, answer_s, launched=True).observe()
+            sighting = PortBackend(host, self._directory, key, answer_s, launched=True).observe()
         except Error as error:
-            return NodeAnswer(problem=str(error))
+            return RelayedStatus(problem=str(error))
         status = None if sighting.status is None else codec.encode(sighting.status)
-        return NodeAnswer(phase=sighting.phase, status=status, round_trip_s=sighting.round_trip_s)
+        return RelayedStatus(phase=sighting.phase, status=status, round_trip_s=sighting.round_trip_s)
 
     def tidy(self, fetched: Mapping[str, Sequence[object]]) -> bool:
         """Deletes what was shipped or ``fetched``, and zpala's own notes. Returns whether other files remain.
@@ -302,19 +302,19 @@ class Helper:
             if (self._folder / name).is_file() and digest_of(self._folder / name) != digest
         }
 
-    def _stage(self, launch: str) -> Stage:
+    def _stage(self, launch: str) -> ProcessStage:
         is_running = is_locked(self._folder)
         released = ""
         with suppress(FileNotFoundError):
             released = (self._folder / _LAUNCH).read_text()
         if is_running and released.split()[:1] == launch.split()[:1]:
-            return Stage.TRAINING
+            return ProcessStage.TRAINING
         if released == launch:
-            return Stage.ENDED
+            return ProcessStage.ENDED
         if self._held is not None and self._held.poll() is None:
             is_ready, _, _ = select.select([self._held.stdout], [], [], 0.0)
-            return Stage.READY if is_ready and not self._number(_STATUS) else Stage.CHECKING
-        return Stage.OUTDATED if is_running and is_locked(self._folder) else Stage.IDLE
+            return ProcessStage.READY if is_ready and not self._number(_STATUS) else ProcessStage.CHECKING
+        return ProcessStage.OUTDATED if is_running and is_locked(self._folder) else ProcessStage.IDLE
 
     def _number(self, name: str) -> int | None:
         """Returns the integer in one of the node's files, or None if it is missing or empty."""
@@ -403,15 +403,15 @@ def _raise_eof(number: int, frame: FrameType | None) -> None:
     raise EOFError
 
 
-def _serve(helper: Helper, method: str, arguments: Mapping[str, Any]) -> Reply:
+def _serve(helper: Helper, method: str, arguments: Mapping[str, Any]) -> RpcReply:
     try:
-        return Reply(result=getattr(helper, method)(**arguments))
+        return RpcReply(result=getattr(helper, method)(**arguments))
     except Error as error:
-        return Reply(error=str(error), is_network_error=isinstance(error, NetworkError))
+        return RpcReply(error=str(error), is_network_error=isinstance(error, NetworkError))
     except OSError as error:
         problem = f"{error.filename or '~/' + messages.RUNS}: {error.strerror or error}"
         advice = f"Solve this, or make ~/{messages.RUNS} there a link to another folder."
-        return Reply(error=f"{problem}. {advice}")
+        return RpcReply(error=f"{problem}. {advice}")
 
 
 def _wait_for_node(reaper: threading.Thread) -> None:

@@ -13,8 +13,8 @@ from typing import Annotated, Any, Final
 import msgpack
 from pydantic import BaseModel, Field, NonNegativeInt
 
-from zpala.cluster.reconciler import Stage
-from zpala.cluster.remote.files import CHECKPOINT, CHUNK_BYTES, GROWING, REPLACED, Entry
+from zpala.cluster.reconciler import ProcessStage
+from zpala.cluster.remote.files import CHECKPOINT, CHUNK_BYTES, GROWING, REPLACED, FileInfo
 
 GREETING: Final = b"zpala-helper "  # the helper's first line, which goes on with its version
 FAREWELL: Final = b"zpala-helper waits for its node\n"  # The helper writes this to stderr when it stops serving.
@@ -34,27 +34,27 @@ RUN: Final = "run"  # the node's run directory
 _FileName = Annotated[str, Field(pattern=f"^({GROWING}|{REPLACED}|{CHECKPOINT})$")]
 
 
-class Place(BaseModel, frozen=True):
+class RemotePaths(BaseModel, frozen=True):
     """The absolute paths, on a node's machine, of the node's folder and of Python."""
 
     folder: str = Field(pattern=r"^/.", max_length=4096)
     python: str
 
 
-class NodeView(BaseModel, frozen=True):
+class NodeSnapshot(BaseModel, frozen=True):
     """A snapshot of a node's process and files on another machine."""
 
-    stage: Stage
+    stage: ProcessStage
     exit_code: Annotated[int, Field(ge=0, le=255)] | None  # also after a failed check
     has_reason: bool  # The node's run.json says why its training has ended.
     listens: bool
     output: bytes  # the new bytes of its stderr, or the last of them if they are many
     output_size: NonNegativeInt  # the length of its stderr so far
-    files: dict[_FileName, Entry] = Field(max_length=20_000)
+    files: dict[_FileName, FileInfo] = Field(max_length=20_000)
     env_steps: int | None  # the node's count in its newest checkpoint, or None without one
 
 
-class NodeAnswer(BaseModel, frozen=True):
+class RelayedStatus(BaseModel, frozen=True):
     """A node's phase and encoded ``Status`` as its machine relays them, or why it has none."""
 
     phase: str = ""
@@ -63,7 +63,7 @@ class NodeAnswer(BaseModel, frozen=True):
     problem: str = ""
 
 
-class Reply(BaseModel, frozen=True):
+class RpcReply(BaseModel, frozen=True):
     """The reply to a remote call to a node's machine: the return value, or an error message."""
 
     result: Any = None

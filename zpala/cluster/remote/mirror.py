@@ -11,9 +11,19 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from zpala.cluster.reconciler import Stage
-from zpala.cluster.remote.files import GROWING, RESERVE_BYTES, STEPS, Changed, Entry, Files, Folder, Listing, copy
-from zpala.cluster.remote.messages import NodeView
+from zpala.cluster.reconciler import ProcessStage
+from zpala.cluster.remote.files import (
+    GROWING,
+    RESERVE_BYTES,
+    STEPS,
+    FileChanged,
+    FileInfo,
+    FileStore,
+    Listing,
+    LocalFolder,
+    copy,
+)
+from zpala.cluster.remote.messages import NodeSnapshot
 from zpala.errors import RunDirectoryError
 from zpala.runs.checkpoints import ARCHIVED, BEST, CheckpointFolder, checkpoint_paths, newest_state
 from zpala.runs.directory import refuse_links
@@ -33,25 +43,25 @@ class Mirror:
         self._folder = CheckpointFolder(self._checkpoints, directory.name)
         self.damaged: list[Listing] = []  # checkpoints that are not fetched again
 
-    def is_ahead_of(self, view: NodeView) -> bool:
+    def is_ahead_of(self, view: NodeSnapshot) -> bool:
         """Returns whether the copy has a newer checkpoint than a machine on which no node trains.
 
         This happens after a node has moved to another machine and back.
         """
-        if view.stage is Stage.TRAINING or view.env_steps is None:
+        if view.stage is ProcessStage.TRAINING or view.env_steps is None:
             return False
         state = newest_state(self.directory)
         return state is not None and state.env_steps > view.env_steps
 
-    def is_complete(self, view: NodeView) -> bool:
+    def is_complete(self, view: NodeSnapshot) -> bool:
         """Returns whether ``fetch`` has nothing to do. Raises OSError."""
         if self.is_ahead_of(view):
             return True
         files, checkpoints = _split(view.files)
-        lacks_files = Folder(self.directory).missing(files) or self._missing(checkpoints)
+        lacks_files = LocalFolder(self.directory).missing(files) or self._missing(checkpoints)
         return not lacks_files and not self._superseded(checkpoints)
 
-    def fetch(self, source: Callable[[str], Files], view: NodeView) -> list[str]:
+    def fetch(self, source: Callable[[str], FileStore], view: NodeSnapshot) -> list[str]:
         """Downloads the new files in ``view``, and deletes the checkpoints that are gone there.
 
         While the node trains, it downloads only one checkpoint and some steps, so that a signal needn't
@@ -69,10 +79,10 @@ class Mirror:
         files, checkpoints = _split(view.files)
         steps = {name: files.pop(name) for name in sorted(files) if re.fullmatch(STEPS, name)}
         messages = []
-        with suppress(Changed):  # The node has replaced a file, and the next view lists that.
-            copy(source(""), Folder(self.directory), files)
+        with suppress(FileChanged):  # The node has replaced a file, and the next view lists that.
+            copy(source(""), LocalFolder(self.directory), files)
             missing = self._missing(checkpoints)
-            for name in missing[:1] if view.stage is Stage.TRAINING else missing:
+            for name in missing[:1] if view.stage is ProcessStage.TRAINING else missing:
                 messages += self._fetch_checkpoint(source, name, checkpoints[name])
             if not self._missing(checkpoints) and self._superseded(checkpoints):
                 self._folder.keep_only(checkpoints)
@@ -80,7 +90,7 @@ class Mirror:
                 self._fetch_steps(source(""), steps, view.stage)
         return messages
 
-    def _fetch_steps(self, source: Files, files: Listing, stage: Stage) -> None:
+    def _fetch_steps(self, source: FileStore, files: Listing, stage: ProcessStage) -> None:
         """Deletes the files of steps that are older than the machine's ``files``, and downloads new bytes.
 
         A newer file stays, because a machine that has replaced another may not have got it yet.
@@ -89,33 +99,33 @@ class Mirror:
         for path in oldest.parent.glob("*.steps"):
             if path < oldest:
                 path.unlink()
-        target = Folder(self.directory)
-        if stage is not Stage.TRAINING:
+        target = LocalFolder(self.directory)
+        if stage is not ProcessStage.TRAINING:
             copy(source, target, files)
         elif target.free_bytes() > STEPS_RESERVE_BYTES:
             for name, offset in list(target.missing(files).items())[:1]:
-                copy(source, target, {name: Entry(min(files[name].size, offset + STEPS_BYTES), "")})
+                copy(source, target, {name: FileInfo(min(files[name].size, offset + STEPS_BYTES), "")})
 
-    def _missing(self, checkpoints: dict[str, dict[str, Entry]]) -> list[str]:
+    def _missing(self, checkpoints: dict[str, dict[str, FileInfo]]) -> list[str]:
         """Returns the names of the intact ``checkpoints`` that the copy lacks, the newest first."""
         return [
             name
             for name, files in reversed(checkpoints.items())
-            if files not in self.damaged and Folder(self._checkpoints / name).missing(files)
+            if files not in self.damaged and LocalFolder(self._checkpoints / name).missing(files)
         ]
 
-    def _superseded(self, checkpoints: dict[str, dict[str, Entry]]) -> bool:
+    def _superseded(self, checkpoints: dict[str, dict[str, FileInfo]]) -> bool:
         """Returns whether the copy has checkpoints that the node has replaced by intact ones."""
         can_resume = any(not re.fullmatch(f"{BEST}|{ARCHIVED}", name) for name in checkpoints)
         if not can_resume or any(map(self.damaged.count, checkpoints.values())):
             return False
         return any(path.name not in checkpoints for path in checkpoint_paths(self._checkpoints))
 
-    def _fetch_checkpoint(self, source: Callable[[str], Files], name: str, files: Listing) -> list[str]:
+    def _fetch_checkpoint(self, source: Callable[[str], FileStore], name: str, files: Listing) -> list[str]:
         self._folder.prepare()
         hidden = self._checkpoints / ".fetched.tmp"
         try:
-            copy(source(f"checkpoints/{name}"), Folder(hidden), files)
+            copy(source(f"checkpoints/{name}"), LocalFolder(hidden), files)
             try:
                 self._folder.adopt(hidden, name)
             except RunDirectoryError as error:
@@ -126,10 +136,10 @@ class Mirror:
         return []
 
 
-def _split(listing: Listing) -> tuple[dict[str, Entry], dict[str, dict[str, Entry]]]:
+def _split(listing: Listing) -> tuple[dict[str, FileInfo], dict[str, dict[str, FileInfo]]]:
     """Separates a node's other files from those of its checkpoints, which it groups by folder."""
     files = {}
-    checkpoints: dict[str, dict[str, Entry]] = {}
+    checkpoints: dict[str, dict[str, FileInfo]] = {}
     for name, entry in listing.items():
         if name.startswith("checkpoints/"):
             _, checkpoint, file = name.split("/")

@@ -15,27 +15,27 @@ from pathlib import Path
 import xxhash
 from rich import filesize
 
-from zpala.cluster.plan import Plan
+from zpala.cluster.plan import LaunchPlan
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.files import Entry, Files, Folder, copy, digest_of
+from zpala.cluster.remote.files import FileInfo, FileStore, LocalFolder, copy, digest_of
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, list_names
 from zpala.gossip.hosts import Host
 from zpala.runs.directory import RUNS
 from zpala.runs.log_file import FOLLOWED_VARIABLE
-from zpala.runs.manifest import DataFile, Record, parse_record
+from zpala.runs.manifest import DataFile, Manifest, parse_record
 from zpala.system.user_code.files import SHIPPED_VARIABLE, import_root
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 # A file holds a secret key if its first bytes have one of these. Names don't tell: the input files
 # of some simulators end in .key.
 _KEY_MARKS = (b"PRIVATE KEY", b"zpala-secret-key", b"PuTTY-User-Key-File")
 
 
-class Shipment:
+class UploadBundle:
     """The files and environment variables for the node ``host``, whose folder is ``folder``."""
 
-    def __init__(self, plan: Plan, host: Host, folder: str) -> None:
+    def __init__(self, plan: LaunchPlan, host: Host, folder: str) -> None:
         self._plan = plan
         self._host = host
         self._folder = folder
@@ -46,7 +46,7 @@ class Shipment:
         self._step_files = plan.step_files if all(map(os.path.exists, plan.step_files)) else []
         self.cwd = f"{self._root}{plan.cwd}"
 
-    def send(self, target: Files) -> dict[str, str]:
+    def send(self, target: FileStore) -> dict[str, str]:
         """Copies data, code, settings, hosts.txt and key to ``target``, and returns their digests.
 
         Raises the errors of ``copy``. Data must still have the digests in the run's record.
@@ -66,8 +66,8 @@ class Shipment:
         for file in record.data.values():
             name = f"{messages.FILES}{file.path}"
             contents.setdefault(name, Path(file.path))
-            listing.setdefault(name, Entry(file.size, file.checksum, os.access(file.path, os.X_OK)))
-        copy(Folder(Path(), contents=contents), target, listing)
+            listing.setdefault(name, FileInfo(file.size, file.checksum, os.access(file.path, os.X_OK)))
+        copy(LocalFolder(Path(), contents=contents), target, listing)
         return {name: entry.digest for name, entry in listing.items()}
 
     def variables(self) -> dict[str, str]:
@@ -165,13 +165,13 @@ def _is_data_folder(folder: Path) -> bool:
     return not (is_loop or is_tool or is_run or target == RUNS.resolve())
 
 
-def _entry(content: Path | bytes) -> Entry:
+def _entry(content: Path | bytes) -> FileInfo:
     if isinstance(content, bytes):
-        return Entry(len(content), xxhash.xxh3_128_hexdigest(content))
-    return Entry(content.stat().st_size, digest_of(content), os.access(content, os.X_OK))
+        return FileInfo(len(content), xxhash.xxh3_128_hexdigest(content))
+    return FileInfo(content.stat().st_size, digest_of(content), os.access(content, os.X_OK))
 
 
-def _search_folders(record: Record, cwd: Path) -> list[Path]:
+def _search_folders(record: Manifest, cwd: Path) -> list[Path]:
     """Returns the folders to add to a remote node's PYTHONPATH, so it can import the user's code.
 
     These are the import roots of the source files in ``record``, such as editable installs. Left
@@ -180,7 +180,7 @@ def _search_folders(record: Record, cwd: Path) -> list[Path]:
     searched = {cwd}
     for value in record.settings.values():
         for entry in value if isinstance(value, list) else [value]:
-            reference = Reference.parse(str(entry))
+            reference = CodeReference.parse(str(entry))
             if reference.is_file:
                 path = Path(reference.place)
                 searched |= {path.parent, import_root(path)}

@@ -7,5 +7,5 @@ calls Slurm. No process has to stay on the login machine.
 
     RUN/slurm/n3.sh     the script's name, by which squeue tells the jobs of this run from others
     RUN/slurm/n3.out    the job's output
-    RUN/slurm/n3.json   the job's ``JobNote``
+    RUN/slurm/n3.json   the job's ``JobHistory``
 """

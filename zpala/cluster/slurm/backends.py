@@ -15,9 +15,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from zpala.cluster.plan import find_plan
-from zpala.cluster.reconciler import NodeAction, Sighting, Signal, Stage
-from zpala.cluster.slurm.commands import Job, Queue, Slurm, job_file
-from zpala.cluster.slurm.job import FINAL_CODES, STARTS, JobNote, memory_advice, read_note, write_note
+from zpala.cluster.reconciler import NodeAction, ObservedStatus, ProcessStage, SignalNode
+from zpala.cluster.slurm.commands import Job, Queue, SlurmClient, job_file
+from zpala.cluster.slurm.job import FINAL_CODES, STARTS, JobHistory, memory_advice, read_note, write_note
 from zpala.cluster.slurm.script import PREPARES
 from zpala.errors import (
     FINISHED_CODES,
@@ -26,8 +26,8 @@ from zpala.errors import (
     ExitCode,
     NetworkError,
     RunDirectoryError,
-    Unanswered,
-    Unknown,
+    SlurmStateUnknown,
+    SlurmUnanswered,
 )
 from zpala.gossip import codec
 from zpala.gossip.hosts import Host
@@ -35,7 +35,7 @@ from zpala.gossip.membership import Liveness
 from zpala.gossip.messages import Status
 from zpala.gossip.phases import Phase
 from zpala.runs.follower import GrowingFile, last_lines
-from zpala.runs.rendezvous import BEAT_S, VISIBLE_S, Entry, Meeting, facts_of, hosts_of
+from zpala.runs.rendezvous import BEAT_S, VISIBLE_S, Rendezvous, RendezvousEntry, facts_of, hosts_of
 from zpala.system.stdio import printable
 
 # A job that waits for one of these reasons never starts by itself.
@@ -57,7 +57,7 @@ _OUT_OF_MEMORY = re.compile(r"error: .*(exceeded (\w+ )?memory limit|oom.kill ev
 _QUOTED_LINES = 10  # The error of the command "module" has several lines.
 
 
-class MeetingNode:
+class RendezvousBackend:
     """Observes and stops a node of ``run`` that the user has started, by its files alone."""
 
     poll_s = 2.0
@@ -65,11 +65,11 @@ class MeetingNode:
     def __init__(self, run: Path, host: Host) -> None:
         self.host = host
         self._run = run
-        self._meeting = Meeting(run)
+        self._meeting = Rendezvous(run)
         self._beat: tuple[int, int] | None = None  # the last start and sign of life that was read
         self._beat_at = 0.0
 
-    def observe(self) -> Sighting:
+    def observe(self) -> ObservedStatus:
         is_first = self._beat is None
         entry = self._entry()
         first_at = self._beat_at
@@ -78,13 +78,13 @@ class MeetingNode:
             time.sleep(0.2)
             entry = self._entry()
         if entry is None:
-            return Sighting(Stage.IDLE)
+            return ObservedStatus(ProcessStage.IDLE)
         silence_s = self._silence_s(entry)
         if entry.exit_code is not None or silence_s > VISIBLE_S:
-            return Sighting(Stage.ENDED, entry.exit_code)
+            return ObservedStatus(ProcessStage.ENDED, entry.exit_code)
         if silence_s >= 2 * BEAT_S:
             text = f"no sign of life for {silence_s:.0f} s: it was killed, or its files arrive late"
-            return Sighting(Stage.TRAINING, failure=NetworkError(text))
+            return ObservedStatus(ProcessStage.TRAINING, failure=NetworkError(text))
         return _training(entry)
 
     def perform(self, action: NodeAction) -> None:
@@ -100,7 +100,7 @@ class MeetingNode:
     def close(self) -> None:
         pass
 
-    def _entry(self) -> Entry | None:
+    def _entry(self) -> RendezvousEntry | None:
         try:
             entry = self._meeting.newest(self.host.rank)
         except OSError as error:
@@ -110,13 +110,13 @@ class MeetingNode:
             self._beat_at = time.monotonic()
         return entry
 
-    def _silence_s(self, entry: Entry | None) -> float:
+    def _silence_s(self, entry: RendezvousEntry | None) -> float:
         if entry is None or entry.exit_code is not None:
             return VISIBLE_S
         return time.monotonic() - self._beat_at
 
 
-class SlurmNode(MeetingNode):
+class SlurmBackend(RendezvousBackend):
     """Observes and stops the job of a node."""
 
     def __init__(self, run: Path, host: Host, queue: Queue) -> None:
@@ -124,9 +124,9 @@ class SlurmNode(MeetingNode):
         self.output: deque[str] = deque(maxlen=1000)  # lines that nobody has taken yet
         self._queue = queue
         self._output_file = GrowingFile(job_file(run, host.rank, ".out"))
-        self._note = JobNote()
+        self._note = JobHistory()
 
-    def observe(self) -> Sighting:
+    def observe(self) -> ObservedStatus:
         job, doubt = self._job()
         note = read_note(self._run, self.host.rank)
         if note != self._note:
@@ -137,18 +137,18 @@ class SlurmNode(MeetingNode):
             return self._in_queue(job)
         if job is None or note.job not in ("", job.id):
             by_files = super().observe()
-            if by_files.stage is Stage.TRAINING and by_files.failure is None:  # Its sign of life changes.
+            if by_files.stage is ProcessStage.TRAINING and by_files.failure is None:  # Its sign of life changes.
                 return replace(by_files, job=printable(note.job))
         is_finished = False
         with suppress(OSError):
             is_finished = self._meeting.listing().is_finished()
-        if doubt and not is_finished and (note.exit_code is None or isinstance(doubt, Unanswered)):
+        if doubt and not is_finished and (note.exit_code is None or isinstance(doubt, SlurmUnanswered)):
             raise doubt
         if job is not None and note.job not in ("", job.id):
-            note = JobNote()
+            note = JobHistory()
         sighting = self._ended(job, note)
         if is_finished and sighting.exit_code == ExitCode.STOPPED:  # It was waiting at the end.
-            return Sighting(Stage.ENDED, ExitCode.FINISHED)
+            return ObservedStatus(ProcessStage.ENDED, ExitCode.FINISHED)
         if sighting.exit_code not in FINISHED_CODES and self._lacked_memory(job, note):
             failure = Error(f"its job has needed more memory than Slurm had given it. {memory_advice(note)}")
             return replace(sighting, exit_code=ExitCode.UNEXPECTED, failure=failure)
@@ -158,7 +158,7 @@ class SlurmNode(MeetingNode):
         job, _ = self._job()
         if job is None or job.has_ended:
             super().perform(action)
-        if job is None or job.has_ended or not isinstance(action, Signal):
+        if job is None or job.has_ended or not isinstance(action, SignalNode):
             return
         slurm = self._queue.slurm
         try:
@@ -176,20 +176,20 @@ class SlurmNode(MeetingNode):
             self._queue.forget()
         if not job.is_running:  # It can't write its own note, and Slurm will soon forget it.
             with suppress(OSError):
-                note = JobNote(job=job.id, exit_code=ExitCode.STOPPED, is_stopped=True)
+                note = JobHistory(job=job.id, exit_code=ExitCode.STOPPED, is_stopped=True)
                 write_note(self._run, self.host.rank, note)
 
-    def _job(self) -> tuple[Job | None, Unknown | None]:
+    def _job(self) -> tuple[Job | None, SlurmStateUnknown | None]:
         """Returns the node's job, or else the reason why it may have one that squeue doesn't list."""
         try:
             job = self._queue.by_rank().get(self.host.rank)
-        except Unknown as doubt:
+        except SlurmStateUnknown as doubt:
             return None, doubt
         if job is not None and job.state == "REVOKED":
-            return None, Unknown(f"another cluster of the federation has taken its job {job.id}.")
+            return None, SlurmStateUnknown(f"another cluster of the federation has taken its job {job.id}.")
         return job, None
 
-    def _lacked_memory(self, job: Job | None, note: JobNote) -> bool:
+    def _lacked_memory(self, job: Job | None, note: JobHistory) -> bool:
         """Returns whether Slurm has ended the job for its memory. The output says so even after Slurm forgets it."""
         if note.is_stopped or note.exit_code in FINAL_CODES:  # The job has outlived any kill.
             return False
@@ -212,10 +212,10 @@ class SlurmNode(MeetingNode):
         quote = " ".join(lines[-_QUOTED_LINES:]) or "none"
         return ConfigError(f"its job has ended before it started the node. Check --setup and --python. Output: {quote}")
 
-    def _in_queue(self, job: Job) -> Sighting:
+    def _in_queue(self, job: Job) -> ObservedStatus:
         if job.is_running or job.is_ending:
             entry = self._entry()
-            sighting = Sighting(Stage.TRAINING, phase=Phase.LEAVING if job.is_ending else "")
+            sighting = ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING if job.is_ending else "")
             if entry and entry.job == job.id and entry.exit_code is None and job.is_running:
                 sighting = _training(entry)
             return replace(sighting, job=job.id, machine=job.machine)
@@ -225,19 +225,21 @@ class SlurmNode(MeetingNode):
                 f"Slurm will not start its job as it is: {job.reason}. Stop the run, and repeat "
                 "the command with other options in --slurm."
             )
-        return Sighting(Stage.QUEUED, failure=failure, job=job.id, reason=job.reason or job.state)
+        return ObservedStatus(ProcessStage.QUEUED, failure=failure, job=job.id, reason=job.reason or job.state)
 
-    def _ended(self, job: Job | None, note: JobNote) -> Sighting:
+    def _ended(self, job: Job | None, note: JobHistory) -> ObservedStatus:
         """Returns how the job has ended. Slurm forgets a job some minutes after its end."""
         if note.exit_code is not None:
             failure = Error(printable(note.problem)) if note.problem else None
-            return Sighting(Stage.ENDED, note.exit_code, failure, job=printable(note.job))
+            return ObservedStatus(ProcessStage.ENDED, note.exit_code, failure, job=printable(note.job))
         may_have_failed = job is None or (job.state in ("FAILED", "TIMEOUT") and job.exit_code not in _REPORTED)
         if may_have_failed and (failure := self._failure_in_output()):
-            return Sighting(Stage.ENDED, failure.exit_code, failure, job=job.id if job else "")
+            return ObservedStatus(ProcessStage.ENDED, failure.exit_code, failure, job=job.id if job else "")
         if job is None:
-            return Sighting(Stage.ENDED, ExitCode.STOPPED) if note.job else Sighting(Stage.IDLE)
-        sighting = Sighting(Stage.ENDED, job.exit_code or None, job=job.id, machine=job.machine)
+            return (
+                ObservedStatus(ProcessStage.ENDED, ExitCode.STOPPED) if note.job else ObservedStatus(ProcessStage.IDLE)
+            )
+        sighting = ObservedStatus(ProcessStage.ENDED, job.exit_code or None, job=job.id, machine=job.machine)
         if job.state == "COMPLETED":  # Its note may be late.
             return replace(sighting, exit_code=ExitCode.FINISHED)
         if not job.has_failed:
@@ -253,7 +255,7 @@ class SlurmNode(MeetingNode):
         return replace(sighting, exit_code=ExitCode.USAGE, failure=failure)
 
 
-def _training(entry: Entry) -> Sighting:
+def _training(entry: RendezvousEntry) -> ObservedStatus:
     """Returns the sighting of a living process, with the status that it has left."""
     status = None
     with suppress(codec.ProtocolError):
@@ -261,42 +263,42 @@ def _training(entry: Entry) -> Sighting:
     machine = printable(entry.machine)
     if not isinstance(status, Status):
         phase = Phase.LEAVING if entry.cluster_env_steps and not entry.answers else ""
-        return Sighting(Stage.TRAINING, phase=phase, machine=machine)
+        return ObservedStatus(ProcessStage.TRAINING, phase=phase, machine=machine)
     # Nodes come and go here, so only the live ones count as peers.
     live = tuple(peer for peer in status.peers if peer.liveness == Liveness.ALIVE)
     status = replace(status, peers=live)
-    return Sighting(Stage.TRAINING, phase=status.condition.phase, status=status, machine=machine)
+    return ObservedStatus(ProcessStage.TRAINING, phase=status.condition.phase, status=status, machine=machine)
 
 
 def queue_of(run: Path) -> Queue:
     """Returns the queue to which this user has submitted the jobs of ``run``, or else that of this shell."""
     with suppress(RunDirectoryError):  # A copy of a run has no jobs.
         if (plan := find_plan(run)) is not None and plan.site is not None:
-            return Queue(run, Slurm(plan.site))
-    return Queue(run, Slurm.of_this_shell())
+            return Queue(run, SlurmClient(plan.site))
+    return Queue(run, SlurmClient.of_this_shell())
 
 
 class Backends:
     """The backends of all nodes of ``run``, by rank. ``update`` adds those of new nodes."""
 
     def __init__(self, run: Path) -> None:
-        self.nodes: list[MeetingNode] = []
+        self.nodes: list[RendezvousBackend] = []
         self._run = run
         self._queue = queue_of(run)
 
-    def update(self) -> list[MeetingNode]:
+    def update(self) -> list[RendezvousBackend]:
         """Returns the backends."""
         facts = facts_of(self._run)
         submitted = set(range(facts.nodes if facts else 0))
         if submitted:  # An earlier command may have submitted more.
-            with suppress(Unknown):  # The nodes report it.
+            with suppress(SlurmStateUnknown):  # The nodes report it.
                 submitted |= self._queue.living().keys()
         started: set[int] = set()
         with suppress(OSError):
-            started = set(Meeting(self._run).listing().starts)
+            started = set(Rendezvous(self._run).listing().starts)
         for host in hosts_of((), 1 + max([0, *submitted, *started]))[len(self.nodes) :]:
             if host.rank in submitted:
-                self.nodes.append(SlurmNode(self._run, host, self._queue))
+                self.nodes.append(SlurmBackend(self._run, host, self._queue))
             else:
-                self.nodes.append(MeetingNode(self._run, host))
+                self.nodes.append(RendezvousBackend(self._run, host))
         return self.nodes

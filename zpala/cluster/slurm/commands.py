@@ -18,9 +18,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from zpala.errors import ConfigError, NetworkError, Unanswered, Unknown
+from zpala.errors import ConfigError, NetworkError, SlurmStateUnknown, SlurmUnanswered
 from zpala.runs.follower import last_lines
-from zpala.runs.rendezvous import Entry, Meeting, node_name, rank_of
+from zpala.runs.rendezvous import Rendezvous, RendezvousEntry, node_name, rank_of
 from zpala.system.stdio import printable
 from zpala.system.torch_variables import torch_variables
 
@@ -81,7 +81,7 @@ class Job(NamedTuple):
         return self.state in _FAILED
 
 
-class Slurm:
+class SlurmClient:
     """Calls the commands of one cluster.
 
     ``site`` has the environment variables that choose it, and the defaults of sbatch. They replace those of this
@@ -92,7 +92,7 @@ class Slurm:
         self.site = dict(site or {})
 
     @classmethod
-    def of_this_shell(cls, cluster: str = "", earlier: Mapping[str, str] | None = None) -> Slurm:
+    def of_this_shell(cls, cluster: str = "", earlier: Mapping[str, str] | None = None) -> SlurmClient:
         """Returns the Slurm that the option -M names as ``cluster``, or else this process, or an ``earlier`` site."""
         site = {**(earlier or {}), **{name: value for name, value in os.environ.items() if _SITE.match(name)}}
         if cluster := cluster or site.get("SBATCH_CLUSTERS") or site.get("SLURM_CLUSTERS", ""):
@@ -113,7 +113,7 @@ class Slurm:
         # scancel may report an error, and still end with 0.
         has_failed = result.returncode or (command[0] == "scancel" and ("denied" in words or _BUSY.search(words)))
         if has_failed:
-            error_type = Unanswered if _BUSY.search(words) or result.returncode < 0 else NetworkError
+            error_type = SlurmUnanswered if _BUSY.search(words) or result.returncode < 0 else NetworkError
             raise error_type(words or f"{command[0]} has ended with exit status {result.returncode}.")
         return result.stdout, words
 
@@ -126,7 +126,7 @@ class Slurm:
         """Returns the name of the cluster that answers, or "" if the site doesn't tell it."""
         try:
             match = re.search(r"^ClusterName *= *(\S+)", self.call("scontrol", "show", "config")[0], re.MULTILINE)
-        except Unanswered:
+        except SlurmUnanswered:
             raise
         except NetworkError:
             return ""
@@ -138,7 +138,7 @@ class Slurm:
         machines = [*before.splitlines()[-1:], machine]
         self.call("scontrol", "update", f"JobId={job}", f"ExcNodeList={','.join(filter(None, machines))}")
 
-    def stop_job(self, job: Job, meeting: Meeting, entry: Entry | None) -> None:
+    def stop_job(self, job: Job, meeting: Rendezvous, entry: RendezvousEntry | None) -> None:
         """Ends a job, with a checkpoint if its node's ``entry`` says that it runs."""
         if job.is_running and entry is not None and (entry.job, entry.exit_code) == (job.id, None):
             # A job that is cancelled has only Slurm's KillWait, which is too short for a replay buffer.
@@ -174,7 +174,7 @@ class Slurm:
                 "login machine of the cluster, where Slurm is in PATH."
             ) from None
         except subprocess.TimeoutExpired:
-            raise Unanswered(f"{command[0]} has not answered within {LIMIT_S:g} s.") from None
+            raise SlurmUnanswered(f"{command[0]} has not answered within {LIMIT_S:g} s.") from None
 
 
 def call_patiently(attempt: Callable[[], T], limit_s: float, check: Callable[[], None]) -> T:
@@ -184,7 +184,7 @@ def call_patiently(attempt: Callable[[], T], limit_s: float, check: Callable[[],
     while True:
         try:
             return attempt()
-        except Unanswered as error:
+        except SlurmUnanswered as error:
             if time.monotonic() + pause_s > began + limit_s:
                 raise
             _log.warning("Slurm doesn't answer (%s). Trying again in %g s", str(error).rstrip("."), pause_s)
@@ -195,7 +195,7 @@ def call_patiently(attempt: Callable[[], T], limit_s: float, check: Callable[[],
 
 
 def parse_job(line: str) -> Job | None:
-    """Returns the job in a line of ``Slurm.jobs``, or None for another line."""
+    """Returns the job in a line of ``SlurmClient.jobs``, or None for another line."""
     fields = line.removesuffix("\t").split("\t")
     if len(fields) != len(_FIELDS.split()) or not fields[0].isdecimal():
         return None
@@ -236,7 +236,7 @@ def job_file(run: Path, rank: int, suffix: str) -> Path:
 class Queue:
     """The jobs of the run directory ``run``. Several threads share one call of squeue."""
 
-    def __init__(self, run: Path, slurm: Slurm) -> None:
+    def __init__(self, run: Path, slurm: SlurmClient) -> None:
         self.slurm = slurm
         self._cluster_file = run / CLUSTER_FILE
         self._cluster = printable("".join(last_lines(self._cluster_file)))
@@ -244,7 +244,7 @@ class Queue:
         self._owner = run.stat().st_uid
         self._lock = threading.Lock()
         self._jobs: Sequence[Job] = ()
-        self._error: Unknown | None = None
+        self._error: SlurmStateUnknown | None = None
         self._asked_at = float("-inf")
         self._changed_at = time.monotonic()
 
@@ -252,13 +252,13 @@ class Queue:
         """Asks Slurm for the jobs now. Raises Unknown if it doesn't list them, or is another cluster."""
         try:
             jobs = [job for job in self.slurm.jobs(f"--user={self._owner}") if self.rank_of(job) >= 0]
-        except Unanswered:
+        except SlurmUnanswered:
             raise
         except (NetworkError, ConfigError) as error:
-            raise Unknown(str(error)) from None
+            raise SlurmStateUnknown(str(error)) from None
         has_none = all(job.has_ended for job in jobs)
         if self._cluster and has_none and (name := self.slurm.cluster_name()) not in ("", self._cluster):
-            raise Unknown(
+            raise SlurmStateUnknown(
                 f"its jobs were submitted to the cluster {self._cluster}, and this is {name}. "
                 f"Give the command on a login machine of {self._cluster}. If no job is left there, "
                 f"delete {self._cluster_file}."
@@ -308,7 +308,7 @@ class Queue:
         try:
             self._jobs = self.all_jobs()
             self._error = None
-        except Unknown as error:
+        except SlurmStateUnknown as error:
             self._error = error
         self._asked_at = time.monotonic()
         if [(job.id, job.state) for job in self._jobs] != before:

@@ -30,15 +30,15 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from zpala.cluster.restart_policy import RESTARTS_MAX, STABLE_S, plan_restart
-from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, Slurm, job_file
-from zpala.cluster.slurm.script import JOB_VARIABLES, ThroughScript
+from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, SlurmClient, job_file
+from zpala.cluster.slurm.script import JOB_VARIABLES, ScriptSlurmClient
 from zpala.cluster.timeouts import CHECKPOINT_S
-from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, Unanswered, describe_status
+from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, SlurmUnanswered, describe_status
 from zpala.runs.code_snapshot import frozen_variables
 from zpala.runs.directory import REPLAY_FILE, node_path, unwritable, write_atomically
 from zpala.runs.follower import GrowingFile
 from zpala.runs.log_file import FOLLOWED_VARIABLE, FORMATTER, parse_log_line
-from zpala.runs.rendezvous import VISIBLE_S, Entry, Meeting, node_name, written_by_owner
+from zpala.runs.rendezvous import VISIBLE_S, Rendezvous, RendezvousEntry, node_name, written_by_owner
 from zpala.system.signals import ending_signals
 from zpala.system.slurm_allocation import allocated_bytes
 from zpala.system.stdio import print_error
@@ -53,7 +53,7 @@ REQUEUE_S = 600.0  # longest time for which a requeue is tried while Slurm doesn
 FINAL_CODES = (ExitCode.NETWORK, ExitCode.NUMERICAL)
 
 
-class JobNote(BaseModel):
+class JobHistory(BaseModel):
     """What a node's job remembers across its starts, and tells the user."""
 
     job: str = ""
@@ -68,23 +68,23 @@ class JobNote(BaseModel):
     problem: str = ""  # the reason why it has ended before the run, with advice
 
 
-def read_note(run: Path, rank: int) -> JobNote:
+def read_note(run: Path, rank: int) -> JobHistory:
     """Returns the note of a node's job, or an empty one if it has not written any."""
     with suppress(OSError, ValidationError):
-        return JobNote.model_validate_json(job_file(run, rank, ".json").read_bytes())
-    return JobNote()
+        return JobHistory.model_validate_json(job_file(run, rank, ".json").read_bytes())
+    return JobHistory()
 
 
-def write_note(run: Path, rank: int, note: JobNote) -> None:
+def write_note(run: Path, rank: int, note: JobHistory) -> None:
     write_atomically(job_file(run, rank, ".json"), note.model_dump_json())
 
 
-def memory_advice(note: JobNote) -> str:
+def memory_advice(note: JobHistory) -> str:
     amount = f"--mem={2 * note.memory_mb}M, twice as much as now," if note.memory_mb else "a larger --mem"
     return f"Repeat the command with {amount} in --slurm, or with fewer simulators."
 
 
-def _describe_failures(note: JobNote) -> str:
+def _describe_failures(note: JobHistory) -> str:
     end = note.last_end or "has lost its machine"
     advice = f" {memory_advice(note)}" if "out of memory" in end or "memory limit" in end else ""
     return (
@@ -109,14 +109,14 @@ def lead_s(node: Path, checkpoint_s: float, limit_s: float) -> float:
     return min(checkpoint_s, limit_s / 4)
 
 
-def _works_elsewhere(entry: Entry) -> bool:
+def _works_elsewhere(entry: RendezvousEntry) -> bool:
     return entry.machine != os.uname().nodename and (entry.exit_code is None or entry.cluster_env_steps > 0)
 
 
-class Supervisor:
+class JobSupervisor:
     """Runs the node ``rank`` of ``run`` in the current job, and gives it ``checkpoint_s`` seconds to stop."""
 
-    def __init__(self, run: Path, rank: int, checkpoint_s: float, slurm: Slurm) -> None:
+    def __init__(self, run: Path, rank: int, checkpoint_s: float, slurm: SlurmClient) -> None:
         self._slurm = slurm
         self._run = run
         self._rank = rank
@@ -125,7 +125,7 @@ class Supervisor:
         self._id = os.environ["SLURM_JOB_ID"]
         self._restarts = int(os.environ.get("SLURM_RESTART_COUNT", "0"))
         self._machine = os.environ.get("SLURMD_NODENAME", "")
-        self._meeting = Meeting(run)
+        self._meeting = Rendezvous(run)
         self._note = read_note(run, rank)
         self._signals: list[int] = []
         self._ask_at = 0.0
@@ -217,7 +217,7 @@ class Supervisor:
             self._slurm.exclude_machine(self._id, self._machine)
         return status
 
-    def _is_own(self, entry: Entry) -> bool:
+    def _is_own(self, entry: RendezvousEntry) -> bool:
         return (entry.job, entry.restarts) == (self._id, self._restarts)
 
     def _run_node(self, variables: dict[str, str]) -> int:
@@ -308,7 +308,7 @@ class Supervisor:
         try:
             return next(iter(self._slurm.jobs(f"--jobs={self._id}")), None)
         except Error as error:
-            if not (isinstance(error, Unanswered) or self._has_warned):
+            if not (isinstance(error, SlurmUnanswered) or self._has_warned):
                 self._has_warned = True
                 self._say(
                     f"the job can't ask Slurm, so it may not come back after its time limit: {error}", logging.WARNING
@@ -373,16 +373,16 @@ class Supervisor:
 
 def main(run: str, rank: str, checkpoint_s: str, *exported: str) -> int:
     """Runs the job. ``exported`` has the names of the variables of ``--export``."""
-    slurm: Slurm
+    slurm: SlurmClient
     try:
-        slurm = ThroughScript()
+        slurm = ScriptSlurmClient()
         slurm.import_variables([*JOB_VARIABLES, *exported])
     except Error as error:
-        slurm = Slurm.of_this_shell()  # Outside a container, the job can call Slurm itself.
+        slurm = SlurmClient.of_this_shell()  # Outside a container, the job can call Slurm itself.
         if "SLURM_JOB_ID" not in os.environ or not shutil.which("scontrol"):
-            write_note(Path(run), int(rank), JobNote(exit_code=error.exit_code, problem=str(error)))
+            write_note(Path(run), int(rank), JobHistory(exit_code=error.exit_code, problem=str(error)))
             return error.exit_code
-    return Supervisor(Path(run), int(rank), float(checkpoint_s), slurm).run()
+    return JobSupervisor(Path(run), int(rank), float(checkpoint_s), slurm).run()
 
 
 if __name__ == "__main__":

@@ -16,8 +16,8 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from zpala.cluster.slurm.commands import LIMIT_S, Slurm
-from zpala.errors import ConfigError, Error, Unanswered
+from zpala.cluster.slurm.commands import LIMIT_S, SlurmClient
+from zpala.errors import ConfigError, Error, SlurmUnanswered
 
 # A container may begin with an empty environment, so the job's Python asks the script for these.
 JOB_VARIABLES = (
@@ -124,7 +124,7 @@ def _export_lines(variables: Mapping[str, str]) -> list[str]:
     return [f"export {name}={shlex.quote(value)}" for name, value in variables.items()]
 
 
-class ThroughScript(Slurm):
+class ScriptSlurmClient(SlurmClient):
     """Calls Slurm through the batch script that has started this process."""
 
     def __init__(self) -> None:
@@ -149,7 +149,7 @@ class ThroughScript(Slurm):
                 "With podman or docker, add -i."
             ) from None
         if status == _NO_ANSWER:
-            raise Unanswered(f"{command[0]} has not answered within {LIMIT_S:g} s.")
+            raise SlurmUnanswered(f"{command[0]} has not answered within {LIMIT_S:g} s.")
         if not status.isdecimal():
             raise Error(f"the batch script has given an invalid answer to {command[0]}.")
         return subprocess.CompletedProcess(command, int(status), output, output)

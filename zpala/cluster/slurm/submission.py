@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from zpala.cluster.plan import has_submitted
-from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, Slurm, call_patiently
+from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, SlurmClient, call_patiently
 from zpala.cluster.slurm.job import read_note
-from zpala.errors import ConfigError, Error, NetworkError, RunDirectoryError, Unanswered, Unknown
-from zpala.runs.rendezvous import BEAT_S, Entry, Meeting, node_name
+from zpala.errors import ConfigError, Error, NetworkError, RunDirectoryError, SlurmStateUnknown, SlurmUnanswered
+from zpala.runs.rendezvous import BEAT_S, Rendezvous, RendezvousEntry, node_name
 
 PATIENCE_S = 300.0  # longest time for which one step is repeated
 SEE_SINFO = "sinfo lists the partitions, with their time limits and machines."
@@ -40,7 +40,7 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
-class JobLimit(ConfigError):
+class JobLimitReached(ConfigError):
     """Slurm accepts no further job of this user or account."""
 
 
@@ -81,10 +81,10 @@ def refuse_early(text: str) -> None:
     """Raises ConfigError if Slurm would refuse any job with the options ``text``. It needs no PyTorch."""
     options = sbatch_options(text)
     try:
-        Slurm.of_this_shell(options.cluster).call("sbatch", "--test-only", *options.arguments, "--wrap=true")
+        SlurmClient.of_this_shell(options.cluster).call("sbatch", "--test-only", *options.arguments, "--wrap=true")
     except NetworkError as refusal:
         # The command may only return to its jobs, or the run may know a cluster that this shell doesn't name.
-        may_be_wrong = isinstance(refusal, Unanswered) or _JOB_LIMIT.search(str(refusal)) or has_submitted(text)
+        may_be_wrong = isinstance(refusal, SlurmUnanswered) or _JOB_LIMIT.search(str(refusal)) or has_submitted(text)
         if not may_be_wrong:
             raise ConfigError(f"sbatch refuses --slurm {shlex.quote(text)}:\n{refusal}\n{SEE_SINFO}") from None
 
@@ -122,9 +122,9 @@ class Submission:
             while any(job.is_ending for job in jobs) and time.monotonic() < deadline:  # They may come back.
                 time.sleep(1.0)
                 jobs = self.patiently(self._living_jobs)
-        except Unknown as error:
+        except SlurmStateUnknown as error:
             may_have_jobs = any(read_note(self.run, rank).exit_code is None for rank in range(earlier_nodes))
-            if isinstance(error, Unanswered) or may_have_jobs:
+            if isinstance(error, SlurmUnanswered) or may_have_jobs:
                 raise
             jobs = []
         self._has_strays = any(job.is_held for job in jobs)
@@ -139,17 +139,17 @@ class Submission:
         """Submits the job of the node ``rank`` on hold, and returns the notices of sbatch.
 
         Raises:
-            ConfigError: Slurm refuses the job. It is a ``JobLimit`` if there are too many.
+            ConfigError: Slurm refuses the job. It is a ``JobLimitReached`` if there are too many.
             Unanswered: Slurm has not answered for ``PATIENCE_S``.
         """
         try:
             return self.patiently(partial(self._submit_once, rank, arguments))
-        except Unknown:
+        except SlurmStateUnknown:
             raise
         except NetworkError as refusal:
             text = f"sbatch has refused the job of {node_name(rank)}, so none was started:\n{refusal}"
             if _JOB_LIMIT.search(str(refusal)):
-                raise JobLimit(text) from None
+                raise JobLimitReached(text) from None
             raise ConfigError(f"{text}\n{SEE_SINFO}") from None
 
     def confirm(self) -> list[Job]:
@@ -158,7 +158,7 @@ class Submission:
         def attempt() -> list[Job]:
             jobs = self._cancel_strays()
             if missing := set(self.ids.values()) - {job.id for job in jobs}:
-                raise Unanswered(f"squeue doesn't list the new job {min(missing)} as one of {self.run}.")
+                raise SlurmUnanswered(f"squeue doesn't list the new job {min(missing)} as one of {self.run}.")
             return jobs
 
         return self.patiently(attempt)
@@ -203,7 +203,7 @@ class Submission:
         self._has_called_sbatch = True
         try:
             output, notices = slurm.call("sbatch", "--hold", *arguments)
-        except Unanswered:
+        except SlurmUnanswered:
             self._has_strays = self._was_unanswered = True
             raise
         if (match := _JOB_ID.search(output)) is None:
@@ -223,9 +223,9 @@ class Submission:
     def _living_jobs(self) -> list[Job]:
         return [job for job in self.queue.all_jobs() if not job.has_ended]
 
-    def _unlisted_node(self, nodes: int) -> Entry | None:
+    def _unlisted_node(self, nodes: int) -> RendezvousEntry | None:
         """Returns the entry of a node that has no job, but whose sign of life changes."""
-        meeting = Meeting(self.run)
+        meeting = Rendezvous(self.run)
         entries = [
             meeting.newest(rank) for rank in meeting.listing().starts.keys() - self.existing.keys() if rank < nodes
         ]

@@ -16,8 +16,8 @@ from gymnasium.wrappers import AtariPreprocessing, FrameStackObservation, TimeLi
 from numpy.typing import NDArray
 
 from zpala.environments.adapters.atari_arguments import AtariArguments, atari_arguments
-from zpala.environments.adapters.base import Outcome, SingleSimulator
-from zpala.environments.adapters.vector import VectorSimulator
+from zpala.environments.adapters.base import SingleEnvAdapter, StepResult
+from zpala.environments.adapters.vector import VectorEnvAdapter
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.wrapping.wrappers import wrap
 from zpala.errors import UnsupportedEnvironment
@@ -75,7 +75,7 @@ def atari_vector(rom: str, num_envs: int, num_threads: int, settings: Environmen
     return env
 
 
-class AtariSimulator(VectorSimulator):
+class AtariVectorAdapter(VectorEnvAdapter):
     """ALE's vector environment. It counts the steps itself, because ALE's time limit includes the initial no-ops."""
 
     def __init__(self, env: VectorEnv[Any, Any, Any], settings: EnvironmentConfig) -> None:
@@ -89,7 +89,7 @@ class AtariSimulator(VectorSimulator):
         self._lengths[:] = self._referee.idle_steps[:] = 0
         return observations
 
-    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+    def step(self, actions: NDArray[Any], row: StepRow) -> StepResult:
         lives_before = self._info["lives"]
         outcome = super().step(actions, row)
         self._lengths = np.where(row.terminated | row.truncated, 0, self._lengths + 1)
@@ -108,7 +108,7 @@ class AtariSimulator(VectorSimulator):
         return outcome._replace(ended=ended, warning=STUCK if stuck.any() else "")
 
 
-class SingleAtariSimulator(SingleSimulator):
+class SingleAtariAdapter(SingleEnvAdapter):
     """One game inside Gymnasium's preprocessing, and then inside the user's wrappers."""
 
     def __init__(self, rom: str, settings: EnvironmentConfig) -> None:
@@ -125,7 +125,7 @@ class SingleAtariSimulator(SingleSimulator):
         self._referee.idle_steps[:] = 0
         return super().reset(seeds)
 
-    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+    def step(self, actions: NDArray[Any], row: StepRow) -> StepResult:
         lives_before = self._emulator.lives()
         outcome = super().step(actions, row)
         if self._referee.judge(row, lives_before, self._emulator.lives()).any():

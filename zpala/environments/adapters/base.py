@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 
 from zpala.environments.adapters.episode_metrics import metrics_of
 from zpala.environments.registry import OLD_GYM
-from zpala.environments.spaces.formats import Format
+from zpala.environments.spaces.formats import StorageFormat
 from zpala.environments.step_validation import NotFinite, finite_reward, values_of
-from zpala.environments.wrapping.attributes import Attributes
+from zpala.environments.wrapping.attributes import AttributeUpdater
 from zpala.environments.wrapping.wrappers import inner_rewards
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.rollout import StepRow
@@ -28,7 +28,7 @@ from zpala.rl.spec import MASK
 MASK_METHOD = "action_masks"  # The method that offers a mask to sb3-contrib's MaskablePPO.
 
 
-class Outcome(NamedTuple):
+class StepResult(NamedTuple):
     """The results of a step that the rollout doesn't store, for a simulator's n environments."""
 
     rewards: Any  # the raw rewards, as one number or f64[n]
@@ -38,7 +38,7 @@ class Outcome(NamedTuple):
     warning: str = ""  # The pool logs each text once.
 
 
-class Simulator(ABC):
+class EnvAdapter(ABC):
     """Resets and steps one object of the user's, and writes the results as a rollout stores them.
 
     Methods raise ``UnsupportedEnvironment`` if the results break Gymnasium's interface, and
@@ -46,7 +46,7 @@ class Simulator(ABC):
     """
 
     agents: Sequence[Hashable] = ()  # the possible agents of a ``ParallelEnv``
-    format: Format  # It is final after the first reset, which shows any masks.
+    format: StorageFormat  # It is final after the first reset, which shows any masks.
     acting: NDArray[np.bool_] | None = None  # whether each agent's next action will be used
     past_actions: NDArray[np.float32] | None = None  # each column's averages of ``ActionMemory``, after a step
     resets_itself = False  # whether ``step`` also begins the next episodes
@@ -54,7 +54,7 @@ class Simulator(ABC):
 
     def __init__(self, env: Any, observation_space: gymnasium.Space[Any], action_space: gymnasium.Space[Any]) -> None:
         self.env = env
-        self.attributes = Attributes(env)
+        self.attributes = AttributeUpdater(env)
         self.observation_space = observation_space
         self.action_space = action_space
         self.own_action_space = action_space  # that of the environment without ``environment.wrappers``
@@ -72,7 +72,7 @@ class Simulator(ABC):
         """Writes the result of a reset into the observations ``rows``."""
 
     @abstractmethod
-    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+    def step(self, actions: NDArray[Any], row: StepRow) -> StepResult:
         """Steps once. It copies the results, because the user's object may reuse its arrays."""
 
     @abstractmethod
@@ -110,7 +110,7 @@ class Simulator(ABC):
             self.format.bare(rows)[...] = 0
 
 
-class SingleSimulator(Simulator):
+class SingleEnvAdapter(EnvAdapter):
     """An ordinary Gymnasium environment."""
 
     def __init__(self, env: gymnasium.Env[Any, Any]) -> None:
@@ -147,7 +147,7 @@ class SingleSimulator(Simulator):
         self._observation = observation
         self.store(observation, self._mask(observation, info), rows, terminated=False)
 
-    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+    def step(self, actions: NDArray[Any], row: StepRow) -> StepResult:
         returned = values_of("step", self.env.step(actions[0]))
         observation, reward, terminated, truncated, info = returned
         self._observation = observation
@@ -165,7 +165,7 @@ class SingleSimulator(Simulator):
         if self._inner_rewards is not None:
             reward = self._inner_rewards.pop_raw_reward(reward)
         row.raw_reward[0] = reward
-        return Outcome(reward, True, {0: metrics_of(info)} if has_ended else {})
+        return StepResult(reward, True, {0: metrics_of(info)} if has_ended else {})
 
     def own_observations(self) -> Mapping[int, Any]:
         return {0: self._observation if self._inner_rewards is None else self._inner_rewards.own_observation}

@@ -14,15 +14,15 @@ from gymnasium.envs.registration import load_env_creator
 from gymnasium.vector import VectorEnv
 from gymnasium.wrappers import TimeLimit
 
-from zpala.environments.adapters.atari import AtariSimulator, SingleAtariSimulator, atari_vector
+from zpala.environments.adapters.atari import AtariVectorAdapter, SingleAtariAdapter, atari_vector
 from zpala.environments.adapters.atari_arguments import atari_arguments, atari_protocol, beyond_vector
-from zpala.environments.adapters.base import Simulator, SingleSimulator
+from zpala.environments.adapters.base import EnvAdapter, SingleEnvAdapter
 from zpala.environments.adapters.instances import PARAMETER, Instance
-from zpala.environments.adapters.multi_agent import AgentsSimulator
-from zpala.environments.adapters.vector import NAME_ONE_ENVIRONMENT, VectorSimulator
+from zpala.environments.adapters.multi_agent import PettingZooAdapter
+from zpala.environments.adapters.vector import NAME_ONE_ENVIRONMENT, VectorEnvAdapter
 from zpala.environments.registry import OLD_GYM, AtariGame, Factory, resolve
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.spaces.formats import Format, spec_of
+from zpala.environments.spaces.formats import StorageFormat, spec_of
 from zpala.environments.spaces.observations import describe_spaces
 from zpala.environments.wrapping.unwrap import is_parallel, is_turn_based
 from zpala.environments.wrapping.wrappers import wrap, wrap_agents, wrapper_label
@@ -82,7 +82,9 @@ def takes_instance(env_id: str) -> bool:
     return make is not None and PARAMETER in inspect.signature(make).parameters
 
 
-def create_simulator(settings: EnvironmentConfig, instance: Instance, num_envs: int = 1, threads: int = 1) -> Simulator:
+def create_simulator(
+    settings: EnvironmentConfig, instance: Instance, num_envs: int = 1, threads: int = 1
+) -> EnvAdapter:
     """Creates one simulator inside its wrappers. Call it in the thread that will step it.
 
     ``num_envs`` is the size of a vector environment, and ``threads`` applies only to Atari games.
@@ -94,9 +96,9 @@ def create_simulator(settings: EnvironmentConfig, instance: Instance, num_envs: 
         if settings.action_memory:
             raise UnsupportedEnvironment("action_memory doesn't work for Atari games, whose frames are stacked instead")
         if is_vector(settings):
-            return AtariSimulator(atari_vector(named.rom, num_envs, threads, settings), settings)
+            return AtariVectorAdapter(atari_vector(named.rom, num_envs, threads, settings), settings)
         with _constructing(settings.id):
-            return SingleAtariSimulator(named.rom, settings)
+            return SingleAtariAdapter(named.rom, settings)
     if settings.life_loss:
         raise UnsupportedEnvironment(
             "life_loss works only for Atari games. Set environment.life_loss = false. "
@@ -130,13 +132,13 @@ def create_simulator(settings: EnvironmentConfig, instance: Instance, num_envs: 
         raise
 
 
-def _vector_simulator(env: Any, num_envs: int) -> Simulator:
+def _vector_simulator(env: Any, num_envs: int) -> EnvAdapter:
     if not isinstance(env, VectorEnv):
         raise UnsupportedEnvironment(
             f"a factory that takes num_envs must return a gymnasium.vector.VectorEnv, not {env!r}. "
             f"Otherwise, {NAME_ONE_ENVIRONMENT}"
         )
-    simulator = VectorSimulator(env)
+    simulator = VectorEnvAdapter(env)
     if env.num_envs != num_envs:
         raise UnsupportedEnvironment(
             f"for num_envs={num_envs}, the factory returned {env.num_envs} environments. Return as "
@@ -145,13 +147,13 @@ def _vector_simulator(env: Any, num_envs: int) -> Simulator:
     return simulator
 
 
-def _wrapped(env: Any, settings: EnvironmentConfig, step_limit: int | None) -> Simulator:
+def _wrapped(env: Any, settings: EnvironmentConfig, step_limit: int | None) -> EnvAdapter:
     if isinstance(env, gymnasium.Env):
         env = env if step_limit is None else TimeLimit(env, step_limit)
-        return SingleSimulator(wrap(env, settings.wrappers))
+        return SingleEnvAdapter(wrap(env, settings.wrappers))
     if is_parallel(env):
         env, inner = wrap_agents(env, settings.wrappers)
-        return AgentsSimulator(env, step_limit, inner)
+        return PettingZooAdapter(env, step_limit, inner)
     if is_turn_based(env):
         raise UnsupportedEnvironment(
             "the factory returned an AECEnv, whose agents take turns. Name the module's "
@@ -170,13 +172,13 @@ def _wrapped(env: Any, settings: EnvironmentConfig, step_limit: int | None) -> S
     )
 
 
-def describe_simulator(settings: EnvironmentConfig, simulator: Simulator) -> Format:
+def describe_simulator(settings: EnvironmentConfig, simulator: EnvAdapter) -> StorageFormat:
     """Returns the format of a simulator without masks, which only its first reset shows."""
     observation, action = simulator.observation_space, simulator.action_space
     named = resolve(settings.id)
     is_atari = isinstance(named, AtariGame)
     unwrapped = None
-    if isinstance(simulator, SingleSimulator) and not is_atari:
+    if isinstance(simulator, SingleEnvAdapter) and not is_atari:
         # The innermost environment may have no observation space, if a wrapper defines it.
         unwrapped = getattr(simulator.env.unwrapped, "observation_space", None)
     spec = replace(
@@ -190,10 +192,10 @@ def describe_simulator(settings: EnvironmentConfig, simulator: Simulator) -> For
         arguments = atari_arguments(settings)
         has_grey_frames = arguments.grayscale and arguments.obs_type != "ram" and not settings.wrappers
         spec = replace(spec, frame_skip=arguments.frames_per_step, atari=has_grey_frames)
-    return Format(spec, observation, action, simulator.agents)
+    return StorageFormat(spec, observation, action, simulator.agents)
 
 
-def final_format(settings: EnvironmentConfig, simulator: Simulator, first: Any) -> Format:
+def final_format(settings: EnvironmentConfig, simulator: EnvAdapter, first: Any) -> StorageFormat:
     """Adds room for any controller's action, and for a mask if ``first``, the result of a reset, has one."""
     format = simulator.format
     spec = format.spec
@@ -201,7 +203,7 @@ def final_format(settings: EnvironmentConfig, simulator: Simulator, first: Any) 
         spec = spec.with_masks()
     if settings.is_corrected:
         spec = spec.with_controller(settings.max_correction)
-    return Format(spec, format.observation_space, format.action_space, format.agents)
+    return StorageFormat(spec, format.observation_space, format.action_space, format.agents)
 
 
 def _protocol(settings: EnvironmentConfig) -> str:

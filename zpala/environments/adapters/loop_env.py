@@ -21,7 +21,7 @@ Result = Step | BaseException
 _STOP = object()  # It takes the place of an action.
 
 
-class Agent:
+class AgentHandle:
     """The solver's end of one episode. ``LoopEnv`` describes how the user's function calls it."""
 
     class Stopped(BaseException):
@@ -51,7 +51,7 @@ class Agent:
         self._report((observation, reward, terminated, not terminated, info or {}))
         self._is_over = True
 
-    def play(self, simulate: Callable[[Agent, int], object], seed: int) -> None:
+    def play(self, simulate: Callable[[AgentHandle, int], object], seed: int) -> None:
         """Runs ``simulate``, and reports its exception, or the end of the episode if it doesn't."""
         try:
             # OpenMP has a limit for each thread, and was loaded before a worker set this variable.
@@ -126,7 +126,7 @@ class LoopEnv(gymnasium.Env[Any, Any]):
         self.close()
         self._actions, self._results = SimpleQueue(), SimpleQueue()
         self._thread = threading.Thread(
-            target=Agent(self._actions, self._results).play,
+            target=AgentHandle(self._actions, self._results).play,
             args=(self._simulate, int(self.np_random.integers(2**31))),
             name="simulate",
             daemon=True,  # A solver that hangs must not keep its process alive.

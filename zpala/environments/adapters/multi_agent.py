@@ -20,7 +20,7 @@ import gymnasium
 import numpy as np
 from numpy.typing import NDArray
 
-from zpala.environments.adapters.base import Outcome, Simulator, mask_of
+from zpala.environments.adapters.base import EnvAdapter, StepResult, mask_of
 from zpala.environments.adapters.episode_metrics import mean_info, metrics_of
 from zpala.environments.step_validation import NotFinite, finite_reward, values_of
 from zpala.errors import UnsupportedEnvironment
@@ -31,8 +31,8 @@ _PADDING = {"observation_space": "pad_observations_v0", "action_space": "pad_act
 ByAgent = Mapping[Hashable, Any]
 
 
-class AgentsSimulator(Simulator):
-    """A ``ParallelEnv``. If it has wrappers, ``inner`` is the ``InnerAgentRewards`` below them."""
+class PettingZooAdapter(EnvAdapter):
+    """A ``ParallelEnv``. If it has wrappers, ``inner`` is the ``RecordRawAgentRewards`` below them."""
 
     def __init__(self, env: Any, max_episode_steps: int | None = None, inner: Any = None) -> None:
         self.agents = list(getattr(env, "possible_agents", None) or ())
@@ -92,7 +92,7 @@ class AgentsSimulator(Simulator):
         observations, infos = first
         self._store_agents(self._active, observations, infos, {}, rows)
 
-    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+    def step(self, actions: NDArray[Any], row: StepRow) -> StepResult:
         returned = self.env.step({agent: actions[self._columns[agent]] for agent in self._listed_agents()})
         observations, rewards, terminations, truncations, infos = _checked_dictionaries("step", returned)
         self._step_infos = infos
@@ -130,10 +130,10 @@ class AgentsSimulator(Simulator):
 
         return_change = self._add_to_return(rewards, row.raw_reward)
         if self._active:
-            return Outcome(return_change, True, {})
+            return StepResult(return_change, True, {})
         shared_info = {name: value for name, value in infos.items() if name not in self._columns}
         metrics = metrics_of(mean_info(self._last_infos.values()) | shared_info)
-        return Outcome(return_change, True, {0: metrics})
+        return StepResult(return_change, True, {0: metrics})
 
     def own_observations(self) -> Mapping[int, Any]:
         observations = self._observations if self._inner_rewards is None else self._inner_rewards.own_observations

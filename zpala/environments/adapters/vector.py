@@ -16,7 +16,7 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import iterate
 from numpy.typing import NDArray
 
-from zpala.environments.adapters.base import Outcome, Simulator
+from zpala.environments.adapters.base import EnvAdapter, StepResult
 from zpala.environments.adapters.episode_metrics import last_info, metrics_of
 from zpala.environments.step_validation import REWARD_MAX, NotFinite, values_of
 from zpala.errors import UnsupportedEnvironment
@@ -26,7 +26,7 @@ from zpala.rl.spec import MASK
 NAME_ONE_ENVIRONMENT = "name a factory that returns one gymnasium.Env or a pettingzoo.ParallelEnv"
 
 
-class VectorSimulator(Simulator):
+class VectorEnvAdapter(EnvAdapter):
     """A Gymnasium ``VectorEnv``, whose environments crash and are replaced together."""
 
     resets_itself = True
@@ -58,7 +58,7 @@ class VectorSimulator(Simulator):
         if problem := self.format.not_finite(rows):
             raise NotFinite(problem)
 
-    def step(self, actions: NDArray[Any], row: StepRow) -> Outcome:
+    def step(self, actions: NDArray[Any], row: StepRow) -> StepResult:
         returned = values_of("step", self.env.step(actions))
         observations, rewards, terminated, truncated, self._info = returned
         stepped = ~self._resetting
@@ -85,7 +85,7 @@ class VectorSimulator(Simulator):
             failure = self._drop_not_finite(row, rewards, ended)
             stepped = row.valid.copy()
         row.reward[...] = row.raw_reward[...] = rewards
-        return Outcome(rewards, stepped, ended, failure)
+        return StepResult(rewards, stepped, ended, failure)
 
     def own_observations(self) -> Mapping[int, Any]:
         observations = enumerate(iterate(self.env.observation_space, self._observations))
@@ -123,7 +123,7 @@ class VectorSimulator(Simulator):
     def _drop_not_finite(self, row: StepRow, rewards: NDArray[np.float64], ended: dict[int, Any]) -> NotFinite | None:
         """Takes back the steps that have NaN or infinity, and returns the failure, if any.
 
-        Terminal observations only become 0; see ``Simulator.store``.
+        Terminal observations only become 0; see ``EnvAdapter.store``.
         """
         self.format.bare(row.final_observation)[row.terminated] = 0
         if self._resets_on_next_step:

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from zpala.environments.spaces.action_memory import PART, ActionMemory
 from zpala.environments.spaces.actions import CHOICES_MAX, action_space, for_simulator
-from zpala.environments.spaces.observations import ONE_HOT_MAX, Packing
+from zpala.environments.spaces.observations import ONE_HOT_MAX, ObservationEncoder
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Actions, Box
 from zpala.rl.observations import unpack
@@ -25,7 +25,7 @@ from zpala.rl.rollout import Rollout, StepRow
 from zpala.rl.spec import MASK, EnvironmentSpec
 
 
-class Format:
+class StorageFormat:
     """Stores one environment's observations and masks, and converts the policy's actions for it.
 
     The spaces are those of one agent. ``agents`` are the possible agents of a ``ParallelEnv``.
@@ -43,13 +43,13 @@ class Format:
         self.action_space = action_space
         self.agents = agents
         self.memory = ActionMemory(action_space) if spec.action_memory else None
-        self.packing = Packing(observation_space, self.memory.size if self.memory else 0)
+        self.packing = ObservationEncoder(observation_space, self.memory.size if self.memory else 0)
         self.for_simulator = for_simulator(action_space)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles only Gymnasium's own classes, because the user's may hold the whole simulator."""
         plain_spaces = (_plain(self.observation_space), _plain(self.action_space))
-        return Format, (self.spec, *plain_spaces, self.agents)
+        return StorageFormat, (self.spec, *plain_spaces, self.agents)
 
     def empty_row(self, num_envs: int) -> StepRow:
         columns = self.spec.columns(num_envs)
@@ -118,7 +118,7 @@ def spec_of(
     """Describes Gymnasium's spaces as tensors. Raises UnsupportedEnvironment with advice."""
     actions = action_space(action)
     try:
-        packing = Packing(observation, ActionMemory(action).size if action_memory and actions else 0)
+        packing = ObservationEncoder(observation, ActionMemory(action).size if action_memory and actions else 0)
     except ValueError as error:
         options = " or ".join(f'--wrapper "{name}"' for name in _helpful_wrappers(observation))
         advice = "Write a gymnasium.ObservationWrapper and name it: --wrapper path/to/file.py:Class"
@@ -166,7 +166,7 @@ def _helpful_wrappers(space: spaces.Space[Any]) -> list[str]:
 
 def _can_be_stored(space: spaces.Space[Any]) -> bool:
     with suppress(ValueError):
-        return bool(Packing(space).leaves)
+        return bool(ObservationEncoder(space).leaves)
     return False
 
 

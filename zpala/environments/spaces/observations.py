@@ -48,7 +48,7 @@ SINGLE_PART = "observation"  # the name of an observation of one array beside th
 Keys = tuple[str | int, ...]  # the keys and indices that lead to an array in a Dict or Tuple
 
 
-class Packing:
+class ObservationEncoder:
     """Converts each observation of a Gymnasium space to one array of ``shape`` and ``dtype``.
 
     With a ``memory_size``, a last part has room for that many averages of past actions, and ``pack`` leaves it
@@ -92,7 +92,7 @@ class Packing:
             and observations.dtype == self.leaves[0].space_dtype
             and observations.shape in (self.shape, rows.shape)
         ):
-            # This shortcut is several times as fast as the checks in ``Leaf.read``.
+            # This shortcut is several times as fast as the checks in ``LeafEncoder.read``.
             rows[...] = observations
             return
         for leaf, into in zip(self.leaves, self._views(rows), strict=True):
@@ -127,7 +127,7 @@ def leaves(space: spaces.Space[Any], path: Keys = ()) -> Iterator[tuple[Keys, sp
         yield path, space
 
 
-class Leaf(ABC):
+class LeafEncoder(ABC):
     """Checks one array of an observation, and converts it to the stored ``shape`` and ``dtype``."""
 
     shape: tuple[int, ...]
@@ -185,7 +185,7 @@ class Leaf(ABC):
         return array
 
 
-class Numbers(Leaf):
+class BoxEncoder(LeafEncoder):
     """Converts an array of a Box or MultiBinary space."""
 
     def __init__(self, path: Keys, space: spaces.Box | spaces.MultiBinary) -> None:
@@ -223,7 +223,7 @@ class Numbers(Leaf):
             into[...] = values
 
 
-class Choices(Leaf):
+class OneHotEncoder(LeafEncoder):
     """Converts a Discrete or MultiDiscrete observation to concatenated one-hot vectors."""
 
     def __init__(self, path: Keys, space: spaces.Discrete | spaces.MultiDiscrete[Any]) -> None:
@@ -283,17 +283,17 @@ def _label(path: Keys) -> str:
     return f"the observation {'.'.join(map(str, path))!r}" if path else "the observation"
 
 
-def _leaf_for(path: Keys, space: spaces.Space[Any]) -> Leaf:
+def _leaf_for(path: Keys, space: spaces.Space[Any]) -> LeafEncoder:
     label = _label(path)
     if isinstance(space, spaces.Discrete | spaces.MultiDiscrete):
         if sum(sizes(space)) > ONE_HOT_MAX:
             raise ValueError(f"{label} is {space}, which has more than {ONE_HOT_MAX:,} values")
-        return Choices(path, space)
+        return OneHotEncoder(path, space)
     if not isinstance(space, spaces.Box | spaces.MultiBinary):
         raise ValueError(f"{label} is of the type {type(space).__name__}")
     if 0 in space.shape:
         raise ValueError(f"{label} has the shape {space.shape}, so it contains no numbers")
-    return Numbers(path, space)
+    return BoxEncoder(path, space)
 
 
 def _image_order(shape: tuple[int, ...], low: NDArray[Any], high: NDArray[Any]) -> tuple[int, ...] | None:

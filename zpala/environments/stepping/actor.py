@@ -18,9 +18,9 @@ from typing import NamedTuple
 import zmq
 
 from zpala.environments.stepping.crashes import Crash
-from zpala.environments.stepping.runner import Host, Job, Reply, Request
-from zpala.environments.stepping.timeouts import Call, Limits
-from zpala.environments.stepping.worker import Worker, WorkerLost
+from zpala.environments.stepping.runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
+from zpala.environments.stepping.timeouts import CallKind, CallTimeouts
+from zpala.environments.stepping.worker import WorkerLost, WorkerProcess
 from zpala.rl.rollout import StepRow
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.tuning import flush_denormals
@@ -29,27 +29,27 @@ from zpala.transport import sockets
 _socket_numbers = itertools.count()
 
 
-class Calling(NamedTuple):
+class ActiveCall(NamedTuple):
     """The call that an actor is making, and the time at which it began."""
 
     simulator: int
-    call: Call
+    call: CallKind
     since: float
 
 
 class Actor:
     """A thread that carries out the pool's requests, one at a time."""
 
-    def __init__(self, job: Job, in_worker: bool, limits: Limits) -> None:
-        self.calling: Calling | None = None  # Only the actor's thread writes it.
+    def __init__(self, job: RunnerSpec, in_worker: bool, limits: CallTimeouts) -> None:
+        self.calling: ActiveCall | None = None  # Only the actor's thread writes it.
         self.limits = limits
         self._job = job
-        self._host = None if in_worker else Host(job, self._announce)
-        self._worker: Worker | None = None
+        self._host = None if in_worker else EnvRunner(job, self._announce)
+        self._worker: WorkerProcess | None = None
         self._needs_new_worker = False
-        self._work: tuple[Request, StepRow | None]
-        self._result: Reply | BaseException
-        self._abandoned: tuple[Calling, str] | None = None  # a call, and why it was given up
+        self._work: tuple[RunnerRequest, StepRow | None]
+        self._result: RunnerReply | BaseException
+        self._abandoned: tuple[ActiveCall, str] | None = None  # a call, and why it was given up
         self._is_stopping = False
         self._has_replied = False
         address = f"inproc://actor-{next(_socket_numbers)}"
@@ -61,7 +61,7 @@ class Actor:
 
     # ---- in the pool's thread --------------------------------------------------------------------
 
-    def send(self, request: Request, row: StepRow | None) -> None:
+    def send(self, request: RunnerRequest, row: StepRow | None) -> None:
         """Starts the work, and returns at once."""
         self._work = (request, row)
         self.socket.send(b"", zmq.DONTWAIT)
@@ -75,8 +75,8 @@ class Actor:
         self._has_replied = True
         return True
 
-    def take_reply(self) -> Reply:
-        """Returns the reply, after ``Threads.answered`` has named this actor."""
+    def take_reply(self) -> RunnerReply:
+        """Returns the reply, after ``ActorRuntime.answered`` has named this actor."""
         if not self._has_replied:
             self.socket.recv()
         self._has_replied = False
@@ -84,7 +84,7 @@ class Actor:
             raise self._result
         return self._result
 
-    def abandon(self, calling: Calling, problem: str) -> None:
+    def abandon(self, calling: ActiveCall, problem: str) -> None:
         """Gives up a worker's call, which the reply then reports as a crash with ``problem``."""
         self._abandoned = (calling, problem)
 
@@ -122,26 +122,28 @@ class Actor:
             if self._host is None:
                 self._result = self._serve_in_worker(request, row)
             else:
-                self._result = Reply.empty(self._job)
+                self._result = RunnerReply.empty(self._job)
                 self._host.serve(request, row, self._result)
         except BaseException as error:  # It is not the simulator's, so the pool raises it.
             self._result = error
         self._end_call()
 
-    def _serve_in_worker(self, request: Request, row: StepRow | None) -> Reply:
+    def _serve_in_worker(self, request: RunnerRequest, row: StepRow | None) -> RunnerReply:
         if self._needs_new_worker:
             self._close_worker()
         if request.starts:
-            self._announce(request.starts[0].simulator, Call.SPAWN)
+            self._announce(request.starts[0].simulator, CallKind.SPAWN)
         elif request.steps:
-            self._announce(request.steps[0], Call.STEP)
+            self._announce(request.steps[0], CallKind.STEP)
         else:
-            self._announce(0, Call.INSPECT)
+            self._announce(0, CallKind.INSPECT)
         if self._worker is None:
             try:
-                self._worker = Worker(self._job, self._announce, self._is_abandoned)
+                self._worker = WorkerProcess(self._job, self._announce, self._is_abandoned)
             except (ConnectionError, EOFError):  # The new process or the fork server was killed.
-                return replace(Reply.empty(self._job), crashes=[self._loss("its worker ended while it was starting")])
+                return replace(
+                    RunnerReply.empty(self._job), crashes=[self._loss("its worker ended while it was starting")]
+                )
         try:
             self._worker.serve(request, row)
         except WorkerLost as lost:
@@ -164,22 +166,22 @@ class Actor:
 
     def _close_worker(self) -> None:
         if self._worker is not None:
-            self.calling = Calling(0, Call.CLOSE, time.monotonic())
+            self.calling = ActiveCall(0, CallKind.CLOSE, time.monotonic())
             self._worker.close()
             self._worker = self.calling = None
             self._needs_new_worker = False
 
     def _is_abandoned(self) -> bool:
         calling = self.calling
-        if self._is_stopping and calling is not None and calling.call is not Call.CLOSE:
+        if self._is_stopping and calling is not None and calling.call is not CallKind.CLOSE:
             return True
         return self._abandoned is not None and self._abandoned[0] is calling
 
-    def _announce(self, simulator: int, call: Call) -> None:
+    def _announce(self, simulator: int, call: CallKind) -> None:
         now = self._end_call()
-        if self._is_stopping and call is not Call.CLOSE:
+        if self._is_stopping and call is not CallKind.CLOSE:
             raise KeyboardInterrupt  # A host lets it pass, so the remaining calls are skipped.
-        self.calling = Calling(simulator, call, now)
+        self.calling = ActiveCall(simulator, call, now)
 
     def _end_call(self) -> float:
         now = time.monotonic()
@@ -189,13 +191,13 @@ class Actor:
         return now
 
 
-class Threads:
+class ActorRuntime:
     """The pool's access to time and to actors. A test replaces it with a simulation."""
 
     def now(self) -> float:
         return time.monotonic()
 
-    def actor(self, job: Job, in_worker: bool, limits: Limits) -> Actor:
+    def actor(self, job: RunnerSpec, in_worker: bool, limits: CallTimeouts) -> Actor:
         return Actor(job, in_worker, limits)
 
     def answered(self, actors: Sequence[Actor], wait_s: float) -> list[Actor]:

@@ -18,7 +18,7 @@ from typing import NoReturn
 
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.step_validation import NotFinite
-from zpala.environments.stepping.timeouts import Call, Life, outage_s
+from zpala.environments.stepping.timeouts import CallKind, RetryState, outage_s
 from zpala.errors import ConfigError, EnvironmentFailed, UnsupportedEnvironment
 from zpala.system.user_code.imports import describe, install_advice
 from zpala.system.waiting import NOTICE_INTERVAL_S
@@ -43,7 +43,7 @@ class Crash:
     """
 
     simulator: int  # its index within its actor
-    call: Call
+    call: CallKind
     problem: str
     traceback: str = ""
     culprits: Sequence[int] = (0,)  # its environments whose actions may be the cause
@@ -54,7 +54,7 @@ class Crash:
     advice: str = ""  # the remedy if the simulator can't be created
 
     @classmethod
-    def of(cls, error: BaseException, simulator: int, call: Call, is_vector: bool) -> Crash:
+    def of(cls, error: BaseException, simulator: int, call: CallKind, is_vector: bool) -> Crash:
         """Describes the exception of a call. That of a vector environment has no known culprit."""
         if isinstance(error, NotFinite):
             problem = f"{error}, which is not a finite number"
@@ -111,21 +111,21 @@ class CrashMonitor:
         self._crashed_episodes += 1
         self._shortest_crashed = min(self._shortest_crashed, length)
 
-    def judge(self, crash: Crash, where: str, lives: Sequence[Life], longest: int, now: float) -> None:
+    def judge(self, crash: Crash, where: str, lives: Sequence[RetryState], longest: int, now: float) -> None:
         """Logs a crash, or raises the error that ends the command.
 
         ``where`` begins the message. ``longest`` is the length of the longest episode so far,
         finished or not.
         """
-        if crash.call is Call.CONTROL:
+        if crash.call is CallKind.CONTROL:
             if crash.is_timeout or not crash.ended_worker:  # Another simulator wouldn't help.
                 raise controller_error(self._settings, crash.problem, where) from crash.cause
             # Anything can kill a worker at any time, such as a lack of memory.
             where += f", in the controller {self._settings.controller_label}"
-        is_start = crash.call not in (Call.STEP, Call.RESET, Call.CONTROL, Call.INSPECT)
+        is_start = crash.call not in (CallKind.STEP, CallKind.RESET, CallKind.CONTROL, CallKind.INSPECT)
         if crash.is_unsupported:
             raise UnsupportedEnvironment(f"{where}: {crash.problem}")
-        if crash.call is Call.INSPECT or (self._strict and not is_start):
+        if crash.call is CallKind.INSPECT or (self._strict and not is_start):
             self._fail(crash, where)
         is_proven = not self._strict and (self.has_stepped or (is_start and self.has_started))
         # Simulators that start together may compete for a port, so each gets a second attempt.
@@ -157,7 +157,7 @@ class CrashMonitor:
 
     def _fail(self, crash: Crash, where: str, reason: str = "") -> NoReturn:
         """Raises the crash as an error. A simulator that was never created has wrong settings."""
-        if crash.call is not Call.CREATE or reason:
+        if crash.call is not CallKind.CREATE or reason:
             raise EnvironmentFailed(f"{where}: {crash.problem}{reason}") from crash.cause
         args = self._settings.args
         given = ", ".join(f"{name}={value!r}" for name, value in args.items()) or "no arguments"

@@ -21,7 +21,7 @@ class Episode(NamedTuple):
     seed: int | None = None  # only if the pool gives every episode one
 
 
-class Accounts:
+class EpisodeTracker:
     """Sums the rewards and steps of each environment's running episode."""
 
     def __init__(self, num_envs: int) -> None:

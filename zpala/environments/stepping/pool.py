@@ -3,11 +3,11 @@
 The pool divides the simulators into *groups*, one for each actor thread. ``send`` starts a group's
 step, and ``recv`` collects what has finished. The pool also does everything about time and failure:
 
-* **A call that never returns** is found by ``_check_calls``, with the limit of ``Limits.limit_s``.
+* **A call that never returns** is found by ``_check_calls``, with the limit of ``CallTimeouts.limit_s``.
   A worker is then killed, and the call counts as a crash. A thread can't be killed, so without
   workers the command ends.
 * **A crash** is handled by ``_take_crash``. The episode is truncated at its last good observation,
-  or terminated with ``environment.crash_penalty``. ``Life`` decides when the next attempt is due.
+  or terminated with ``environment.crash_penalty``. ``RetryState`` decides when the next attempt is due.
 * **While a simulator is down**, its steps are not valid. The first observation of its replacement
   becomes the next observation of its last step.
 """
@@ -27,16 +27,16 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from zpala.environments.adapters.base import Simulator
+from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.adapters.create import is_vector, takes_num_envs
 from zpala.environments.adapters.instances import Instance
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.spaces.formats import Format
-from zpala.environments.stepping.actor import Actor, Calling, Threads
+from zpala.environments.spaces.formats import StorageFormat
+from zpala.environments.stepping.actor import ActiveCall, Actor, ActorRuntime
 from zpala.environments.stepping.crashes import Crash, CrashMonitor, controller_error
-from zpala.environments.stepping.episodes import Accounts, Episode
-from zpala.environments.stepping.runner import Job, Reply, Request, Start, Started
-from zpala.environments.stepping.timeouts import PATIENCE, Call, Life, Limits, outage_s
+from zpala.environments.stepping.episodes import Episode, EpisodeTracker
+from zpala.environments.stepping.runner import RunnerReply, RunnerRequest, RunnerSpec, StartRequest, StartResult
+from zpala.environments.stepping.timeouts import PATIENCE, CallKind, CallTimeouts, RetryState, outage_s
 from zpala.environments.stepping.worker import INTERRUPT_S
 from zpala.environments.wrapping.attributes import ANY_NAME, Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState
@@ -44,7 +44,7 @@ from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.rollout import StepRow
 from zpala.rl.seeding import next_seed
 from zpala.system.threads import POLL_INTERVAL_S
-from zpala.system.waiting import FIRST_NOTICE_S, Notices
+from zpala.system.waiting import FIRST_NOTICE_S, WaitNotices
 
 _SMOOTHING = 0.1  # The weight of a new duration in a group's mean.
 # Other work may delay a group by this fraction of its mean step time.
@@ -54,13 +54,13 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Options:
+class PoolOptions:
     """The ways in which commands use a pool differently."""
 
     workers: int | None = None  # None takes the number from the settings.
     actors: int = 1  # the number of threads, if there are no workers
     threads: int = 1  # for Atari games
-    format: Format | None = None  # Without a trial's format, the first simulator finds it.
+    format: StorageFormat | None = None  # Without a trial's format, the first simulator finds it.
     kept: Actor | None = None  # The simulator of a trial's actor becomes the first one.
     states: Sequence[WrapperState] = ()  # They repeat if there are too few.
     frozen: bool = False  # whether the wrappers' running statistics stop learning
@@ -68,28 +68,28 @@ class Options:
     reseeds: bool = False
     deterministic: bool = False  # Wait for every start, and copy the states after every step.
     strict: bool = False  # A crash raises its error.
-    is_trial: bool = False  # see ``Request``
-    avoids_main_thread: bool = False  # see ``Job``
+    is_trial: bool = False  # see ``RunnerRequest``
+    avoids_main_thread: bool = False  # see ``RunnerSpec``
     has_worked: Callable[[], bool] = lambda: False  # see ``CrashMonitor``
     has_finished: bool = False  # whether an episode has ended without a crash before a resume
     check: Callable[[], None] = lambda: None  # Every wait calls it, and ends if it raises.
 
 
 @dataclass(slots=True, eq=False)
-class Group:
+class ActorGroup:
     """The simulators of one actor."""
 
     actor: Actor
     simulators: range  # their indices in the pool
-    lives: list[Life]
+    lives: list[RetryState]
     columns: slice = field(init=False)  # in the rollout
     row: StepRow = field(init=False)  # these columns of their last step
-    request: Request | None = None  # The actor is working on it.
+    request: RunnerRequest | None = None  # The actor is working on it.
     is_stepping: bool = False  # ``send`` has begun a step that ``recv`` hasn't returned yet.
     sent_at: float = 0.0
     step_s: float = 0.0  # the mean duration of a step
     state: WrapperState = field(default_factory=dict)  # The wrappers get it before the next step.
-    watched: tuple[Calling | None, float] = (None, 0.0)  # a call, and the seconds waited for it
+    watched: tuple[ActiveCall | None, float] = (None, 0.0)  # a call, and the seconds waited for it
 
     @property
     def is_up(self) -> bool:
@@ -101,17 +101,17 @@ class Group:
         return self.request is None and self.is_up
 
 
-class Ready(NamedTuple):
+class ReadyGroups(NamedTuple):
     """The groups whose step is written into its row, and the episodes that have ended."""
 
-    groups: list[Group]
+    groups: list[ActorGroup]
     episodes: list[Episode]
 
 
 class Pool:
     """Starts, steps, replaces and closes the simulators of n environments. One thread uses it.
 
-    Every method that waits may raise the errors of ``Options.check``, and
+    Every method that waits may raise the errors of ``PoolOptions.check``, and
 
     * ``ConfigError``, if the environment can't be created or breaks Gymnasium's interface,
     * ``EnvironmentFailed``, if a crash ends the command (see ``crashes.py``) or a thread hangs.
@@ -119,7 +119,7 @@ class Pool:
     Each environment has one of the ``instances``, and one of the ``seeds`` in [0, 2**31).
     """
 
-    format: Format  # ``start`` sets it.
+    format: StorageFormat  # ``start`` sets it.
     row: StepRow  # ``start`` and ``step`` write into it.
 
     def __init__(
@@ -127,8 +127,8 @@ class Pool:
         settings: EnvironmentConfig,
         instances: Sequence[Instance],
         seeds: Sequence[int],
-        options: Options = Options(),
-        threads: Threads = Threads(),  # noqa: B008 - it has no state
+        options: PoolOptions = PoolOptions(),
+        threads: ActorRuntime = ActorRuntime(),  # noqa: B008 - it has no state
     ) -> None:
         self.num_envs = len(seeds)
         self.busy_s = 0.0  # the duration of the last request, in a trial
@@ -147,10 +147,10 @@ class Pool:
                 actors = 1
             self._size = self.num_envs // actors
         count = self.num_envs // self._size
-        self._lives = [Life() for _ in range(count)]
+        self._lives = [RetryState() for _ in range(count)]
         self._states = list(islice(cycle(options.states or [{}]), count))
-        self._accounts = Accounts(self.num_envs)
-        self._limits = Limits(settings) if options.kept is None else options.kept.limits
+        self._accounts = EpisodeTracker(self.num_envs)
+        self._limits = CallTimeouts(settings) if options.kept is None else options.kept.limits
         self._monitor = CrashMonitor(settings, self.num_envs, options.strict, options.has_worked)
         self._monitor.has_started = options.format is not None
         self._monitor.has_finished = options.has_finished
@@ -161,17 +161,17 @@ class Pool:
         self._episodes: list[Episode] = []
         self._answer: Any = None
         self.warnings: set[str] = set()  # those of the simulators' steps
-        self._notices = Notices()
+        self._notices = WaitNotices()
         self._checked_at = threads.now()
         self._idle_s = 0.0  # the time that the caller has waited since the last step that counted
-        self.groups: list[Group] = []
+        self.groups: list[ActorGroup] = []
         for first, last in pairwise(count * number // actors for number in range(actors + 1)):
             actor = options.kept if first == 0 else None
             if actor is None:
                 atari_threads = max(1, options.threads // actors)
-                job = Job(settings, last - first, self._size, atari_threads, options.avoids_main_thread)
+                job = RunnerSpec(settings, last - first, self._size, atari_threads, options.avoids_main_thread)
                 actor = threads.actor(job, self.uses_workers, self._limits)
-            self.groups.append(Group(actor, range(first, last), self._lives[first:last]))
+            self.groups.append(ActorGroup(actor, range(first, last), self._lives[first:last]))
 
     def __enter__(self) -> Self:
         return self
@@ -207,7 +207,7 @@ class Pool:
             row.next_observation[group.columns] = group.row.next_observation
             group.row = row.part(group.columns)
 
-    def send(self, groups: Sequence[Group], actions: NDArray[Any], row: StepRow) -> None:
+    def send(self, groups: Sequence[ActorGroup], actions: NDArray[Any], row: StepRow) -> None:
         """Begins a step of ``groups``, and returns at once. None of them may be stepping.
 
         ``actions`` and ``row`` have the columns of all environments. The caller must leave the
@@ -226,12 +226,12 @@ class Pool:
             self._request(group, steps=steps, actions=actions[group.columns], next_seeds=seeds, state=group.state)
             group.state = {}
 
-    def recv(self, wait_s: float = POLL_INTERVAL_S) -> Ready:
+    def recv(self, wait_s: float = POLL_INTERVAL_S) -> ReadyGroups:
         """Waits at most ``wait_s`` seconds for any actor, and returns what has finished."""
         groups = self._receive(wait_s)
-        return Ready(groups, self.take_episodes())
+        return ReadyGroups(groups, self.take_episodes())
 
-    def has_stepped(self, groups: Sequence[Group]) -> bool:
+    def has_stepped(self, groups: Sequence[ActorGroup]) -> bool:
         """Returns whether ``groups`` have finished their step, and any simulator is up."""
         for group in groups:
             if group.request is not None and (self._options.deterministic or group.is_up):
@@ -245,7 +245,7 @@ class Pool:
             self._receive(POLL_INTERVAL_S)
         return self.take_episodes()
 
-    def inspect(self, function: Callable[[Simulator], Any]) -> Any:
+    def inspect(self, function: Callable[[EnvAdapter], Any]) -> Any:
         """Returns ``function(simulator)`` for the first simulator, which must be idle.
 
         It runs where the simulator does, so it and its result must be picklable.
@@ -255,7 +255,7 @@ class Pool:
             self._receive(POLL_INTERVAL_S)
         return self._answer
 
-    def take_last_steps(self) -> list[Group]:
+    def take_last_steps(self) -> list[ActorGroup]:
         """Returns the groups whose step has ended without a crash since ``recv``. Only ``close`` may follow."""
         stepping = {group.actor: group for group in self.groups if group.is_stepping}
         finished = []
@@ -279,9 +279,9 @@ class Pool:
                 calling = group.actor.calling
                 if calling is None:
                     continue
-                is_closing = calling.call is Call.CLOSE
+                is_closing = calling.call is CallKind.CLOSE
                 waited_s = now - max(began, calling.since) if is_closing else now - began
-                if waited_s > (self._limits.limit_s(Call.CLOSE) if is_closing else INTERRUPT_S):
+                if waited_s > (self._limits.limit_s(CallKind.CLOSE) if is_closing else INTERRUPT_S):
                     if not self.uses_workers:
                         have_all_ended = False
                         break
@@ -291,7 +291,7 @@ class Pool:
         return have_all_ended
 
     def release(self) -> Actor:
-        """Hands over the only actor with its open simulator, for ``Options.kept``."""
+        """Hands over the only actor with its open simulator, for ``PoolOptions.kept``."""
         return self.groups.pop().actor
 
     # ---- without waiting -------------------------------------------------------------------------
@@ -356,12 +356,14 @@ class Pool:
 
     # ---- requests and replies --------------------------------------------------------------------
 
-    def _request(self, group: Group, **work: Any) -> None:
+    def _request(self, group: ActorGroup, **work: Any) -> None:
         options = self._options
-        group.request = Request(self._args, copies_states=options.deterministic, is_trial=options.is_trial, **work)
+        group.request = RunnerRequest(
+            self._args, copies_states=options.deterministic, is_trial=options.is_trial, **work
+        )
         group.actor.send(group.request, group.row if "steps" in work else None)
 
-    def _start_due(self, group: Group, now: float) -> None:
+    def _start_due(self, group: ActorGroup, now: float) -> None:
         """Asks an idle actor to start those of its simulators whose pause is over."""
         starts = []
         for number, (simulator, life) in enumerate(zip(group.simulators, group.lives, strict=True)):
@@ -376,11 +378,13 @@ class Pool:
                 known_format = self._options.format if self._placeholder is None else self.format
                 state = self._states[simulator]
                 options = self._options
-                starts.append(Start(number, instance, seeds, known_format, state, options.frozen, options.reseeds))
+                starts.append(
+                    StartRequest(number, instance, seeds, known_format, state, options.frozen, options.reseeds)
+                )
         if starts:
             self._request(group, starts=starts)
 
-    def _receive(self, wait_s: float) -> list[Group]:
+    def _receive(self, wait_s: float) -> list[ActorGroup]:
         """Makes the attempts that are due, takes the replies, and returns the finished groups."""
         self._options.check()
         now = self._threads.now()
@@ -409,7 +413,7 @@ class Pool:
             self._check_calls(now)
         return finished
 
-    def _take_reply(self, group: Group, reply: Reply) -> None:
+    def _take_reply(self, group: ActorGroup, reply: RunnerReply) -> None:
         request = group.request
         assert request is not None  # noqa: S101
         group.request = None
@@ -435,7 +439,7 @@ class Pool:
         if request.steps and (reply.crashes or len(request.steps) < len(group.lives)):
             self._start_due(group, now)
 
-    def _take_start(self, group: Group, started: Started, args: Arguments) -> None:
+    def _take_start(self, group: ActorGroup, started: StartResult, args: Arguments) -> None:
         if self._placeholder is None:
             self._allocate(started)
         own_row = self._row_of(group, started.simulator)
@@ -452,7 +456,7 @@ class Pool:
         for environment in self._environments(simulator):
             self._accounts.started(environment, _values(args), self._seeds[environment] if self._reseeds else None)
 
-    def _allocate(self, started: Started) -> None:
+    def _allocate(self, started: StartResult) -> None:
         """Creates ``row`` and assigns the columns, when the first simulator has started."""
         self.format = started.format
         self._placeholder = started.observations[0]
@@ -463,7 +467,7 @@ class Pool:
             group.columns = slice(width * group.simulators.start, width * group.simulators.stop)
             group.row = self.row.part(group.columns)
 
-    def _take_steps(self, group: Group, reply: Reply, args: Arguments, now: float) -> None:
+    def _take_steps(self, group: ActorGroup, reply: RunnerReply, args: Arguments, now: float) -> None:
         first = self._size * group.simulators.start
         self._accounts.add(slice(first, first + len(reply.stepped)), reply.rewards, reply.stepped)
         for index, metrics in reply.ended.items():
@@ -482,7 +486,7 @@ class Pool:
         weight = _SMOOTHING if group.step_s else 1.0
         group.step_s += weight * (now - group.sent_at - group.step_s)
 
-    def _leave_out(self, group: Group, numbers: range | set[int]) -> None:
+    def _leave_out(self, group: ActorGroup, numbers: range | set[int]) -> None:
         """Marks the steps of these simulators of ``group`` as not made."""
         for number in numbers:
             row = self._row_of(group, number)
@@ -492,12 +496,12 @@ class Pool:
 
     # ---- failures --------------------------------------------------------------------------------
 
-    def _take_crash(self, group: Group, crash: Crash, args: Arguments, now: float) -> None:
+    def _take_crash(self, group: ActorGroup, crash: Crash, args: Arguments, now: float) -> None:
         """Ends the episodes that a crash has cut off, and lets its simulators wait."""
         simulator = group.simulators[crash.simulator]
         life = self._lives[simulator]
         where = self._place(simulator, crash)
-        if crash.call is Call.STEP and life.is_up and self._settings.crash_penalty is not None:
+        if crash.call is CallKind.STEP and life.is_up and self._settings.crash_penalty is not None:
             self._penalise(group, crash, self._settings.crash_penalty)
         lost = range(len(group.lives)) if crash.ended_worker else [crash.simulator]
         for number in lost:
@@ -508,7 +512,7 @@ class Pool:
         longest = max(self._accounts.longest, int(self._accounts.lengths.max()))
         self._monitor.judge(crash, where, self._lives, longest, now)
 
-    def _penalise(self, group: Group, crash: Crash, penalty: float) -> None:
+    def _penalise(self, group: ActorGroup, crash: Crash, penalty: float) -> None:
         """Turns the failed step of each culprit into a terminal step, which counts as work."""
         simulator = group.simulators[crash.simulator]
         agents = self.format.spec.agents
@@ -522,7 +526,7 @@ class Pool:
             self._accounts.add(self._environments(simulator)[index], -penalty, True)
             self._lives[simulator].failures = 0
 
-    def _cut_off(self, group: Group, number: int, args: Arguments) -> None:
+    def _cut_off(self, group: ActorGroup, number: int, args: Arguments) -> None:
         """Ends the running episodes of a simulator that is lost."""
         if group.is_stepping:
             row = self._row_of(group, number)
@@ -556,7 +560,7 @@ class Pool:
             )
             if not self.uses_workers:
                 name = self._name(group.simulators[calling.simulator])
-                if calling.call is Call.CONTROL:
+                if calling.call is CallKind.CONTROL:
                     raise controller_error(self._settings, problem, name)
                 raise EnvironmentFailed(f"{name}: {problem}. With --workers, a simulator that hangs is replaced.")
             group.actor.abandon(calling, problem)
@@ -571,7 +575,7 @@ class Pool:
     def _environments(self, simulator: int) -> range:
         return range(simulator * self._size, (simulator + 1) * self._size)
 
-    def _row_of(self, group: Group, number: int) -> StepRow:
+    def _row_of(self, group: ActorGroup, number: int) -> StepRow:
         width = self.format.spec.columns(self._size)
         return group.row.part(slice(number * width, (number + 1) * width))
 
@@ -584,13 +588,13 @@ class Pool:
     def _place(self, simulator: int, crash: Crash) -> str:
         """Returns the start of a message, such as "environment 3 (CartPole-v1), env_step 12"."""
         name = self._name(simulator)
-        if crash.call is Call.FIRST_RESET:
+        if crash.call is CallKind.FIRST_RESET:
             return f"{name}, the first reset"
-        if crash.call not in (Call.STEP, Call.RESET, Call.CONTROL):
+        if crash.call not in (CallKind.STEP, CallKind.RESET, CallKind.CONTROL):
             return name
         environment = self._environments(simulator)[min(crash.culprits, default=0)]
         steps = self._accounts.steps_since_start(environment)
-        if crash.call is Call.RESET:
+        if crash.call is CallKind.RESET:
             return f"{name}, the reset after env_step {steps:,}"
         return f"{name}, env_step {steps + 1:,}"
 
@@ -605,7 +609,7 @@ class Pool:
                 return self._describe(group, calling, now)
         return "the simulators"
 
-    def _describe(self, group: Group, calling: Calling, now: float) -> str:
+    def _describe(self, group: ActorGroup, calling: ActiveCall, now: float) -> str:
         name = self._name(group.simulators[calling.simulator])
         limit_s = self._limits.limit_s(calling.call)
         waited_s = now - calling.since

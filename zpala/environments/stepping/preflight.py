@@ -20,22 +20,22 @@ import psutil
 from gymnasium.wrappers import TimeLimit
 from numpy.typing import NDArray
 
-from zpala.environments.adapters.base import Simulator
+from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.adapters.create import is_vector, takes_instance, takes_num_envs
 from zpala.environments.adapters.instances import BLOCK, FIRST_OF_COMMANDS, PARAMETER, TRAINING_MAX, temporary_instances
 from zpala.environments.adapters.loop_env import LoopEnv
 from zpala.environments.registry import AtariGame, resolve
 from zpala.environments.settings import WORKERS_MAX, EnvironmentConfig
-from zpala.environments.spaces.formats import Format
+from zpala.environments.spaces.formats import StorageFormat
 from zpala.environments.stepping.actor import Actor
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Options, Pool
+from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.environments.stepping.worker import INTERRUPT_S
 from zpala.environments.wrapping.unwrap import layers_of
 from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system.memory import free_bytes
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 # This limit is well above MuJoCo's steps, and above the cost of the messages to a worker.
 SLOW_STEP_S = 0.002
@@ -50,13 +50,13 @@ WORKER_BYTES = 100_000_000  # The memory of a worker without its simulator, with
 
 
 @dataclass(slots=True)
-class Trial:
+class PreflightResult:
     """The findings of a trial."""
 
-    format: Format
+    format: StorageFormat
     workers: int
     reason: str  # It explains ``workers``, and completes a sentence after "because".
-    kept: Actor | None = field(default=None, repr=False)  # see ``Options.kept``
+    kept: Actor | None = field(default=None, repr=False)  # see ``PoolOptions.kept``
     start_s: float = 0.0  # the time that the simulator needed to be created and reset
     failure: str = ""  # the error with which it crashed in the trial's steps
     time_limit: int | None = None  # the most steps of an episode, if the settings or a wrapper say so
@@ -81,7 +81,7 @@ class Trial:
 def trial_pool(
     settings: EnvironmentConfig,
     num_envs: int,
-    options: Options,
+    options: PoolOptions,
     first_index: int = FIRST_OF_COMMANDS,
     evaluation: bool = False,
 ) -> Iterator[Pool]:
@@ -118,9 +118,9 @@ def find_format(
     first_index: int = FIRST_OF_COMMANDS,
     evaluation: bool = False,
     has_worked: Callable[[], bool] = lambda: False,
-) -> Format:
+) -> StorageFormat:
     """Starts one simulator briefly, and returns the format of its observations and actions."""
-    with _smallest_pool(settings, first_index, Options(has_worked=has_worked), evaluation) as pool:
+    with _smallest_pool(settings, first_index, PoolOptions(has_worked=has_worked), evaluation) as pool:
         return pool.format
 
 
@@ -132,7 +132,7 @@ def try_environment(
     keep: bool = False,
     nodes: int = 1,
     has_worked: Callable[[], bool] = lambda: False,
-) -> Trial:
+) -> PreflightResult:
     """Starts one simulator with the index ``first_index``, and decides ``workers = "auto"``.
 
     A ``deterministic`` decision depends on no measured time. With ``keep``, the simulator stays
@@ -149,8 +149,8 @@ def try_environment(
             f"parameter {PARAMETER}, because a node has {TRAINING_MAX} of its {BLOCK} indices for "
             f"training. Use at most {TRAINING_MAX}, and more nodes."
         )
-    with _smallest_pool(settings, first_index, Options(has_worked=has_worked)) as pool:
-        trial = Trial(pool.format, settings.worker_count, "the settings say so", start_s=pool.busy_s)
+    with _smallest_pool(settings, first_index, PoolOptions(has_worked=has_worked)) as pool:
+        trial = PreflightResult(pool.format, settings.worker_count, "the settings say so", start_s=pool.busy_s)
         fitting = min(WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes() // nodes // WORKER_BYTES))
         alone: list[NDArray[np.float32]] = []
         is_decided = True
@@ -227,23 +227,23 @@ def _need_for_workers(
     return ""
 
 
-def time_limit_of(simulator: Simulator) -> int | None:
+def time_limit_of(simulator: EnvAdapter) -> int | None:
     """Returns the steps after which a ``TimeLimit`` wrapper ends an episode, or None without one."""
     wrappers = [layer for layer in layers_of(simulator.env) if isinstance(layer, TimeLimit)]
     return min((int(vars(wrapper)["_max_episode_steps"]) for wrapper in wrappers), default=None)
 
 
-def _seconds_of_reset(simulator: Simulator) -> float:
+def _seconds_of_reset(simulator: EnvAdapter) -> float:
     began = time.perf_counter()
     simulator.reset()
     return time.perf_counter() - began
 
 
-def _runs_its_own_loop(simulator: Simulator) -> bool:
+def _runs_its_own_loop(simulator: EnvAdapter) -> bool:
     return isinstance(getattr(simulator.env, "unwrapped", None), LoopEnv)
 
 
-def _has_programs(simulator: Simulator) -> bool:
+def _has_programs(simulator: EnvAdapter) -> bool:
     return bool(psutil.Process().children())
 
 
@@ -257,7 +257,7 @@ def _obstacle_to_sharing(settings: EnvironmentConfig, first_index: int, alone: l
     steps = len(alone) or 2
 
     def play(num_envs: int) -> NDArray[np.float32]:
-        options = Options(workers=1, avoids_main_thread=True)
+        options = PoolOptions(workers=1, avoids_main_thread=True)
         with trial_pool(settings, num_envs, options, first_index) as pool:
             return np.array([first_results(pool) for _ in islice(random_steps(pool), steps)])
 
@@ -275,7 +275,7 @@ def _obstacle_to_sharing(settings: EnvironmentConfig, first_index: int, alone: l
 
 
 def _smallest_pool(
-    settings: EnvironmentConfig, first_index: int, options: Options, evaluation: bool = False
+    settings: EnvironmentConfig, first_index: int, options: PoolOptions, evaluation: bool = False
 ) -> AbstractContextManager[Pool]:
     workers = min(1, settings.worker_count)
     if settings.workers == "auto" and not is_shipped(settings):
@@ -291,7 +291,7 @@ def is_shipped(settings: EnvironmentConfig) -> bool:
     Their instances can share a process, and leave nothing behind.
     """
     named = resolve(settings.id)
-    if any(Reference.parse(wrapper).place for wrapper in settings.wrappers):
+    if any(CodeReference.parse(wrapper).place for wrapper in settings.wrappers):
         return False
     if isinstance(named, str):
         return str(gymnasium.registry[named].entry_point).startswith("gymnasium.")

@@ -1,6 +1,6 @@
 """Calls the simulators of one actor, one after the other, in a thread or in a worker process.
 
-A host answers each ``Request`` with one ``Reply``. It announces every call of a simulator, and
+A host answers each ``RunnerRequest`` with one ``RunnerReply``. It announces every call of a simulator, and
 fills the reply as it goes. So if a call never returns, the results of all earlier calls are known.
 """
 
@@ -20,34 +20,34 @@ import numpy as np
 from gymnasium.vector import SyncVectorEnv
 from numpy.typing import NDArray
 
-from zpala.environments.adapters.base import Simulator
+from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.adapters.create import create_simulator, describe_simulator, final_format
 from zpala.environments.adapters.instances import Instance
 from zpala.environments.controller import Controller
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.spaces.formats import Format
+from zpala.environments.spaces.formats import StorageFormat
 from zpala.environments.stepping.crashes import Crash
-from zpala.environments.stepping.timeouts import Call
+from zpala.environments.stepping.timeouts import CallKind
 from zpala.environments.wrapping.attributes import Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState, is_finite, load_wrapper_state, read_wrapper_state
 from zpala.errors import ConfigError, UnsupportedEnvironment
 from zpala.rl.rollout import StepRow
 from zpala.system.global_state import preserve_global_state, preserved_random_states
-from zpala.system.subprocess_tracker import Programs
+from zpala.system.subprocess_tracker import SubprocessTracker
 
 STATE_COPY_SHARE = 0.01  # The largest fraction of the time that copying wrappers' states may take.
 # Only Linux counts the resource usage of a single thread.
 _THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
 # The simulator that uses each innermost environment, by its id, across all hosts of this process.
-_users: WeakValueDictionary[int, Simulator] = WeakValueDictionary()
+_users: WeakValueDictionary[int, EnvAdapter] = WeakValueDictionary()
 _users_lock = threading.Lock()
 
 # It is called before each call of a simulator, with the simulator's index and the kind of call.
-Announce = Callable[[int, Call], None]
+Announce = Callable[[int, CallKind], None]
 
 
-class Job(NamedTuple):
+class RunnerSpec(NamedTuple):
     """The simulators of one host."""
 
     settings: EnvironmentConfig
@@ -57,68 +57,68 @@ class Job(NamedTuple):
     avoids_main_thread: bool = False  # A worker calls them in another thread, as an actor would.
 
 
-class Start(NamedTuple):
+class StartRequest(NamedTuple):
     """The order to create a simulator unless it exists, and to begin its first episode."""
 
     simulator: int
     instance: Instance
     seeds: Sequence[int]
-    format: Format | None  # None lets the simulator find it.
+    format: StorageFormat | None  # None lets the simulator find it.
     state: WrapperState
     frozen: bool  # whether the wrappers' running statistics stop learning
-    reseeds: bool = False  # see ``Options``
+    reseeds: bool = False  # see ``PoolOptions``
 
 
-class Request(NamedTuple):
+class RunnerRequest(NamedTuple):
     """The work that the pool gives a host: starts, steps, or an inspection.
 
-    In a trial, the host measures ``Reply.busy_s``. It also seeds the global random generators
+    In a trial, the host measures ``RunnerReply.busy_s``. It also seeds the global random generators
     before each call, so that no simulator's draws depend on another's.
     """
 
     args: Arguments  # the attributes that the simulators get at their next reset
-    starts: Sequence[Start] = ()
+    starts: Sequence[StartRequest] = ()
     steps: Sequence[int] = ()  # the simulators to step
     actions: NDArray[Any] | None = None  # for all columns of the host
-    next_seeds: Sequence[int | None] = ()  # the seed of each simulator's next episode, with ``Options.reseeds``
+    next_seeds: Sequence[int | None] = ()  # the seed of each simulator's next episode, with ``PoolOptions.reseeds``
     state: WrapperState | None = None  # The wrappers get it before the steps.
-    inspect: Callable[[Simulator], Any] | None = None  # It gets the first simulator.
+    inspect: Callable[[EnvAdapter], Any] | None = None  # It gets the first simulator.
     copies_states: bool = False  # The reply must have the states, however long that takes.
     is_trial: bool = False
 
 
-class Started(NamedTuple):
-    """The result of a ``Start``: the first observations, and the attributes that can be set."""
+class StartResult(NamedTuple):
+    """The result of a ``StartRequest``: the first observations, and the attributes that can be set."""
 
     simulator: int
-    format: Format
+    format: StorageFormat
     observations: NDArray[Any]
     changeable: frozenset[str]
 
 
 @dataclass(slots=True)
-class Reply:
+class RunnerReply:
     """The results of a request that the rollout doesn't store, for a host's n environments."""
 
     rewards: NDArray[np.float64]  # [n], before wrappers have changed them
     stepped: NDArray[np.bool_]  # [n], whether the step counts
     finished: list[int] = field(default_factory=list)  # the simulators whose step is usable
     ended: dict[int, Mapping[str, float]] = field(default_factory=dict)  # metrics by environment
-    started: list[Started] = field(default_factory=list)
+    started: list[StartResult] = field(default_factory=list)
     crashes: list[Crash] = field(default_factory=list)
-    acting: dict[int, NDArray[np.bool_]] = field(default_factory=dict)  # ``Simulator.acting``
+    acting: dict[int, NDArray[np.bool_]] = field(default_factory=dict)  # ``EnvAdapter.acting``
     states: dict[int, WrapperState] = field(default_factory=dict)  # new copies, by simulator
     warnings: list[str] = field(default_factory=list)
-    answer: Any = None  # the result of ``Request.inspect``
+    answer: Any = None  # the result of ``RunnerRequest.inspect``
     busy_s: float = 0.0
 
     @classmethod
-    def empty(cls, job: Job) -> Reply:
+    def empty(cls, job: RunnerSpec) -> RunnerReply:
         count = job.simulators * job.size
         return cls(np.zeros(count), np.zeros(count, np.bool_))
 
 
-def _claim(simulator: Simulator) -> None:
+def _claim(simulator: EnvAdapter) -> None:
     """Raises UnsupportedEnvironment if an innermost environment of ``simulator`` is in use."""
     env = simulator.env.unwrapped
     parts = [part.unwrapped for part in env.envs] if isinstance(env, SyncVectorEnv) else [env]
@@ -133,7 +133,7 @@ def _claim(simulator: Simulator) -> None:
     simulator.claimed_ids = ids
 
 
-def _release(simulator: Simulator) -> None:
+def _release(simulator: EnvAdapter) -> None:
     with _users_lock:
         for key in simulator.claimed_ids:
             del _users[key]
@@ -145,26 +145,26 @@ def _seed_global_generators(seed: int) -> None:
     np.random.seed(seed)
 
 
-class Host:
+class EnvRunner:
     """Creates, steps and closes simulators. One thread must make all calls.
 
     An exception of a simulator becomes a ``Crash`` in the reply. That simulator is closed before
     its replacement is created.
     """
 
-    def __init__(self, job: Job, announce: Announce) -> None:
-        self.format: Format | None = None
+    def __init__(self, job: RunnerSpec, announce: Announce) -> None:
+        self.format: StorageFormat | None = None
         self._job = job
         self._announce = announce
-        self._simulators: dict[int, Simulator] = {}
+        self._simulators: dict[int, EnvAdapter] = {}
         self._controllers: dict[int, Controller] = {}
         self._broken: set[int] = set()
-        self._programs = Programs(job.simulators)
+        self._programs = SubprocessTracker(job.simulators)
         self._next_copy_at = 0.0
-        self._call = Call.CREATE  # the latest call that was announced
+        self._call = CallKind.CREATE  # the latest call that was announced
         self._trial_calls: list[int] | None = None  # each simulator's calls so far, in a trial
 
-    def serve(self, request: Request, row: StepRow | None, reply: Reply) -> None:
+    def serve(self, request: RunnerRequest, row: StepRow | None, reply: RunnerReply) -> None:
         """Carries out ``request``. It writes steps into ``row``, and all else into ``reply``."""
         if not request.is_trial:
             self._trial_calls = None
@@ -186,7 +186,7 @@ class Host:
             with suppress(KeyboardInterrupt):  # Each solver may report the same Ctrl-C.
                 self._close(number)
 
-    def _serve(self, request: Request, row: StepRow | None, reply: Reply) -> None:
+    def _serve(self, request: RunnerRequest, row: StepRow | None, reply: RunnerReply) -> None:
         for start in request.starts:
             try:
                 self._start(start, request, reply)
@@ -206,18 +206,18 @@ class Host:
             if request.copies_states or time.monotonic() >= self._next_copy_at:
                 self._copy_states(reply)
         if request.inspect is not None:
-            self._begin_call(0, Call.INSPECT)
+            self._begin_call(0, CallKind.INSPECT)
             try:
                 reply.answer = request.inspect(self._simulators[0])
             except (Exception, SystemExit) as error:
                 self._record_crash(0, error, reply)
 
-    def _start(self, start: Start, request: Request, reply: Reply) -> None:
+    def _start(self, start: StartRequest, request: RunnerRequest, reply: RunnerReply) -> None:
         job = self._job
         number = start.simulator
         if number in self._broken:
             self._discard(number)
-        self._begin_call(number, Call.CREATE)
+        self._begin_call(number, CallKind.CREATE)
         if number not in self._simulators:
             with self._programs.started_by(number):
                 created = create_simulator(job.settings, start.instance, job.size, job.threads)
@@ -228,7 +228,7 @@ class Host:
         simulator.format = known_format or describe_simulator(job.settings, simulator)
         load_wrapper_state(simulator.env, start.state, fixed=start.frozen)
 
-        self._begin_call(number, Call.FIRST_RESET)
+        self._begin_call(number, CallKind.FIRST_RESET)
         simulator.attributes.update(request.args)
         if start.reseeds:
             _seed_global_generators(start.seeds[0] % 2**31)
@@ -247,13 +247,15 @@ class Host:
             self._propose(number, observations, np.ones(len(observations), np.bool_))
         self.format = simulator.format
         changeable = simulator.attributes.changeable()
-        reply.started.append(Started(number, self.format, observations, changeable))
+        reply.started.append(StartResult(number, self.format, observations, changeable))
         if simulator.acting is not None:
             reply.acting[number] = simulator.acting
 
-    def _step(self, number: int, actions: NDArray[Any], row: StepRow, request: Request, reply: Reply) -> None:
+    def _step(
+        self, number: int, actions: NDArray[Any], row: StepRow, request: RunnerRequest, reply: RunnerReply
+    ) -> None:
         simulator = self._simulators[number]
-        self._begin_call(number, Call.STEP)
+        self._begin_call(number, CallKind.STEP)
         if request.state:
             load_wrapper_state(simulator.env, request.state)
         if simulator.resets_itself:
@@ -276,7 +278,7 @@ class Host:
         if outcome.failure is not None:
             raise outcome.failure
         if outcome.ended and not simulator.resets_itself:
-            self._begin_call(number, Call.RESET)
+            self._begin_call(number, CallKind.RESET)
             simulator.attributes.update(request.args)
             seeds = []
             if request.next_seeds and (seed := request.next_seeds[number]) is not None:
@@ -295,7 +297,7 @@ class Host:
         """Adds the controller's actions to a simulator's new observations ``rows``."""
         simulator = self._simulators[number]
         setting = self._job.settings.controller
-        self._begin_call(number, Call.CONTROL)
+        self._begin_call(number, CallKind.CONTROL)
         if number not in self._controllers and setting is not None:
             if isinstance(setting, str) and simulator.own_action_space != simulator.action_space:
                 raise ConfigError(
@@ -306,7 +308,7 @@ class Host:
             self._controllers[number] = Controller(setting, simulator.format)
         self._controllers[number].propose(simulator.own_observations(), rows, begins)
 
-    def _begin_call(self, number: int, call: Call) -> None:
+    def _begin_call(self, number: int, call: CallKind) -> None:
         self._call = call
         self._announce(number, call)
         if self._trial_calls is not None:
@@ -314,17 +316,17 @@ class Host:
             seed = self._trial_calls[number] * 1000 + number
             _seed_global_generators(seed)
 
-    def _record_crash(self, number: int, error: BaseException, reply: Reply) -> None:
+    def _record_crash(self, number: int, error: BaseException, reply: RunnerReply) -> None:
         self._broken.add(number)
         reply.crashes.append(Crash.of(error, number, self._call, is_vector=self._job.size > 1))
 
-    def _copy_states(self, reply: Reply) -> None:
+    def _copy_states(self, reply: RunnerReply) -> None:
         began = time.monotonic()
         for number in self._simulators.keys() - self._broken:
             self._copy_state(number, reply)
         self._next_copy_at = began + (time.monotonic() - began) / STATE_COPY_SHARE
 
-    def _copy_state(self, number: int, reply: Reply) -> None:
+    def _copy_state(self, number: int, reply: RunnerReply) -> None:
         """Adds the state of a simulator's wrappers to the reply, unless a NaN has spoilt it."""
         try:
             state = read_wrapper_state(self._simulators[number].env)
@@ -344,6 +346,6 @@ class Host:
         self._controllers.pop(number, None)
         if (simulator := self._simulators.pop(number, None)) is not None:
             _release(simulator)
-            self._begin_call(number, Call.CLOSE)
+            self._begin_call(number, CallKind.CLOSE)
             with suppress(Exception, SystemExit):  # A broken simulator can raise anything.
                 simulator.env.close()

@@ -15,7 +15,7 @@ FIRST_PAUSE_S = 0.25
 LONGEST_PAUSE_S = 10.0  # An outage costs at most this time more than it lasts.
 
 
-class Call(Enum):
+class CallKind(Enum):
     """The kinds of calls whose time is limited. A value completes "waiting for environment 3"."""
 
     SPAWN = "to get its worker process"
@@ -28,7 +28,7 @@ class Call(Enum):
     CLOSE = "to close"
 
 
-class Limits:
+class CallTimeouts:
     """Gives each call its timeout, from ``environment.timeout_s`` and from earlier calls."""
 
     def __init__(self, settings: EnvironmentConfig) -> None:
@@ -36,31 +36,31 @@ class Limits:
         self.longest_step_s = 0.0
         self.longest_s = 0.0
 
-    def returned(self, call: Call, seconds: float) -> None:
+    def returned(self, call: CallKind, seconds: float) -> None:
         """Records the duration of a call. Any thread may do this."""
-        if seconds > self.longest_step_s and call is Call.STEP:
+        if seconds > self.longest_step_s and call is CallKind.STEP:
             self.longest_step_s = seconds
-        if seconds > self.longest_s and call is not Call.SPAWN:
+        if seconds > self.longest_s and call is not CallKind.SPAWN:
             self.longest_s = seconds
 
-    def limit_s(self, call: Call) -> float:
+    def limit_s(self, call: CallKind) -> float:
         """Returns the seconds after which a call counts as hanging."""
         settings = self._settings
         match call:
-            case Call.SPAWN:
+            case CallKind.SPAWN:
                 return START_LIMIT_S
-            case Call.STEP:
+            case CallKind.STEP:
                 return max(settings.timeout_s, PATIENCE * self.longest_step_s)
-            case Call.CLOSE | Call.CONTROL:
+            case CallKind.CLOSE | CallKind.CONTROL:
                 return settings.timeout_s
-            case Call.RESET:  # Many simulators start anew for every episode.
+            case CallKind.RESET:  # Many simulators start anew for every episode.
                 return max(settings.timeout_s, PATIENCE * self.longest_s)
             case _:
                 return max(settings.start_limit_s, PATIENCE * self.longest_s)
 
 
 @dataclass(slots=True)
-class Life:
+class RetryState:
     """The state of one simulator, across the instances that replace each other."""
 
     is_up: bool = False  # whether it is in an episode
@@ -82,6 +82,6 @@ class Life:
             self.retry_at = now + min(FIRST_PAUSE_S * 2**doublings, LONGEST_PAUSE_S)
 
 
-def outage_s(lives: Iterable[Life], now: float) -> float:
+def outage_s(lives: Iterable[RetryState], now: float) -> float:
     """Returns the seconds for which all simulators have been failing, or 0 if any is not."""
     return now - max(life.failing_since if life.failures else now for life in lives)

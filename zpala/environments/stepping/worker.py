@@ -1,7 +1,7 @@
-"""Runs a ``Host`` in another process, called a worker.
+"""Runs a ``EnvRunner`` in another process, called a worker.
 
 Workers are for simulators that are slow, need a process of their own, or may hang or crash in
-native code. An actor sends a ``Request``, and the worker answers with a ``Progress`` before each
+native code. An actor sends a ``RunnerRequest``, and the worker answers with a ``WorkerMessage`` before each
 call of a simulator and at the end. So a worker that dies loses only the call that it was making.
 """
 
@@ -23,8 +23,8 @@ import torch
 from threadpoolctl import threadpool_limits
 
 from zpala.environments.registry import resolve
-from zpala.environments.stepping.runner import Announce, Host, Job, Reply, Request
-from zpala.environments.stepping.timeouts import Call
+from zpala.environments.stepping.runner import Announce, EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
+from zpala.environments.stepping.timeouts import CallKind
 from zpala.errors import ConfigError
 from zpala.rl.rollout import StepRow
 from zpala.rl.seeding import seed_process
@@ -39,24 +39,24 @@ _INTERRUPT = signal.SIGUSR2  # It raises KeyboardInterrupt in the worker's call 
 _THREAD_VARIABLES = tuple(f"{name}_NUM_THREADS" for name in ("OMP", "OPENBLAS", "MKL", "NUMBA"))
 
 
-class Progress(NamedTuple):
+class WorkerMessage(NamedTuple):
     """A worker's message about a request."""
 
-    reply: Reply  # the results so far
+    reply: RunnerReply  # the results so far
     columns: slice  # They belong to the simulator that has just stepped.
     row: StepRow | None  # the values of these columns
-    next_call: tuple[int, Call] | None  # None means that the reply is complete.
+    next_call: tuple[int, CallKind] | None  # None means that the reply is complete.
 
 
 class WorkerLost(Exception):
     """The worker has died, or was given up. The message says how."""
 
 
-class Worker:
+class WorkerProcess:
     """The actor's end of a worker process. Every wait ends when ``is_abandoned`` returns True."""
 
-    def __init__(self, job: Job, announce: Announce, is_abandoned: Callable[[], bool]) -> None:
-        self.reply = Reply.empty(job)  # the newest results of the current request
+    def __init__(self, job: RunnerSpec, announce: Announce, is_abandoned: Callable[[], bool]) -> None:
+        self.reply = RunnerReply.empty(job)  # the newest results of the current request
         self._job = job
         self._announce = announce
         self._is_abandoned = is_abandoned
@@ -64,13 +64,13 @@ class Worker:
         self._process = ChildProcess(_main, job, start_method=start_fork_server(__name__))
         _limit_transfers(self._process.connection, job.settings.start_limit_s)
 
-    def serve(self, request: Request, row: StepRow | None) -> None:
+    def serve(self, request: RunnerRequest, row: StepRow | None) -> None:
         """Has the worker carry out ``request``, and copies its steps into ``row``.
 
         After ``WorkerLost``, ``reply`` and ``row`` have the results of the calls that have
         returned.
         """
-        self.reply = Reply.empty(self._job)
+        self.reply = RunnerReply.empty(self._job)
         self._is_busy = True
         with suppress(OSError):  # The worker has ended, and ``_receive`` reports that.
             self._process.connection.send(request)
@@ -94,18 +94,18 @@ class Worker:
             deadline = time.monotonic() + INTERRUPT_S if self._is_busy else None
             while True:  # It ends with ``WorkerLost``.
                 next_call = self._receive(deadline).next_call
-                if next_call is not None and next_call[1] is Call.CLOSE:
+                if next_call is not None and next_call[1] is CallKind.CLOSE:
                     self._announce(*next_call)
                     deadline = None
 
-    def _receive(self, deadline: float | None = None) -> Progress:
+    def _receive(self, deadline: float | None = None) -> WorkerMessage:
         """Returns the next message. The pool limits this wait, by abandoning the call."""
         connection = self._process.connection
         has_ended = False
         with suppress(EOFError, OSError):
             while not has_ended:
                 if connection.poll(POLL_INTERVAL_S):
-                    progress: Progress = connection.recv()
+                    progress: WorkerMessage = connection.recv()
                     return progress
                 if self._is_abandoned() or (deadline and time.monotonic() > deadline):
                     raise WorkerLost("it was given up")
@@ -131,7 +131,7 @@ def _limit_transfers(connection: Connection, limit_s: float) -> None:
 # ---- in the worker -------------------------------------------------------------------------------
 
 
-def _main(actor: Connection, job: Job) -> None:
+def _main(actor: Connection, job: RunnerSpec) -> None:
     """Prepares the worker's process, and answers requests until the actor sends None."""
     # Job schedulers send these signals to all processes, but the node decides when a worker ends.
     for number in ending_signals():
@@ -156,20 +156,20 @@ def _main(actor: Connection, job: Job) -> None:
 class _Server:
     """Passes requests to a host, and sends its progress."""
 
-    def __init__(self, actor: Connection, job: Job) -> None:
+    def __init__(self, actor: Connection, job: RunnerSpec) -> None:
         self._actor = actor
         self._job = job
-        self._host = Host(job, self._announce)
-        self._reply = Reply.empty(job)
+        self._host = EnvRunner(job, self._announce)
+        self._reply = RunnerReply.empty(job)
         self._row: StepRow | None = None
         self._stepping: int | None = None  # the simulator whose step has not been sent yet
-        self._expected: tuple[int, Call] | None = None  # a call that the actor knows already
+        self._expected: tuple[int, CallKind] | None = None  # a call that the actor knows already
         self._is_closing = False
         warnings.showwarning = self._keep_warning
 
     def import_module(self) -> None:
         """Imports the environment's module. Creating a simulator reports any error."""
-        self._announce(0, Call.CREATE)
+        self._announce(0, CallKind.CREATE)
         added = []
         with warnings.catch_warnings(), suppress(ConfigError):
             warnings.simplefilter("ignore")  # The parent has imported it, and has shown them.
@@ -194,24 +194,24 @@ class _Server:
         if not self._is_closing:
             raise KeyboardInterrupt
 
-    def _serve(self, request: Request) -> None:
-        self._reply = Reply.empty(self._job)
+    def _serve(self, request: RunnerRequest) -> None:
+        self._reply = RunnerReply.empty(self._job)
         if self._host.format is None:
             seed_process(request.starts[0].seeds[0])
             self.import_module()
         elif self._row is None:
             self._row = self._host.format.empty_row(self._job.simulators * self._job.size)
-        self._expected = (request.steps[0], Call.STEP) if request.steps else None
+        self._expected = (request.steps[0], CallKind.STEP) if request.steps else None
         self._host.serve(request, self._row, self._reply)
         self._send(None)
 
-    def _announce(self, simulator: int, call: Call) -> None:
+    def _announce(self, simulator: int, call: CallKind) -> None:
         if (simulator, call) != self._expected:
             self._send((simulator, call))
-        if call in (Call.STEP, Call.RESET) or (call is Call.CONTROL and self._expected):
+        if call in (CallKind.STEP, CallKind.RESET) or (call is CallKind.CONTROL and self._expected):
             self._stepping = simulator
 
-    def _send(self, next_call: tuple[int, Call] | None) -> None:
+    def _send(self, next_call: tuple[int, CallKind] | None) -> None:
         columns = slice(0)
         row = None
         if self._stepping is not None and self._row is not None:
@@ -220,7 +220,7 @@ class _Server:
             row = self._row.part(columns)
             self._stepping = None
         try:
-            self._actor.send(Progress(self._reply, columns, row, next_call))
+            self._actor.send(WorkerMessage(self._reply, columns, row, next_call))
         except OSError:
             self.interrupt()  # The actor is gone. An OSError would count as the simulator's crash.
 

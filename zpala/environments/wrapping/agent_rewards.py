@@ -15,8 +15,8 @@ from zpala.environments.step_validation import single_number, values_of
 from zpala.errors import UnsupportedEnvironment
 
 
-class InnerAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
-    """The ``InnerRewards`` of a ``ParallelEnv``: it sums each agent's raw rewards, and keeps the observations."""
+class RecordRawAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
+    """The ``RecordRawRewards`` of a ``ParallelEnv``: it sums each agent's raw rewards, and keeps the observations."""
 
     def __init__(self, env: Any) -> None:
         super().__init__(env)

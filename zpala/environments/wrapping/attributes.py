@@ -8,28 +8,28 @@ from inspect import getattr_static, isroutine
 from typing import Any, NamedTuple
 
 from zpala.environments.wrapping.unwrap import layers_of
-from zpala.environments.wrapping.wrappers import InnerRewards
+from zpala.environments.wrapping.wrappers import RecordRawRewards
 
 _MISSING = object()
 ANY_NAME = "*"  # It stands for the names that only a class's own ``__setattr__`` knows.
 
 
-class Argument(NamedTuple):
+class AttributeOverride(NamedTuple):
     """An attribute that callbacks have set on the environments."""
 
     value: Any
     calls: int  # The number of calls that have set it tells that the same value was set again.
 
 
-Arguments = Mapping[str, Argument]
+Arguments = Mapping[str, AttributeOverride]
 
 
-class Attributes:
+class AttributeUpdater:
     """Brings the attributes of one simulator up to date with the callbacks' arguments."""
 
     def __init__(self, env: Any) -> None:
         self._env = env
-        self._applied: dict[str, Argument] = {}
+        self._applied: dict[str, AttributeOverride] = {}
         self._originals: dict[str, Any] = {}
 
     def update(self, args: Arguments) -> None:
@@ -71,7 +71,7 @@ def _owner_of(env: Any, name: str) -> Any:
 
 def _stores(holder: Any, name: str) -> bool:
     """Returns whether ``holder`` can change ``name``, rather than only show it."""
-    if isinstance(holder, InnerRewards):
+    if isinstance(holder, RecordRawRewards):
         return False
     attribute = getattr_static(holder, name, _MISSING)
     if isinstance(attribute, property):

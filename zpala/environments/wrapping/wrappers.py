@@ -19,12 +19,12 @@ from zpala.environments.wrapping.unwrap import is_parallel, layers_of
 from zpala.errors import UnsupportedEnvironment, suggest_names
 from zpala.system.global_state import preserve_global_state
 from zpala.system.user_code.imports import load, raised_at
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 _GYMNASIUM_WRAPPERS = [name for name in gymnasium.wrappers.__all__ if name != "vector"]
 
 
-class InnerRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
+class RecordRawRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
     """A wrapper that sums an environment's rewards before other wrappers scale or clip them.
 
     It is applied innermost, so that reported returns are those of the environment itself. It also
@@ -58,13 +58,13 @@ class InnerRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
         return total
 
 
-def inner_rewards(env: gymnasium.Env[Any, Any]) -> InnerRewards | None:
-    return next((layer for layer in layers_of(env) if isinstance(layer, InnerRewards)), None)
+def inner_rewards(env: gymnasium.Env[Any, Any]) -> RecordRawRewards | None:
+    return next((layer for layer in layers_of(env) if isinstance(layer, RecordRawRewards)), None)
 
 
-def parse_wrapper(text: str) -> tuple[Reference, list[Any], dict[str, Any]]:
+def parse_wrapper(text: str) -> tuple[CodeReference, list[Any], dict[str, Any]]:
     """Parses a wrapper's string. Raises ValueError for bad arguments or an unknown name."""
-    reference = Reference.parse(text)
+    reference = CodeReference.parse(text)
     args, kwargs = reference.literals()
     if not reference.place and (name := reference.attribute) not in _GYMNASIUM_WRAPPERS:
         raise ValueError(
@@ -82,9 +82,9 @@ def wrapper_label(text: str) -> str:
 
 
 def wrap(env: gymnasium.Env[Any, Any], wrappers: Sequence[str]) -> gymnasium.Env[Any, Any]:
-    """Returns ``env`` inside ``InnerRewards`` and ``wrappers``, the first of them innermost."""
+    """Returns ``env`` inside ``RecordRawRewards`` and ``wrappers``, the first of them innermost."""
     if wrappers:
-        env = InnerRewards(env)
+        env = RecordRawRewards(env)
     for text in wrappers:
         env = _apply(text, env)
         if not isinstance(env, gymnasium.Env):
@@ -99,12 +99,12 @@ def wrap(env: gymnasium.Env[Any, Any], wrappers: Sequence[str]) -> gymnasium.Env
 
 
 def wrap_agents(env: Any, wrappers: Sequence[str]) -> tuple[Any, Any]:
-    """Returns a ``ParallelEnv`` inside ``wrappers``, and the ``InnerAgentRewards`` below them."""
-    from zpala.environments.wrapping.agent_rewards import InnerAgentRewards  # PettingZoo is optional.
+    """Returns a ``ParallelEnv`` inside ``wrappers``, and the ``RecordRawAgentRewards`` below them."""
+    from zpala.environments.wrapping.agent_rewards import RecordRawAgentRewards  # PettingZoo is optional.
 
     inner = None
     if wrappers:
-        env = inner = InnerAgentRewards(env)
+        env = inner = RecordRawAgentRewards(env)
     for text in wrappers:
         env = _apply(text, env)
         if not is_parallel(env):

@@ -10,14 +10,14 @@ from typing import Protocol
 
 from zpala.experience.progress import Progress
 from zpala.experience.strategies.pending_steps import Batch
-from zpala.experience.strategies.strategy import TURN_S, Link, Rules, Way, Work
+from zpala.experience.strategies.strategy import TURN_S, GossipLink, RoundSettings, Sampler, Strategy
 from zpala.gossip.messages import LogId
 
 
-class Scaling(Protocol):
+class LearningRateScaling(Protocol):
     """Adapts the learning rate to the number of nodes; see ``node/loop/scaling.py``."""
 
-    def begin(self, link: Link) -> float:
+    def begin(self, link: GossipLink) -> float:
         """Begins to measure how far learning moves the parameters, and returns the factor on the learning rate."""
 
     def end(self) -> None:
@@ -26,7 +26,7 @@ class Scaling(Protocol):
     def restart(self) -> None: ...
 
 
-class OwnRollouts(Way):
+class OwnRollouts(Strategy):
     """Updates whenever this node has a whole rollout.
 
     An algorithm with a replay buffer makes many optimiser steps in a round, so it ``averages_each_step``.
@@ -35,7 +35,13 @@ class OwnRollouts(Way):
     NAME = "own rollouts"
 
     def __init__(
-        self, rules: Rules, log: LogId, progress: Progress, scaling: Scaling, *, averages_each_step: bool = False
+        self,
+        rules: RoundSettings,
+        log: LogId,
+        progress: Progress,
+        scaling: LearningRateScaling,
+        *,
+        averages_each_step: bool = False,
     ) -> None:
         super().__init__(rules, log, rules.columns, progress)
         self._scaling = scaling
@@ -43,10 +49,10 @@ class OwnRollouts(Way):
         if averages_each_step:  # Steps that wait for their segment would delay their optimiser steps.
             self._cut_segments(rules.num_steps if rules.stores_frames else 1, shortest=0)
 
-    def begin_round(self, link: Link) -> float:
+    def begin_round(self, link: GossipLink) -> float:
         return self._scaling.begin(link)
 
-    def advance(self, work: Work, link: Link) -> bool:
+    def advance(self, work: Sampler, link: GossipLink) -> bool:
         if self.is_full:
             return True
         work.start_steps()
@@ -54,13 +60,13 @@ class OwnRollouts(Way):
         work.finish_steps(0.0 if has_learned else TURN_S)
         return False
 
-    def stepped(self, link: Link) -> None:
+    def stepped(self, link: GossipLink) -> None:
         if self._averages_each_step:
             self._scaling.end()
             link.average()
             self._scaling.begin(link)
 
-    def commit(self, batch: Batch | int, link: Link, learning_s: float) -> None:
+    def commit(self, batch: Batch | int, link: GossipLink, learning_s: float) -> None:
         super().commit(batch, link, learning_s)
         self._scaling.end()
         link.updated(0)

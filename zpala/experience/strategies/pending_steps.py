@@ -22,7 +22,7 @@ Stream = tuple[LogId, int]  # a log and a column, which is one environment or ag
 Positions = list[tuple[LogId, dict[int, Count]]]
 
 
-class Step(NamedTuple):
+class LoggedStep(NamedTuple):
     """A step: its position in its log, the version of the policy that chose it, and its record."""
 
     position: int
@@ -30,27 +30,27 @@ class Step(NamedTuple):
     record: bytes
 
 
-Batch = dict[Stream, list[Step]]
+Batch = dict[Stream, list[LoggedStep]]
 
 
-class Marks(BaseModel):
+class ConsumerOffsets(BaseModel):
     """Says which steps a model has learned from, or has left out as too old."""
 
     learned: Count = 0  # the number of env_steps that it has learned from
     logs: Positions = []
 
 
-class NewSteps:
+class PendingSteps:
     """Sorts the new steps of all logs into ``streams``. It passes the others to ``on_used``."""
 
-    def __init__(self, on_used: Callable[[Stream, list[Step]], None]) -> None:
+    def __init__(self, on_used: Callable[[Stream, list[LoggedStep]], None]) -> None:
         self.streams: Batch = {}
         self.lengths: Counter[LogId] = Counter()
         self.waiting: Counter[LogId] = Counter()  # the number of new steps in each log
         self._marks: dict[LogId, dict[int, int]] = {}
         self._on_used = on_used
 
-    def add(self, log: LogId, length: int, steps: Iterable[tuple[int, Step]]) -> None:
+    def add(self, log: LogId, length: int, steps: Iterable[tuple[int, LoggedStep]]) -> None:
         """Takes further ``steps`` of ``log`` with their columns, after which it has this ``length``."""
         for column, step in steps:
             if step.position >= self.first_new(log, column):

@@ -17,10 +17,10 @@ import math
 from collections.abc import Callable
 
 from zpala.experience.progress import Progress
-from zpala.experience.strategies.pending_steps import Batch, Step, Stream
-from zpala.experience.strategies.sharing import Decision, Sharing
-from zpala.experience.strategies.strategy import Rules
-from zpala.gossip.messages import LogId, Round
+from zpala.experience.strategies.pending_steps import Batch, LoggedStep, Stream
+from zpala.experience.strategies.sharing import RoundAction, SharingStrategy
+from zpala.experience.strategies.strategy import RoundSettings
+from zpala.gossip.messages import LogId, RoundStatus
 
 # With peers, no node learns from a step whose action was chosen more than this many rounds ago.
 # If a piece spans W rounds, the limit is W - 1 rounds higher.
@@ -29,12 +29,14 @@ POLICY_AGE_MAX = 4
 _log = logging.getLogger(__name__)
 
 
-class SharedBatch(Sharing):
+class SharedBatch(SharingStrategy):
     """Closes rounds, leaves out steps that are too old, and lengthens short pieces."""
 
     NAME = "a shared batch"
 
-    def __init__(self, rules: Rules, log: LogId, columns: int, progress: Progress, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, rules: RoundSettings, log: LogId, columns: int, progress: Progress, clock: Callable[[], float]
+    ) -> None:
         self.age_max = 0  # A step is too old when the model has learned from this many env_steps since.
         self.too_old = 0  # the number of this node's steps that it has left out
         self._reused_max = 2 * rules.shortest  # a bound on the reused steps in one piece
@@ -54,7 +56,7 @@ class SharedBatch(Sharing):
 
     # ---- closing a round -------------------------------------------------------------------------
 
-    def decide(self) -> Decision:
+    def decide(self) -> RoundAction:
         is_full = self.is_full
         has_peer_closed = any(peer.closed >= self._target for peer in self._peers.values())
         if self._closed < self._target and (is_full or has_peer_closed):
@@ -66,7 +68,7 @@ class SharedBatch(Sharing):
             self._skipped = self._target
         return super().decide()
 
-    def _own_round(self) -> Round:
+    def _own_round(self) -> RoundStatus:
         return super()._own_round()._replace(closed=self._closed, closed_at=self._closed_at)
 
     def _is_behind(self) -> bool:
@@ -138,7 +140,7 @@ class SharedBatch(Sharing):
             reused[stream] = recent[max(0, len(recent) + len(steps) - length) :]
         return reused
 
-    def _keep_for_reuse(self, stream: Stream, steps: list[Step]) -> None:
+    def _keep_for_reuse(self, stream: Stream, steps: list[LoggedStep]) -> None:
         """Keeps ``steps`` for later pieces. At the limit of memory, it forgets the stream that has rested longest."""
         if self._reused_max:
             self._used[stream] = (self._used.pop(stream, []) + steps)[-self._reused_max :]

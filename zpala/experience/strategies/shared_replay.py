@@ -13,32 +13,35 @@ import math
 from collections.abc import Callable
 
 from zpala.experience.progress import Progress
-from zpala.experience.strategies.pending_steps import Batch, NewSteps, Step, Stream
-from zpala.experience.strategies.sharing import Sharing
-from zpala.experience.strategies.strategy import Link, Rules, Work
+from zpala.experience.strategies.pending_steps import Batch, LoggedStep, PendingSteps, Stream
+from zpala.experience.strategies.sharing import SharingStrategy
+from zpala.experience.strategies.strategy import GossipLink, RoundSettings, Sampler
 from zpala.gossip.messages import LogId
 
 
-class SharedReplay(Sharing):
+class SharedReplay(SharingStrategy):
     """Makes the optimiser steps of each env_step as soon as that has arrived."""
 
     NAME = "a shared replay buffer"
 
-    def __init__(self, rules: Rules, log: LogId, columns: int, progress: Progress, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, rules: RoundSettings, log: LogId, columns: int, progress: Progress, clock: Callable[[], float]
+    ) -> None:
         super().__init__(rules, log, columns, progress, clock)
         self._paid_steps = 0  # the env_steps of this round whose optimiser steps have been made
         self._skipped: Batch = {}
-        self._buffered = NewSteps(lambda stream, steps: None)  # Its marks tell how far batches have filled the buffer.
+        # Its marks tell how far batches have filled the buffer.
+        self._buffered = PendingSteps(lambda stream, steps: None)
 
-    def join(self, link: Link) -> None:
+    def join(self, link: GossipLink) -> None:
         self._buffered.adopt(self.steps.positions(), self.log)  # A checkpoint's buffer may have the earlier steps.
         super().join(link)
 
-    def begin_round(self, link: Link) -> float:
+    def begin_round(self, link: GossipLink) -> float:
         self._paid_steps = 0
         return super().begin_round(link)
 
-    def commit(self, batch: Batch | int, link: Link, learning_s: float) -> None:
+    def commit(self, batch: Batch | int, link: GossipLink, learning_s: float) -> None:
         if self.rules.keeps_skipped and not isinstance(batch, int):
             for stream, steps in batch.items():
                 self._buffered.mark(stream, steps[-1].position + 1)
@@ -52,7 +55,7 @@ class SharedReplay(Sharing):
         self._skipped = {}
         return skipped
 
-    def _keep_for_reuse(self, stream: Stream, steps: list[Step]) -> None:
+    def _keep_for_reuse(self, stream: Stream, steps: list[LoggedStep]) -> None:
         if self.rules.keeps_skipped:
             first = self._buffered.first_new(*stream)
             if skipped := [step for step in steps if step.position >= first]:
@@ -69,7 +72,7 @@ class SharedReplay(Sharing):
     def _owes_learning(self) -> bool:
         return self._paid_steps < self.needed
 
-    def _learn_meanwhile(self, work: Work, spare_s: float) -> float:
+    def _learn_meanwhile(self, work: Sampler, spare_s: float) -> float:
         """Makes one optimiser step that is due in any case. Further ones delay no simulator."""
         began = self._clock()
 

@@ -15,10 +15,10 @@ from enum import Enum, auto
 
 from zpala.experience.progress import Progress
 from zpala.experience.strategies.pending_steps import Batch, Stream
-from zpala.experience.strategies.strategy import TURN_S, Link, Rules, Way, Work
-from zpala.gossip.events import View
+from zpala.experience.strategies.strategy import TURN_S, GossipLink, RoundSettings, Sampler, Strategy
+from zpala.gossip.events import ClusterView
 from zpala.gossip.log_replication import NEWS_INTERVAL_S
-from zpala.gossip.messages import LogId, Round
+from zpala.gossip.messages import LogId, RoundStatus
 
 # Simulators pause when no model has learned from this many rounds of steps. A node that is as far
 # behind a neighbour copies that neighbour's state.
@@ -29,7 +29,7 @@ JUDGED_ROUNDS = 5  # The log compares the times of learning and simulating after
 _log = logging.getLogger(__name__)
 
 
-class Decision(Enum):
+class RoundAction(Enum):
     """What a node does about its model now."""
 
     WAIT = auto()
@@ -37,17 +37,19 @@ class Decision(Enum):
     COPY = auto()
 
 
-class Sharing(Way):
+class SharingStrategy(Strategy):
     """Exchanges steps with the peers, and keeps this node's model level with theirs. ``clock`` returns seconds."""
 
     SHARES_STEPS = True
 
-    def __init__(self, rules: Rules, log: LogId, columns: int, progress: Progress, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, rules: RoundSettings, log: LogId, columns: int, progress: Progress, clock: Callable[[], float]
+    ) -> None:
         super().__init__(rules, log, columns, progress)
         self._clock = clock
-        self._view = View()
-        self._peers: dict[LogId, Round] = {}  # the live nodes, by the logs that they write
-        self._told = Round()
+        self._view = ClusterView()
+        self._peers: dict[LogId, RoundStatus] = {}  # the live nodes, by the logs that they write
+        self._told = RoundStatus()
         self._told_length = 0
         self._offer_at = -math.inf  # the time by which the peers are offered the newest steps
         self._copy_at = -math.inf  # the earliest time of the next request for a peer's state
@@ -68,38 +70,38 @@ class Sharing(Way):
 
     # ---- for the training loop -------------------------------------------------------------------
 
-    def join(self, link: Link) -> None:
-        link.offer(Round(self.log.number))
+    def join(self, link: GossipLink) -> None:
+        link.offer(RoundStatus(self.log.number))
         link.catch_up()
 
-    def begin_round(self, link: Link) -> float:
+    def begin_round(self, link: GossipLink) -> float:
         return 1.0  # Every node makes the update of one machine.
 
-    def advance(self, work: Work, link: Link) -> bool:
+    def advance(self, work: Sampler, link: GossipLink) -> bool:
         self.see(link.view)  # Peers may have come or gone during the last update.
         decision = self.decide()
-        if decision is Decision.UPDATE and not self._owes_learning():
+        if decision is RoundAction.UPDATE and not self._owes_learning():
             self.attend(link)  # The peers may wait for this node to close the round.
             link.keep_state()
             return True
         if may_step := self.may_step():
             work.start_steps()
         wait_s = TURN_S if may_step else 0.0
-        if not self.follows and decision is not Decision.COPY:
+        if not self.follows and decision is not RoundAction.COPY:
             wait_s = self._learn_meanwhile(work, wait_s)
         work.finish_steps(wait_s)
         self.attend(link)
-        if decision is Decision.COPY:
+        if decision is RoundAction.COPY:
             self._ask_for_state(link)
-        is_idle = not may_step and decision is not Decision.UPDATE
+        is_idle = not may_step and decision is not RoundAction.UPDATE
         link.listen(NEWS_INTERVAL_S if is_idle else 0.0)
         self.see(link.view)
         return False
 
-    def stepped(self, link: Link) -> None:
+    def stepped(self, link: GossipLink) -> None:
         self._has_stepped = True
 
-    def attend(self, link: Link) -> None:
+    def attend(self, link: GossipLink) -> None:
         super().attend(link)
         now = self._clock()
         is_overdue = now >= self._offer_at
@@ -107,7 +109,7 @@ class Sharing(Way):
             link.offer(own_round)
             self._offer_at = now + OFFER_INTERVAL_S
 
-    def commit(self, batch: Batch | int, link: Link, learning_s: float) -> None:
+    def commit(self, batch: Batch | int, link: GossipLink, learning_s: float) -> None:
         super().commit(batch, link, learning_s)
         if not isinstance(batch, int):  # A node in lock step has no peer to keep up with.
             self._spend(learning_s)
@@ -116,7 +118,7 @@ class Sharing(Way):
         self._patient_until = math.inf
         link.updated(self.progress.learned)
 
-    def try_to_finish(self, link: Link) -> bool:
+    def try_to_finish(self, link: GossipLink) -> bool:
         """Offers the last steps, and copies a model that is ahead, because this one would pull it back."""
         self._finish_at = min(self._finish_at, self._clock() + self.rules.wait_s)
         self._offer_at = -math.inf
@@ -138,7 +140,7 @@ class Sharing(Way):
         self._updates = 0
         self._patient_until = math.inf
 
-    def count(self, view: View) -> None:
+    def count(self, view: ClusterView) -> None:
         # Only the model's count has the steps that a process has logged, but has not lived to report.
         super().count(view)
         self.progress.cluster_env_steps = max(self.progress.cluster_env_steps, self.progress.learned)
@@ -162,14 +164,14 @@ class Sharing(Way):
 
     # ---- decisions -------------------------------------------------------------------------------
 
-    def see(self, view: View) -> None:
+    def see(self, view: ClusterView) -> None:
         """Takes the protocol's newest view of the other nodes."""
         if view is not self._view:
             self._view = view
             self._peers = {LogId(rank, peer.log): peer for rank, peer in view.rounds}
             self._resize()
 
-    def decide(self) -> Decision:
+    def decide(self) -> RoundAction:
         """Returns whether to update, to copy a state, or to wait."""
         now = self._clock()
         is_full = self.is_full
@@ -179,14 +181,14 @@ class Sharing(Way):
         is_behind = self._is_behind()
         if not is_behind and (self.follows or not is_full):
             self._patient_until = math.inf
-            return Decision.WAIT
+            return RoundAction.WAIT
         self._patient_until = min(self._patient_until, now + self.rules.wait_s)
         if is_full and now >= self._patient_until:
             self.follows = False
-            return Decision.UPDATE
+            return RoundAction.UPDATE
         if is_behind:
-            return Decision.COPY
-        return Decision.WAIT if self._expects_steps() else Decision.UPDATE
+            return RoundAction.COPY
+        return RoundAction.WAIT if self._expects_steps() else RoundAction.UPDATE
 
     def may_step(self) -> bool:
         """Returns whether the simulators may make another step. Slow ones always may, unless learning is the limit."""
@@ -206,7 +208,7 @@ class Sharing(Way):
         allowance = self.size * self._columns / (2 * self.run_columns())
         return not (self._view.live or self._view.joining) or length - self._length_before_window < allowance
 
-    def news(self, is_overdue: bool = False) -> Round | None:
+    def news(self, is_overdue: bool = False) -> RoundStatus | None:
         """Returns this node's round if the peers need that or its new steps now, and notes that they have both.
 
         Together, the nodes keep less than half of the missing steps to themselves. So there are few
@@ -251,7 +253,7 @@ class Sharing(Way):
             return log in self._peers
         return bool(self._peers) or super()._may_wait(stream)  # The peers don't know which columns rest.
 
-    def _ask_for_state(self, link: Link) -> None:
+    def _ask_for_state(self, link: GossipLink) -> None:
         if (now := self._clock()) >= self._copy_at:
             self._copy_at = now + NEWS_INTERVAL_S
             link.copy_leader()
@@ -278,8 +280,8 @@ class Sharing(Way):
     def _resize(self) -> None:
         """Adapts the rounds and the segments to the live nodes."""
 
-    def _own_round(self) -> Round:
-        return Round(self.log.number, self._columns, self.progress.learned, self.size)
+    def _own_round(self) -> RoundStatus:
+        return RoundStatus(self.log.number, self._columns, self.progress.learned, self.size)
 
     def _is_behind(self) -> bool:
         return self.lead >= BACKLOG_ROUNDS * self.size or (self._is_overtaken and self.follows)
@@ -292,6 +294,6 @@ class Sharing(Way):
         """Returns whether ``_learn_meanwhile`` has more to do before this round ends."""
         return False
 
-    def _learn_meanwhile(self, work: Work, spare_s: float) -> float:
+    def _learn_meanwhile(self, work: Sampler, spare_s: float) -> float:
         """Lets the algorithm use up to ``spare_s`` seconds, and returns the rest of them."""
         return spare_s

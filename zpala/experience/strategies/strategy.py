@@ -26,9 +26,9 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol
 
 from zpala.experience.progress import Progress
-from zpala.experience.strategies.pending_steps import Batch, Marks, NewSteps, Step, Stream
-from zpala.gossip.events import DeltaQueued, View
-from zpala.gossip.messages import STEPS_MAX, LogId, Round
+from zpala.experience.strategies.pending_steps import Batch, ConsumerOffsets, LoggedStep, PendingSteps, Stream
+from zpala.gossip.events import ClusterView, DeltaQueued
+from zpala.gossip.messages import STEPS_MAX, LogId, RoundStatus
 
 # A segment has at most this many steps. That is several times the horizon of usual advantages,
 # 1 / (1 - gamma lambda) = 17.
@@ -38,26 +38,26 @@ TURN_S = 0.1  # ``advance`` waits at most this long, so that the node can serve 
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules:
+class RoundSettings:
     """The settings from which a way derives its rounds."""
 
     num_steps: int  # the rows of a batch
     columns: int  # its columns: the run's if the nodes share their steps, and otherwise this node's
     shortest: int = 0  # the fewest consecutive steps of a simulator in a batch; see ``Algorithm.shortest_rollout``
     stores_frames: bool = False  # Such a replay buffer needs consecutive steps, to store their shared frames once.
-    keeps_skipped: bool = False  # Such a replay buffer also takes the steps of ``Way.take_skipped``.
+    keeps_skipped: bool = False  # Such a replay buffer also takes the steps of ``Strategy.take_skipped``.
     size_max: int  # A peer's word about its simulators must not decide how much memory is taken.
     wait_s: float  # the longest wait for a peer's steps or state
 
 
-class Work(Protocol):
+class Sampler(Protocol):
     """The simulators and the algorithm of a node, during a round."""
 
     def start_steps(self) -> None:
         """Begins a step in every simulator that is idle."""
 
     def finish_steps(self, wait_s: float) -> None:
-        """Gives ``Way.add`` the steps that have finished. It waits at most ``wait_s`` seconds for the first."""
+        """Gives ``Strategy.add`` the steps that have finished. It waits at most ``wait_s`` seconds for the first."""
 
     def time_left(self) -> float:
         """Estimates the seconds until a simulator needs an action."""
@@ -66,21 +66,23 @@ class Work(Protocol):
         """Calls any ``OffPolicy.learn_meanwhile``, and returns whether that has made an optimiser step."""
 
 
-class Link(Protocol):
+class GossipLink(Protocol):
     """A node's connection to its peers. ``averaging.connection.Connection`` describes the details."""
 
     applied: list[DeltaQueued]  # the differences that the last averaging has added to the parameters
 
     @property
-    def view(self) -> View: ...
+    def view(self) -> ClusterView: ...
 
     def average(self) -> None:
         """Averages within an update, without waiting."""
 
     def listen(self, wait_s: float) -> None:
-        """Averages, loads a requested state, and gives ``Way.add`` the peers' steps. It waits at most ``wait_s``."""
+        """Averages, loads a requested state, and gives ``Strategy.add`` the peers' steps. It waits at most
+        ``wait_s``.
+        """
 
-    def offer(self, own_round: Round) -> None:
+    def offer(self, own_round: RoundStatus) -> None:
         """Offers the peers this node's steps, and tells them its round."""
 
     def catch_up(self) -> None:
@@ -96,17 +98,17 @@ class Link(Protocol):
         """Ends an update. The model's version grows by one, or to ``version`` if that is more."""
 
 
-class Way(ABC):
+class Strategy(ABC):
     """Decides when the node that writes ``log`` with ``columns`` updates, and from which steps."""
 
     NAME: ClassVar[str]
     SHARES_STEPS: ClassVar[bool] = False
 
-    def __init__(self, rules: Rules, log: LogId, columns: int, progress: Progress) -> None:
+    def __init__(self, rules: RoundSettings, log: LogId, columns: int, progress: Progress) -> None:
         self.rules = rules
         self.log = log
         self.progress = progress
-        self.steps = NewSteps(self._keep_for_reuse)
+        self.steps = PendingSteps(self._keep_for_reuse)
         self.size = rules.num_steps * rules.columns  # the env_steps of a round
         self.follows = False  # whether this node learns too slowly, and so only copies the models of peers
         self._columns = columns
@@ -116,25 +118,25 @@ class Way(ABC):
 
     # ---- for the training loop -------------------------------------------------------------------
 
-    def join(self, link: Link) -> None:  # noqa: B027 - optional
+    def join(self, link: GossipLink) -> None:  # noqa: B027 - optional
         """Gets whatever the node needs besides the run's state, before its first round."""
 
     @abstractmethod
-    def begin_round(self, link: Link) -> float:
+    def begin_round(self, link: GossipLink) -> float:
         """Returns the factor on this round's learning rate."""
 
     @abstractmethod
-    def advance(self, work: Work, link: Link) -> bool:
+    def advance(self, work: Sampler, link: GossipLink) -> bool:
         """Returns True if it is time to learn from ``batch()``, and otherwise works towards that for a moment."""
 
-    def stepped(self, link: Link) -> None:  # noqa: B027 - optional
+    def stepped(self, link: GossipLink) -> None:  # noqa: B027 - optional
         """Follows an optimiser step."""
 
-    def attend(self, link: Link) -> None:
+    def attend(self, link: GossipLink) -> None:
         """Counts the progress of all nodes, and tells the peers what they need now. Call it often."""
         self.count(link.view)
 
-    def commit(self, batch: Batch | int, link: Link, learning_s: float) -> None:
+    def commit(self, batch: Batch | int, link: GossipLink, learning_s: float) -> None:
         """Records an update from ``batch``, or from this number of env_steps of a rollout in lock step."""
         if isinstance(batch, int):
             self.steps.mark_log(self.log, self.steps.first_new(self.log) + batch)
@@ -146,18 +148,18 @@ class Way(ABC):
         self._count_own_steps()
         self.count(link.view)
 
-    def try_to_finish(self, link: Link) -> bool:
+    def try_to_finish(self, link: GossipLink) -> bool:
         """Returns True if the node may begin the final averaging, and otherwise works towards that for a moment."""
         return True
 
     # ---- the state -------------------------------------------------------------------------------
 
     def marks(self) -> dict[str, Any]:
-        """Returns the ``Marks`` as JSON."""
+        """Returns the ``ConsumerOffsets`` as JSON."""
         return {"learned": self.progress.learned, "logs": self.steps.positions()}
 
     def load_marks(self, saved: object) -> None:
-        marks = Marks.model_validate(saved)
+        marks = ConsumerOffsets.model_validate(saved)
         # Once this process has begun, the peers rely on a version that never falls.
         self.progress.learned = max(self.progress.learned if self.steps.lengths else 0, min(marks.learned, STEPS_MAX))
         self.steps.adopt(marks.logs, self.log)
@@ -167,7 +169,7 @@ class Way(ABC):
     def adopted(self) -> None:
         """Forgets the measurements of a model that another one has replaced."""
 
-    def count(self, view: View) -> None:
+    def count(self, view: ClusterView) -> None:
         self.progress.cluster_env_steps = view.other_env_steps + self.progress.env_steps
 
     @abstractmethod
@@ -184,7 +186,7 @@ class Way(ABC):
         """Returns the position from which ``add`` needs the steps of another process, which has ``columns``."""
         return STEPS_MAX
 
-    def add(self, log: LogId, length: int, steps: Iterable[tuple[int, Step]] = ()) -> None:
+    def add(self, log: LogId, length: int, steps: Iterable[tuple[int, LoggedStep]] = ()) -> None:
         """Takes further ``steps`` of ``log`` with their columns, after which it has this ``length``."""
         self.steps.add(log, length, steps)
         self._ready = None
@@ -277,5 +279,5 @@ class Way(ABC):
         """Returns the length up to which the steps of ``log`` are meant for this round."""
         return math.inf
 
-    def _keep_for_reuse(self, stream: Stream, steps: list[Step]) -> None:  # noqa: B027 - optional
+    def _keep_for_reuse(self, stream: Stream, steps: list[LoggedStep]) -> None:  # noqa: B027 - optional
         """Gets the ``steps`` that are no longer new."""

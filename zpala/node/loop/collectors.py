@@ -1,9 +1,9 @@
 """Fills rollouts: lets the algorithm choose actions, hands them to the pool, and logs the steps.
 
-``LockStep`` steps all environments together. That is the fastest way for fast environments, and the
-only one whose results don't depend on timing. ``FirstReady`` lets no worker wait for another. It
+``LockStepCollector`` steps all environments together. That is the fastest way for fast environments, and the
+only one whose results don't depend on timing. ``AsyncCollector`` lets no worker wait for another. It
 takes each batch from the log of experience, so the steps may be those of any node or earlier process.
-``build_collector`` chooses at the start. Only ``LockStepWhileAlone`` changes between the two later.
+``build_collector`` chooses at the start. Only ``HybridCollector`` changes between the two later.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ import torch
 from torch import Tensor
 
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Group, Pool
-from zpala.experience.log import Log
+from zpala.environments.stepping.pool import ActorGroup, Pool
+from zpala.experience.log import ExperienceLog
 from zpala.experience.steps import STAMP
 from zpala.experience.strategies.pending_steps import Batch
-from zpala.experience.strategies.strategy import Link
+from zpala.experience.strategies.strategy import GossipLink
 from zpala.node.loop.episode_order import EpisodeOrder
-from zpala.node.loop.updates import Updates
+from zpala.node.loop.updates import Updater
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.rollout import NO_STEP, Rollout
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system.threads import POLL_INTERVAL_S
 
-LOG_INTERVAL_S = 0.5  # ``LockStep`` logs its steps this often during a long rollout.
+LOG_INTERVAL_S = 0.5  # ``LockStepCollector`` logs its steps this often during a long rollout.
 FAST_STEP_S = 0.01  # Lock step is noticeably faster for simulators whose steps take less.
 
 
@@ -40,8 +40,8 @@ class Collector(Protocol):
     def attach(self, pool: Pool) -> Tensor:
         """Begins the next rollout with the first observations of ``pool``, which has started, and returns them."""
 
-    def collect(self, link: Link, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch | int]:
-        """Returns the next rollout, and its steps for ``Way.commit``. It calls ``meanwhile`` at every wait."""
+    def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch | int]:
+        """Returns the next rollout, and its steps for ``Strategy.commit``. It calls ``meanwhile`` at every wait."""
 
     def release_episodes(self) -> None:
         """Gives the callbacks the episodes that wait for an earlier one, which won't end now."""
@@ -61,7 +61,7 @@ class _Stepping:
 
     pool: Pool
 
-    def __init__(self, updates: Updates, log: Log, rows: int, columns: int) -> None:
+    def __init__(self, updates: Updater, log: ExperienceLog, rows: int, columns: int) -> None:
         self.algorithm = updates.algorithm
         self.report = updates.report
         self.learn = updates.learn_meanwhile
@@ -94,14 +94,14 @@ class _Stepping:
         self.report.episodes(episodes, in_order)
 
 
-class LockStep(_Stepping):
+class LockStepCollector(_Stepping):
     """Fills rollouts by stepping all environments together: each step waits for the slowest one.
 
     While the environments of one actor thread step, the learner chooses actions for those of the
     next.
     """
 
-    def __init__(self, updates: Updates, log: Log, columns: int) -> None:
+    def __init__(self, updates: Updater, log: ExperienceLog, columns: int) -> None:
         super().__init__(updates, log, log.way.rules.num_steps, columns)
         self._valid_share = 1.0  # the share of the last rollout's cells that were env_steps
         self._finished_rows = 0  # the rows of the current rollout in which all environments have stepped
@@ -110,7 +110,7 @@ class LockStep(_Stepping):
         self._last_row = np.arange(-columns, 0)  # the predecessors of a rollout's first steps
         self._is_first = True  # The algorithm's last rollout may have had other columns.
 
-    def collect(self, link: Link, meanwhile: Callable[[], None]) -> tuple[Rollout, int]:
+    def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, int]:
         rollout = self.buffer
         rollout.carry()
         rollout.predecessors[0] = NO_STEP if self._is_first else self._last_row
@@ -139,7 +139,7 @@ class LockStep(_Stepping):
         is_logged = self.log.is_kept
         batches = [pool.groups] if pool.uses_workers else [[group] for group in pool.groups]
 
-        def wait(groups: Sequence[Group], rows: int) -> None:
+        def wait(groups: Sequence[ActorGroup], rows: int) -> None:
             episodes: list[Episode] = []
             self.progress.open_env_steps = env_steps = round(rows * rollout.num_envs * self._valid_share)
             try:
@@ -182,14 +182,14 @@ class LockStep(_Stepping):
             self._log_at = time.monotonic() + LOG_INTERVAL_S
 
 
-class FirstReady(_Stepping):
-    """Steps each environment at its own pace, as the ``Work`` of a way, and packs the batches that the way chooses.
+class AsyncCollector(_Stepping):
+    """Steps each environment at its own pace, as the ``Sampler`` of a way, and packs the batches that the way chooses.
 
     It chooses actions, in one batch, for all environments that have finished their step. Steps that
     are under way continue during the update.
     """
 
-    def __init__(self, updates: Updates, log: Log, columns: int) -> None:
+    def __init__(self, updates: Updater, log: ExperienceLog, columns: int) -> None:
         super().__init__(updates, log, 1, columns)  # The one row has the steps in progress.
         self.rollout = new_rollout(self.algorithm, log.format.spec, log.way.rules.num_steps, columns)
         self._learned_steps = 0
@@ -198,7 +198,7 @@ class FirstReady(_Stepping):
         self.algorithm.executor.acting_batches_vary = len(pool.groups) > 1
         return super().attach(pool)
 
-    def collect(self, link: Link, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch]:
+    def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch]:
         way = self.log.way
         while not way.advance(self, link):
             self.store_skipped_steps()
@@ -255,7 +255,7 @@ class FirstReady(_Stepping):
             return self.rollout
         return new_rollout(self.algorithm, self.buffer.spec, rows, columns)
 
-    def _log_steps(self, groups: Sequence[Group]) -> None:
+    def _log_steps(self, groups: Sequence[ActorGroup]) -> None:
         valid = self.buffer.arrays()["valid"][0]
         finished = [n for group in groups for n in range(group.columns.start, group.columns.stop)]
         columns = [n for n in finished if valid[n]]
@@ -264,7 +264,7 @@ class FirstReady(_Stepping):
             rows = np.zeros(len(columns), np.int64)
             self.log.append(self.log.format.records(self.buffer, self._stamps, rows, np.array(columns)), is_new=True)
 
-    def _step(self, idle: Sequence[Group]) -> None:
+    def _step(self, idle: Sequence[ActorGroup]) -> None:
         """Chooses actions for the ``idle`` groups, and sends them.
 
         It uses one forward pass, which may cover busy groups, too; their results are dropped.
@@ -294,22 +294,22 @@ class FirstReady(_Stepping):
             self.pool.send(idle, current.action(0, 0, width), row)
 
 
-class LockStepWhileAlone:
+class HybridCollector:
     """Collects for a node that shares its steps but starts alone: in lock step, except while peers have steps for it.
 
-    With fast environments, ``FirstReady`` alone would make the usual run on one machine slower.
+    With fast environments, ``AsyncCollector`` alone would make the usual run on one machine slower.
     """
 
-    def __init__(self, updates: Updates, log: Log, columns: int) -> None:
+    def __init__(self, updates: Updater, log: ExperienceLog, columns: int) -> None:
         self._arguments = updates, log, columns
         self._way = log.way
-        self._current: LockStep | FirstReady = LockStep(*self._arguments)
+        self._current: LockStepCollector | AsyncCollector = LockStepCollector(*self._arguments)
 
     def attach(self, pool: Pool) -> Tensor:
         return self._current.attach(pool)
 
-    def collect(self, link: Link, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch | int]:
-        wanted = LockStep if self._suits_lock_step(link) else FirstReady
+    def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch | int]:
+        wanted = LockStepCollector if self._suits_lock_step(link) else AsyncCollector
         if not isinstance(self._current, wanted):
             self._hand_over(wanted(*self._arguments))
         return self._current.collect(link, meanwhile)
@@ -320,7 +320,7 @@ class LockStepWhileAlone:
     def log_last_steps(self) -> None:
         self._current.log_last_steps()
 
-    def _suits_lock_step(self, link: Link) -> bool:
+    def _suits_lock_step(self, link: GossipLink) -> bool:
         """Returns whether the next batch can consist of this node's next steps alone."""
         if link.view.live or link.view.joining:
             return False
@@ -329,9 +329,9 @@ class LockStepWhileAlone:
         waiting = self._way.steps.waiting
         return not waiting or (is_fast and waiting.keys() == {self._way.log})
 
-    def _hand_over(self, successor: LockStep | FirstReady) -> None:
+    def _hand_over(self, successor: LockStepCollector | AsyncCollector) -> None:
         current = self._current
-        if isinstance(current, FirstReady):
+        if isinstance(current, AsyncCollector):
             while not current.pool.has_stepped(current.pool.groups):
                 current.finish_steps(POLL_INTERVAL_S)
             self._way.skip_own()

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from zpala.averaging.connection import Connection
-from zpala.experience.log import Log
+from zpala.experience.log import ExperienceLog
 from zpala.gossip import messages
-from zpala.gossip.events import View
+from zpala.gossip.events import ClusterView
 from zpala.gossip.settings import DRAIN_S
-from zpala.node.loop.updates import Updates
+from zpala.node.loop.updates import Updater
 from zpala.system.waiting import waiting_for
 
 
 class PeerLink:
-    """Is the ``Link`` of ``experience/strategies/strategy.py``: it adds this node's progress to the calls of
+    """Is the ``GossipLink`` of ``experience/strategies/strategy.py``: it adds this node's progress to the calls of
     ``connection``.
     """
 
-    def __init__(self, connection: Connection, log: Log, updates: Updates) -> None:
+    def __init__(self, connection: Connection, log: ExperienceLog, updates: Updater) -> None:
         self.connection = connection
         self.way = log.way
         self.applied = connection.applied
@@ -26,10 +26,10 @@ class PeerLink:
         self._log = log
         self._updates = updates
         self._report = updates.report
-        self._told = messages.Progress()  # Computing it for every step would slow fast environments down.
+        self._told = messages.ProcessProgress()  # Computing it for every step would slow fast environments down.
 
     @property
-    def view(self) -> View:
+    def view(self) -> ClusterView:
         return self.connection.view
 
     def average_between_updates(self) -> None:
@@ -64,9 +64,9 @@ class PeerLink:
     def updated(self, version: int) -> None:
         self.connection.updated(self._updates.algorithm.optimizer.steps, version)
 
-    def _refresh(self) -> messages.Progress:
+    def _refresh(self) -> messages.ProcessProgress:
         progress = self.way.progress
         episodes = self._report.episode_means(self.view.return_share)
         learns = not (self._updates.lacks_steps or self.way.follows)
-        self._told = messages.Progress(progress.updates, progress.env_steps, episodes, learns)
+        self._told = messages.ProcessProgress(progress.updates, progress.env_steps, episodes, learns)
         return self._told

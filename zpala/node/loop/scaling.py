@@ -1,7 +1,7 @@
 """Adapts own rollouts to the number of nodes (``algorithm.scale_with_nodes``).
 
-A2C and n-step Q-learning step fewer environments (``own_environments``), and ``StepScaling`` raises the learning rate.
-``experience/strategies/own_rollouts.py`` gives the reason.
+A2C and n-step Q-learning step fewer environments (``own_environments``), and ``NodeCountScaling`` raises the learning
+rate. ``experience/strategies/own_rollouts.py`` gives the reason.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import math
 import torch
 
 from zpala.config.sections import Config
-from zpala.experience.strategies.strategy import Link
-from zpala.gossip.learning_rate_factor import StepFactor
+from zpala.experience.strategies.strategy import GossipLink
+from zpala.gossip.learning_rate_factor import LearningRateFactor
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
@@ -45,10 +45,10 @@ def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: i
     return max(math.ceil(num_envs / nodes), parallel)
 
 
-class StepScaling:
+class NodeCountScaling:
     """Scales the learning rate and gradient clipping with the number of nodes that average.
 
-    It measures how far learning moves a sample of the parameters. ``StepFactor`` compares that with
+    It measures how far learning moves a sample of the parameters. ``LearningRateFactor`` compares that with
     the distance to the peers, and computes the learning rate's multiplier.
 
     This node has the fraction ``environment_share`` of ``num_envs``. While nodes are missing, the
@@ -58,7 +58,7 @@ class StepScaling:
     def __init__(self, config: Config, algorithm: Algorithm, environment_share: float = 1.0) -> None:
         self._environment_share = environment_share
         momentum = algorithm.optimizer.MOMENTUM
-        self._factor = StepFactor(momentum) if scales_with_nodes(config) else None
+        self._factor = LearningRateFactor(momentum) if scales_with_nodes(config) else None
         self._algorithm = algorithm
         trainable = algorithm.flat.parameters[algorithm.flat.trainable_from :]
         stride = math.ceil(len(trainable) / SAMPLE)
@@ -78,7 +78,7 @@ class StepScaling:
             self._factor.restart()
             self._square_moved.zero_()
 
-    def begin(self, link: Link) -> float:
+    def begin(self, link: GossipLink) -> float:
         """Begins a measurement after any averaging, and returns the learning rate's multiplier."""
         factor = self._factor
         if factor is None:

@@ -13,8 +13,8 @@ from safetensors import SafetensorError
 from safetensors.numpy import save_file
 
 from zpala.errors import ConfigError, Error, ExitCode
-from zpala.node.reporting.metrics import Report
-from zpala.node.reporting.outliers import Outliers
+from zpala.node.reporting.metrics import MetricsAggregator
+from zpala.node.reporting.outliers import OutlierDetector
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.off_policy import OffPolicy
@@ -22,15 +22,15 @@ from zpala.rl.rollout import Rollout
 from zpala.system.waiting import FIRST_NOTICE_S, tell
 
 
-class Updates:
+class Updater:
     """Makes one update from each rollout. A batch whose loss is not finite is saved in the folder ``faults``."""
 
-    def __init__(self, algorithm: Algorithm, report: Report, faults: Path) -> None:
+    def __init__(self, algorithm: Algorithm, report: MetricsAggregator, faults: Path) -> None:
         self.algorithm = algorithm
         self.report = report
         self._progress = report.progress
         self._faults = faults
-        self._outliers = Outliers(clips_rewards=algorithm.settings.clip_rewards)
+        self._outliers = OutlierDetector(clips_rewards=algorithm.settings.clip_rewards)
         self._began_at = math.inf  # the beginning of the update that is under way
         self._lr_factor = 1.0
 
@@ -80,12 +80,14 @@ class Updates:
         return Error(_save_batch(batch, self._faults, self._progress.node_updates), ExitCode.NUMERICAL)
 
 
-class ReplayUpdates(Updates):
+class ReplayUpdater(Updater):
     """Also learns from the replay buffer while the environments step, unless the run ``is_deterministic``."""
 
     algorithm: OffPolicy
 
-    def __init__(self, algorithm: OffPolicy, report: Report, faults: Path, *, is_deterministic: bool) -> None:
+    def __init__(
+        self, algorithm: OffPolicy, report: MetricsAggregator, faults: Path, *, is_deterministic: bool
+    ) -> None:
         super().__init__(algorithm, report, faults)
         self._is_deterministic = is_deterministic
 

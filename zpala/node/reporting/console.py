@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from zpala.errors import ExitCode
-from zpala.gossip.events import View
+from zpala.gossip.events import ClusterView
 from zpala.gossip.hosts import HostList, labels_of
 from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.runs.log_file import FORMATTER, LogFile
@@ -87,7 +87,7 @@ class Console:
                 text += f"\nto continue, repeat the command; with other settings, add --run-dir {run} --resume auto"
         self._print(text)
 
-    def absent_peers(self, node: str, hosts: HostList, view: View) -> None:
+    def absent_peers(self, node: str, hosts: HostList, view: ClusterView) -> None:
         """Names the nodes without which this one has ended, because they may have trained on."""
         refused = set(view.refused)
         lost = set(view.lost) - refused

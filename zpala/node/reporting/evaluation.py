@@ -32,20 +32,20 @@ from pydantic import BaseModel
 from zpala.config.sections import Config, RunConfig
 from zpala.environments.adapters.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, numbered_instances
 from zpala.errors import RunDirectoryError
-from zpala.node.reporting.evaluation_history import History
+from zpala.node.reporting.evaluation_history import EvaluationHistory
 from zpala.node.reporting.metrics import Row
 from zpala.results.comparison import Comparison
-from zpala.results.evaluate import CONTROLLER, Evaluation, Played, Players, PlayOptions, evaluate_runs
+from zpala.results.evaluate import CONTROLLER, Evaluation, PlayedEpisodes, Players, PlayOptions, evaluate_runs
 from zpala.runs.checkpoints import (
     EVALUATION,
+    CheckpointContent,
     CheckpointFolder,
-    Content,
     best_checkpoint,
     cluster_env_steps_of,
     evaluated_score,
 )
 from zpala.runs.directory import EVALUATION_LOG, NodeDirectory, write_atomically
-from zpala.runs.manifest import Record, digest, newest_record
+from zpala.runs.manifest import Manifest, digest, newest_record
 from zpala.runs.metrics_log import (
     CONTROLLER_METRICS,
     EVAL,
@@ -57,7 +57,7 @@ from zpala.runs.metrics_log import (
 from zpala.runs.ranking import best_of, is_measured
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod, start_fork_server
 from zpala.system.threads import POLL_INTERVAL_S
-from zpala.system.waiting import Notices
+from zpala.system.waiting import WaitNotices
 
 # This niceness gives the evaluation a quarter of a core that training uses, too. With less, loading
 # PyTorch alone would take minutes.
@@ -82,22 +82,22 @@ Message = tuple[int, int] | Evaluation | str
 _log = logging.getLogger(__name__)
 
 
-class Baseline(BaseModel):
+class ControllerBaseline(BaseModel):
     """The controller's metrics, which hold as long as the checksum of its code and task is ``key``."""
 
     key: str
     row: dict[str, float]
 
 
-class Verdict(BaseModel):
+class BestModelComparison(BaseModel):
     """The comparison of the best model, which has learned from ``env_steps``, with the controller."""
 
-    key: str  # as in ``Baseline``
+    key: str  # as in ``ControllerBaseline``
     env_steps: int
     comparison: Comparison
 
 
-class Evaluations:
+class Evaluator:
     """Evaluates copies of the model in a child process during training, and keeps the best one.
 
     Use it only in the main thread. The process gives signs of life while it waits for a simulator,
@@ -107,11 +107,11 @@ class Evaluations:
     def __init__(
         self,
         config: Config,
-        record: Record,
+        record: Manifest,
         directory: NodeDirectory,
         rank: int,
         folder: CheckpointFolder,
-        capture: Callable[[], Content],
+        capture: Callable[[], CheckpointContent],
     ) -> None:
         self._run = run = config.run
         self._nodes = directory.path.parent
@@ -130,7 +130,7 @@ class Evaluations:
         self._progress = (0, 0)  # the episodes and env_steps of the running evaluation
         self._working_directory = Path.cwd()  # Environments may change it for a time.
         self._due_at: int | None = None  # the env_steps of the next evaluation, from the first call of ``updated`` on
-        self._waiting: deque[tuple[int, Content]] = deque()  # copies of the model, with their env_steps
+        self._waiting: deque[tuple[int, CheckpointContent]] = deque()  # copies of the model, with their env_steps
         self._waiting_max = 1
         self._plays_baseline = False
         self._is_lowest_rank = False
@@ -139,7 +139,7 @@ class Evaluations:
         self._process: ChildProcess | None = None
         self._stopped = False
         self._results: deque[Row] = deque()
-        self._history = History()
+        self._history = EvaluationHistory()
         self._history_key = digest([record.evaluation_task, run.best_by])
         self._path = directory.path
         # The best model's record may have an earlier controller.
@@ -190,7 +190,7 @@ class Evaluations:
                 len(self._history.without_improvement),
             )
 
-    def _enqueue(self, env_steps: int, content: Content) -> None:
+    def _enqueue(self, env_steps: int, content: CheckpointContent) -> None:
         """Lets a model wait for its evaluation. If too many wait, it replaces the newest."""
         if self._plays_baseline:  # It delays the evaluations, but shall not cost any.
             self._waiting_max = min(self._waiting_max + 1, WAITING_MAX)
@@ -254,7 +254,7 @@ class Evaluations:
         return self._thread is not None and self._thread.is_alive()
 
     def _wait(self, interrupted: Callable[[], bool], name: str) -> None:
-        notices = Notices()
+        notices = WaitNotices()
         began = time.monotonic()
         while self._thread is not None and self._running() and not interrupted():
             now = time.monotonic()
@@ -277,7 +277,7 @@ class Evaluations:
         self._thread = threading.Thread(target=guarded, name="evaluation", daemon=True)
         self._thread.start()
 
-    def _copy_model(self) -> Content | None:
+    def _copy_model(self) -> CheckpointContent | None:
         try:
             return self._capture()
         except Exception as error:
@@ -285,7 +285,7 @@ class Evaluations:
             _log.warning("can't copy the model for an evaluation (%r)", error)
             return None
 
-    def _start_with(self, content: Content, work: Callable[[Path], None], name: str) -> None:
+    def _start_with(self, content: CheckpointContent, work: Callable[[Path], None], name: str) -> None:
         """Starts a thread that writes a model, and calls ``work`` with its folder."""
 
         def write_and_work() -> None:
@@ -301,14 +301,14 @@ class Evaluations:
         """Returns the controller's metrics if any node has them from an earlier process, or an empty row."""
         for file in self._nodes.glob(f"*/{BASELINE_FILE}"):
             with suppress(OSError, ValueError):
-                if (baseline := Baseline.model_validate_json(file.read_bytes())).key == self._baseline_key:
+                if (baseline := ControllerBaseline.model_validate_json(file.read_bytes())).key == self._baseline_key:
                     return dict(baseline.row)
         return {}
 
     def _play_baseline(self, path: Path) -> None:
         score = self._score(path, "controller")
         if self._environment.is_corrected and self._run.eval_every:
-            self._judge(path, score, History())  # The controller's evaluation doesn't count for patience.
+            self._judge(path, score, EvaluationHistory())  # The controller's evaluation doesn't count for patience.
         row = _row(score)
         text = "the controller %s has the %s from %d episodes"
         _log.info(
@@ -322,12 +322,14 @@ class Evaluations:
         self.baseline = {prefix + name.removeprefix(EVAL): value for name, value in row.items()}
         self._results.append(self.baseline)
         write_atomically(
-            self._path / BASELINE_FILE, Baseline(key=self._baseline_key, row=self.baseline).model_dump_json()
+            self._path / BASELINE_FILE, ControllerBaseline(key=self._baseline_key, row=self.baseline).model_dump_json()
         )
 
     def _compare(self, best: Path) -> None:
         if comparison := self._run_process(best, "all").comparison:
-            verdict = Verdict(key=self._baseline_key, env_steps=cluster_env_steps_of(best), comparison=comparison)
+            verdict = BestModelComparison(
+                key=self._baseline_key, env_steps=cluster_env_steps_of(best), comparison=comparison
+            )
             write_atomically(self._path / VERDICT_FILE, verdict.model_dump_json())
 
     def _evaluate(self, path: Path, env_steps: int) -> None:
@@ -355,7 +357,7 @@ class Evaluations:
         (path / EVALUATION).write_text(evaluation.json(), encoding="utf-8")
         return asdict(evaluation.scores[0])
 
-    def _judge(self, path: Path, score: Mapping[str, Any], history: History) -> str:
+    def _judge(self, path: Path, score: Mapping[str, Any], history: EvaluationHistory) -> str:
         """Keeps the model in ``path`` if it is the best one, notes that in ``history``, and returns its rank in words.
 
         An earlier best model of another task or controller is replaced without a comparison.
@@ -441,7 +443,7 @@ def _play(
     """Evaluates the checkpoint ``path`` in the child process, and sends each ``Message``."""
     sent_at = -math.inf
 
-    def send_progress(played: Played) -> None:
+    def send_progress(played: PlayedEpisodes) -> None:
         nonlocal sent_at
         if time.monotonic() - sent_at >= SIGN_OF_LIFE_S:
             sent_at = time.monotonic()
@@ -457,7 +459,7 @@ def _play(
         node.send(evaluation)
 
 
-def _uncorrected(content: Content) -> Content:
+def _uncorrected(content: CheckpointContent) -> CheckpointContent:
     """Returns a model of 0 env_steps whose policy head is 0. It plays exactly like the controller that it corrects."""
     model = {name: 0 * array if name.startswith("policy.") else array for name, array in content.model.items()}
     return replace(content, model=model, state={**content.state, "cluster_env_steps": 0})
@@ -492,18 +494,18 @@ def describe_best(run: Path, settings: RunConfig, command: Callable[[str, str], 
     return lines
 
 
-def _stored_verdict(nodes: Path, best: Path) -> Verdict | None:
+def _stored_verdict(nodes: Path, best: Path) -> BestModelComparison | None:
     """Returns the verdict on the model ``best`` and the current controller, if a node has one."""
     for file in nodes.glob(f"*/{VERDICT_FILE}"):
         with suppress(OSError, ValueError, RunDirectoryError):
-            verdict = Verdict.model_validate_json(file.read_bytes())
+            verdict = BestModelComparison.model_validate_json(file.read_bytes())
             record = newest_record(file.parent)
             if record and (verdict.key, verdict.env_steps) == (_baseline_key(record), cluster_env_steps_of(best)):
                 return verdict
     return None
 
 
-def _baseline_key(record: Record) -> str:
+def _baseline_key(record: Manifest) -> str:
     controller = record.learning().get("environment.controller")
     evaluations = (
         record.settings["run.eval_episodes"],

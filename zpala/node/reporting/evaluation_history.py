@@ -18,7 +18,7 @@ from zpala.runs.ranking import Outcome
 HISTORY_FILE = "evaluations.json"
 
 
-class History(BaseModel, ser_json_inf_nan="constants"):
+class EvaluationHistory(BaseModel, ser_json_inf_nan="constants"):
     """The finished evaluations of a run. All ``env_steps`` are those of all nodes."""
 
     key: str = ""  # the checksum of the task and the measure by which the evaluations were compared
@@ -27,21 +27,21 @@ class History(BaseModel, ser_json_inf_nan="constants"):
     without_improvement: Sequence[int] = ()  # the env_steps of each evaluation since the last improvement
     runner_up: Sequence[Outcome] = ()  # the episodes of the best agent that is behind the controller
 
-    def newest(self, nodes: Path) -> History:
+    def newest(self, nodes: Path) -> EvaluationHistory:
         """Returns this history, or a later one from a directory in ``nodes``."""
         histories = [self]
         for file in nodes.glob(f"*/{HISTORY_FILE}"):
             with suppress(OSError, ValueError):
-                histories.append(History.model_validate_json(file.read_bytes()))
+                histories.append(EvaluationHistory.model_validate_json(file.read_bytes()))
         return max(histories, key=lambda history: history.count)
 
-    def before(self, env_steps: int, key: str) -> History:
+    def before(self, env_steps: int, key: str) -> EvaluationHistory:
         """Leaves out the evaluations that had another ``key``, and those from ``env_steps`` on.
 
         The latter exist if the run has resumed from an earlier checkpoint.
         """
         if key != self.key:
-            return History(key=key, count=self.count, env_steps=self.env_steps)
+            return EvaluationHistory(key=key, count=self.count, env_steps=self.env_steps)
         earlier = [steps for steps in self.without_improvement if steps < env_steps]
         return self.model_copy(update={"without_improvement": earlier})
 

@@ -25,7 +25,7 @@ REQUEST_S = 5.0  # timeout of a connection that sends nothing
 CONNECTIONS_MAX = 32  # limit of open connections; each takes a thread and a file descriptor
 
 
-class Probe:
+class LivenessProbe:
     """Serves the node's health over HTTP, unless ``port`` is None.
 
     The learner calls ``working`` and ``finished``. It may spend ``start_limit_s``
@@ -44,7 +44,7 @@ class Probe:
             raise NetworkError(
                 f"node.probe_port = {port}: can't listen on it ({error.strerror}). Choose another port."
             ) from None
-        server = _Server(listener, self)
+        server = _HealthServer(listener, self)
         threading.Thread(target=server.serve_forever, name="probe", daemon=True).start()
 
     def working(self) -> None:
@@ -67,10 +67,10 @@ class Probe:
         return HTTPStatus.OK, "ok\n"
 
 
-class _Server(ThreadingHTTPServer):
+class _HealthServer(ThreadingHTTPServer):
     """An HTTP server for ``probe`` on the open socket ``listener``, with limited connections."""
 
-    def __init__(self, listener: socket.socket, probe: Probe) -> None:
+    def __init__(self, listener: socket.socket, probe: LivenessProbe) -> None:
         super().__init__(("", 0), _Handler, bind_and_activate=False)
         self.socket.close()
         self.socket = listener
@@ -91,7 +91,7 @@ class _Server(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
-    server: _Server
+    server: _HealthServer
     timeout = REQUEST_S
 
     def do_GET(self) -> None:

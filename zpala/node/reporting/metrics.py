@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from zpala.averaging.connection import Connection
-from zpala.config.score_metrics import RETURN, Measure
+from zpala.config.score_metrics import RETURN, ScoreMetric
 from zpala.environments.adapters.episode_metrics import MetricFilter, metric_means
 from zpala.environments.stepping.episodes import Episode
 from zpala.experience.progress import Progress
@@ -37,7 +37,7 @@ class _EpisodeSummary(NamedTuple):
     metrics: dict[str, float]
     crashed: bool
 
-    def merit(self, measure: Measure) -> float | None:
+    def merit(self, measure: ScoreMetric) -> float | None:
         """Returns the value of ``measure``, negated if lower is better, if the episode has one."""
         value = self.return_ if measure.name == RETURN else self.metrics.get(measure.name)
         return None if value is None else measure.merit(value)
@@ -48,7 +48,7 @@ class Totals(NamedTuple):
 
     time_s: float
     cpu_s: float
-    stages_s: Mapping[str, float]  # see ``Report.timed``
+    stages_s: Mapping[str, float]  # see ``MetricsAggregator.timed``
     updates: int
     env_steps: int  # without the current rollout
     rollout_env_steps: int  # in the current rollout so far
@@ -77,14 +77,14 @@ class _Stopwatch:
         return lap_s
 
 
-class Report:
+class MetricsAggregator:
     """Collects a node's training metrics, and summarises them in one row per interval.
 
     All times ``now`` are monotonic seconds. ``targets`` has the measures that can end the run.
     """
 
     def __init__(
-        self, progress: Progress, frame_skip: int, interval_s: float, now: float, targets: Sequence[Measure] = ()
+        self, progress: Progress, frame_skip: int, interval_s: float, now: float, targets: Sequence[ScoreMetric] = ()
     ) -> None:
         self.progress = progress
         self._frame_skip = frame_skip

@@ -8,28 +8,28 @@ from dataclasses import dataclass, field
 
 from zpala.averaging.connection import Connection
 from zpala.environments.stepping.pool import Pool
-from zpala.experience.log import Log
+from zpala.experience.log import ExperienceLog
 from zpala.node.callbacks import Callbacks
 from zpala.node.reporting.console import Console
 from zpala.node.reporting.episode_budget import EpisodeBudget
-from zpala.node.reporting.evaluation import Evaluations
-from zpala.node.reporting.metrics import Report, gossip_row
+from zpala.node.reporting.evaluation import Evaluator
+from zpala.node.reporting.metrics import MetricsAggregator, gossip_row
 from zpala.runs.metrics_log import EVAL, MetricsLog, Row, returns_of
 from zpala.system.logging_guard import restore_loggers
 
 
 @dataclass(kw_only=True)
-class Rows:
+class MetricsWriter:
     """Writes the rows of the node ``name``, which began as one of ``hosts``."""
 
     name: str
     hosts: int
-    report: Report
+    report: MetricsAggregator
     connection: Connection
-    log: Log
+    log: ExperienceLog
     pool: Callable[[], Pool]
     episode_budget: EpisodeBudget
-    evaluations: Evaluations
+    evaluations: Evaluator
     callbacks: Callbacks
     metrics: MetricsLog
     console: Console

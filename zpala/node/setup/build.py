@@ -13,24 +13,24 @@ import torch
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
-from zpala.experience.log import Log
-from zpala.experience.replay import LogReplay
-from zpala.experience.strategies.strategy import Way
+from zpala.experience.log import ExperienceLog
+from zpala.experience.replay import LogReplayBuffer
+from zpala.experience.strategies.strategy import Strategy
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import WORD_MAX
 from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
-from zpala.node.loop.collectors import Collector, FirstReady, LockStep, LockStepWhileAlone
+from zpala.node.loop.collectors import AsyncCollector, Collector, HybridCollector, LockStepCollector
 from zpala.node.loop.compiler import build_compiler
-from zpala.node.loop.updates import ReplayUpdates, Updates
-from zpala.node.reporting.metrics import Report
+from zpala.node.loop.updates import ReplayUpdater, Updater
+from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.setup.experience import log_replay_bytes
 from zpala.node.setup.ignored_settings import refuse_unusable_network
 from zpala.node.setup.strategy_choice import steps_unevenly, why_no_log_replay
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.algorithm import Algorithm, Context
-from zpala.rl.learning.cuda_graphs import CudaRecorder, Graphs
+from zpala.rl.learning.cuda_graphs import CudaRecorder, GraphExecutor
 from zpala.rl.learning.executor import Executor
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, check_functions
 from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
@@ -45,7 +45,7 @@ from zpala.rl.spec import EnvironmentSpec
 from zpala.system.global_state import network_lock
 from zpala.system.memory import STOP_SHARE
 from zpala.system.user_code.files import file_label
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 from zpala.system.user_code.sources import checksum, source_files
 from zpala.version import exact_version
 
@@ -81,7 +81,7 @@ def create_algorithm(
         executor = build_compiler(config, spec, flat, interrupted)
     replay = None
     if isinstance(settings, ReplaySettings) and not why_no_log_replay(config, spec):
-        replay = LogReplay(settings.capacity, clips_rewards=settings.clip_rewards, pinned=device.type == "cuda")
+        replay = LogReplayBuffer(settings.capacity, clips_rewards=settings.clip_rewards, pinned=device.type == "cuda")
     # A subclass may learn differently. A GPU recomputes activations faster than it stores them. With uneven
     # steps, some would come from older parameters.
     is_one_step = settings.name in ALGORITHMS and ALGORITHMS[settings.name].NEEDS.one_step
@@ -94,14 +94,14 @@ def create_algorithm(
         raise ConfigError(f"algorithm: {error}.") from error
 
 
-def _build_graphs(config: Config, flat: FlatParameters) -> Graphs | None:
+def _build_graphs(config: Config, flat: FlatParameters) -> GraphExecutor | None:
     # Only built-in code is known to support CUDA graphs.
     if (
         config.node.compile is not False
         and config.algorithm.name in ALGORITHMS
         and config.network.name in NETWORK_NAMES
     ):
-        return Graphs(CudaRecorder(flat.parameters.device), flat.learning)
+        return GraphExecutor(CudaRecorder(flat.parameters.device), flat.learning)
     if config.node.compile is True:
         _log.info("training continues without compiling its steps: CUDA graphs need a built-in algorithm and network")
     return None
@@ -184,25 +184,25 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
         )
 
 
-def build_updates(config: Config, algorithm: Algorithm, report: Report, faults: Path) -> Updates:
+def build_updates(config: Config, algorithm: Algorithm, report: MetricsAggregator, faults: Path) -> Updater:
     if isinstance(algorithm, OffPolicy):
-        return ReplayUpdates(algorithm, report, faults, is_deterministic=config.run.deterministic)
-    return Updates(algorithm, report, faults)
+        return ReplayUpdater(algorithm, report, faults, is_deterministic=config.run.deterministic)
+    return Updater(algorithm, report, faults)
 
 
-def build_collector(config: Config, updates: Updates, log: Log, hosts: int = 1) -> Collector:
+def build_collector(config: Config, updates: Updater, log: ExperienceLog, hosts: int = 1) -> Collector:
     """Chooses how a node steps its environments, if it starts as one of ``hosts``."""
     columns = log.format.spec.columns(config.environment.num_envs)
     if steps_unevenly(config):
         if updates.algorithm.NEEDS.uneven_steps:
-            return FirstReady(updates, log, columns)
+            return AsyncCollector(updates, log, columns)
         text = "every step waits for the slowest environment, because the NEEDS of %s don't declare uneven_steps"
         _log.info(text, config.algorithm.label)
     if not log.way.SHARES_STEPS:
-        return LockStep(updates, log, columns)
+        return LockStepCollector(updates, log, columns)
     if hosts == 1 and columns == log.way.rules.columns:
-        return LockStepWhileAlone(updates, log, columns)
-    return FirstReady(updates, log, columns)
+        return HybridCollector(updates, log, columns)
+    return AsyncCollector(updates, log, columns)
 
 
 def _algorithm_field(algorithm: AlgorithmSettings) -> str:
@@ -252,7 +252,7 @@ def agreement(
     schema: Schema,
     hosts: HostList,
     topology: Topology,
-    way: Way,
+    way: Strategy,
 ) -> Mapping[str, str]:
     """Returns the settings that must be equal on all nodes, as strings by name.
 
@@ -264,7 +264,7 @@ def agreement(
     """
     algorithm = config.algorithm
     targets = [f"{target.measure} {target.value}" for target in config.run.targets]
-    callbacks = [Reference.parse(call).label for call in config.run.callbacks]
+    callbacks = [CodeReference.parse(call).label for call in config.run.callbacks]
     fields = {
         "zpala": exact_version(),
         **spec.agreement(),

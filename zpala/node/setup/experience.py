@@ -16,21 +16,30 @@ import numpy as np
 import torch
 
 from zpala.config.sections import Config
-from zpala.environments.spaces.formats import Format
+from zpala.environments.spaces.formats import StorageFormat
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.experience.earlier_runs import Imported, read_runs
-from zpala.experience.files import PIECE_BYTES, Header, Part, Units, Writer, fields_of, read_file, read_files
-from zpala.experience.log import Log
+from zpala.experience.earlier_runs import ImportedSteps, read_runs
+from zpala.experience.files import (
+    PIECE_BYTES,
+    LogFileHeader,
+    LogFilePart,
+    LogWriter,
+    SpaceLayout,
+    fields_of,
+    read_file,
+    read_files,
+)
+from zpala.experience.log import ExperienceLog
 from zpala.experience.progress import Progress
-from zpala.experience.replay import LogReplay
+from zpala.experience.replay import LogReplayBuffer
 from zpala.experience.steps import IMPORTED, VERSION, StepFormat, Steps
 from zpala.experience.strategies.own_rollouts import OwnRollouts
-from zpala.experience.strategies.sharing import Sharing
-from zpala.experience.strategies.strategy import Rules, Way
-from zpala.gossip.events import Piece
+from zpala.experience.strategies.sharing import SharingStrategy
+from zpala.experience.strategies.strategy import RoundSettings, Strategy
+from zpala.gossip.events import Chunk
 from zpala.gossip.messages import LogId
-from zpala.gossip.store import INDEX_BYTES, Store
-from zpala.node.loop.scaling import StepScaling
+from zpala.gossip.store import INDEX_BYTES, StepStore
+from zpala.node.loop.scaling import NodeCountScaling
 from zpala.node.setup.strategy_choice import choose_way, why_no_log, why_no_log_replay
 from zpala.results.step_table import units_of
 from zpala.rl.learning.algorithm import Algorithm
@@ -56,7 +65,10 @@ def new_log_id(rank: int) -> LogId:
 def log_replay_bytes(spec: EnvironmentSpec, capacity: int) -> int:
     """Returns the memory of a full replay buffer that is a view of the log, together with its store."""
     step_bytes = StepFormat(spec, {}).dtype.itemsize
-    return max(capacity, STORE_BYTES_MIN // step_bytes) * (step_bytes + INDEX_BYTES) + capacity * LogReplay.CELL_BYTES
+    return (
+        max(capacity, STORE_BYTES_MIN // step_bytes) * (step_bytes + INDEX_BYTES)
+        + capacity * LogReplayBuffer.CELL_BYTES
+    )
 
 
 def open_log(
@@ -69,15 +81,17 @@ def open_log(
     hosts: int = 1,
     node: Path | None = None,
     task: str = "",
-    units: Units = Units(),  # noqa: B008 - it is frozen
-) -> Log:
+    units: SpaceLayout = SpaceLayout(),  # noqa: B008 - it is frozen
+) -> ExperienceLog:
     """Returns the empty log of a node with ``columns``. ``config`` has the run's number of environments.
 
     The log writes into the directory ``node``, if the run keeps its steps. Its ``writer`` must then be closed.
     """
     step_format = StepFormat(spec, algorithm.per_step())
     step_bytes = step_format.dtype.itemsize
-    replay = algorithm.replay if isinstance(algorithm, OffPolicy) and isinstance(algorithm.replay, LogReplay) else None
+    replay = (
+        algorithm.replay if isinstance(algorithm, OffPolicy) and isinstance(algorithm.replay, LogReplayBuffer) else None
+    )
     disk_bytes = AUTO_BYTES if replay is None else max(AUTO_BYTES, int(REPLAY_MARGIN * replay.capacity * step_bytes))
     if config.run.experience_mb != "auto":
         disk_bytes = int(1e6 * config.run.experience_mb)
@@ -85,7 +99,9 @@ def open_log(
     writer = None
     held_steps = 0
     if node is not None and not why_no_log(config, spec, algorithm):
-        writer = Writer(node, Header(log=log, task=task, fields=fields_of(step_format.dtype), units=units), disk_bytes)
+        writer = LogWriter(
+            node, LogFileHeader(log=log, task=task, fields=fields_of(step_format.dtype), units=units), disk_bytes
+        )
         held_steps = disk_bytes // step_bytes
     if replay is not None:
         held_steps = max(replay.capacity, STORE_BYTES_MIN // step_bytes)
@@ -96,7 +112,7 @@ def open_log(
     held_steps = max(held_steps, HELD_ROUNDS * round_steps)
     # The steps that PPO reuses must not depend on the nodes that this one has known at its start.
     usable_steps = held_steps if isinstance(algorithm, OffPolicy) else max(held_steps, AUTO_BYTES // step_bytes)
-    rules = Rules(
+    rules = RoundSettings(
         num_steps=config.algorithm.num_steps,
         columns=run_columns,
         shortest=shortest,
@@ -107,13 +123,19 @@ def open_log(
         wait_s=config.gossip.exchange_timeout_s,
     )
     way = _build_way(config, spec, algorithm, rules, log, columns, hosts)
-    store = Store(step_bytes, held_steps, threading.RLock()) if way.SHARES_STEPS or replay is not None else None
-    return Log(step_format, way, store=store, writer=writer, replay=replay)
+    store = StepStore(step_bytes, held_steps, threading.RLock()) if way.SHARES_STEPS or replay is not None else None
+    return ExperienceLog(step_format, way, store=store, writer=writer, replay=replay)
 
 
 def _build_way(
-    config: Config, spec: EnvironmentSpec, algorithm: Algorithm, rules: Rules, log: LogId, columns: int, hosts: int
-) -> Way:
+    config: Config,
+    spec: EnvironmentSpec,
+    algorithm: Algorithm,
+    rules: RoundSettings,
+    log: LogId,
+    columns: int,
+    hosts: int,
+) -> Strategy:
     """Creates the way to learn together, and logs the choice."""
     choice = choose_way(config, spec, algorithm)
     if choice.is_fallback and hosts > 1:
@@ -121,9 +143,9 @@ def _build_way(
     else:
         _log.info("learning from %s, because %s", choice.way.NAME, choice.reason)
     progress = Progress(config.run.total_env_steps)
-    if issubclass(choice.way, Sharing):
+    if issubclass(choice.way, SharingStrategy):
         return choice.way(rules, log, columns, progress, time.monotonic)
-    scaling = StepScaling(config, algorithm, environment_share=columns / rules.columns)
+    scaling = NodeCountScaling(config, algorithm, environment_share=columns / rules.columns)
     own_rules = replace(rules, columns=columns)
     return OwnRollouts(own_rules, log, progress, scaling, averages_each_step=isinstance(algorithm, OffPolicy))
 
@@ -131,9 +153,9 @@ def _build_way(
 # ---- the steps of earlier runs -------------------------------------------------------------------
 
 
-def read_earlier_runs(config: Config, environment: Format, task: str) -> deque[Imported]:
+def read_earlier_runs(config: Config, environment: StorageFormat, task: str) -> deque[ImportedSteps]:
     """Returns the newest steps of ``run.steps_from`` that fit, or raises the errors of ``read_runs``."""
-    kept: deque[Imported] = deque()
+    kept: deque[ImportedSteps] = deque()
     if not config.run.steps_from:
         return kept
     if reason := why_no_log_replay(config, environment.spec):
@@ -144,7 +166,7 @@ def read_earlier_runs(config: Config, environment: Format, task: str) -> deque[I
         check_run_format(run)
     parts = read_runs(
         config.run.steps_from,
-        Header(log=LogId(0, 0), task=task, fields=[], units=units_of(environment)),
+        LogFileHeader(log=LogId(0, 0), task=task, fields=[], units=units_of(environment)),
         StepFormat(environment.spec, {}),
         has_wrappers=bool(config.environment.wrappers),
         insists=getattr(config.algorithm, "keep_replay", None) is True,
@@ -160,27 +182,27 @@ def read_earlier_runs(config: Config, environment: Format, task: str) -> deque[I
     return kept
 
 
-def describe_earlier_runs(imported: Iterable[Imported]) -> list[str]:
+def describe_earlier_runs(imported: Iterable[ImportedSteps]) -> list[str]:
     counts: Counter[Path] = Counter()
     for part in imported:
         counts[part.run] += len(part.steps)
     return [f"learning also from {count:,} env_steps of {original_path(str(run))}" for run, count in counts.items()]
 
 
-def import_earlier_runs(log: Log, imported: deque[Imported]) -> None:
+def import_earlier_runs(log: ExperienceLog, imported: deque[ImportedSteps]) -> None:
     """Moves the ``imported`` steps into the node's directory, so that the run no longer needs the earlier ones."""
     for line in describe_earlier_runs(imported):
         _log.info("%s", line)
     while imported and log.writer is not None:
         part = imported.popleft()
-        log.writer.append(Piece(part.log, part.first, log.format.converted(part.steps).tobytes()))
+        log.writer.append(Chunk(part.log, part.first, log.format.converted(part.steps).tobytes()))
         log.writer.flush()
 
 
 # ---- the steps of earlier processes --------------------------------------------------------------
 
 
-def read_earlier_steps(log: Log, config: Config, node: Path, task: str) -> None:
+def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str) -> None:
     """Fills the store with the newest steps in the run directory that the ``node`` can learn from.
 
     All nodes together may have written much more than fits. So a first reading only notes the age of each piece.
@@ -189,7 +211,7 @@ def read_earlier_steps(log: Log, config: Config, node: Path, task: str) -> None:
         _log.warning("the replay buffer has only the transitions of live peers, because run.experience_mb is 0")
     if log.writer is None or log.store is None:
         return
-    places: list[tuple[int, int, Part]] = []  # the version, the number of steps and the place of each piece
+    places: list[tuple[int, int, LogFilePart]] = []  # the version, the number of steps and the place of each piece
     versions: dict[LogId, int] = {}
     lengths: Counter[LogId] = Counter()
     left_out: Counter[str] = Counter()
@@ -204,7 +226,7 @@ def read_earlier_steps(log: Log, config: Config, node: Path, task: str) -> None:
             left_out[reason] += count
         else:
             versions[log_id] = max(versions.get(log_id, IMPORTED), int(steps[VERSION][-1]))
-            places.append((versions[log_id], count, part._replace(piece=Piece(log_id, first, b""))))
+            places.append((versions[log_id], count, part._replace(piece=Chunk(log_id, first, b""))))
     for reason, count in left_out.items():
         _log.warning("this node doesn't learn from %s earlier env_steps: %s", f"{count:,}", reason)
 
@@ -217,14 +239,14 @@ def read_earlier_steps(log: Log, config: Config, node: Path, task: str) -> None:
             _read_again(place, log.store)
 
 
-def _read_again(place: Part, store: Store) -> None:
+def _read_again(place: LogFilePart, store: StepStore) -> None:
     with suppress(RunDirectoryError):  # Its node may have removed or replaced the file.
         for part in islice(read_file(place.path, PIECE_BYTES, start=place), 1):
             if part.header == place.header:
                 store.add(part.piece)
 
 
-def _why_left_out(header: Header, log: Log, config: Config, task: str) -> str:
+def _why_left_out(header: LogFileHeader, log: ExperienceLog, config: Config, task: str) -> str:
     keep_replay = getattr(config.algorithm, "keep_replay", "auto")
     if keep_replay is False:
         return "algorithm.keep_replay is false"
@@ -236,7 +258,7 @@ def _why_left_out(header: Header, log: Log, config: Config, task: str) -> str:
     return ""
 
 
-def restore_steps(log: Log, algorithm: Algorithm) -> None:
+def restore_steps(log: ExperienceLog, algorithm: Algorithm) -> None:
     """Lets the node learn from the steps in the store, once the model's marks are final."""
 
     def observe(steps: Steps) -> None:

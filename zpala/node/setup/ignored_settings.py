@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from operator import attrgetter
 
 from zpala.config.sections import Config, fields
-from zpala.config.source import Source
+from zpala.config.source import SettingsSource
 from zpala.config.toml_files import preset_source
 from zpala.environments.stepping.preflight import is_shipped
 from zpala.errors import ConfigError
@@ -150,6 +150,6 @@ def _default_values(config: Config, name: str) -> list[object]:
     algorithm = find_algorithm(config.algorithm.name)
     sources = [algorithm.DEFAULTS]
     if config.preset is not None:
-        sources.append(preset_source(config.preset, Source("", {}, {})).values)
+        sources.append(preset_source(config.preset, SettingsSource("", {}, {})).values)
     values = [dict(fields(algorithm.Settings))[name].default, *(source[name] for source in sources if name in source)]
     return [tuple(value) if isinstance(value, list) else value for value in values]

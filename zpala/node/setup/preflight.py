@@ -8,15 +8,15 @@ from zpala.config.sections import Config
 from zpala.environments.adapters.create import is_vector
 from zpala.environments.adapters.instances import BLOCK, TRAINING_MAX
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.stepping.preflight import Trial, find_format, try_environment
+from zpala.environments.stepping.preflight import PreflightResult, find_format, try_environment
 from zpala.errors import ConfigError
 from zpala.node.setup.resume import earlier_record
-from zpala.runs.directory import Resume
+from zpala.runs.directory import ResumeMode
 from zpala.system.tuning import share_of_cores
 from zpala.system.user_code.imports import load
 
 # A launcher stores its trial here, so that the node in this process needn't repeat it.
-inherited_trials: list[Trial] = []
+inherited_trials: list[PreflightResult] = []
 
 
 def given_environments(config: Config, in_hosts: int | None, nodes_here: int) -> int | None:
@@ -32,13 +32,13 @@ def given_environments(config: Config, in_hosts: int | None, nodes_here: int) ->
 def check_environment(
     config: Config,
     rank: int,
-    resume: Resume,
+    resume: ResumeMode,
     *,
     num_envs: int | None = None,
     nodes_here: int = 1,
     keep: bool = False,
     peers_have_stepped: Callable[[], bool] = lambda: False,
-) -> Trial:
+) -> PreflightResult:
     """Tries the environment, and returns its spaces and the number of workers.
 
     A run that resumes keeps its number of workers, and waits for a simulator that doesn't start.
@@ -84,7 +84,9 @@ def check_environment(
     return trial
 
 
-def _check_evaluation(settings: EnvironmentConfig, trial: Trial, rank: int, has_worked: Callable[[], bool]) -> None:
+def _check_evaluation(
+    settings: EnvironmentConfig, trial: PreflightResult, rank: int, has_worked: Callable[[], bool]
+) -> None:
     """Raises ConfigError unless the evaluations' environment starts and has the same spaces."""
     try:
         index = BLOCK * rank + TRAINING_MAX

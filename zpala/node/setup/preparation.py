@@ -16,12 +16,12 @@ import torch
 from zpala.config.sections import Config
 from zpala.environments.adapters.atari_arguments import describe_atari
 from zpala.environments.registry import resolve
-from zpala.environments.stepping.preflight import WORKER_BYTES, Trial
+from zpala.environments.stepping.preflight import WORKER_BYTES, PreflightResult
 from zpala.errors import ConfigError, Error
 from zpala.gossip.hosts import HostList
 from zpala.node.callbacks import Callbacks
 from zpala.node.loop.scaling import own_environments
-from zpala.node.reporting.liveness_probe import Probe
+from zpala.node.reporting.liveness_probe import LivenessProbe
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm, describe_controller
 from zpala.node.setup.experience import read_earlier_runs
 from zpala.node.setup.ignored_settings import (
@@ -31,15 +31,15 @@ from zpala.node.setup.ignored_settings import (
     warn_of_ignored_settings,
 )
 from zpala.node.setup.preflight import check_environment, given_environments, inherited_trials
-from zpala.node.setup.rendezvous_client import Attendance
-from zpala.node.setup.resume import Command, choose_run, known_nodes, starts_anew
-from zpala.node.shutdown import Ending
+from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
+from zpala.node.setup.resume import Invocation, choose_run, known_nodes, starts_anew
+from zpala.node.shutdown import ShutdownHandler
 from zpala.node.state.init_from import weights
 from zpala.node.state.restore import all_checkpoints, find_checkpoint
-from zpala.node.state.training_state import Source
+from zpala.node.state.training_state import SavedState
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.runs.checkpoints import Checkpoint
-from zpala.runs.directory import Resume, node_path
+from zpala.runs.directory import ResumeMode, node_path
 from zpala.runs.manifest import make_record
 from zpala.system.child_process import stop_fork_server
 from zpala.system.device_choice import choose_device
@@ -47,7 +47,7 @@ from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
 from zpala.system.slurm_allocation import allocated_cores, lacks_gpu
 from zpala.system.tuning import prepare_process, share_of_cores
 from zpala.system.waiting import waiting_for
-from zpala.transport.binding import Claim, Machine, claim_rank
+from zpala.transport.binding import LocalMachine, RankClaim, claim_rank
 from zpala.transport.keys import secret_keys
 from zpala.transport.status_client import ask
 from zpala.transport.topology_files import load_topology
@@ -56,14 +56,14 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Peers:
+class InitialPeers:
     """The nodes of a run when this one starts, and the place where they are listed."""
 
     hosts: HostList
     text: str  # the content of hosts.txt, or "" if the nodes meet in the run directory
     source: Path  # the name of the list, for messages
     file: Path | None = None  # It is read again during the run.
-    attendance: Attendance | None = None  # In a meeting, it has the node's rank and port.
+    attendance: ThreadedRendezvousClient | None = None  # In a meeting, it has the node's rank and port.
 
 
 class Setup:
@@ -72,7 +72,9 @@ class Setup:
     Closing ``stack`` releases the port and the trial's simulator.
     """
 
-    def __init__(self, config: Config, peers: Peers, resume: Resume, ending: Ending, stack: ExitStack) -> None:
+    def __init__(
+        self, config: Config, peers: InitialPeers, resume: ResumeMode, ending: ShutdownHandler, stack: ExitStack
+    ) -> None:
         nodes = len(peers.hosts)
         if config.run.deterministic and nodes > 1:  # Their timing always varies.
             raise ConfigError(
@@ -88,7 +90,7 @@ class Setup:
         stack.callback(self.claim.close)
         self.host = peers.hosts[self.claim.rank]
         address = self.claim.listener.getsockname()[0]
-        self.probe = Probe(config.node.probe_port, address, config.environment.start_limit_s)
+        self.probe = LivenessProbe(config.node.probe_port, address, config.environment.start_limit_s)
         has_own_allocation = peers.attendance is not None and allocated_cores() is not None
         nodes_here = 1 if has_own_allocation else max(1, len(local_ranks))
         cores = share_of_cores(nodes_here)
@@ -118,12 +120,12 @@ class Setup:
         # Find the run, and the checkpoint or the weights that the node starts from.
         record = make_record(config, self.spec)
         self.record = record.model_copy(update={"workers": self.trial.workers})
-        self.run = choose_run(Command(config, record, peers.text, self.host.name), resume)
+        self.run = choose_run(Invocation(config, record, peers.text, self.host.name), resume)
         self.starts_anew = starts_anew(self.run, self.host.name, resume)
         self.resume = self._decide_resume(resume)
-        self.initial: Source | None = None  # the state that ``run.init_from`` gives a new run
+        self.initial: SavedState | None = None  # the state that ``run.init_from`` gives a new run
         self.origin: Checkpoint | None = None  # With ``run.init_state``, this replaces ``initial``.
-        is_new = self.resume is Resume.NEVER or not all_checkpoints(self.run)
+        is_new = self.resume is ResumeMode.NEVER or not all_checkpoints(self.run)
         if config.run.init_from is not None and is_new:
             trained = weights(config.run.init_from)
             chosen = trained.chosen(self.algorithm.network, config.run.init_parts)
@@ -190,7 +192,7 @@ class Setup:
         warn_of_ignored_settings(requested, network, self.peers.hosts)
         warn_of_rising_functions(requested.algorithm)
 
-    def _try_environment(self, resume: Resume, nodes_here: int) -> Trial:
+    def _try_environment(self, resume: ResumeMode, nodes_here: int) -> PreflightResult:
         config = self.requested
         # This imports the environment's module even after a launcher's trial, because some modules
         # expect the main thread.
@@ -216,15 +218,15 @@ class Setup:
         idle_threads_sleep = os.environ.get("OMP_WAIT_POLICY", "").upper() == "PASSIVE"
         return cores if self.spec.images and idle_threads_sleep else 1
 
-    def _decide_resume(self, resume: Resume) -> Resume:
+    def _decide_resume(self, resume: ResumeMode) -> ResumeMode:
         """Replaces ``UNFINISHED`` by what it means in the run that was chosen."""
-        if resume is not Resume.UNFINISHED:
+        if resume is not ResumeMode.UNFINISHED:
             return resume
         if not node_path(self.run, self.host.name).exists():
-            return Resume.NEVER
+            return ResumeMode.NEVER
         text = "%s: continuing the run in %s, which has not finished. To start a new one, add --resume never"
         _log.info(text, self.host.name, self.run)
-        return Resume.AUTO
+        return ResumeMode.AUTO
 
     def _log_allocation(self, cores: int) -> None:
         """Logs what a Slurm job has given the node, and warns in one line of what is too little."""
@@ -246,13 +248,13 @@ class Setup:
             _log.warning("Slurm has given this node %s. Ask it for more", " and ".join(lacking))
 
 
-def _take_rank(config: Config, peers: Peers) -> tuple[Claim, list[int]]:
+def _take_rank(config: Config, peers: InitialPeers) -> tuple[RankClaim, list[int]]:
     """Reserves a rank by listening on its port. Also returns the ranks on this machine."""
     if peers.attendance is not None:
         return peers.attendance.claim, peers.attendance.local_ranks()
     hosts = peers.hosts
     node = config.node
-    machine = Machine()
+    machine = LocalMachine()
     keys = secret_keys(node.key) if hosts.keyed else ()
     try:
         claim = claim_rank(

@@ -26,9 +26,19 @@ from zpala.gossip.hosts import HostList
 from zpala.gossip.topology import Topology
 from zpala.runs.directory import RunFacts, writing
 from zpala.runs.manifest import digest
-from zpala.runs.rendezvous import BEAT_S, RANKS_MAX, Entry, Listing, Meeting, hosts_of, node_name, open_meeting, rank_of
+from zpala.runs.rendezvous import (
+    BEAT_S,
+    RANKS_MAX,
+    FolderListing,
+    Rendezvous,
+    RendezvousEntry,
+    hosts_of,
+    node_name,
+    open_meeting,
+    rank_of,
+)
 from zpala.system.stdio import print_error
-from zpala.transport.binding import Claim, listen_anywhere
+from zpala.transport.binding import RankClaim, listen_anywhere
 from zpala.transport.keys import key_in_memory
 from zpala.transport.proxy import Proxy
 from zpala.transport.topology_files import load_topology
@@ -46,7 +56,7 @@ class RunIsFinished(Exception):
 class _Peer:
     """The newest entry of another node, with times of this node's clock."""
 
-    entry: Entry
+    entry: RendezvousEntry
     changed_at: float  # when the entry was first read, or last found changed
     has_changed: bool = False  # If it has, its process is known to have lived.
     is_silent: bool = False  # whether it was last found unchanged for longer than the patience
@@ -65,7 +75,7 @@ class PeerTable:
         self._size = size
         self._patience_s = patience_s
 
-    def record(self, entry: Entry, own: Entry, now: float) -> None:
+    def record(self, entry: RendezvousEntry, own: RendezvousEntry, now: float) -> None:
         """Records that ``entry`` was read at the time ``now``, by the process ``own``."""
         peer = self.peers.get(entry.rank)
         if peer is None or peer.entry.start != entry.start:
@@ -80,7 +90,7 @@ class PeerTable:
         elif peer.missed_since is None:
             peer.missed_since = now
 
-    def hosts(self, own: Entry) -> HostList:
+    def hosts(self, own: RendezvousEntry) -> HostList:
         """Returns all nodes, as the protocol of the process ``own`` needs them."""
         self._size = max(self._size, 1 + max([own.rank, *self.peers]))
         present = [peer for peer in self.peers.values() if _is_present(peer)]
@@ -90,10 +100,10 @@ class PeerTable:
             awaits_peer=any(peer.has_changed and peer.missed_since is not None for peer in present),
         )
 
-    def present(self) -> list[Entry]:
+    def present(self) -> list[RendezvousEntry]:
         return [peer.entry for peer in self.peers.values() if _is_present(peer)]
 
-    def unreachable(self) -> list[Entry]:
+    def unreachable(self) -> list[RendezvousEntry]:
         """Returns the nodes that keep giving signs of life, and that this node should have met."""
         return [
             peer.entry
@@ -106,7 +116,7 @@ def _is_present(peer: _Peer) -> bool:
     return peer.entry.exit_code is None and not peer.is_silent
 
 
-def _goes_first(one: Entry, other: Entry) -> bool:
+def _goes_first(one: RendezvousEntry, other: RendezvousEntry) -> bool:
     """Returns whether ``one`` is the node that goes on if the two can't connect."""
     return (not one.has_met, one.arrival, one.rank) < (not other.has_met, other.arrival, other.rank)
 
@@ -119,9 +129,9 @@ class RendezvousClient:
     ``poll`` every ``POLL_S`` seconds. It raises ``RunIsFinished`` if there is nothing left to do.
     """
 
-    def __init__(self, meeting: Meeting, facts: RunFacts, config: Config, clock: Callable[[], float]) -> None:
+    def __init__(self, meeting: Rendezvous, facts: RunFacts, config: Config, clock: Callable[[], float]) -> None:
         self.run_id = bytes.fromhex(facts.id)
-        self.env_steps = self.cluster_env_steps = 0  # The node sets them while it trains; see ``Entry``.
+        self.env_steps = self.cluster_env_steps = 0  # The node sets them while it trains; see ``RendezvousEntry``.
         self.end: Callable[[int, str], None] = self.exit_now  # The node replaces it while it trains.
         self.patience_s = max(2 * config.gossip.start_timeout_s, 3 * BEAT_S)
         self._meeting = meeting
@@ -139,7 +149,7 @@ class RendezvousClient:
         if meeting.listing().is_finished(self._goal):
             raise RunIsFinished
 
-    def register(self, entry: Entry, name: str | None, first_rank: int) -> Entry:
+    def register(self, entry: RendezvousEntry, name: str | None, first_rank: int) -> RendezvousEntry:
         """Announces this process as the node ``name``, or else as a free node, and returns its numbered ``entry``."""
         listing = self._meeting.listing()
         for rank, start in self._candidates(entry, name, first_rank, listing):
@@ -221,7 +231,7 @@ class RendezvousClient:
         os._exit(exit_code)
 
     def _candidates(
-        self, entry: Entry, name: str | None, first_rank: int, listing: Listing
+        self, entry: RendezvousEntry, name: str | None, first_rank: int, listing: FolderListing
     ) -> Iterator[tuple[int, int]]:
         """Yields the ranks and starts to try. A named process replaces the node's earlier one."""
         if name is not None:
@@ -260,7 +270,7 @@ class RendezvousClient:
         if beats:
             self._update(status="" if news is None else codec.encode(news.status).hex())
 
-    def _read_entries(self, listing: Listing, *, everything: bool) -> None:
+    def _read_entries(self, listing: FolderListing, *, everything: bool) -> None:
         """Reads the entries of new processes, or with ``everything`` of all that haven't ended."""
         for rank, start in listing.starts.items():
             peer = self._table.peers.get(rank)
@@ -280,7 +290,7 @@ class RendezvousClient:
             self._is_ending = True
             self.end(exit_code, reason)
 
-    def _describe(self, unreachable: list[Entry]) -> str:
+    def _describe(self, unreachable: list[RendezvousEntry]) -> str:
         tried = [
             f"{node_name(entry.rank)} on {entry.machine} ({', '.join(map(str, entry.addresses))}, port {entry.port})"
             for entry in unreachable[:4]
@@ -292,7 +302,7 @@ class RendezvousClient:
         )
 
 
-class Attendance(RendezvousClient):
+class ThreadedRendezvousClient(RendezvousClient):
     """Takes a rank, a free port and a new key in the run directory ``run``, until ``close``.
 
     It raises ``RunIsFinished`` if there is nothing left to do, and ``SecurityError`` if another
@@ -302,10 +312,10 @@ class Attendance(RendezvousClient):
     def __init__(self, run: Path, config: Config, environ: Mapping[str, str]) -> None:
         facts = open_meeting(run)
         with writing(run):
-            super().__init__(Meeting(run, checks=True), facts, config, time.monotonic)
+            super().__init__(Rendezvous(run, checks=True), facts, config, time.monotonic)
             listener, addresses = listen_anywhere(config.node.listen)
             key = key_in_memory()
-            entry = Entry(
+            entry = RendezvousEntry(
                 rank=0,
                 start=0,
                 arrival=0,
@@ -321,7 +331,7 @@ class Attendance(RendezvousClient):
                 on_error.enter_context(listener)
                 self.register(entry, config.node.name, first_rank)
                 on_error.pop_all()
-        self.claim = Claim(self._entry.rank, listener, key)
+        self.claim = RankClaim(self._entry.rank, listener, key)
         threading.Thread(target=self._attend, name="rendezvous", daemon=True).start()
 
     def await_checkpoints(self, check: Callable[[], None]) -> None:
@@ -348,7 +358,7 @@ class Attendance(RendezvousClient):
                 has_warned = True
 
 
-def _has_ended(earlier: Entry | None, own: Entry) -> bool:
+def _has_ended(earlier: RendezvousEntry | None, own: RendezvousEntry) -> bool:
     """Returns whether a process has ended, or belongs to an earlier start of this one's job."""
     if earlier is None:
         return False

@@ -33,7 +33,7 @@ from zpala.runs.directory import (
     RUNS,
     UNFETCHED,
     Launcher,
-    Resume,
+    ResumeMode,
     RunFacts,
     check_run_format,
     directory_name,
@@ -42,9 +42,9 @@ from zpala.runs.directory import (
     read_facts,
     reserve_run,
 )
-from zpala.runs.manifest import Differences, Record, describe_differences, newest_record, task_checksum
+from zpala.runs.manifest import Differences, Manifest, describe_differences, newest_record, task_checksum
 from zpala.runs.process_status import read_process_facts
-from zpala.runs.rendezvous import Meeting, facts_of
+from zpala.runs.rendezvous import Rendezvous, facts_of
 from zpala.runs.trust import settings_for_resuming
 from zpala.transport.discovery import read_hosts
 
@@ -52,11 +52,11 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class Invocation:
     """A ``zpala node`` or ``zpala launch`` command, for comparison with earlier runs."""
 
     config: Config
-    record: Record
+    record: Manifest
     hosts_text: str
     node: str | None  # None stands for ``zpala launch``, which runs all nodes.
     is_seed: bool = False  # One of several seeds takes a finished run, too.
@@ -103,7 +103,7 @@ class Command:
         return f"To continue it anyway, add --run-dir {quoted} --resume auto"
 
 
-def choose_run(command: Command, resume: Resume) -> Path:
+def choose_run(command: Invocation, resume: ResumeMode) -> Path:
     """Returns the run directory of ``command``: the named one, an unfinished one, or a new one.
 
     It raises RunDirectoryError if the command names a run that it can't continue.
@@ -111,12 +111,12 @@ def choose_run(command: Command, resume: Resume) -> Path:
     named = command.config.run.directory
     if named is not None:
         check_run_format(named)
-        if resume is Resume.UNFINISHED and command.own_directories(named):
+        if resume is ResumeMode.UNFINISHED and command.own_directories(named):
             _check_named(command, named)
         return named
     stem = _stem(command.config, command.origin)
     runs = _numbered_runs(stem)
-    if resume is Resume.UNFINISHED and (unfinished := _unfinished_run(command, runs)):
+    if resume is ResumeMode.UNFINISHED and (unfinished := _unfinished_run(command, runs)):
         return unfinished
     for run in runs if command.is_on_slurm else ():  # An interrupted submission may have left held jobs.
         if read_facts(run).launcher is Launcher.SLURM and not (run / "records").exists() and not is_locked(run):
@@ -158,14 +158,14 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
     return config, facts.nodes or 1
 
 
-def starts_anew(run: Path, node: str, resume: Resume) -> bool:
+def starts_anew(run: Path, node: str, resume: ResumeMode) -> bool:
     """Returns whether the user clearly wants ``node`` to start a new run in the directory ``run``.
 
     That holds with ``NEVER``. With ``UNFINISHED``, it holds if the node has logged no metrics in
     ``run``, but has a directory in another run. A node without any files may only have lost them.
     """
-    if resume is not Resume.UNFINISHED:
-        return resume is Resume.NEVER
+    if resume is not ResumeMode.UNFINISHED:
+        return resume is ResumeMode.NEVER
     metrics = node_path(run, node) / "metrics.jsonl"
     if metrics.exists() and metrics.stat().st_size:
         return False
@@ -174,12 +174,12 @@ def starts_anew(run: Path, node: str, resume: Resume) -> bool:
     return any(os.path.exists(node_path(other, node)) for other in others)
 
 
-def earlier_record(config: Config, resume: Resume) -> Record | None:
+def earlier_record(config: Config, resume: ResumeMode) -> Manifest | None:
     """Returns the record of a checkpointed run with this environment that a command may continue.
 
     It serves before the environment's trial, without which ``choose_run`` can't compare the spaces.
     """
-    if resume is Resume.NEVER:
+    if resume is ResumeMode.NEVER:
         return None
     if config.run.directory:
         runs = [config.run.directory]
@@ -206,7 +206,7 @@ def known_nodes(config: Config, hosts: HostList) -> list[str]:
     return [host.name for host in hosts for run in runs if node_path(run, host.name).exists()]
 
 
-def _check_named(command: Command, run: Path) -> None:
+def _check_named(command: Invocation, run: Path) -> None:
     """Raises RunDirectoryError unless ``command`` can resume ``run``, its ``--run-dir``."""
     directory = command.own_directories(run)[0]
     differences = _differences(command, directory)
@@ -224,7 +224,7 @@ def _check_named(command: Command, run: Path) -> None:
         )
 
 
-def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
+def _unfinished_run(command: Invocation, runs: list[Path]) -> Path | None:
     """Returns the newest of ``runs`` with the same settings, code and nodes, if it can continue."""
     for run in runs:
         directories = command.own_directories(run)
@@ -251,7 +251,7 @@ def _unfinished_run(command: Command, runs: list[Path]) -> Path | None:
     return None
 
 
-def _new_run(command: Command, stem: str, runs: list[Path]) -> Path:
+def _new_run(command: Invocation, stem: str, runs: list[Path]) -> Path:
     """Creates the directory with the next free number. ``runs`` has the others, newest first.
 
     If peers have just created one and this node is still missing there, it returns that instead.
@@ -268,7 +268,7 @@ def _new_run(command: Command, stem: str, runs: list[Path]) -> Path:
             return run
 
 
-def _awaits_node(command: Command, run: Path) -> bool:
+def _awaits_node(command: Invocation, run: Path) -> bool:
     """Returns whether ``run`` is starting or running without the node of ``command``."""
     if command.node is None or command.own_directories(run) or has_finished(run):
         return False
@@ -276,7 +276,7 @@ def _awaits_node(command: Command, run: Path) -> bool:
     return not others or any(map(_may_be_running, others))
 
 
-def _obstacle(command: Command, run: Path) -> str:
+def _obstacle(command: Invocation, run: Path) -> str:
     """Returns why ``command`` can't continue ``run``, as words after "this run", or ""."""
     if command.is_remote and (run / UNFETCHED).exists():
         return ""
@@ -299,7 +299,7 @@ def has_finished(run: Path) -> bool:
     """
     if facts_of(run) is not None:
         with suppress(OSError):
-            return Meeting(run).listing().is_finished()
+            return Rendezvous(run).listing().is_finished()
     states = [state for state in map(newest_state, _node_directories(run)) if state is not None]
     furthest = max((state.cluster_env_steps for state in states), default=0)
     return any(state.finish_reason in FINISH_REASONS for state in states if state.cluster_env_steps == furthest)
@@ -317,7 +317,7 @@ def _may_be_running(node: Path) -> bool:
     return process.alive or (process.exit_code is None and process.host != platform.node())
 
 
-def _differences(command: Command, node: Path) -> Differences | None:
+def _differences(command: Invocation, node: Path) -> Differences | None:
     """Returns the differences between ``command`` and the record in ``node``, if it is readable."""
     try:
         record = newest_record(node)
@@ -328,7 +328,7 @@ def _differences(command: Command, node: Path) -> Differences | None:
     return record.differences(command.record)
 
 
-def _has_same_nodes(command: Command, run: Path) -> bool:
+def _has_same_nodes(command: Invocation, run: Path) -> bool:
     """Returns whether ``run`` has the nodes of ``command``, at any addresses.
 
     For ``zpala node``, more nodes may have been appended to hosts.txt since then. On Slurm, their
@@ -349,7 +349,7 @@ def _has_same_nodes(command: Command, run: Path) -> bool:
     return len(before) == len(command.hosts)
 
 
-def _has_same_addresses(command: Command, run: Path) -> bool:
+def _has_same_addresses(command: Invocation, run: Path) -> bool:
     """Returns whether the hosts.txt files of ``run`` and ``command`` agree in names and addresses.
 
     If one list is longer, its additional nodes are ignored. On Slurm, the run's id decides.

@@ -19,7 +19,7 @@ from zpala.rl.spec import EnvironmentSpec
 LOGGED_OBSERVATION_BYTES = 16_000
 
 
-class Choice(NamedTuple):
+class StrategyChoice(NamedTuple):
     """A way to learn together. It ``is_fallback`` if the algorithm would rather share its steps."""
 
     way: type[OwnRollouts | SharedBatch | SharedReplay]
@@ -27,28 +27,28 @@ class Choice(NamedTuple):
     is_fallback: bool = False
 
 
-def choose_way(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> Choice:
+def choose_way(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> StrategyChoice:
     """Returns the same choice on all nodes, if ``environment.num_envs`` is the run's."""
     name = config.algorithm.label
     if algorithm.shortest_rollout() is None:
-        return Choice(OwnRollouts, f"{name} learns only from the steps of its current model")
+        return StrategyChoice(OwnRollouts, f"{name} learns only from the steps of its current model")
     if not getattr(config.algorithm, "share_steps", True):
-        return Choice(OwnRollouts, "algorithm.share_steps is false")
+        return StrategyChoice(OwnRollouts, "algorithm.share_steps is false")
     if not config.gossip.enabled:
-        return Choice(OwnRollouts, "gossip.enabled is false")
+        return StrategyChoice(OwnRollouts, "gossip.enabled is false")
     if config.run.deterministic:
-        return Choice(OwnRollouts, "run.deterministic is true")
+        return StrategyChoice(OwnRollouts, "run.deterministic is true")
     if not algorithm.NEEDS.uneven_steps:
         advice = "If these keep all data about a step in rollout.extra, declare uneven_steps=True in its NEEDS"
-        return Choice(OwnRollouts, f"{name} has its own act or begin. {advice}", is_fallback=True)
+        return StrategyChoice(OwnRollouts, f"{name} has its own act or begin. {advice}", is_fallback=True)
     batch = config.algorithm.num_steps * spec.columns(config.environment.num_envs)
     batch_mb = batch * StepFormat(spec, algorithm.per_step()).dtype.itemsize / 1e6
     if batch_mb > config.gossip.max_batch_mb:
         reason = f"a batch has {batch_mb:.3g} MB. To exchange it, increase gossip.max_batch_mb"
-        return Choice(OwnRollouts, reason, is_fallback=True)
+        return StrategyChoice(OwnRollouts, reason, is_fallback=True)
     if isinstance(algorithm, OffPolicy):
-        return Choice(SharedReplay, f"{name} can learn from any step, whichever node has made it")
-    return Choice(SharedBatch, f"{name} can take the {batch:,} env_steps of an update from any nodes")
+        return StrategyChoice(SharedReplay, f"{name} can learn from any step, whichever node has made it")
+    return StrategyChoice(SharedBatch, f"{name} can take the {batch:,} env_steps of an update from any nodes")
 
 
 def steps_unevenly(config: Config) -> bool:

@@ -13,7 +13,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from zpala.gossip.schema import Schema
-from zpala.node.state.training_state import Scope, Source, TrainingState
+from zpala.node.state.training_state import SavedState, StateScope, TrainingState
 
 ENTRIES_BYTES_MAX = 4 * 2**20  # The marks of many logs are the largest entry.
 COUNTER_MAX = 2**62  # A counter that outgrows int64 can't be saved any more.
@@ -21,8 +21,8 @@ COUNTER_MAX = 2**62  # A counter that outgrows int64 can't be saved any more.
 _log = logging.getLogger(__name__)
 
 
-class LiveModel:
-    """Is the ``Model`` of ``averaging/model.py``. Its notes are a line of JSON, followed by safetensors."""
+class NodeModel:
+    """Is the ``AveragedModel`` of ``averaging/model.py``. Its notes are a line of JSON, followed by safetensors."""
 
     def __init__(self, state: TrainingState) -> None:
         algorithm = state.algorithm
@@ -44,7 +44,7 @@ class LiveModel:
     def capture(self, state: Mapping[str, Tensor]) -> bytes:
         for name, vector in self._vectors.items():
             state[name].copy_(vector)
-        source = self._state.current(Scope.RUN)
+        source = self._state.current(StateScope.RUN)
         # safetensors refuses tensors that share their memory or are not contiguous.
         copies = {
             name: tensor.cpu().clone(memory_format=torch.contiguous_format)
@@ -54,7 +54,9 @@ class LiveModel:
 
     def adopt(self, state: Mapping[str, Tensor], notes: bytes) -> None:
         parameters = {entry.name: entry.view(state["parameters"]) for entry in self._flat.entries}
-        vectors = Source(Scope.RUN, parameters, {name: state[name] for name in self._state.algorithm.optimizer.state})
+        vectors = SavedState(
+            StateScope.RUN, parameters, {name: state[name] for name in self._state.algorithm.optimizer.state}
+        )
         line, _, attributes = notes.partition(b"\n")
         try:
             self._state.load(replace(vectors, attributes=self._checked(load(attributes)), entries=json.loads(line)))

@@ -20,7 +20,7 @@ WRAPPERS = "wrappers"  # the name of the entry in the training state
 _ATTRIBUTE = ".return_rms"
 
 
-class SimulatorStates:
+class EnvironmentStates:
     """Keeps loaded states until the ``pool`` starts. After that, it takes another node's only while it ``is_new``."""
 
     def __init__(self, *, is_new: bool) -> None:

@@ -17,17 +17,17 @@ from zpala.errors import ConfigError, Error
 from zpala.gossip.events import INHERITED
 from zpala.node.state.environment_states import WRAPPERS
 from zpala.node.state.restore import check_resumable
-from zpala.node.state.training_state import Scope, Source
+from zpala.node.state.training_state import SavedState, StateScope
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
-from zpala.rl.models.normalizer import STATISTICS, Background
+from zpala.rl.models.normalizer import STATISTICS, BackgroundSubtraction
 from zpala.runs.checkpoints import Checkpoint, load_checkpoint, refers_to_best
-from zpala.runs.manifest import Record, check_observation_parts, warn_of_changes
+from zpala.runs.manifest import Manifest, check_observation_parts, warn_of_changes
 from zpala.runs.trained_models import load_with_warnings, mean_parameters, record_of, wrapper_states_of
 
 
 @dataclass(frozen=True, slots=True)
-class Weights:
+class InitialWeights:
     """The trained parameters of an earlier run.
 
     ``parts`` has patterns for the names of the parameters to load. If it is empty, all are loaded.
@@ -37,10 +37,10 @@ class Weights:
     network: str  # the network's description, or "" if it is unknown
     parameters: Mapping[str, NDArray[np.float32]]
     wrapper_states: Sequence[WrapperState]
-    record: Record
+    record: Manifest
     furthest: Path  # the checkpoint with the most env_steps among those that were averaged
 
-    def whole_state(self, now: Record, network: Network) -> Checkpoint:
+    def whole_state(self, now: Manifest, network: Network) -> Checkpoint:
         """Returns the checkpoint that a run with ``run.init_state`` continues. Raises ConfigError if it can't.
 
         It gets a new run id, so that no node of the earlier run can hand back a newer model. All nodes
@@ -62,13 +62,13 @@ class Weights:
         run = {**checkpoint.state["run"], "nonce": run_id, "counts": [[INHERITED, 0, env_steps]]}
         return replace(checkpoint, state={**checkpoint.state, "run": run})
 
-    def compare(self, now: Record, parts: Sequence[str]) -> None:
+    def compare(self, now: Manifest, parts: Sequence[str]) -> None:
         """Warns of changed spaces, sources and versions. Without ``parts``, it refuses other keys of observations."""
         if not parts:
             check_observation_parts(self.record, now, f"run.init_from: {self.source}")
         warn_of_changes(self.record, now, str(self.source))
 
-    def chosen(self, network: Network, parts: Sequence[str]) -> Source:
+    def chosen(self, network: Network, parts: Sequence[str]) -> SavedState:
         """Returns the first state for ``network``, or raises ConfigError if a parameter doesn't fit."""
         new_shapes = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
         old_shapes = {name: array.shape for name, array in self.parameters.items()}
@@ -97,13 +97,15 @@ class Weights:
             )
         parameters = {name: torch.from_numpy(self.parameters[name]) for name in wanted}
         # Nodes without these weights have version 0, so they take them from this one.
-        return Source(Scope.RUN_FILES, parameters, entries={WRAPPERS: self.wrapper_states, "run": {"version": 1}})
+        return SavedState(
+            StateScope.RUN_FILES, parameters, entries={WRAPPERS: self.wrapper_states, "run": {"version": 1}}
+        )
 
-    def without_other_background(self, source: Source, network: Network, env_id: str) -> Source:
+    def without_other_background(self, source: SavedState, network: Network, env_id: str) -> SavedState:
         """Leaves out another Atari game's background, which would hide the new game for thousands of updates."""
         before = self.record.settings["environment.id"]
         background = network.inputs.normalizer
-        can_adapt = isinstance(background, Background) and not background.fixed
+        can_adapt = isinstance(background, BackgroundSubtraction) and not background.fixed
         if not (can_adapt and is_atari(before)) or resolve(before) == resolve(env_id):
             return source
         kept = {name: tensor for name, tensor in source.parameters.items() if not name.startswith(STATISTICS)}
@@ -115,7 +117,7 @@ def _shape(shape: Sequence[int] | None) -> str:
     return "missing" if shape is None else "x".join(map(str, shape))
 
 
-def weights(run: Path) -> Weights:
+def weights(run: Path) -> InitialWeights:
     """Loads the parameters of ``run``, or the mean of its nodes'. Raises ConfigError."""
     if not run.exists() and not refers_to_best(run):
         raise ConfigError(
@@ -129,4 +131,4 @@ def weights(run: Path) -> Weights:
     network = str(checkpoints[0].state.get("network", ""))
     furthest = max(checkpoints, key=lambda checkpoint: checkpoint.summary.cluster_env_steps)
     parameters = mean_parameters(checkpoints)
-    return Weights(run, network, parameters, wrapper_states_of(checkpoints), record_of(furthest), furthest.path)
+    return InitialWeights(run, network, parameters, wrapper_states_of(checkpoints), record_of(furthest), furthest.path)

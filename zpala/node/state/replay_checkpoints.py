@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from zpala.errors import RunDirectoryError
-from zpala.experience.replay import LogReplay
+from zpala.experience.replay import LogReplayBuffer
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.runs.checkpoints import Tensors, checkpoint_with_replay, task_of, verified_replay
@@ -32,11 +32,11 @@ _ALWAYS = "--set algorithm.keep_replay=true"
 _log = logging.getLogger(__name__)
 
 
-class ReplayKeeping:
+class ReplayCheckpointer:
     """Applies ``algorithm.keep_replay``, if ``algorithm`` fills a replay buffer of its own."""
 
     def __init__(self, algorithm: Algorithm, node: Path) -> None:
-        has_own_buffer = isinstance(algorithm, OffPolicy) and not isinstance(algorithm.replay, LogReplay)
+        has_own_buffer = isinstance(algorithm, OffPolicy) and not isinstance(algorithm.replay, LogReplayBuffer)
         self._algorithm = cast(OffPolicy, algorithm) if has_own_buffer else None
         self._setting = getattr(algorithm.settings, "keep_replay", False)
         self._node = node
@@ -59,7 +59,7 @@ class ReplayKeeping:
         self._due_at = now if duration < QUICK_S else now + duration / TIME_SHARE
 
     def load(self, checkpoint: Path, task: str) -> None:
-        """Loads the newest saved buffer of a node that resumes from ``checkpoint``. ``task`` is ``Record.task``."""
+        """Loads the newest saved buffer of a node that resumes from ``checkpoint``. ``task`` is ``Manifest.task``."""
         if self._algorithm is not None:
             self._algorithm.load_replay_state(self._read(checkpoint, task))
 

@@ -13,7 +13,7 @@ import torch
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.state.environment_states import WRAPPERS
-from zpala.node.state.training_state import Scope, Source, TrainingState
+from zpala.node.state.training_state import SavedState, StateScope, TrainingState
 from zpala.rl.learning.hyperparameters import schedules, value_at
 from zpala.rl.models.networks import Network
 from zpala.runs.checkpoints import (
@@ -22,8 +22,8 @@ from zpala.runs.checkpoints import (
     cluster_env_steps_of,
     load_checkpoint,
 )
-from zpala.runs.directory import Resume, node_path
-from zpala.runs.manifest import Differences, Record, check_observation_parts, describe_differences, warn_of_changes
+from zpala.runs.directory import ResumeMode, node_path
+from zpala.runs.manifest import Differences, Manifest, check_observation_parts, describe_differences, warn_of_changes
 from zpala.runs.trained_models import record_of
 from zpala.system.user_code.files import file_label
 
@@ -38,15 +38,15 @@ def all_checkpoints(run: Path) -> list[Path]:
     return [path for folder in run.glob("nodes/*/checkpoints") for path in checkpoint_paths(folder)]
 
 
-def find_checkpoint(run: Path, node: str, resume: Resume) -> Checkpoint | None:
+def find_checkpoint(run: Path, node: str, resume: ResumeMode) -> Checkpoint | None:
     """Loads the checkpoint from which ``node`` resumes. Returns None if it doesn't resume."""
     path = node_path(run, node)
-    if resume is Resume.NEVER or not checkpoint_paths(path / "checkpoints"):
+    if resume is ResumeMode.NEVER or not checkpoint_paths(path / "checkpoints"):
         return None
     return load_checkpoint(path, complete=True)
 
 
-def check_resumable(checkpoint: Checkpoint, record: Record, network: Network) -> None:
+def check_resumable(checkpoint: Checkpoint, record: Manifest, network: Network) -> None:
     """Raises ConfigError unless algorithm, optimiser, network and observations are as saved."""
     trained = record_of(checkpoint)
     check_observation_parts(trained, record, str(checkpoint.path))
@@ -79,8 +79,9 @@ def furthest_checkpoint(run: Path, own: Checkpoint | None) -> Checkpoint | None:
     return None
 
 
-def restore(checkpoint: Checkpoint, scope: Scope, state: TrainingState, config: Config, record: Record) -> None:
-    """Loads this node's ``checkpoint``, or with ``Scope.RUN_FILES`` another's, and logs the settings that have changed.
+def restore(checkpoint: Checkpoint, scope: StateScope, state: TrainingState, config: Config, record: Manifest) -> None:
+    """Loads this node's ``checkpoint``, or with ``StateScope.RUN_FILES`` another's, and logs the settings that have
+    changed.
 
     It raises ConfigError if the checkpoint belongs to another network or algorithm.
     """
@@ -88,7 +89,7 @@ def restore(checkpoint: Checkpoint, scope: Scope, state: TrainingState, config: 
     trained = record_of(checkpoint)
     warn_of_changes(trained, record, str(checkpoint.path))
     changed = trained.differences(record)
-    source = Source(
+    source = SavedState(
         scope,
         parameters=_as_tensors(checkpoint.model),
         optimizer=_as_tensors(checkpoint.optimizer),
@@ -105,12 +106,12 @@ def restore(checkpoint: Checkpoint, scope: Scope, state: TrainingState, config: 
         ) from error
     summary = checkpoint.summary
     counted = f"{summary.cluster_env_steps:,} env_steps of all nodes"
-    if scope is Scope.NODE:
+    if scope is StateScope.NODE:
         counted = f"{summary.env_steps:,} env_steps, {summary.updates} updates"
     _log.info("resuming from %s: %s", checkpoint.path, counted)
     if changed:
         _log.info("%s", _describe_changes(changed))
-    if scope is Scope.NODE and config.run.init_state and "run.init_from" in changed:
+    if scope is StateScope.NODE and config.run.init_state and "run.init_from" in changed:
         _log.warning("run.init_from has no effect on a run that resumes. To go back to it, give another --run-dir")
     if "run.total_env_steps" in changed:
         budget_before, _ = changed["run.total_env_steps"]

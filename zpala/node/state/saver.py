@@ -23,13 +23,13 @@ from zpala.config.sections import RunConfig
 from zpala.experience.progress import Progress
 from zpala.gossip.messages import EndReason
 from zpala.node.state.environment_states import WRAPPERS
-from zpala.node.state.replay_checkpoints import ReplayKeeping
-from zpala.node.state.training_state import Scope, TrainingState
+from zpala.node.state.replay_checkpoints import ReplayCheckpointer
+from zpala.node.state.training_state import StateScope, TrainingState
 from zpala.runs.checkpoints import (
+    CheckpointContent,
     CheckpointFolder,
-    Content,
 )
-from zpala.runs.manifest import Record
+from zpala.runs.manifest import Manifest
 from zpala.system.waiting import waiting_for
 
 WRITE_LIMIT_S = 12.0  # timeout of the last checkpoint
@@ -37,7 +37,7 @@ WRITE_LIMIT_S = 12.0  # timeout of the last checkpoint
 _log = logging.getLogger(__name__)
 
 
-class Saver:
+class CheckpointSaver:
     """Writes the checkpoints of one node. A failure is logged, and never ends the run.
 
     ``capture`` returns a copy of the state. Its argument is the reason why training has ended, or
@@ -48,8 +48,8 @@ class Saver:
         self,
         run: RunConfig,
         folder: CheckpointFolder,
-        capture: Callable[[EndReason | None], Content],
-        replay: ReplayKeeping,
+        capture: Callable[[EndReason | None], CheckpointContent],
+        replay: ReplayCheckpointer,
         last: Path | None,
     ) -> None:
         self.last = last  # The writer thread sets this to the newest checkpoint.
@@ -97,7 +97,7 @@ class Saver:
         self._writer.start()
         return bool(content.replay)
 
-    def _write(self, content: Content, final: bool) -> None:
+    def _write(self, content: CheckpointContent, final: bool) -> None:
         try:
             self.last = self._folder.write(content, final=final)
             self.failed = False
@@ -122,12 +122,14 @@ class Saver:
                 self._writer.join(limit_s)
 
 
-def content_of(state: TrainingState, progress: Progress, record: Record, *, complete: bool, **facts: str) -> Content:
+def content_of(
+    state: TrainingState, progress: Progress, record: Manifest, *, complete: bool, **facts: str
+) -> CheckpointContent:
     """Copies the state, and with ``complete`` also the tensors that only resuming needs.
 
     state.json also gets the ``facts``, and a summary for the commands that read a run.
     """
-    source = state.current(Scope.NODE)
+    source = state.current(StateScope.NODE)
     entries = dict(source.entries)
     wrapper_states = entries.pop(WRAPPERS)
     summary = {
@@ -140,7 +142,7 @@ def content_of(state: TrainingState, progress: Progress, record: Record, *, comp
         "evaluation_task": record.evaluation_task,
         "best_by": record.settings["run.best_by"],
     }
-    return Content(
+    return CheckpointContent(
         model=_copied(source.parameters),
         optimizer=_copied(source.optimizer if complete else {}),
         local=_copied(source.attributes if complete else {}),

@@ -27,8 +27,8 @@ from zpala.rl.learning.policy_gradient import (
     explained_variance,
     normalize_advantages,
 )
-from zpala.rl.learning.returns import Batch, discounts, lambda_returns, mean_weights
-from zpala.rl.models.distributions import Evaluated
+from zpala.rl.learning.returns import ReturnInputs, discounts, lambda_returns, mean_weights
+from zpala.rl.models.distributions import LogProbsAndEntropy
 from zpala.rl.rollout import Rollout
 
 
@@ -73,7 +73,7 @@ class A2C(PolicyGradient):
         _, grad_norm, *numbers = results
         return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)))
 
-    def _gradient(self, batch: Batch, fixed: Fixed) -> Tensor:
+    def _gradient(self, batch: ReturnInputs, fixed: Fixed) -> Tensor:
         """Writes the gradient, and returns the loss, the gradient's norm and other statistics."""
         settings = self.settings
         outputs, values = self._forward(fixed)
@@ -104,7 +104,7 @@ class A2CLoss(NamedTuple):
 
 
 def a2c_loss(
-    evaluated: Evaluated,
+    evaluated: LogProbsAndEntropy,
     values: Tensor,
     returns: Tensor,
     valid: Tensor,

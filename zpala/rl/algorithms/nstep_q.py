@@ -26,7 +26,7 @@ from zpala.rl.learning.executor import Fixed
 from zpala.rl.learning.hyperparameters import OptimizerName, Schedule
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.q_learning import QLearning, QLearningSettings, q_loss
-from zpala.rl.learning.returns import Batch, ValueInputs, batch_of, discounts, mean_weights, n_step_returns
+from zpala.rl.learning.returns import ReturnInputs, ValueInputs, batch_of, discounts, mean_weights, n_step_returns
 from zpala.rl.rollout import Rollout
 
 
@@ -95,7 +95,7 @@ class NStepQ(QLearning):
         observations, _ = inputs
         return self._best_values(observations)
 
-    def _gradient(self, batch: Batch, fixed: Fixed) -> Tensor:
+    def _gradient(self, batch: ReturnInputs, fixed: Fixed) -> Tensor:
         """Writes the gradient, and returns the loss, the gradient's norm and the mean Q-value."""
         valid = batch.valid.flatten()
         weights = mean_weights(valid)

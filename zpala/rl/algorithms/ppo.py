@@ -54,9 +54,9 @@ from zpala.rl.learning.policy_gradient import (
     explained_variance,
     normalize_advantages,
 )
-from zpala.rl.learning.returns import Batch, discounts, lambda_returns, mean_weights
-from zpala.rl.models.distributions import Evaluated
-from zpala.rl.models.networks import Output
+from zpala.rl.learning.returns import ReturnInputs, discounts, lambda_returns, mean_weights
+from zpala.rl.models.distributions import LogProbsAndEntropy
+from zpala.rl.models.networks import ActorCriticOutput
 from zpala.rl.rollout import PerStep, Rollout
 
 # An update stops when the approximate KL divergence exceeds this multiple of ``target_kl``. The
@@ -211,7 +211,7 @@ class PPO(PolicyGradient):
             means = {name: total / num_minibatches for name, total in sums.items()}
         return Statistics(finite, {**means, "explained_variance": explained, "minibatches": float(num_minibatches)})
 
-    def _gae_returns(self, batch: Batch, fixed: Fixed) -> tuple[Tensor, Tensor]:
+    def _gae_returns(self, batch: ReturnInputs, fixed: Fixed) -> tuple[Tensor, Tensor]:
         """Returns GAE's value targets f32[T, N], and the variance that the old values explain."""
         old_values = fixed[VALUES]
         returns = lambda_returns(
@@ -290,7 +290,7 @@ class PPO(PolicyGradient):
         total = self._with_penalty(loss.total, output.policy, steps[RETURNS] - steps[VALUES], minibatch.valid)
         return backward_and_clip(self.flat, total, self.settings.max_grad_norm, loss[1:])
 
-    def _unroll(self, columns: Tensor, fixed: Fixed) -> Output:
+    def _unroll(self, columns: Tensor, fixed: Fixed) -> ActorCriticOutput:
         return self.network.unroll(*(fixed[name][:, columns] for name in (OBSERVATIONS, BEGINS, STATES_BEFORE)))
 
     def shortest_rollout(self) -> int | None:
@@ -313,7 +313,7 @@ class PPOLoss(NamedTuple):
 
 
 def ppo_loss(
-    evaluated: Evaluated,
+    evaluated: LogProbsAndEntropy,
     values: Tensor,
     steps: Fixed,
     minibatch: Minibatch,

@@ -28,7 +28,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import Context, Needs, Statistics
+from zpala.rl.learning.algorithm import Capabilities, Context, Statistics
 from zpala.rl.learning.executor import Fixed
 from zpala.rl.learning.hyperparameters import Schedule
 from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
@@ -125,7 +125,7 @@ class SAC(OffPolicy):
         ```
     """
 
-    NEEDS = Needs(heads="twin_critics", uneven_steps=True, squashing=True, correction=True)
+    NEEDS = Capabilities(heads="twin_critics", uneven_steps=True, squashing=True, correction=True)
     # These are the defaults of stable-baselines3's SAC.
     DEFAULTS: ClassVar[Mapping[str, object]] = {
         "environment.num_envs": 1,

@@ -30,7 +30,7 @@ from zpala.rl.learning.executor import Executor
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.learning.kept_attributes import KeptAttributes
 from zpala.rl.learning.optimizers import Optimizer, apply_step, clip_gradient_norm
-from zpala.rl.learning.replay_buffer import Replay
+from zpala.rl.learning.replay_buffer import ReplayBuffer
 from zpala.rl.learning.target_network import TargetNetwork
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Heads, Network
@@ -58,7 +58,7 @@ class Statistics:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Needs:
+class Capabilities:
     """Declares the network that an algorithm needs, and the features that it can work with.
 
     Every default is safe: zpala then refuses the feature, or says that it does without. A subclass with its own
@@ -76,7 +76,7 @@ class Needs:
 
     Example:
         ```python
-        NEEDS = zpala.Needs(heads="twin_critics", uneven_steps=True)
+        NEEDS = zpala.Capabilities(heads="twin_critics", uneven_steps=True)
         ```
     """
 
@@ -110,7 +110,7 @@ class Context:
     seed: int
     executor: Executor | None = None
     reuse_activations: bool = False
-    replay: Replay | None = None
+    replay: ReplayBuffer | None = None
 
 
 class Algorithm(ABC):
@@ -147,7 +147,7 @@ class Algorithm(ABC):
         ```
     """
 
-    NEEDS: ClassVar[Needs] = Needs()
+    NEEDS: ClassVar[Capabilities] = Capabilities()
     Settings: ClassVar[type[AlgorithmSettings]] = AlgorithmSettings
     DEFAULTS: ClassVar[Mapping[str, object]] = {}
     _has_lapsed_needs: ClassVar[bool]
@@ -158,7 +158,7 @@ class Algorithm(ABC):
         bases: list[Any] = [base for base in cls.__mro__ if "_has_lapsed_needs" not in vars(base)]
         declaring_class = next(base for base in bases if "NEEDS" in vars(base))
         if any(getattr(cls, method) is not getattr(declaring_class, method, None) for method in ("begin", "act")):
-            cls.NEEDS = Needs(heads=declaring_class.NEEDS.heads, one_step=declaring_class.NEEDS.one_step)
+            cls.NEEDS = Capabilities(heads=declaring_class.NEEDS.heads, one_step=declaring_class.NEEDS.one_step)
             cls._has_lapsed_needs = True
 
     def __init__(self, context: Context) -> None:
@@ -243,7 +243,7 @@ class Algorithm(ABC):
         """Returns the fewest consecutive steps of an environment that a shared batch needs, or None.
 
         With a number, the nodes collect each batch together, and ``update`` gets the steps of all.
-        That needs ``Needs.uneven_steps``. With None, the default, a node learns from its own.
+        That needs ``Capabilities.uneven_steps``. With None, the default, a node learns from its own.
 
         If there are so many environments that each has fewer new steps, the rollout also has the
         steps before these, and marks them as ``reused``. An ``OffPolicy`` gets a larger one instead.

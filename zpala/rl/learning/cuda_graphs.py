@@ -100,7 +100,7 @@ def _without_garbage_collection() -> Iterator[None]:
             gc.enable()
 
 
-class Graphs(Executor):
+class GraphExecutor(Executor):
     """Runs an algorithm's forward and backward passes as CUDA graphs, to save kernel launches.
 
     Graphs are cached by function name and input shapes, so every algorithm needs its own instance.

@@ -19,7 +19,7 @@ Recordable = Callable[[Inputs, Fixed], Outputs]
 class Executor:
     """Runs an algorithm's forward and backward passes on its device; subclasses speed them up.
 
-    This class simply calls them. Its subclass ``Graphs`` replays them as CUDA graphs, and
+    This class simply calls them. Its subclass ``GraphExecutor`` replays them as CUDA graphs, and
     ``Compiler`` runs them as compiled code. So a function must be one that can be recorded once and
     replayed:
 

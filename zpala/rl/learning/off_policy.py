@@ -15,7 +15,7 @@ from torch import Tensor
 
 from zpala.rl.learning.algorithm import Algorithm, Context, Statistics
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
-from zpala.rl.learning.replay_buffer import EmptyReplayError, FrameReplay, Replay, Transitions
+from zpala.rl.learning.replay_buffer import EmptyReplayError, FrameReplayBuffer, ReplayBuffer, Transitions
 from zpala.rl.rollout import Rollout
 
 SPARE_TIME_WINDOW = 200  # number of env_steps over which optimiser steps are counted
@@ -91,7 +91,7 @@ class OffPolicy(Algorithm):
     Its buffer therefore lacks the steps that a slow node skips by copying a peer's model.
 
     Nodes exchange their transitions. So each has the steps of all, and makes the optimiser steps of
-    one machine. That needs ``Needs.uneven_steps``.
+    one machine. That needs ``Capabilities.uneven_steps``.
 
     A node that has a trained model but lacks its transitions first collects 1,000 env_steps, or
     ``learning_starts`` if that is more.
@@ -184,7 +184,7 @@ class OffPolicy(Algorithm):
                 per env_step.
         """
         replay = self._get_or_create_replay(rollout)
-        if isinstance(replay, FrameReplay):
+        if isinstance(replay, FrameReplayBuffer):
             replay.add(rollout)
         env_steps = rollout.valid_steps()
         counted_steps = self._with_earlier(replay, env_steps)
@@ -212,7 +212,7 @@ class OffPolicy(Algorithm):
         if self.settings.clip_rewards:
             rollout.rewards.clamp_(-1.0, 1.0)
         replay = self._get_or_create_replay(rollout)
-        if isinstance(replay, FrameReplay):
+        if isinstance(replay, FrameReplayBuffer):
             replay.add(rollout)
 
     def adopted(self) -> None:
@@ -221,7 +221,7 @@ class OffPolicy(Algorithm):
 
     def replay_state(self) -> Mapping[str, Tensor]:
         """Returns the replay buffer as views of CPU memory, or nothing if checkpoints don't keep it."""
-        return self.replay.state() if isinstance(self.replay, FrameReplay) and self.settings.keep_replay else {}
+        return self.replay.state() if isinstance(self.replay, FrameReplayBuffer) and self.settings.keep_replay else {}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:
         """Keeps a checkpoint's replay buffer ``state`` until the first ``update`` restores it."""
@@ -230,11 +230,11 @@ class OffPolicy(Algorithm):
     def _further_statistics(self) -> dict[str, float]:
         return {}
 
-    def _can_learn(self, replay: Replay) -> bool:
+    def _can_learn(self, replay: ReplayBuffer) -> bool:
         has_started = self.env_steps + replay.imported >= self.settings.learning_starts
         return len(replay) > 0 and has_started and not self.lacks_steps
 
-    def _with_earlier(self, replay: Replay, env_steps: int) -> int:
+    def _with_earlier(self, replay: ReplayBuffer, env_steps: int) -> int:
         """Returns the next ``env_steps``, plus the steps of earlier runs that get their optimiser steps with them."""
         left = max(0, replay.imported - CATCH_UP * self.env_steps)
         return env_steps + min(left, CATCH_UP * env_steps)
@@ -259,7 +259,7 @@ class OffPolicy(Algorithm):
                 allowed,
             )
 
-    def _step_once(self, replay: Replay, learning_rate: float, progress: float) -> bool:
+    def _step_once(self, replay: ReplayBuffer, learning_rate: float, progress: float) -> bool:
         """Makes one optimiser step, and returns whether it was finite."""
         start_s = time.perf_counter()
         settings = self.settings
@@ -280,10 +280,10 @@ class OffPolicy(Algorithm):
             self._means[name] = mean + (number - mean) / self._counts[name]
         return statistics.finite
 
-    def _get_or_create_replay(self, rollout: Rollout) -> Replay:
+    def _get_or_create_replay(self, rollout: Rollout) -> ReplayBuffer:
         """Returns the replay buffer. The first call creates it, and restores a saved one."""
         if self.replay is None:
-            self.replay = FrameReplay(
+            self.replay = FrameReplayBuffer(
                 rollout.spec,
                 self.settings.capacity,
                 rollout.num_envs,

@@ -16,11 +16,11 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import Algorithm, Context, Needs
+from zpala.rl.learning.algorithm import Algorithm, Capabilities, Context
 from zpala.rl.learning.executor import Fixed
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, Weight, value_at
-from zpala.rl.learning.returns import Batch, ValueInputs, batch_of, mean_weights
-from zpala.rl.models.networks import ActorCritic, Output
+from zpala.rl.learning.returns import ReturnInputs, ValueInputs, batch_of, mean_weights
+from zpala.rl.models.networks import ActorCritic, ActorCriticOutput
 from zpala.rl.models.residual_policy import CorrectedGaussian
 from zpala.rl.rollout import PerStep, Rollout
 
@@ -86,7 +86,7 @@ class ActInputs(NamedTuple):
 class PolicyGradient(Algorithm):
     """The base class of A2C and PPO, which samples actions from an actor-critic network."""
 
-    NEEDS = Needs(uneven_steps=True, lstm=True, squashing=True, correction=True)
+    NEEDS = Capabilities(uneven_steps=True, lstm=True, squashing=True, correction=True)
     Settings = PolicyGradientSettings
     network: ActorCritic
 
@@ -176,7 +176,7 @@ class PolicyGradient(Algorithm):
             results[LOG_PROBABILITIES] = self.policy.evaluate(outputs, draws).log_probabilities
         return self.policy.actions(draws), *(results[name] for name in self._stored_names)
 
-    def _batch(self, rollout: Rollout) -> Batch:
+    def _batch(self, rollout: Rollout) -> ReturnInputs:
         states = last_states = None
         if self.network.state_size:
             states = rollout.extra[STATES]
@@ -223,12 +223,12 @@ class PolicyGradient(Algorithm):
         spread = torch.dot((advantages - torch.dot(advantages, weights)).abs(), weights)
         return loss + spread * self.policy.penalty(outputs, weights)
 
-    def _forward(self, fixed: Fixed) -> Output:
+    def _forward(self, fixed: Fixed) -> ActorCriticOutput:
         """Runs the network on all T * N steps of the result of ``_fixed``."""
         observations = fixed[OBSERVATIONS]
         with self._learning():
             if not self.network.state_size:
-                return cast(Output, self.network(observations.flatten(0, 1)))
+                return cast(ActorCriticOutput, self.network(observations.flatten(0, 1)))
             return self.network.unroll(observations, fixed[BEGINS], fixed[STATES_BEFORE])
 
 

@@ -8,7 +8,7 @@ import torch
 from pydantic import Field, field_validator
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import Algorithm, Context, Needs
+from zpala.rl.learning.algorithm import Algorithm, Capabilities, Context
 from zpala.rl.learning.executor import Fixed
 from zpala.rl.learning.exploration import EpsilonGreedy, epsilon_greedy_actions, evaluation_actions
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, Schedule, Weight, schedule_points
@@ -48,7 +48,7 @@ class QLearningSettings(AlgorithmSettings):
 class QLearning(Algorithm):
     """The base class of DQN and n-step Q-learning: epsilon-greedy actions, and a target network."""
 
-    NEEDS = Needs(heads="action_values", uneven_steps=True)
+    NEEDS = Capabilities(heads="action_values", uneven_steps=True)
     network: ActionValues
 
     def __init__(self, context: Context) -> None:

@@ -77,7 +77,7 @@ class EmptyReplayError(Exception):
     """The replay buffer has no transition to sample."""
 
 
-class Replay(ABC):
+class ReplayBuffer(ABC):
     """Samples transitions from the last ``rows`` of steps. A subclass has their observations and actions.
 
     With ``pinned``, batches are in page-locked memory, so that a CUDA device can copy them asynchronously.
@@ -215,7 +215,7 @@ class Replay(ABC):
         return tensor.pin_memory() if self._pinned else tensor
 
 
-class FrameReplay(Replay):
+class FrameReplayBuffer(ReplayBuffer):
     """Keeps the last ``capacity`` env_steps of rollouts, rounded down to whole rows, and each frame only once.
 
     All memory is allocated at the start.
@@ -420,12 +420,12 @@ class FrameReplay(Replay):
 
 
 def bytes_needed(spec: EnvironmentSpec, capacity: int, num_envs: int) -> int:
-    """Returns the bytes of memory that a ``FrameReplay`` with these arguments allocates."""
+    """Returns the bytes of memory that a ``FrameReplayBuffer`` with these arguments allocates."""
     layout = _layout(spec, capacity, num_envs)
     cells = layout.rows * num_envs
     stack_bytes = 2 * 8 * layout.stack  # ``stacks`` and ``next_stacks``
     action_bytes = math.prod(spec.actions.shape) * spec.actions.dtype.itemsize
-    cell_bytes = stack_bytes + action_bytes + Replay.CELL_BYTES
+    cell_bytes = stack_bytes + action_bytes + ReplayBuffer.CELL_BYTES
     return layout.frames * layout.frame_bytes + cells * cell_bytes
 
 

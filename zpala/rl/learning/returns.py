@@ -21,7 +21,7 @@ from zpala.rl.rollout import Rollout
 ValueInputs = tuple[Tensor, Tensor | None]  # observations [B, ...], and LSTM states or None
 
 
-class Batch(NamedTuple):
+class ReturnInputs(NamedTuple):
     """A rollout's actions, rewards and episode ends, and the values to bootstrap from."""
 
     actions: Tensor  # [T, N, ...]; a squashed policy stores them before the tanh
@@ -115,8 +115,8 @@ def batch_of(
     values: Recordable[ValueInputs, Tensor],
     states: Tensor | None = None,
     last_states: Tensor | None = None,
-) -> Batch:
-    """Returns the rollout as a ``Batch``, with the ``values`` of its last and final observations.
+) -> ReturnInputs:
+    """Returns the rollout as a ``ReturnInputs``, with the ``values`` of its last and final observations.
 
     A recurrent network passes its ``states`` after each step, f32[T, N, S], and the ``last_states``
     f32[N, S] for the last observations. ``values`` must not compute gradients.
@@ -124,7 +124,7 @@ def batch_of(
     steps = rollout.actions, rollout.rewards, rollout.terminated, rollout.truncated, rollout.valid
     if not rollout.truncated.any():
         inputs = (rollout.observations[-1], last_states)
-        return Batch(*steps, None, algorithm.executor.run(values, inputs, {}))
+        return ReturnInputs(*steps, None, algorithm.executor.run(values, inputs, {}))
 
     # The cells are found on the CPU, because their number determines a shape.
     device = algorithm.device
@@ -137,4 +137,4 @@ def batch_of(
     all_values = values((observations.to(device, non_blocking=True), all_states), {})
     final_values = torch.zeros(rollout.rewards.shape, dtype=torch.float32, device=device)
     final_values[device_cells] = all_values[rollout.num_envs :]
-    return Batch(*steps, final_values, all_values[: rollout.num_envs])
+    return ReturnInputs(*steps, final_values, all_values[: rollout.num_envs])

@@ -43,7 +43,7 @@ _OPTIONS = {
 Function = Callable[[Any, Fixed], Any]
 
 
-class Layout(NamedTuple):
+class TensorLayout(NamedTuple):
     """The shape, strides and dtype that a compiled function expects of one tensor argument."""
 
     shape: tuple[int, ...]
@@ -55,7 +55,7 @@ class Program(NamedTuple):
     """A function's recorded operations and its arguments' layouts, ready to be pickled."""
 
     graph: torch.fx.GraphModule
-    layouts: tuple[Layout, ...]
+    layouts: tuple[TensorLayout, ...]
 
 
 class Trace:
@@ -170,7 +170,7 @@ class _Recorder(TorchDispatchMode):
     def program(self, outputs: Sequence[Tensor]) -> Program:
         """Ends the recording, and returns a graph that returns ``outputs``."""
         self._graph.output([self._node_of(tensor) for tensor in outputs])
-        layouts = tuple(Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for tensor in self.arguments)
+        layouts = tuple(TensorLayout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for tensor in self.arguments)
         return Program(torch.fx.GraphModule({}, self._graph), layouts)
 
     def _node_of(self, tensor: Tensor) -> torch.fx.Node:

@@ -20,10 +20,10 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
 
-class Scaling(nn.Module):
+class ImageScaling(nn.Module):
     """Converts images [B, channels, height, width] to float32, and scales bytes to [0, 1]."""
 
-    activations: Activations | None = None
+    activations: ActivationCache | None = None
     channels_last = False  # whether the result has that memory layout
     is_skipped = False  # whether an earlier layer has converted the images
 
@@ -48,7 +48,7 @@ class Scaling(nn.Module):
 class _Layer(nn.Module):
     """A mixin that lets a layer cache its outputs during acting, and reuse them in learning."""
 
-    activations: Activations | None = None
+    activations: ActivationCache | None = None
     weight: Tensor
     bias: Any
 
@@ -67,7 +67,7 @@ class _Layer(nn.Module):
         """Returns the gradients of input ``x``, weight and bias from the outputs' ``gradient``."""
 
 
-class Convolution(_Layer, nn.Conv2d):
+class CachedConv2d(_Layer, nn.Conv2d):
     """An ``nn.Conv2d`` that can cache its outputs during acting, and reuse them in learning."""
 
     def gradients(self, gradient: Tensor, x: Tensor, x_needs_gradient: bool) -> tuple[Tensor | None, Tensor, Tensor]:
@@ -78,7 +78,7 @@ class Convolution(_Layer, nn.Conv2d):
         return gradients
 
 
-class Linear(_Layer, nn.Linear):
+class CachedLinear(_Layer, nn.Linear):
     """An ``nn.Linear`` that can cache its outputs during acting, and reuse them in learning."""
 
     def gradients(self, gradient: Tensor, x: Tensor, x_needs_gradient: bool) -> tuple[Tensor | None, Tensor, Tensor]:
@@ -88,11 +88,11 @@ class Linear(_Layer, nn.Linear):
         return x_gradient, weight_gradient, bias_gradient
 
 
-class Activations:
-    """The cache of the ``Scaling``, ``Convolution`` and ``Linear`` layers of a ``trunk``."""
+class ActivationCache:
+    """The cache of the ``ImageScaling``, ``CachedConv2d`` and ``CachedLinear`` layers of a ``trunk``."""
 
     def __init__(self, trunk: nn.Module) -> None:
-        layers = [layer for layer in trunk.modules() if isinstance(layer, Scaling | _Layer)]
+        layers = [layer for layer in trunk.modules() if isinstance(layer, ImageScaling | _Layer)]
         for layer in layers:
             layer.activations = self
         self.possible = bool(layers)  # Other layers are too cheap to gain from a cache.
@@ -144,7 +144,7 @@ class _Recalled(torch.autograd.Function):
     """Replaces a layer's forward pass by its cached outputs, but keeps its real backward pass."""
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, layer: _Layer, cache: Activations) -> Tensor:
+    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, layer: _Layer, cache: ActivationCache) -> Tensor:
         ctx.save_for_backward(x)
         ctx.layer = layer
         return cache.recall(layer)

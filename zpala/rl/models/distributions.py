@@ -26,7 +26,7 @@ from torch.nn import functional
 from zpala.rl.action_spaces import NO_BOUND, ActionSpace, Box, Discrete, MultiDiscrete
 
 
-class Evaluated(NamedTuple):
+class LogProbsAndEntropy(NamedTuple):
     """The log-probabilities f32[B] of draws, and the entropies f32[B] of their distributions."""
 
     log_probabilities: Tensor
@@ -67,7 +67,7 @@ class Distribution(ABC):
         """Returns the most probable draws [B, ...] for the policy's ``outputs``."""
 
     @abstractmethod
-    def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
+    def evaluate(self, outputs: Tensor, draws: Tensor) -> LogProbsAndEntropy:
         """Returns the log-probabilities or log-densities of ``draws``, and the entropies."""
 
     def actions(self, draws: Tensor) -> Tensor:
@@ -106,10 +106,10 @@ class Categorical(Distribution):
     def mode(self, outputs: Tensor) -> Tensor:
         return outputs.argmax(dim=-1)
 
-    def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
+    def evaluate(self, outputs: Tensor, draws: Tensor) -> LogProbsAndEntropy:
         log_policy = torch.log_softmax(outputs, dim=-1)
         chosen = log_policy.gather(-1, draws.unsqueeze(-1)).squeeze(-1)
-        return Evaluated(chosen, -(log_policy.exp() * log_policy).sum(-1))
+        return LogProbsAndEntropy(chosen, -(log_policy.exp() * log_policy).sum(-1))
 
     def describe(self) -> str:
         return str(self.outputs)
@@ -134,13 +134,13 @@ class MultiCategorical(Distribution):
         logits = torch.split(outputs, self._sizes, dim=-1)
         return torch.stack([part.argmax(dim=-1) for part in logits], dim=-1)
 
-    def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
+    def evaluate(self, outputs: Tensor, draws: Tensor) -> LogProbsAndEntropy:
         logits = torch.split(outputs, self._sizes, dim=-1)
         parts = [
             part.evaluate(part_logits, draw)
             for part, part_logits, draw in zip(self._parts, logits, draws.unbind(-1), strict=True)
         ]
-        return Evaluated(
+        return LogProbsAndEntropy(
             torch.stack([part.log_probabilities for part in parts]).sum(0),
             torch.stack([part.entropies for part in parts]).sum(0),
         )
@@ -149,7 +149,7 @@ class MultiCategorical(Distribution):
         return "+".join(map(str, self._sizes))
 
 
-class Interval:
+class ActionRescaling:
     """Rescales actions linearly between -1 .. 1 and ``middle`` +- ``half``, on any device."""
 
     def __init__(self, middle: Tensor, half: Tensor) -> None:
@@ -177,7 +177,7 @@ class Interval:
         return self._by_device[device]
 
 
-def unusual_interval(low: Sequence[float], high: Sequence[float]) -> Interval | None:
+def unusual_interval(low: Sequence[float], high: Sequence[float]) -> ActionRescaling | None:
     """Returns a rescaling for action bounds that don't suit a standard Gaussian, or None if all do.
 
     Outputs of about the size 1 suit infinite bounds, and bounds around 0 that are 0.2 to 20 apart.
@@ -193,7 +193,7 @@ def unusual_interval(low: Sequence[float], high: Sequence[float]) -> Interval | 
     usual = (has_usual_width & contains_zero) | is_unbounded | (half == 0.0)
     if bool(usual.all()):
         return None
-    return Interval(torch.where(usual, 0.0, middle).float(), torch.where(usual, 1.0, half).float())
+    return ActionRescaling(torch.where(usual, 0.0, middle).float(), torch.where(usual, 1.0, half).float())
 
 
 class Gaussian(Distribution):
@@ -203,7 +203,7 @@ class Gaussian(Distribution):
     the unscaled draws.
     """
 
-    def __init__(self, dimensions: int, interval: Interval | None = None) -> None:
+    def __init__(self, dimensions: int, interval: ActionRescaling | None = None) -> None:
         self._dimensions = dimensions
         self._interval = interval
         self.outputs = 2 * dimensions
@@ -221,14 +221,14 @@ class Gaussian(Distribution):
         mean = outputs[..., : self._dimensions]
         return mean if self._interval is None else self._interval.stretched(mean)
 
-    def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
+    def evaluate(self, outputs: Tensor, draws: Tensor) -> LogProbsAndEntropy:
         mean, log_std = outputs.chunk(2, dim=-1)
         if self._interval is not None:
             draws = self._interval.in_units(draws)
         noise = (draws - mean) * torch.exp(-log_std)
         log_probabilities = self._log_density(noise, log_std)
         entropies = log_std.sum(-1) + 0.5 * self._dimensions * math.log(2.0 * math.pi * math.e)
-        return Evaluated(log_probabilities, entropies)
+        return LogProbsAndEntropy(log_probabilities, entropies)
 
     def initial(self, space: Box) -> tuple[Tensor, Tensor]:
         """Returns the means and log standard deviations f32[D] with which a policy for ``space`` starts.
@@ -276,16 +276,16 @@ class SquashedGaussian(Gaussian):
         if bool((ends.abs() >= NO_BOUND).any()):
             raise ValueError("network.squash_actions needs an action space with finite bounds. Set it to false")
         # The clamp makes ``in_units`` return 0, not NaN, where low equals high.
-        self.bounds = Interval(ends.mean(0), ((ends[1] - ends[0]) / 2.0).clamp(min=1e-30))
+        self.bounds = ActionRescaling(ends.mean(0), ((ends[1] - ends[0]) / 2.0).clamp(min=1e-30))
 
-    def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
+    def evaluate(self, outputs: Tensor, draws: Tensor) -> LogProbsAndEntropy:
         gaussian = super().evaluate(outputs, draws)
         mean, log_std = outputs.chunk(2, dim=-1)
         noise = ((draws - mean) * torch.exp(-log_std)).detach()
         reparameterised = torch.addcmul(mean, log_std.exp(), noise)
         log_probabilities = gaussian.log_probabilities - _log_tanh_derivative(draws)
         entropies = gaussian.entropies + _log_tanh_derivative(reparameterised)
-        return Evaluated(log_probabilities, entropies)
+        return LogProbsAndEntropy(log_probabilities, entropies)
 
     def sample_in_units(self, outputs: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
         """Returns actions f32[B, D] in -1 .. 1 and their log-densities, both with gradients."""

@@ -20,17 +20,17 @@ import torch
 from torch import Tensor, nn
 
 from zpala.rl.action_spaces import Box, Discrete
-from zpala.rl.models.activation_cache import Activations, Scaling
+from zpala.rl.models.activation_cache import ActivationCache, ImageScaling
 from zpala.rl.models.critics import Critics, TwinMLP
 from zpala.rl.models.distributions import Distribution, Gaussian, SquashedGaussian, distribution_for
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.lstm import LSTM
-from zpala.rl.models.normalizer import STATISTICS, Background, Normalizer
+from zpala.rl.models.normalizer import STATISTICS, BackgroundSubtraction, Normalizer
 from zpala.rl.models.residual_policy import ControllerInput
 from zpala.rl.models.settings import NETWORK_NAMES, NetworkConfig
 from zpala.rl.models.trunks import (
     MLP,
-    Combined,
+    CombinedTrunk,
     ImageTrunk,
     Trunk,
     as_numbers,
@@ -56,7 +56,7 @@ LOG_STD = -20.0, 2.0
 Prepared = Tensor | tuple[Tensor, ...]
 
 
-class Inputs(nn.Module):
+class Preprocessor(nn.Module):
     """Preprocesses observations: removes action masks, unpacks Dicts, and normalises vectors.
 
     All parts that are not named in ``images`` are concatenated to one vector, with bytes scaled to [0, 1]. That
@@ -67,7 +67,7 @@ class Inputs(nn.Module):
         self,
         spec: EnvironmentSpec,
         images: Collection[str],
-        normalizer: Normalizer | Background | None,
+        normalizer: Normalizer | BackgroundSubtraction | None,
         *,
         unpacks: bool,
     ) -> None:
@@ -119,7 +119,7 @@ class Inputs(nn.Module):
 
     def _split(self, observation: Tensor) -> tuple[Tensor, ...]:
         """Splits observations into one vector f32[B, D] of the non-image entries, then images."""
-        if isinstance(self.normalizer, Background):
+        if isinstance(self.normalizer, BackgroundSubtraction):
             return (self._bare(observation),)
         if not self.is_packed:
             return (self._bare(observation).flatten(1).to(torch.float32),)
@@ -148,11 +148,11 @@ class Network(nn.Module, ABC):
         ```
     """
 
-    def __init__(self, inputs: Inputs, trunk: Trunk) -> None:
+    def __init__(self, inputs: Preprocessor, trunk: Trunk) -> None:
         super().__init__()
         self.inputs = inputs
         self.trunk = trunk
-        self.activations = Activations(nn.ModuleList([inputs, trunk]))
+        self.activations = ActivationCache(nn.ModuleList([inputs, trunk]))
 
     @abstractmethod
     def describe(self) -> str:
@@ -201,14 +201,14 @@ class Network(nn.Module, ABC):
         return f"{normalized}{self.trunk.name} {count}{self.trunk.describe_layers()}"
 
 
-class Output(NamedTuple):
+class ActorCriticOutput(NamedTuple):
     """An actor-critic's outputs for B observations: action distribution parameters and values."""
 
     policy: Tensor  # f32[B, P], which ``ActorCritic.distribution`` interprets.
     values: Tensor  # f32[B]
 
 
-class Step(NamedTuple):
+class RecurrentOutput(NamedTuple):
     """A recurrent actor-critic's policy outputs, values and new LSTM state after one step."""
 
     policy: Tensor  # f32[N, P]
@@ -234,7 +234,12 @@ class ActorCritic(Network):
     """
 
     def __init__(
-        self, inputs: Inputs, trunk: Trunk, critic: Trunk | None, distribution: Distribution, config: NetworkConfig
+        self,
+        inputs: Preprocessor,
+        trunk: Trunk,
+        critic: Trunk | None,
+        distribution: Distribution,
+        config: NetworkConfig,
     ) -> None:
         super().__init__(inputs, trunk)
         core_size = config.lstm_size
@@ -260,13 +265,13 @@ class ActorCritic(Network):
         self._cores = [core for core in (self.core, self.critic_core) if core is not None]
         self.state_size = sum(core.state_size for core in self._cores)
 
-    def forward(self, observation: Tensor) -> Output:
+    def forward(self, observation: Tensor) -> ActorCriticOutput:
         """Returns the action distribution's parameters f32[B, P], and the state values f32[B]."""
         x = self.inputs(observation)
         features = self.trunk(x)
         policy = self._policy(features, observation)
         value_features = features if self.critic is None else self.critic(x)
-        return Output(policy, self.value(value_features).squeeze(-1))
+        return ActorCriticOutput(policy, self.value(value_features).squeeze(-1))
 
     def policies(self, observation: Tensor) -> Tensor:
         """Returns the policy's logits, or its means and log standard deviations, as f32[B, P]."""
@@ -278,7 +283,7 @@ class ActorCritic(Network):
         values: Tensor = self.value(trunk(self.inputs(observation)))
         return values.squeeze(-1)
 
-    def step(self, observation: Tensor, fresh: Tensor, state: Tensor) -> Step:
+    def step(self, observation: Tensor, fresh: Tensor, state: Tensor) -> RecurrentOutput:
         """Runs a recurrent network on one observation of each of N environments.
 
         Args:
@@ -292,11 +297,11 @@ class ActorCritic(Network):
         x = self.inputs(observation)
         states = [core.step(trunk(x), fresh, part) for core, trunk, part in self._cores_with_inputs(state)]
         features = [after.chunk(2, dim=-1)[0] for after in states]
-        return Step(
+        return RecurrentOutput(
             self._policy(features[0], observation), self.value(features[-1]).squeeze(-1), torch.cat(states, dim=-1)
         )
 
-    def unroll(self, observations: Tensor, begins: Tensor, states: Tensor) -> Output:
+    def unroll(self, observations: Tensor, begins: Tensor, states: Tensor) -> ActorCriticOutput:
         """Runs a recurrent network on T consecutive observations of N environments.
 
         Args:
@@ -315,7 +320,7 @@ class ActorCritic(Network):
             core(trunk(x).view(*begins.shape, -1), begins, part).flatten(0, 1)
             for core, trunk, part in self._cores_with_inputs(states)
         ]
-        return Output(self._policy(features[0], flat), self.value(features[-1]).squeeze(-1))
+        return ActorCriticOutput(self._policy(features[0], flat), self.value(features[-1]).squeeze(-1))
 
     @torch.no_grad()
     def _centre_actions(self, space: Box) -> None:
@@ -365,7 +370,7 @@ class ActionValues(Network):
         ```
     """
 
-    def __init__(self, inputs: Inputs, trunk: Trunk, num_actions: int, dueling: bool) -> None:
+    def __init__(self, inputs: Preprocessor, trunk: Trunk, num_actions: int, dueling: bool) -> None:
         super().__init__(inputs, trunk)
         self.advantage = linear(trunk.size, num_actions)
         self.value = linear(trunk.size, 1) if dueling else None
@@ -404,7 +409,7 @@ class TwinCritics(Network):
         ```
     """
 
-    def __init__(self, inputs: Inputs, trunk: Trunk, critics: Critics, distribution: SquashedGaussian) -> None:
+    def __init__(self, inputs: Preprocessor, trunk: Trunk, critics: Critics, distribution: SquashedGaussian) -> None:
         super().__init__(inputs, trunk)
         self.distribution = distribution
         self.policy = linear(trunk.size, distribution.outputs)
@@ -489,9 +494,9 @@ def build_network(
         distribution = corrected or distribution_for(spec.actions, squash=config.squash_actions)
         network = ActorCritic(inputs, trunk, critic, distribution, config)
     for layer in network.modules():
-        if isinstance(layer, Scaling):
+        if isinstance(layer, ImageScaling):
             layer.channels_last = channels_last and config.name in NETWORK_NAMES
-            layer.is_skipped = isinstance(inputs.normalizer, Background) and layer is not inputs.normalizer
+            layer.is_skipped = isinstance(inputs.normalizer, BackgroundSubtraction) and layer is not inputs.normalizer
     network.initialise(seed)
     if spec.controller is not None:
         network.get_parameter("policy.weight").detach().zero_()
@@ -524,17 +529,17 @@ class _Builder:
                 f"{config.name} has no arguments; network.args are for a network of your own, path/to/mine.py:Class"
             )
 
-    def inputs(self) -> Inputs:
+    def inputs(self) -> Preprocessor:
         normalizer = self._normalizer() if self._config.normalize_observations else None
         # A user's trunk unpacks the parts itself.
-        unpacks = not (self._is_user_network or isinstance(normalizer, Background))
-        return Inputs(self._stored_spec, self._images, normalizer, unpacks=unpacks)
+        unpacks = not (self._is_user_network or isinstance(normalizer, BackgroundSubtraction))
+        return Preprocessor(self._stored_spec, self._images, normalizer, unpacks=unpacks)
 
     def trunk(self) -> Trunk:
         """Creates a trunk for the whole observation."""
         images = self._image_trunks()
         if (self._spec.parts and not self._is_user_network) or self._stored_spec.controller:
-            return Combined(self._vector_size, images, self._config)
+            return CombinedTrunk(self._vector_size, images, self._config)
         return images[0] if images else MLP(self._vector_size, self._config)
 
     def critics(self, action_size: int) -> Critics:
@@ -548,11 +553,11 @@ class _Builder:
             return [UserTrunk(self._config.name, self._config.args, self._spec)]
         return [trunk_class(shape) for trunk_class, shape in self._images.values()]
 
-    def _normalizer(self) -> Normalizer | Background | None:
+    def _normalizer(self) -> Normalizer | BackgroundSubtraction | None:
         """Returns None for a Dict of only images, and for several parts that the user's network unpacks itself."""
         spec = self._spec
         if not spec.parts and spec.images and (self._is_user_network or self._images):
-            return Background(spec.observation_shape)
+            return BackgroundSubtraction(spec.observation_shape)
         if self._is_user_network:
             is_vector = not spec.parts and len(spec.observation_shape) == 1
             return Normalizer(spec.observation_shape[0]) if is_vector else None

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from zpala.rl.models.activation_cache import Scaling
+from zpala.rl.models.activation_cache import ImageScaling
 
 # An observation's weight falls to 1 / e after a node has seen this many further observations.
 HORIZON = 1_000_000.0
@@ -113,7 +113,7 @@ class Normalizer(nn.Module):
         self._collected_count = 0
 
 
-class Background(Scaling):
+class BackgroundSubtraction(ImageScaling):
     """Computes ``GAIN`` (x - mean) for images x in [0, 1], with a running mean for each pixel.
 
     Frames of a game differ in few pixels, and the others only add noise to the gradient. One gain serves all pixels,

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from zpala.rl.action_spaces import ActionSpace, Box
-from zpala.rl.models.distributions import Evaluated, SquashedGaussian
+from zpala.rl.models.distributions import LogProbsAndEntropy, SquashedGaussian
 from zpala.rl.models.trunks import part_of
 from zpala.rl.spec import ControllerRow
 
@@ -53,7 +53,7 @@ class CorrectedGaussian(SquashedGaussian):
         gaussian, controller = self._split(outputs)
         return torch.cat([super().mode(gaussian), controller], dim=-1)
 
-    def evaluate(self, outputs: Tensor, draws: Tensor) -> Evaluated:
+    def evaluate(self, outputs: Tensor, draws: Tensor) -> LogProbsAndEntropy:
         return super().evaluate(self._split(outputs)[0], self._split(draws)[0])
 
     def actions(self, draws: Tensor) -> Tensor:

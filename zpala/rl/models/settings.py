@@ -9,7 +9,7 @@ from pydantic import BeforeValidator, Field, field_validator
 
 from zpala.settings_base import Section
 from zpala.system.user_code.files import absolute_file
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 # The names of the built-in networks, which ``trunks.py`` defines.
 NETWORK_NAMES = ("auto", "mlp", "nature_cnn", "nips_cnn", "small_cnn", "impala_resnet")
@@ -85,7 +85,7 @@ class NetworkConfig(Section):
         """Accepts a built-in network or ``file_or_module:Class``, and makes a path absolute."""
         if name in NETWORK_NAMES:
             return name
-        reference = Reference.parse(name)
+        reference = CodeReference.parse(name)
         if reference.place and reference.attribute.isidentifier() and not reference.arguments:
             return absolute_file(name)
         if name.endswith(".py"):

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from zpala.rl.models.activation_cache import Convolution, Linear, Scaling
+from zpala.rl.models.activation_cache import CachedConv2d, CachedLinear, ImageScaling
 from zpala.rl.models.settings import NetworkConfig
 from zpala.rl.observations import ObservationPart, is_image
 
@@ -24,7 +24,7 @@ ACTIVATIONS = {"tanh": torch.tanh_, "relu": torch.relu_}  # The in-place version
 
 # The dtype is explicit, because an environment may have changed PyTorch's default.
 linear = partial(nn.Linear, dtype=torch.float32)
-_convolution = partial(Convolution, dtype=torch.float32)
+_convolution = partial(CachedConv2d, dtype=torch.float32)
 
 
 def as_numbers(x: Tensor) -> Tensor:
@@ -85,32 +85,32 @@ class MLP(Trunk):
 class ImageTrunk(Trunk):
     """The base class of trunks for images of the shape (channels, height, width)."""
 
-    hidden: Linear
+    hidden: CachedLinear
     _channels: list[int]  # those of the image, then those of each convolution or stage
 
     def __init__(self) -> None:
         super().__init__()
-        self.scaled = Scaling()
+        self.scaled = ImageScaling()
 
     def describe_layers(self) -> str:
         """Returns the channels, then the linear layer's sizes, such as "4-16-32-2592-256 relu"."""
         return f"{'-'.join(map(str, self._channels))}-{self.hidden.in_features}-{self.size} relu"
 
 
-class Convolutions(ImageTrunk):
+class ConvTrunk(ImageTrunk):
     """A trunk of convolutions and one linear layer, all with ReLU."""
 
     CONVOLUTIONS: ClassVar[tuple[tuple[int, int, int], ...]]  # (channels, kernel size, stride)
     UNITS: ClassVar[int]  # the width of the linear layer
-    convolution1: Convolution
-    convolution2: Convolution  # The network for the smallest images has only one convolution.
+    convolution1: CachedConv2d
+    convolution2: CachedConv2d  # The network for the smallest images has only one convolution.
 
     def __init__(self, observation_shape: Sequence[int]) -> None:
         super().__init__()
         channels, height, width = observation_shape
         convolutions, self.size = self.layout(min(height, width))
         self._channels = [channels, *(layer[0] for layer in convolutions)]
-        self._convolutions: list[Convolution] = []
+        self._convolutions: list[CachedConv2d] = []
         padding = self.padding(height, convolutions), self.padding(width, convolutions)
         height += 2 * padding[0]
         width += 2 * padding[1]
@@ -121,7 +121,7 @@ class Convolutions(ImageTrunk):
             self.add_module(f"convolution{len(self._convolutions)}", self._convolutions[-1])
             height = (height - kernel_size) // stride + 1
             width = (width - kernel_size) // stride + 1
-        self.hidden = Linear(self._channels[-1] * height * width, self.size, dtype=torch.float32)
+        self.hidden = CachedLinear(self._channels[-1] * height * width, self.size, dtype=torch.float32)
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
@@ -143,7 +143,7 @@ class Convolutions(ImageTrunk):
         return functional.relu(self._convolutions[-1](x).flatten(1), inplace=True)
 
 
-class NatureCNN(Convolutions):
+class NatureCNN(ConvTrunk):
     """Three convolutions and a linear layer of 512 (Mnih et al. 2015, doi 10.1038/nature14236).
 
     Its kernels need at least 36 x 36 pixels. Smaller images get the same channels with kernels of 3
@@ -165,7 +165,7 @@ class NatureCNN(Convolutions):
         return ((16, 3, 1),), 128
 
 
-class NipsCNN(Convolutions):
+class NipsCNN(ConvTrunk):
     """Two convolutions and a linear layer of 256 (Mnih et al. 2013, arXiv 1312.5602).
 
     A3C and PAAC use this network, too. Images below 20 x 20 pixels get the layers of ``NatureCNN``.
@@ -180,7 +180,7 @@ class NipsCNN(Convolutions):
         return (cls.CONVOLUTIONS, cls.UNITS) if side >= 20 else NatureCNN.layout(side)
 
 
-class SmallCNN(Convolutions):
+class SmallCNN(ConvTrunk):
     """Three narrow convolutions, and a linear layer with layer normalisation (Ba et al. 2016, arXiv 1607.06450).
 
     It has a tenth of the parameters of ``NatureCNN``, so an exchange and a step of SOAP are cheap.
@@ -210,7 +210,7 @@ class SmallCNN(Convolutions):
         return functional.relu(functional.layer_norm(self.hidden(self._convolved(observation)), (self.size,)))
 
 
-class Block(nn.Module):
+class ResidualBlock(nn.Module):
     """A residual block: x + f(x), where f is ReLU, convolution, ReLU, convolution."""
 
     def __init__(self, channels: int) -> None:
@@ -223,7 +223,7 @@ class Block(nn.Module):
         return x + y
 
 
-class Stage(nn.Module):
+class ResNetStage(nn.Module):
     """One stage of ``ImpalaResNet``: a convolution, max pooling and two residual blocks.
 
     The pooling halves height and width. All kernels are 3 x 3 and padded.
@@ -232,8 +232,8 @@ class Stage(nn.Module):
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__()
         self.convolution = _convolution(inputs, outputs, 3, 1, padding=1)
-        self.block1 = Block(outputs)
-        self.block2 = Block(outputs)
+        self.block1 = ResidualBlock(outputs)
+        self.block2 = ResidualBlock(outputs)
 
     def forward(self, x: Tensor) -> Tensor:
         x = functional.max_pool2d(self.convolution(x), kernel_size=3, stride=2, padding=1)
@@ -261,13 +261,13 @@ class ImpalaResNet(ImageTrunk):
         super().__init__()
         channels, height, width = observation_shape
         self._channels = [channels, *self.CHANNELS]
-        self.stages = nn.ModuleList(Stage(a, b) for a, b in itertools.pairwise(self._channels))
+        self.stages = nn.ModuleList(ResNetStage(a, b) for a, b in itertools.pairwise(self._channels))
         for _ in self.CHANNELS:
             height, width = (height + 1) // 2, (width + 1) // 2
-        self.hidden = Linear(self._channels[-1] * height * width, self.size, dtype=torch.float32)
+        self.hidden = CachedLinear(self._channels[-1] * height * width, self.size, dtype=torch.float32)
 
     def adjust_initial_weights(self) -> None:
-        stages = [module for module in self.stages if isinstance(module, Stage)]
+        stages = [module for module in self.stages if isinstance(module, ResNetStage)]
         blocks = [block for stage in stages for block in (stage.block1, stage.block2)]
         for stage in stages:
             stage.convolution.weight *= 0.5**0.5
@@ -281,7 +281,7 @@ class ImpalaResNet(ImageTrunk):
         return functional.relu(self.hidden(functional.relu(x).flatten(1)))
 
 
-class Combined(Trunk):
+class CombinedTrunk(Trunk):
     """A trunk for the tuple (vector, *images): one MLP gets the vector and all images' features."""
 
     def __init__(self, vector_size: int, images: Sequence[Trunk], config: NetworkConfig) -> None:
@@ -302,7 +302,7 @@ class Combined(Trunk):
         return ", ".join([*images, self.together.describe_layers()])
 
 
-IMAGE_TRUNKS: Mapping[str, type[Convolutions | ImpalaResNet]] = {
+IMAGE_TRUNKS: Mapping[str, type[ConvTrunk | ImpalaResNet]] = {
     "auto": NatureCNN,
     "nature_cnn": NatureCNN,
     "nips_cnn": NipsCNN,
@@ -311,6 +311,6 @@ IMAGE_TRUNKS: Mapping[str, type[Convolutions | ImpalaResNet]] = {
 }
 
 
-def image_trunk(name: str, shape: Sequence[int]) -> type[Convolutions | ImpalaResNet] | None:
+def image_trunk(name: str, shape: Sequence[int]) -> type[ConvTrunk | ImpalaResNet] | None:
     """Returns the CNN class ``name``, or None if there is none or ``shape`` is no image."""
     return IMAGE_TRUNKS.get(name) if is_image(shape) else None

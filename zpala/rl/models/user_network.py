@@ -27,7 +27,7 @@ from zpala.errors import ConfigError
 from zpala.rl.models.trunks import Trunk, as_numbers, part_of
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system.user_code.imports import load, raised_at
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 _BATCH = 3  # The number of random observations with which a module is checked.
 
@@ -40,7 +40,7 @@ class UserTrunk(Trunk):
 
     def __init__(self, name: str, args: Mapping[str, Any], spec: EnvironmentSpec) -> None:
         super().__init__()
-        reference = Reference.parse(name)
+        reference = CodeReference.parse(name)
         arguments = ", ".join(f"{key}={args[key]!r}" for key in sorted(args))
         # Nodes compare this name, so it contains no path of this machine.
         self.name = f"{reference.label}({arguments})"

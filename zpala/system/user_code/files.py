@@ -27,7 +27,7 @@ from typing import Any
 from zpala.errors import ConfigError
 from zpala.system.fork_safe_lock import ForkSafeLock
 from zpala.system.paths import user_path
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 SCRIPT = sys.modules["__main__"]  # the main module of the program that imports zpala
 # On a machine of ``zpala launch --peers``, this environment variable names the folder that the
@@ -58,8 +58,8 @@ class ImportStopped(BaseException):
 
 
 def file_label(text: str) -> str:
-    """Shortens ``path/to/file.py:Maze(3)`` to ``file.py:Maze(3)``; see ``Reference.label``."""
-    reference = Reference.parse(text)
+    """Shortens ``path/to/file.py:Maze(3)`` to ``file.py:Maze(3)``; see ``CodeReference.label``."""
+    reference = CodeReference.parse(text)
     return reference.label + reference.arguments
 
 
@@ -96,7 +96,7 @@ def absolute_file(text: str) -> str:
     A run may come from another machine. So if /a/b/file.py is missing, b/file.py and file.py are
     tried in the working directory.
     """
-    reference = Reference.parse(text)
+    reference = CodeReference.parse(text)
     if not reference.is_file:
         return text
     file = shipped_path(os.fspath(user_path(reference.place)))
@@ -119,7 +119,7 @@ def belongs_to_user(path: Path) -> bool:
 
 def script_attribute(name: str) -> Any:
     """Returns the object that ``name`` refers to if the main script defines it, or else None."""
-    reference = Reference.parse(name)
+    reference = CodeReference.parse(name)
     is_in_script = reference.is_file and _is_script(user_path(reference.place))
     if reference.arguments or not (is_in_script or reference.place == "__main__"):
         return None

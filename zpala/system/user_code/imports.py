@@ -13,7 +13,7 @@ from zpala.system.global_state import preserve_global_state
 from zpala.system.paths import user_path
 from zpala.system.user_code.files import PACKAGE, belongs_to_user, import_file, searched_first
 from zpala.system.user_code.objects import stored_object
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 
 class NotDefined(ConfigError):
@@ -30,7 +30,7 @@ def load(name: str) -> Any:
         NotDefined: The file or module has no such attribute.
         ConfigError: There is no such file, module or pickle, or its code raised an exception.
     """
-    reference = Reference.parse(name)
+    reference = CodeReference.parse(name)
     attribute = reference.attribute + reference.arguments  # Arguments must not be ignored.
     try:
         if reference.is_stored:
@@ -83,7 +83,7 @@ def raised_at(error: BaseException) -> str:
     return f" ({frame.filename}:{frame.lineno})"
 
 
-def _import_module(reference: Reference) -> ModuleType:
+def _import_module(reference: CodeReference) -> ModuleType:
     name = reference.place
     try:
         with searched_first():

@@ -10,7 +10,7 @@ object's fingerprint, which is equal for equal code and values, and eight digits
 pickle. So a name has only one meaning.
 
 The objects of one call share one pickle, so that they still share their classes and global
-variables when another process loads them. A pickle begins with a line of JSON, the ``Header``,
+variables when another process loads them. A pickle begins with a line of JSON, the ``PickleHeader``,
 which can be read without running any code.
 """
 
@@ -39,7 +39,7 @@ import cloudpickle
 from zpala.errors import ConfigError
 from zpala.system.user_code.files import SHIPPED_VARIABLE, belongs_to_user, script_attribute, searched_first
 from zpala.system.user_code.fingerprints import fingerprint_value
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 if TYPE_CHECKING:
     from gymnasium.envs.registration import EnvSpec
@@ -53,7 +53,7 @@ _lock = threading.Lock()  # held while cloudpickle's settings are changed
 
 
 @dataclasses.dataclass(frozen=True)
-class Header:
+class PickleHeader:
     """The line of JSON before a pickle."""
 
     python: str  # such as "cpython 3.12"
@@ -99,7 +99,7 @@ def add_pickles(pickles: Mapping[str, bytes]) -> None:
         _pickles.setdefault(name, pickled)
 
 
-def header_of(name: str) -> Header:
+def header_of(name: str) -> PickleHeader:
     """Returns the header of an object's pickle. Raises ConfigError if it is missing or damaged."""
     pickled = pickle_of(name)
     try:
@@ -116,7 +116,7 @@ def stored_object(name: str) -> Any:
     python = header_of(name).python
     if python != _PYTHON:  # the bytecode of another version can crash the interpreter
         raise ConfigError(
-            f"{Reference.parse(name).label} was stored by {python}, and {_PYTHON} can't load it. "
+            f"{CodeReference.parse(name).label} was stored by {python}, and {_PYTHON} can't load it. "
             f"Use {python}, or pass the object itself"
         )
     objects, _ = _unpickle(_pickles[name])
@@ -132,7 +132,7 @@ def registrations_of(name: str) -> Iterator[None]:
     """
     import gymnasium
 
-    stored = _unpickle(_pickles[name])[1] if Reference.parse(name).is_stored else {}
+    stored = _unpickle(_pickles[name])[1] if CodeReference.parse(name).is_stored else {}
     replaced = {
         env_id: entry
         for env_id, entry in gymnasium.registry.items()
@@ -194,9 +194,9 @@ def _names_in(pickled: bytes) -> list[str]:
     return names
 
 
-def _header(pickled: bytes) -> Header:
+def _header(pickled: bytes) -> PickleHeader:
     """Parses the header of ``pickled``. On a remote machine, its folders are the shipped ones."""
-    header = Header(**json.loads(io.BytesIO(pickled).readline()))
+    header = PickleHeader(**json.loads(io.BytesIO(pickled).readline()))
     root = os.environ.get(SHIPPED_VARIABLE, "")
     return dataclasses.replace(header, folders=[root + folder for folder in header.folders])
 
@@ -225,10 +225,10 @@ def _pickle(values: Mapping[str, Any]) -> bytes:
     body = pickler.pickle((list(values.values()), registrations))
     for registration in registrations.values():
         if isinstance(registration.entry_point, str):
-            pickler.modules.add(Reference.parse(registration.entry_point).place)
+            pickler.modules.add(CodeReference.parse(registration.entry_point).place)
     searched = dict.fromkeys(os.path.abspath(folder) for folder in [*sys.path, os.curdir])
     folders = [folder for folder in searched if belongs_to_user(Path(folder)) and os.path.isdir(folder)]
-    header = Header(_PYTHON, stems, sorted(pickler.modules), folders)
+    header = PickleHeader(_PYTHON, stems, sorted(pickler.modules), folders)
     return json.dumps(dataclasses.asdict(header)).encode() + b"\n" + body
 
 

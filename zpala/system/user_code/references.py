@@ -24,7 +24,7 @@ _CALL = re.compile(r"((?:[^'\"]*?\.py:|(?:.*?:)??)\s*\w+)\s*(\(.*\))", re.DOTALL
 
 
 @dataclass(frozen=True, slots=True)
-class Reference:
+class CodeReference:
     """A string of the form ``place:attribute(arguments)``. Place and arguments are optional."""
 
     place: str
@@ -32,7 +32,7 @@ class Reference:
     arguments: str = ""  # with their brackets
 
     @classmethod
-    def parse(cls, text: str) -> Reference:
+    def parse(cls, text: str) -> CodeReference:
         """Splits any string. Only ``literals`` checks the arguments."""
         call = _CALL.fullmatch(text.strip())
         name, arguments = call.groups() if call else (text.strip(), "")
@@ -82,7 +82,7 @@ class Reference:
 
 def comparable_name(text: str) -> str:
     """Removes what may differ between machines for equal code: a folder, or a pickle's digest."""
-    reference = Reference.parse(text)
+    reference = CodeReference.parse(text)
     if reference.is_stored:
         return reference.name[:-8] + reference.arguments
     return reference.label + reference.arguments if reference.is_file else text

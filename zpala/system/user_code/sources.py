@@ -25,7 +25,7 @@ from zpala.system.paths import user_path
 from zpala.system.search_path import added_after_import
 from zpala.system.user_code.files import belongs_to_user, import_root, source_bytes
 from zpala.system.user_code.objects import header_of
-from zpala.system.user_code.references import Reference
+from zpala.system.user_code.references import CodeReference
 
 # Matches the string in gymnasium.register(entry_point="package.module:Class").
 _ENTRY_POINT = re.compile(r"[\w.]+:[\w./-]+")
@@ -46,7 +46,7 @@ def source_files(names: Iterable[str]) -> dict[str, Path]:
     runs here, so load the names first: their code may extend ``sys.path``.
     """
     files: dict[str, Path] = {}
-    waiting = deque(source for name in names for source in _named(Reference.parse(name)))
+    waiting = deque(source for name in names for source in _named(CodeReference.parse(name)))
     while waiting:
         source = waiting.popleft()
         path = source.path.resolve()
@@ -94,7 +94,7 @@ def _code_of(tree: object) -> object:
     return ascii(tree)
 
 
-def _named(reference: Reference) -> Iterator[_Source]:
+def _named(reference: CodeReference) -> Iterator[_Source]:
     """Yields the files that ``reference`` names, with the ``__init__.py`` of their packages."""
     import gymnasium
 
@@ -114,7 +114,7 @@ def _named(reference: Reference) -> Iterator[_Source]:
         yield from _module_files(reference.place, folders)
     registration = gymnasium.registry.get(reference.attribute)
     if registration is not None and isinstance(registration.entry_point, str):
-        yield from _module_files(Reference.parse(registration.entry_point).place, folders)
+        yield from _module_files(CodeReference.parse(registration.entry_point).place, folders)
 
 
 def _imported_by(source: _Source) -> Iterator[_Source]:
@@ -158,7 +158,7 @@ def _imports(tree: ast.AST) -> Iterator[str]:
             ):
                 yield name
             case ast.Constant(str(text)) if _ENTRY_POINT.fullmatch(text):
-                yield Reference.parse(text).place
+                yield CodeReference.parse(text).place
         waiting.extend(ast.iter_child_nodes(node))
 
 
