@@ -30,7 +30,7 @@ class Reinforce(Algorithm):
     """
 
     # ``act`` keeps nothing for ``update``, so no environment has to wait for another.
-    NEEDS = Capabilities(uneven_steps=True)
+    CAPABILITIES = Capabilities(uneven_steps=True)
     Settings = ReinforceSettings
     network: ActorCritic
 

@@ -39,7 +39,7 @@ class TD3(OffPolicy):
         noise: float = Field(0.1, ge=0, description="Standard deviation of the noise for exploration.")
 
     # ``act`` keeps nothing, so nodes can share their steps.
-    NEEDS = Capabilities(heads="twin_critics", uneven_steps=True)
+    CAPABILITIES = Capabilities(heads="twin_critics", uneven_steps=True)
     network: TwinCritics
     settings: Settings
 

@@ -474,7 +474,7 @@ def train(
     export: str | Sequence[str] = (),
     data: AnyPath | Sequence[AnyPath] = (),
     detach: bool = False,
-    no_trial: bool = False,
+    no_preflight: bool = False,
     settings: Mapping[str, object] | None = None,
     resume: bool | None = None,
     trust: bool = False,
@@ -505,7 +505,7 @@ def train(
         data: With ``peers``, the files or folders that the machines need besides your code.
         detach: With ``peers`` or ``slurm``, whether to return as soon as the nodes have been
             started or submitted. Repeat the call later to wait for the results.
-        no_trial: With ``peers`` or ``slurm``, whether to start without trying the environment on this machine.
+        no_preflight: With ``peers`` or ``slurm``, whether to start without trying the environment on this machine.
         settings: Any settings by dotted name, such as ``{"algorithm.gamma": 0.98}``.
         resume: True continues the run whose directory is ``run_file``. False always starts a new
             run. By default, the call continues the last run with the same settings, code and nodes,
@@ -554,7 +554,7 @@ def train(
         data=tuple(_paths(data)),
         detach=detach,
         slurm=slurm,
-        no_trial=no_trial,
+        no_preflight=no_preflight,
     )
     chosen = choose_nodes(nodes, machines, config.run.directory if resume else None, default_nodes)
     run, status = launch(config, nodes=chosen, resume=resume)

@@ -39,10 +39,10 @@ class Node:
     settings: GossipSettings
     learn: Callable[[Node, Connection], None]
     budget: int = 600
-    agreement: dict[str, str] = field(default_factory=dict)
+    config_fingerprint: dict[str, str] = field(default_factory=dict)
     start: float = 0.0
     store: StepStore | None = None
-    notes: bytes = b""
+    extra_state: bytes = b""
     interrupt: threading.Event = field(default_factory=threading.Event)
     vector: torch.Tensor = field(init=False)
     drift: np.ndarray = field(init=False)
@@ -51,7 +51,7 @@ class Node:
 
     def __post_init__(self) -> None:
         self.vector = torch.full((NUMEL,), float(self.start))
-        self.model = VectorModel(self.vector, self.notes)
+        self.model = VectorModel(self.vector, self.extra_state)
         self.drift = np.zeros(NUMEL, dtype=np.float64)
 
     def run(self, nodes: Sequence[Node] = ()) -> Connection:
@@ -59,10 +59,10 @@ class Node:
         torch.set_flush_denormal(True)
         claim = claim_rank(self.hosts, name=self.hosts.hosts[self.rank].name)
         topology = load_topology("full", len(self.hosts))
-        agreement = {"seed": "1", **self.agreement}
+        config_fingerprint = {"seed": "1", **self.config_fingerprint}
         made = Connection(
             claim,
-            ClusterSpec(self.hosts, topology, self.settings, agreement, store=self.store),
+            ClusterSpec(self.hosts, topology, self.settings, config_fingerprint, store=self.store),
             StopConditions(self.budget),
             PriorTraining(),
             self.model,
@@ -84,7 +84,7 @@ class Node:
 
     def step(self, port: Connection, size: float) -> int:
         """One update: a drift of ``size`` in a direction of this node's own, kept in a ledger."""
-        staleness = port.boundary(ProcessProgress(updates=self.updates, env_steps=self.updates))
+        staleness = port.sync(ProcessProgress(updates=self.updates, env_steps=self.updates))
         drift = np.random.default_rng([self.rank, self.updates]).normal(0, size, NUMEL).astype(np.float32)
         self.vector.add_(torch.from_numpy(drift))
         self.drift += drift
@@ -135,10 +135,13 @@ def test_three_nodes_average_while_they_learn(pool: ThreadPoolExecutor) -> None:
 
 def test_notes_reach_a_peer_even_if_they_are_larger_than_the_parameters(pool: ThreadPoolExecutor) -> None:
     hosts = host_list(2)
-    notes = [letter * 100 * NUMEL for letter in (b"a", b"b")]
-    nodes = [Node(i, hosts, GossipSettings(), lambda node, port: None, start=1.0 + i, notes=notes[i]) for i in range(2)]
+    extra_state = [letter * 100 * NUMEL for letter in (b"a", b"b")]
+    nodes = [
+        Node(i, hosts, GossipSettings(), lambda node, port: None, start=1.0 + i, extra_state=extra_state[i])
+        for i in range(2)
+    ]
     list(pool.map(lambda node: node.run(nodes), nodes))
-    assert nodes[1].model.notes == notes[0]
+    assert nodes[1].model.extra_state == extra_state[0]
 
 
 def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
@@ -147,7 +150,7 @@ def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
 
     def learn(node: Node, port: Connection) -> None:
         deadline = time.monotonic() + LIMIT_S
-        port.boundary(ProcessProgress())
+        port.sync(ProcessProgress())
         node.interrupt.set()
         while port.deltas_applied < wanted and time.monotonic() < deadline:
             drift = np.random.default_rng([node.rank, node.updates]).normal(0, 1e-3, NUMEL).astype(np.float32)
@@ -175,7 +178,7 @@ def test_the_final_average_includes_what_was_learned_in_an_unfinished_round(pool
         deadline = time.monotonic() + LIMIT_S
         while not port.deltas_applied:
             assert time.monotonic() < deadline, "the round has not begun with an exchange"
-            port.attend(ProcessProgress(), 0.02)
+            port.poll(ProcessProgress(), 0.02)
         node.vector.add_(node.rank)
         port.drain("target", ProcessProgress(), LIMIT_S)
 

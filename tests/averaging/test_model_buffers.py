@@ -26,13 +26,13 @@ class Clock:
 
 def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely() -> None:
     clock = Clock()
-    handover = ModelBuffers(VectorModel(torch.zeros(16)), clock)
+    buffers = ModelBuffers(VectorModel(torch.zeros(16)), clock)
 
     def publishes_after(seconds: float, *, alone: bool) -> bool:
         clock.now += seconds
-        handover.lent_buffer = 0
-        handover.updated()
-        return handover.snapshot(urgent=False, alone=alone) is not None
+        buffers.lent_buffer = 0
+        buffers.updated()
+        return buffers.snapshot(urgent=False, alone=alone) is not None
 
     assert publishes_after(0.001, alone=True)
     assert 15 <= sum(publishes_after(ALONE_S / 5, alone=True) for _ in range(100)) <= 25
@@ -43,30 +43,30 @@ def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely
 def test_a_state_that_is_copied_during_a_shared_update_is_the_one_before_it() -> None:
     parameters = torch.zeros(16)
     model = VectorModel(parameters, b"old")
-    handover = ModelBuffers(model)
-    handover.keep_state()
-    model.notes = b"new"
+    buffers = ModelBuffers(model)
+    buffers.keep_state()
+    model.extra_state = b"new"
     parameters.add_(1.0)
-    handover.wanted_state_id = 1
-    assert handover.capture() == 1
-    assert not handover.memory.state_parts["parameters"].any()
-    assert handover.notes == b"old"
-    handover.updated()
-    handover.wanted_state_id = 2
-    assert handover.capture() == 2
-    assert handover.memory.state_parts["parameters"].all()
-    assert handover.notes == b"new"
+    buffers.wanted_state_id = 1
+    assert buffers.capture() == 1
+    assert not buffers.memory.state_parts["parameters"].any()
+    assert buffers.extra_state == b"old"
+    buffers.updated()
+    buffers.wanted_state_id = 2
+    assert buffers.capture() == 2
+    assert buffers.memory.state_parts["parameters"].all()
+    assert buffers.extra_state == b"new"
 
 
 def test_a_state_that_has_arrived_is_not_overwritten_and_replaces_the_queued_deltas() -> None:
     parameters = torch.zeros(16)
-    handover = ModelBuffers(VectorModel(parameters))
-    handover.memory.buffers[0][:] = 1.0
-    handover.deltas.append(DeltaQueued(sequence=1, buffer=0, rank=1, peer_version=0, distance=0.1))
-    handover.memory.state_parts["parameters"][:] = 5.0
-    handover.adoption = LoadPeerState(version=3, optimizer_steps=3)
-    handover.wanted_state_id = 1
-    assert handover.capture() is None
-    assert handover.adopt() is not None
-    assert (handover.add_deltas(), handover.applied_through) == ([], 1)
+    buffers = ModelBuffers(VectorModel(parameters))
+    buffers.memory.buffers[0][:] = 1.0
+    buffers.deltas.append(DeltaQueued(sequence=1, buffer=0, rank=1, peer_version=0, distance=0.1))
+    buffers.memory.state_parts["parameters"][:] = 5.0
+    buffers.peer_state = LoadPeerState(version=3, optimizer_steps=3)
+    buffers.wanted_state_id = 1
+    assert buffers.capture() is None
+    assert buffers.load_peer_state() is not None
+    assert (buffers.add_deltas(), buffers.applied_through) == ([], 1)
     assert parameters.tolist() == 16 * [5.0]

@@ -79,7 +79,7 @@ def copy_state(donor: OptimizerStates, joiner: OptimizerStates) -> None:
     assert (donor.names, donor.sizes) == (joiner.names, joiner.sizes)
     vectors = {name: torch.full((size,), 7.0) for name, size in donor.sizes.items()}
     donor.capture(vectors)
-    joiner.adopt(vectors)
+    joiner.load(vectors)
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)

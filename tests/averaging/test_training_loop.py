@@ -334,13 +334,13 @@ def test_steps_of_several_threads_add_a_difference_once(tmp_path: Path, monkeypa
     hosts = write_hosts(tmp_path, 1)
     alone = threading.Lock()
 
-    def boundary(progress: object, hold_back: bool) -> None:
+    def sync(progress: object, hold_back: bool) -> None:
         assert alone.acquire(blocking=False)
         time.sleep(0.01)
         alone.release()
 
     with zpala.Gossip(nn.Linear(2, 1), peers=hosts) as gossip, ThreadPoolExecutor(3) as pool:
-        monkeypatch.setattr(gossip._connection, "boundary", boundary)
+        monkeypatch.setattr(gossip._connection, "sync", sync)
         for step in [pool.submit(gossip.step) for _ in range(6)]:
             step.result()
 
@@ -365,7 +365,7 @@ def test_neither_the_port_nor_memory_stays_in_use_after_the_block(tmp_path: Path
                 zpala.Gossip(model, peers=hosts) as gossip,
             ):  # a default that fits no buffer of the network
                 gossip.step()
-                copy_of_model = weakref.ref(gossip._connection._handover._buffers[0])
+                copy_of_model = weakref.ref(gossip._connection._buffers._buffers[0])
                 if worker.pid is None:
                     worker.start()
                     assert running.wait(LIMIT_S)

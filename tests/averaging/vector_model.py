@@ -10,14 +10,14 @@ from zpala.gossip.schema import Schema
 
 
 class VectorModel:
-    def __init__(self, vector: Tensor, notes: bytes = b"") -> None:
+    def __init__(self, vector: Tensor, extra_state: bytes = b"") -> None:
         numel = len(vector)
         self.vector = vector
-        self.notes = notes
+        self.extra_state = extra_state
         self.schema = Schema((("x", (numel,), 0, numel),), numel)
         self.device = vector.device
         self.state_sizes = {"parameters": numel}
-        self.notes_bytes_max = len(notes)
+        self.extra_bytes_max = len(extra_state)
 
     def copy_parameters(self, out: Tensor) -> None:
         out.copy_(self.vector)
@@ -27,8 +27,8 @@ class VectorModel:
 
     def capture(self, state: Mapping[str, Tensor]) -> bytes:
         state["parameters"].copy_(self.vector)
-        return self.notes
+        return self.extra_state
 
-    def adopt(self, state: Mapping[str, Tensor], notes: bytes) -> None:
+    def load_peer_state(self, state: Mapping[str, Tensor], extra_state: bytes) -> None:
         self.vector.copy_(state["parameters"])
-        self.notes = notes
+        self.extra_state = extra_state

@@ -25,7 +25,7 @@ class Unlicensed(A2C):
     def __init__(self, *arguments, **options):
         raise ValueError("no licence")
 """
-POLICIES = [name for name, algorithm in ALGORITHMS.items() if algorithm.NEEDS.heads == "actor_critic"]
+POLICIES = [name for name, algorithm in ALGORITHMS.items() if algorithm.CAPABILITIES.heads == "actor_critic"]
 SPACES = "tests.rl.scripted_spaces"
 SAC = "launch --algorithm sac --env"
 

@@ -27,7 +27,7 @@ from zpala.runs.metrics_log import MetricsLog, Row
 _log = logging.getLogger("zpala.fake")
 
 
-def main(connection: Connection, trial: object, arguments: Sequence[str]) -> None:
+def main(connection: Connection, preflight: object, arguments: Sequence[str]) -> None:
     with Console(followed=FOLLOWED_VARIABLE in os.environ) as console:
         sys.exit(start(arguments, console))
 

@@ -124,25 +124,26 @@ class Launcher:
         self.rules = rules = world.rules
         self.generation = world.generation
         self.workers = [Worker() for _ in world.machines]
-        self.wanted = rules.DesiredState(
+        self.desired = rules.DesiredState(
             goal, world.now, STOP_S, kills=goal is not rules.Goal.STOP, wait_for=world.wait_for
         )
         self.restarts: list[list[float]] = [[] for _ in world.machines]
         self.saw_the_end_at: float | None = None
-        sightings = [self.sight(rank) for rank in range(len(world.machines))]
-        self.begun = goal is rules.Goal.STOP or rules.must_attach(sightings, may_fetch=bool(world.unfetched))
+        observed_statuses = [self.try_observe(rank) for rank in range(len(world.machines))]
+        self.begun = goal is rules.Goal.STOP or rules.must_attach(observed_statuses, may_fetch=bool(world.unfetched))
         if not self.begun:
             require(
-                all(sighting.stage is not rules.ProcessStage.TRAINING for sighting in sightings),
+                all(observed_status.stage is not rules.ProcessStage.TRAINING for observed_status in observed_statuses),
                 "a running run is not started anew",
             )
             self.generation += 1
-            sightings = [rules.renewed(sighting) for sighting in sightings]
+            observed_statuses = [rules.renewed(observed_status) for observed_status in observed_statuses]
         self.nodes = [
-            rules.first_seen(rank, seen, world.now, used=rank in world.unfetched) for rank, seen in enumerate(sightings)
+            rules.track_node(rank, seen, world.now, used=rank in world.unfetched)
+            for rank, seen in enumerate(observed_statuses)
         ]
 
-    def sight(self, rank: int) -> Any:
+    def try_observe(self, rank: int) -> Any:
         rules, world = self.rules, self.world
         machine, worker = world.machines[rank], self.workers[rank]
         if world.now < machine.down_until:
@@ -217,13 +218,13 @@ class Launcher:
                 and world.now > max(node.signalled_at, FAULTS_UNTIL_S, world.machines[rank].down_until) + 2 * STOP_S
             )
             require(
-                not (is_overdue and node.last.is_alive and self.wanted.kills and node.tries < rules.TRIES_MAX),
+                not (is_overdue and node.last.is_alive and self.desired.kills and node.tries < rules.TRIES_MAX),
                 "a node that doesn't end is killed",
             )
         observed = rules.ObservedState(world.now, tuple(self.nodes), self.begun)
         if rules.is_finished(observed) and self.saw_the_end_at is None:
             self.saw_the_end_at = world.now
-        for action in rules.reconcile(self.wanted, observed):
+        for action in rules.reconcile(self.desired, observed):
             if action is rules.LauncherAction.FINISH:
                 self.finish(observed)
                 return False
@@ -236,11 +237,11 @@ class Launcher:
     def work(self, rank: int, worker: Worker) -> None:
         rules, world = self.rules, self.world
         if worker.report is not None:
-            action, error, sighting = worker.report
+            action, error, observed_status = worker.report
             node = rules.after_action(self.nodes[rank], action, error, world.now) if action else self.nodes[rank]
-            self.nodes[rank] = rules.after_sighting(node, sighting, world.now)
+            self.nodes[rank] = rules.after_status(node, observed_status, world.now)
             process = world.machines[rank].process
-            if process and process.joined and sighting.stage is rules.ProcessStage.TRAINING:
+            if process and process.joined and observed_status.stage is rules.ProcessStage.TRAINING:
                 self.nodes[rank] = rules.after_row(self.nodes[rank], frozenset(), world.now)
             worker.report = None
             return
@@ -250,7 +251,7 @@ class Launcher:
                 self.perform(action)
         except Error as raised:
             error = raised
-        worker.report = (action, error, self.sight(rank))
+        worker.report = (action, error, self.try_observe(rank))
         worker.free_at = world.now + world.random.choice((0, 0, 0, 3))
 
     def submit(self, action: Any) -> None:
@@ -259,7 +260,7 @@ class Launcher:
         require(not node.busy, "one action at a time for each node")
         if isinstance(action, rules.StartNode | rules.ReleaseNode):
             require(self.saw_the_end_at is None or not action_trains(action, node), "no node is started after the end")
-            require(self.wanted.goal not in (rules.Goal.STOP, rules.Goal.KILL), "no node is started during a stop")
+            require(self.desired.goal not in (rules.Goal.STOP, rules.Goal.KILL), "no node is started during a stop")
         if isinstance(action, rules.StartNode):
             starts = self.restarts[action.rank]
             # Only a start that lasts for ten minutes can reset the count.
@@ -274,7 +275,7 @@ class Launcher:
         if (
             isinstance(action, rules.SignalNode)
             and action.number == signal.SIGKILL
-            and self.wanted.goal is not rules.Goal.KILL
+            and self.desired.goal is not rules.Goal.KILL
         ):
             require(node.signal and world.now - node.signalled_at >= STOP_S, "a node gets its time for a checkpoint")
         if isinstance(action, rules.SignalNode) and not self.begun:
@@ -313,7 +314,7 @@ class Launcher:
             self.disconnect(rank)
         if not self.begun:
             return
-        is_quiet = self.wanted.since > FAULTS_UNTIL_S and not world.had_two_launchers
+        is_quiet = self.desired.since > FAULTS_UNTIL_S and not world.had_two_launchers
         for node, machine in zip(observed.nodes, world.machines, strict=True):
             is_training = machine.process is not None and not machine.process.held
             if rules.is_fetched(node) and not world.had_two_launchers:
@@ -325,14 +326,14 @@ class Launcher:
             if (
                 is_quiet
                 and world.now > machine.down_until
-                and (self.wanted.goal is not rules.Goal.DETACH or rules.is_finished(observed))
+                and (self.desired.goal is not rules.Goal.DETACH or rules.is_finished(observed))
             ):
                 require(
                     not is_training and rules.is_fetched(node), "without faults, no node is left running or unfetched"
                 )
-        if self.wanted.goal is rules.Goal.DETACH and is_quiet and not rules.is_finished(observed):
+        if self.desired.goal is rules.Goal.DETACH and is_quiet and not rules.is_finished(observed):
             require(any(machine.process for machine in world.machines), "a detached run trains")
-        if self.wanted.goal is rules.Goal.RUN:
+        if self.desired.goal is rules.Goal.RUN:
             status = rules.exit_status(observed)
             require(status or world.has_finished, "status 0 means that the run has finished")
             world.counts[f"exit status {status}"] += 1
@@ -441,10 +442,10 @@ class World:
             launcher = self.launchers.pop()
             for other in range(len(self.machines)):
                 launcher.disconnect(other)
-        elif fault == "Ctrl-C" and self.launchers and self.launchers[0].wanted.kills:
-            wanted = self.launchers[0].wanted
-            goal = rules.Goal.KILL if wanted.goal in (rules.Goal.STOP, rules.Goal.KILL) else rules.Goal.STOP
-            self.launchers[0].wanted = replace(wanted, goal=goal, since=self.now)
+        elif fault == "Ctrl-C" and self.launchers and self.launchers[0].desired.kills:
+            desired = self.launchers[0].desired
+            goal = rules.Goal.KILL if desired.goal in (rules.Goal.STOP, rules.Goal.KILL) else rules.Goal.STOP
+            self.launchers[0].desired = replace(desired, goal=goal, since=self.now)
         elif fault in ("second launcher", "stop") and len(self.launchers) == 1 and self.generation:
             self.had_two_launchers = True
             self.launchers.append(Launcher(self, rules.Goal.STOP if fault == "stop" else rules.Goal.RUN))

@@ -50,7 +50,7 @@ def wait_for_states(port: int, expected: dict[str, str]) -> None:
 
 def has_logged_return(report: NodeReport, run: Path) -> bool:
     """Returns whether the node's status reply has the returns of a row in its metrics.jsonl."""
-    status = report.sighting.status
+    status = report.observed_status.status
     rows = read_rows(run / "nodes" / report.host.name / "metrics.jsonl")
     return status is not None and CLUSTER_RETURN in status.returns and status.returns in map(returns_of, rows)
 
@@ -95,9 +95,11 @@ def test_the_table_has_the_return_of_the_curves(tmp_path: Path, monkeypatch: pyt
     run._read()
     returns = []
     # The node's share of the run's last episodes has another mean than its own last episodes.
-    condition = ReportedState(phase="running", progress=ProcessProgress(episodes=EpisodeMeans(99.0, 50)))
+    reported_state = ReportedState(phase="running", progress=ProcessProgress(episodes=EpisodeMeans(99.0, 50)))
     for newer in ({}, {NODE_RETURN: 25.0, CLUSTER_RETURN: 30.0}):
-        status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=(), returns=newer)
+        status = Status(
+            node="n0", rank=0, run_id=b"", config_fingerprint={}, reported_state=reported_state, peers=(), returns=newer
+        )
         monkeypatch.setattr(
             run._nodes,
             "reports",
@@ -114,8 +116,16 @@ def test_without_a_run_directory_the_curves_come_from_the_replies(tmp_path: Path
     run = WatchedRun(tmp_path / "hosts.txt", None)
     for env_steps in (0, 10, 10, 30):
         returns = {NODE_RETURN: env_steps / 10, CLUSTER_RETURN: env_steps / 5}
-        condition = ReportedState(phase="running", progress=ProcessProgress(env_steps=env_steps))
-        status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=(), returns=returns)
+        reported_state = ReportedState(phase="running", progress=ProcessProgress(env_steps=env_steps))
+        status = Status(
+            node="n0",
+            rank=0,
+            run_id=b"",
+            config_fingerprint={},
+            reported_state=reported_state,
+            peers=(),
+            returns=returns,
+        )
         run._extend_curves([NodeReport(HOST, ObservedStatus(ProcessStage.TRAINING, status=status))])
     chart = cast(Any, dashboard.chart_lines([run.curves], over_time=False))
     assert (chart["x"][0], chart["x"][-1]) == (10, 30)

@@ -100,13 +100,13 @@ def test_the_status_is_that_of_the_child_that_failed(tmp_path: Path) -> None:
 
 def test_nodes_that_never_met_do_not_report_success(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def tell_the_node(
-        node: reconciler.TrackedNode, sighting: reconciler.ObservedStatus, now: float
+        node: reconciler.TrackedNode, observed_status: reconciler.ObservedStatus, now: float
     ) -> reconciler.TrackedNode:
-        if sighting.is_alive:
+        if observed_status.is_alive:
             (tmp_path / f"n{node.rank}.seen").touch()
-        return reconciler.after_sighting(node, sighting, now)
+        return reconciler.after_status(node, observed_status, now)
 
-    monkeypatch.setattr(action_executor, "after_sighting", tell_the_node)
+    monkeypatch.setattr(action_executor, "after_status", tell_the_node)
     status, text = start(configure(tmp_path, n0="alone", n1="alone"))
     assert status == ExitCode.NETWORK
     assert re.fullmatch(r"never reached n0 \(127.0.0.1:\d+\), n1 \(127.0.0.1:\d+\)", text.splitlines()[-1])
@@ -285,5 +285,5 @@ def test_a_new_run_on_other_machines_replaces_no_file_of_the_user(tmp_path: Path
     (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:1\n")
     config = load_config(None, {"run.directory": str(tmp_path / "project")})
     with pytest.raises(RunDirectoryError, match=Path(name).parts[0]):
-        launch(config, nodes=RemoteOptions(peers=tmp_path / "hosts.txt", no_trial=True))
+        launch(config, nodes=RemoteOptions(peers=tmp_path / "hosts.txt", no_preflight=True))
     assert file.read_text() == "mine"

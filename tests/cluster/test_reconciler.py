@@ -28,11 +28,11 @@ from zpala.cluster.reconciler import (
     TrackedNode,
     after_action,
     after_row,
-    after_sighting,
+    after_status,
     exit_status,
-    first_seen,
     never_reached,
     reconcile,
+    track_node,
 )
 from zpala.errors import ExitCode, SlurmUnanswered
 
@@ -61,8 +61,8 @@ MUTANTS = {
     "starts during a stop": ("starts) or self.is_stopping or", "starts) or"),
     "restarts at once": ("self._now < node.since + restart.pause_s", "False"),
     "restarts without a limit": ("plan_restart(node.attempts,", "plan_restart(min(node.attempts, 3),"),
-    "kills at once": ("if waited_s < wanted.stop_s:", "if False:"),
-    "never kills": ("reason) if wanted.kills else None", "reason) if False else LauncherAction.WAIT"),
+    "kills at once": ("if waited_s < desired.stop_s:", "if False:"),
+    "never kills": ("reason) if desired.kills else None", "reason) if False else LauncherAction.WAIT"),
     "leaves the last files": ("if wants_files and not node.last.fetched", "if False and not node.last.fetched"),
     "takes a lost node for fetched": ("(node.last.fetched and not node.last.is_alive)", "node.last.fetched"),
     "forgets a release": ("used=node.used or isinstance(action, ReleaseNode)", "used=node.used"),
@@ -106,7 +106,7 @@ def test_the_simulator_catches_a_mutant(name: str, monkeypatch: pytest.MonkeyPat
 
 
 def training(rank: int, unmet: set[int], until: float) -> TrackedNode:
-    node = first_seen(rank, ObservedStatus(ProcessStage.TRAINING), 0.0)
+    node = track_node(rank, ObservedStatus(ProcessStage.TRAINING), 0.0)
     return after_row(after_row(node, frozenset(unmet), 0.0), frozenset(unmet), until)
 
 
@@ -116,7 +116,7 @@ def training(rank: int, unmet: set[int], until: float) -> TrackedNode:
     ids=["crash loop", "no progress", "stable"],
 )
 def test_a_killed_node_is_restarted_by_the_restart_policy(trains: bool, lifetime_s: int, pauses_s: list[int]) -> None:
-    node = first_seen(0, ObservedStatus(), 0.0)
+    node = track_node(0, ObservedStatus(), 0.0)
     now = 0
     pauses = []
     while len(node.starts) <= 10 and (actions := reconcile(RUN, ObservedState(now, [node], True))) != [
@@ -127,11 +127,11 @@ def test_a_killed_node_is_restarted_by_the_restart_policy(trains: bool, lifetime
             continue
         assert isinstance(actions[0], StartNode)
         pauses.append(now - node.since)
-        node = after_sighting(after_action(node, actions[0], None, now), ObservedStatus(ProcessStage.TRAINING), now)
+        node = after_status(after_action(node, actions[0], None, now), ObservedStatus(ProcessStage.TRAINING), now)
         if trains:
             node = after_row(node, frozenset(), now)
         now += lifetime_s
-        node = after_sighting(node, ObservedStatus(ProcessStage.ENDED), now)
+        node = after_status(node, ObservedStatus(ProcessStage.ENDED), now)
     assert pauses[1:] == pauses_s
 
 
@@ -164,13 +164,13 @@ def test_nodes_that_finish_without_having_met_are_no_success() -> None:
 
 
 def test_a_node_that_started_too_late_for_the_run_was_never_reached() -> None:
-    late = first_seen(1, ObservedStatus(ProcessStage.TRAINING), 0.0)
+    late = track_node(1, ObservedStatus(ProcessStage.TRAINING), 0.0)
     assert never_reached(ObservedState(2.0, [training(0, {1}, 1.0), late], True)) == [1]
     assert never_reached(ObservedState(2.0, [training(0, set(), 1.0), late], True)) == []
 
 
 def test_a_machine_that_always_has_new_files_is_given_up() -> None:
-    node = first_seen(0, ObservedStatus(ProcessStage.ENDED, 0, fetched=False), 0.0, used=True)
+    node = track_node(0, ObservedStatus(ProcessStage.ENDED, 0, fetched=False), 0.0, used=True)
     for _ in range(TRIES_MAX):
         assert reconcile(RUN, ObservedState(1.0, [node], True)) == [FetchFiles(0)]
         node = after_action(node, FetchFiles(0), None, 1.0)
@@ -179,14 +179,14 @@ def test_a_machine_that_always_has_new_files_is_given_up() -> None:
 
 
 def test_a_queued_job_is_awaited_while_slurm_is_silent() -> None:
-    queued = first_seen(0, ObservedStatus(ProcessStage.QUEUED), 0.0)
-    silent = after_sighting(queued, ObservedStatus(problem=SlurmUnanswered("timed out")), 1.0)
+    queued = track_node(0, ObservedStatus(ProcessStage.QUEUED), 0.0)
+    silent = after_status(queued, ObservedStatus(problem=SlurmUnanswered("timed out")), 1.0)
     assert reconcile(replace(RUN, starts=False), ObservedState(60.0, [silent], True)) == []
 
 
 def test_zpala_stop_reports_a_node_that_the_launcher_would_kill() -> None:
     node = after_action(
-        first_seen(0, ObservedStatus(ProcessStage.TRAINING), 0.0), SignalNode(0, signal.SIGTERM), None, 0.0
+        track_node(0, ObservedStatus(ProcessStage.TRAINING), 0.0), SignalNode(0, signal.SIGTERM), None, 0.0
     )
     late = ObservedState(26.0, [node], True)
     (action,) = reconcile(replace(RUN, goal=Goal.STOP), late)

@@ -119,10 +119,15 @@ def test_nodes_that_differ_from_most_others() -> None:
 
     def status(rank: int, network: str = "mlp", run: int = 1) -> ObservedStatus:
         peers = (PeerStatus(rank=0, liveness="alive", averaged=rank != 4),)
-        agreement = {"network": network}
-        condition = ReportedState(phase="running", progress=ProcessProgress(updates=10))
+        config_fingerprint = {"network": network}
+        reported_state = ReportedState(phase="running", progress=ProcessProgress(updates=10))
         sent = Status(
-            node=f"n{rank}", rank=rank, run_id=bytes([run] * 8), agreement=agreement, condition=condition, peers=peers
+            node=f"n{rank}",
+            rank=rank,
+            run_id=bytes([run] * 8),
+            config_fingerprint=config_fingerprint,
+            reported_state=reported_state,
+            peers=peers,
         )
         return ObservedStatus(ProcessStage.TRAINING, phase="running", status=sent)
 
@@ -147,8 +152,8 @@ def test_nodes_that_differ_from_most_others() -> None:
         node="n0",
         rank=0,
         run_id=bytes([1] * 8),
-        agreement={"network": "mlp"},
-        condition=ReportedState(phase="joining"),
+        config_fingerprint={"network": "mlp"},
+        reported_state=ReportedState(phase="joining"),
         peers=(),
     )
     late_peer = compared([hosts[0], hosts[4]], [ObservedStatus(ProcessStage.TRAINING, status=starting), status(4)])
@@ -160,8 +165,10 @@ def test_nodes_that_differ_from_most_others() -> None:
 
 def test_a_running_and_an_ended_node_show_the_training_return_of_the_log() -> None:
     row = {"charts/cluster_return": 30.0, "charts/episodic_return": 20.0}
-    condition = ReportedState(phase="running", progress=ProcessProgress(episodes=EpisodeMeans(99.0, 50)))
-    status = Status(node="n0", rank=0, run_id=b"", agreement={}, condition=condition, peers=(), returns=row)
+    reported_state = ReportedState(phase="running", progress=ProcessProgress(episodes=EpisodeMeans(99.0, 50)))
+    status = Status(
+        node="n0", rank=0, run_id=b"", config_fingerprint={}, reported_state=reported_state, peers=(), returns=row
+    )
     reports = [
         NodeReport(HOST, ObservedStatus(ProcessStage.TRAINING, status=status)),
         NodeReport(HOST, ObservedStatus(ProcessStage.ENDED, 0), last_row=row),
@@ -183,7 +190,7 @@ def test_a_run_directory_tells_how_its_nodes_ended(tmp_path: Path) -> None:
     write_facts(tmp_path, "n1", exit_code=130)
     create_node_directory(tmp_path, "n2", config_toml="", hosts_text=hosts)
     reports = look(tmp_path, None)
-    assert [report.sighting.state for report in reports] == [
+    assert [report.observed_status.state for report in reports] == [
         DisplayState.FINISHED,
         DisplayState.STOPPED,
         DisplayState.STARTING,
@@ -212,7 +219,7 @@ def test_files_tell_the_state_of_a_node_whose_port_is_closed(
     (tmp_path / "hosts.txt").write_text(f"n0 127.0.0.1:{free_ports(1)[0]}")
     write_facts(tmp_path, "n0", **facts)
     (report,) = look(tmp_path, None)
-    assert report.sighting.state is expected
+    assert report.observed_status.state is expected
     assert report.advice.startswith(advice)
     assert bool(report.advice) == bool(advice)
 
@@ -265,5 +272,5 @@ def test_another_node_on_the_port_is_not_taken_for_the_node(tmp_path: Path) -> N
     with training(lambda: zpala.Gossip(nn.Linear(2, 2), peers=tmp_path / "new.txt")):
         (killed,) = StatusPoller(tmp_path, None, LIMIT_S).reports()
         (renamed,) = StatusPoller(tmp_path / "other.txt", None, LIMIT_S).reports()
-    assert killed.sighting.state is DisplayState.FAILED
+    assert killed.observed_status.state is DisplayState.FAILED
     assert "n0" in renamed.advice

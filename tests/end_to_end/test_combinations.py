@@ -36,7 +36,7 @@ Entry = dict[str, Any]
 
 
 class Row(NamedTuple):
-    way: str
+    strategy: str
     observations: str
     workers: bool
     controller: bool
@@ -45,7 +45,7 @@ class Row(NamedTuple):
 
     def __str__(self) -> str:
         features = [name for name, value in self._asdict().items() if value is True]
-        return "-".join([self.way, self.observations, *features]).replace(" ", "_")
+        return "-".join([self.strategy, self.observations, *features]).replace(" ", "_")
 
 
 ROWS = [
@@ -87,7 +87,7 @@ class TracedRun:
             "environment.num_envs": NUM_ENVS,
             "environment.workers": NUM_ENVS if row.workers else 0,
             "node.num_envs": NUM_ENVS,
-            "algorithm.name": f"tests.end_to_end.traced_algorithms:{ALGORITHMS[row.way]}",
+            "algorithm.name": f"tests.end_to_end.traced_algorithms:{ALGORITHMS[row.strategy]}",
             "algorithm.observation_bytes": SPACES[row.observations].low.nbytes,
             "network.hidden_sizes": [16],
             "gossip.wait_for": 1 if row.late_joiner and rank == 0 else "all",
@@ -108,7 +108,7 @@ class TracedRun:
         """Waits until all live simulators have been in a batch, and all live nodes have learned. It may stop one."""
         self.wait(self._has_learned_from_all)
         # A node that stops during the first update may have nothing to save.
-        if self.row.way == OWN:
+        if self.row.strategy == OWN:
             self.wait(lambda: all(self._has_counted(rank, "updates") for rank in self.live))
             if len(self.live) > 1:
                 self.wait(lambda: all(self._has_counted(rank, "gossip/exchanges") for rank in self.live))
@@ -170,7 +170,7 @@ class TracedRun:
         learned = [self.learned([node]) - self._earlier_steps for node in self.live.values()]
         steps = self.steps()
         counts = [len({steps[name]["instance"] for name in names}) for names in learned]
-        return min(counts) >= NUM_ENVS if self.row.way == OWN else max(counts) == NUM_ENVS * len(self.live)
+        return min(counts) >= NUM_ENVS if self.row.strategy == OWN else max(counts) == NUM_ENVS * len(self.live)
 
 
 def resume(run: TracedRun) -> None:
@@ -183,7 +183,7 @@ def resume(run: TracedRun) -> None:
     for rank, node in resumed.items():
         first = run.batches(node)[0]
         assert first["node_count"] == saved[rank]["node_count"] > 0
-        if run.row.way == REPLAY:
+        if run.row.strategy == REPLAY:
             assert run.first_replay(node) >= run.learned([earlier[rank]])
     # One of two nodes may copy the other's state, even after that has made an update.
     first_count = min(run.batches(node)[0]["run_count"] for node in resumed.values())
@@ -204,7 +204,7 @@ def join_late(run: TracedRun) -> None:
     first = run.batches(late)[0]
     assert first["run_count"] > count
     assert first["node_count"] == 0
-    if run.row.way == REPLAY and run.row.observations != "large images":  # Without a log, it gets only new steps.
+    if run.row.strategy == REPLAY and run.row.observations != "large images":  # Without a log, it gets only new steps.
         assert run.first_replay(late) >= learned
 
 
@@ -216,8 +216,8 @@ def check_batches(run: TracedRun) -> None:
             assert batch["successors"] == [steps[name]["successor"] for name in batch["names"]]
             assert batch["rewards"] == [steps[name]["reward"] for name in batch["names"]]
             assert batch["run_count"] == batch["optimizer_steps"]
-        assert f"learning from {run.row.way}" in (run.folder / f"run/nodes/n{rank}/log.txt").read_text()
-        if run.row.way == OWN:
+        assert f"learning from {run.row.strategy}" in (run.folder / f"run/nodes/n{rank}/log.txt").read_text()
+        if run.row.strategy == OWN:
             assert {steps[name]["instance"] // BLOCK for name in run.learned([node])} == {rank}
 
 
@@ -248,7 +248,7 @@ def check_log(run: TracedRun) -> None:
     if row.observations == "large images":
         with pytest.raises(RunDirectoryError, match="an observation has 16 kB"):
             result.steps()
-    elif row.way == OWN and not row.workers:
+    elif row.strategy == OWN and not row.workers:
         with pytest.raises(RunDirectoryError, match="only if its simulators run in workers"):
             result.steps()
     else:

@@ -14,7 +14,7 @@ from tests.waiting import wait_until
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import EVALUATION, CheckpointContent, CheckpointFolder, load_checkpoint
-from zpala.runs.manifest import make_record
+from zpala.runs.manifest import make_manifest
 from zpala.runs.metrics_log import read_rows
 
 pytestmark = pytest.mark.slow
@@ -58,7 +58,7 @@ def test_an_evaluation_without_a_better_return_ends_the_run_for_all(processes: P
         "run.eval_args.reward": 0.5,
     }
     config = load_config(None, {"preset": "cartpole", **settings})
-    task = make_record(config, specification(config.environment)).evaluation_task
+    task = make_manifest(config, specification(config.environment)).evaluation_task
     gone = CheckpointFolder(processes.folder / "run/nodes/gone/checkpoints", "gone")
     model = gone.write_model(CheckpointContent({}, {}, {"evaluation_task": task}))
     (model / EVALUATION).write_text(evaluation_json(5.5))

@@ -14,7 +14,7 @@ from tests.node.test_rendezvous_client import entry
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
-from zpala.runs.rendezvous import Rendezvous, open_meeting
+from zpala.runs.rendezvous import Rendezvous, open_rendezvous
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +44,7 @@ def test_any_node_continues_the_furthest_checkpoint_and_the_budget_is_spent_once
     last = load_checkpoint(nodes / "n5").state
     assert budget <= last["cluster_env_steps"] == furthest["cluster_env_steps"] + last["env_steps"] < budget + 200
     assert last["optimizer_steps"] == furthest["optimizer_steps"] + last["updates"]
-    assert last["run"]["nonce"] == furthest["run"]["nonce"] == open_meeting(nodes.parent).id
+    assert last["run"]["nonce"] == furthest["run"]["nonce"] == open_rendezvous(nodes.parent).id
     late = node(processes, "--total-env-steps", budget)
     assert late.end() == ExitCode.FINISHED
     assert "has finished" in late.text
@@ -65,7 +65,7 @@ def test_any_node_continues_the_furthest_checkpoint_and_the_budget_is_spent_once
 def test_nodes_that_began_apart_become_one_run_when_their_files_arrive(processes: Processes) -> None:
     """Each node has its own view of the directory, as two clients of NFS have."""
     views = {"n0": processes.folder / "a", "n1": processes.folder / "b"}
-    open_meeting(views["n0"])
+    open_rendezvous(views["n0"])
     shutil.copytree(views["n0"], views["n1"])
     ahead = node(processes, "--algorithm", "ppo", "--name", "n0", run="a")
     ahead.wait_for(r"env_steps \d+,\d{3} ")
@@ -82,14 +82,14 @@ def test_nodes_that_began_apart_become_one_run_when_their_files_arrive(processes
 
 
 def test_a_node_that_never_reaches_a_live_one_fails_without_training(processes: Processes) -> None:
-    open_meeting(processes.folder / "run")
-    meeting = Rendezvous(processes.folder / "run")
+    open_rendezvous(processes.folder / "run")
+    rendezvous = Rendezvous(processes.folder / "run")
     other = entry(0, addresses=["127.0.0.1"], port=1)
-    meeting.write(other)
+    rendezvous.write(other)
     newcomer = node(processes, "--start-timeout", 9)
     deadline = time.monotonic() + LIMIT_S
     while newcomer.running() and time.monotonic() < deadline:
-        meeting.write(other := other.model_copy(update={"beat": other.beat + 1}))
+        rendezvous.write(other := other.model_copy(update={"beat": other.beat + 1}))
         time.sleep(0.5)
     assert newcomer.end() == ExitCode.NETWORK
     newcomer.wait_for(r"reached none of the live nodes.*n0 on m \(127\.0\.0\.1, port 1\)")

@@ -192,11 +192,14 @@ def test_only_the_owner_of_a_launch_can_see_and_stop_it(processes: Processes, tm
     process, pids = launch(processes)
     without_keys = tmp_path / "ports.txt"
     without_keys.write_text("".join(f"{host.line}\n" for host in read_hosts(processes.folder / "run/hosts.txt")[1]))
-    assert not any(sighting.status for sighting in StatusPoller(without_keys, None, 1.0).sightings())
+    assert not any(
+        observed_status.status for observed_status in StatusPoller(without_keys, None, 1.0).observed_statuses()
+    )
     with pytest.raises(RunDirectoryError, match="this is a copy of"):
         stop(shutil.copytree(processes.folder / "run", tmp_path / "copy"), None)
     assert [
-        sighting.state for sighting in StatusPoller(processes.folder / "run/hosts.txt", None, LIMIT_S).sightings()
+        observed_status.state
+        for observed_status in StatusPoller(processes.folder / "run/hosts.txt", None, LIMIT_S).observed_statuses()
     ] == ["running"] * 2
     keys = load_plan(processes.folder / "run").key_file(read_hosts(without_keys)[1][0]).parent
     assert [result.text for result in stop(processes.folder / "run", None)] == ["stopped"] * 2

@@ -149,7 +149,7 @@ class SimulatedActor:
         self.world = world
         self.job = job
         self.limits = limits
-        self.calling: ActiveCall | None = None
+        self.active_call: ActiveCall | None = None
         self.done_at = 0.0
         self.is_stopping = False
         self.games: list[Game] = []
@@ -175,10 +175,10 @@ class SimulatedActor:
         assert not self._timeline, "the actor is busy"
         return self._reply
 
-    def abandon(self, calling: ActiveCall, problem: str) -> None:
+    def abandon(self, active_call: ActiveCall, problem: str) -> None:
         assert self._in_worker
-        assert self._timeline.popleft() == (calling, math.inf, False), f"{calling} would have returned"
-        self.world.abandoned.append((calling.call, self.world.time - calling.since))
+        assert self._timeline.popleft() == (active_call, math.inf, False), f"{active_call} would have returned"
+        self.world.abandoned.append((active_call.call, self.world.time - active_call.since))
         self._problem = problem
         self._resume()
 
@@ -199,10 +199,10 @@ class SimulatedActor:
     def catch_up(self) -> None:
         """Removes the calls that have ended by now."""
         while self._timeline and self._timeline[0][1] <= self.world.time:
-            calling, end, has_returned = self._timeline.popleft()
+            active_call, end, has_returned = self._timeline.popleft()
             if has_returned:
-                self.limits.returned(calling.call, end - calling.since)
-        self.calling = self._timeline[0][0] if self._timeline else None
+                self.limits.returned(active_call.call, end - active_call.since)
+        self.active_call = self._timeline[0][0] if self._timeline else None
 
     def _resume(self) -> None:
         SimulatedActor.working = self

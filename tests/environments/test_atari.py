@@ -166,10 +166,10 @@ def test_nodes_agree_on_a_game_by_its_settings_and_not_by_its_name() -> None:
     spec = environment_spec("pong")
     assert (spec.observation_shape, spec.observation_dtype) == ((4, 84, 84), np.dtype(np.uint8))
     assert (spec.actions, spec.frame_skip) == (Discrete(6), 4)
-    assert environment_spec("ALE/Pong-v5", args=NOT_STICKY).agreement() == spec.agreement()
-    assert environment_spec("ALE/Pong-v5").agreement() != spec.agreement()
-    assert environment_spec("pong", life_loss=True).agreement() != spec.agreement()
-    assert environment_spec("pong", args={"noop_max": 0}).agreement() != spec.agreement()
+    assert environment_spec("ALE/Pong-v5", args=NOT_STICKY).config_fingerprint() == spec.config_fingerprint()
+    assert environment_spec("ALE/Pong-v5").config_fingerprint() != spec.config_fingerprint()
+    assert environment_spec("pong", life_loss=True).config_fingerprint() != spec.config_fingerprint()
+    assert environment_spec("pong", args={"noop_max": 0}).config_fingerprint() != spec.config_fingerprint()
 
 
 @pytest.mark.parametrize(

@@ -80,9 +80,9 @@ def test_a_native_vector_environment_that_knows_no_limit_gives_way_to_plain_ones
 
 
 def test_nodes_agree_on_the_limit_however_it_is_given() -> None:
-    limited = environment_spec("CartPole-v1", max_episode_steps=7).agreement()
-    assert limited == environment_spec("CartPole-v1", args={"max_episode_steps": 7}).agreement()
-    assert limited != environment_spec("CartPole-v1", max_episode_steps=8).agreement()
+    limited = environment_spec("CartPole-v1", max_episode_steps=7).config_fingerprint()
+    assert limited == environment_spec("CartPole-v1", args={"max_episode_steps": 7}).config_fingerprint()
+    assert limited != environment_spec("CartPole-v1", max_episode_steps=8).config_fingerprint()
 
 
 def test_other_environments_have_no_lives() -> None:

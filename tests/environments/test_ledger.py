@@ -121,7 +121,7 @@ def play(pool: Pool, world: World, num_steps: int, pace: Pace = lock_step) -> li
     """Starts the pool, fills a rollout, and compares everything with the ledger."""
     pool.start()
     spec = pool.format.spec
-    rollout = Rollout(spec, num_steps, spec.columns(pool.num_envs))
+    rollout = Rollout(spec, num_steps, spec.num_slots(pool.num_envs))
     for name, array in rollout.arrays().items():  # Every cell that the pool forgets must show.
         array[...] = 1 if name == "actions" or array.dtype == np.bool_ else np.nan
     pool.write_into(rollout.row(num_steps - 1, 0, rollout.num_envs))

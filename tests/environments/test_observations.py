@@ -107,9 +107,9 @@ def make_cockpits(num_envs: int, mode: str) -> SyncVectorEnv:
 
 
 def test_every_part_has_its_place() -> None:
-    packing = ObservationEncoder(SPACE)
-    assert (packing.shape, packing.dtype) == ((ROW_BYTES,), np.dtype(np.uint8))
-    found = {part.name: (part.offset, part.nbytes, part.dtype, part.shape) for part in packing.parts}
+    encoder = ObservationEncoder(SPACE)
+    assert (encoder.shape, encoder.dtype) == ((ROW_BYTES,), np.dtype(np.uint8))
+    found = {part.name: (part.offset, part.nbytes, part.dtype, part.shape) for part in encoder.parts}
     assert found == {
         name: (offset, size, np.dtype(dtype), shape) for name, (offset, size, dtype, shape) in LAYOUT.items()
     }
@@ -121,7 +121,7 @@ def test_rows_are_the_dicts_that_were_returned(mode: str) -> None:
     pool = started("tests.environments.test_observations:make_cockpits", 3, seeds=[0, 0, 0], args={"mode": mode})
     spec = pool.format.spec
     assert (spec.observation_shape, spec.observation_dtype, spec.images) == ((ROW_BYTES,), np.dtype(np.uint8), True)
-    assert spec.agreement()["observation"] == (
+    assert spec.config_fingerprint()["observation"] == (
         "camera uint8[1,8,8], height float32[1], inside.gear float32[3], inside.speed float32[2], "
         "lamps float32[3], wheels float32[5]"
     )
@@ -162,12 +162,12 @@ def test_parts_are_views_for_numpy_and_torch_wherever_the_rows_lie() -> None:
 
 
 def test_a_value_that_its_space_does_not_have_is_rejected() -> None:
-    packing, rows = ObservationEncoder(SPACE), np.zeros((1, ROW_BYTES), np.uint8)
+    encoder, rows = ObservationEncoder(SPACE), np.zeros((1, ROW_BYTES), np.uint8)
     for gear in (-2, 2):
         observation = look(0, 0, 0)
         observation["inside"]["gear"] = gear
         with pytest.raises(ValueError, match=r"'inside.gear' has the value \[\[-?2\]\]"):
-            packing.pack(observation, rows)
+            encoder.pack(observation, rows)
 
 
 @pytest.mark.parametrize(
@@ -185,9 +185,9 @@ def test_what_cannot_be_packed_is_named(space: spaces.Dict, words: str) -> None:
 
 
 def stored(space: spaces.Space[Any], observation: Any) -> NDArray[Any]:
-    packing = ObservationEncoder(space)
-    rows = np.full((1, *packing.shape), 77, packing.dtype)
-    packing.pack(observation, rows)
+    encoder = ObservationEncoder(space)
+    rows = np.full((1, *encoder.shape), 77, encoder.dtype)
+    encoder.pack(observation, rows)
     found: NDArray[Any] = rows[0]
     return found
 
@@ -270,15 +270,15 @@ def test_stacked_readings_of_different_sensors_are_no_image() -> None:
     ids=str,
 )
 def test_choices_and_tuples_are_stored_as_gymnasium_flattens_them(space: spaces.Space[Any]) -> None:
-    packing = ObservationEncoder(space)
-    assert [leaf.space_dtype for leaf in packing.leaves] == [
+    encoder = ObservationEncoder(space)
+    assert [leaf.space_dtype for leaf in encoder.leaves] == [
         inner.dtype for _, inner in leaves(space)
     ]  # also in exported files
     space.seed(3)
     for _ in range(10):
         observation = space.sample()
         row = stored(space, observation)
-        found = np.concatenate([part.ravel() for part in unpack(packing.parts, row).values()]) if packing.parts else row
+        found = np.concatenate([part.ravel() for part in unpack(encoder.parts, row).values()]) if encoder.parts else row
         assert np.array_equal(found, np.asarray(spaces.flatten(space, observation)))
 
 

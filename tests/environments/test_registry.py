@@ -150,7 +150,7 @@ def test_disabled_autoreset_of_a_factory_is_rejected() -> None:
 
 def test_args_reach_the_factory_and_the_agreement() -> None:
     spec = environment_spec("tests.rl.scripted:make", args={"number": 4})
-    assert spec.agreement()["environment"] == "tests.rl.scripted:make number=4"
+    assert spec.config_fingerprint()["environment"] == "tests.rl.scripted:make number=4"
     pool = started("tests.rl.scripted:make", 2, seeds=[0, 0], args={"number": 4})
     assert pool.row.next_observation.tolist() == [[4, 0, 0], [4, 0, 0]]
 

@@ -107,8 +107,8 @@ def test_returns_are_finite_where_a_wrapper_limits_infinite_rewards() -> None:
 
 def test_wrappers_are_agreed_on_without_folders() -> None:
     one, other = (
-        environment_spec("Acrobot-v1", wrappers=[text]).agreement()
+        environment_spec("Acrobot-v1", wrappers=[text]).config_fingerprint()
         for text in ("ClipReward( 0,1 )", "ClipReward(0, 1)")
     )
     assert one == other
-    assert one != environment_spec("Acrobot-v1").agreement()
+    assert one != environment_spec("Acrobot-v1").config_fingerprint()

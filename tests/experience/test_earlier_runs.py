@@ -52,7 +52,7 @@ def start(
     algorithm = create_algorithm(config, environment.spec, 0, torch.device("cpu"))
     node = run / "nodes/n0"
     node.mkdir(parents=True)
-    log = open_log(config, environment.spec, algorithm, columns=1, node=node, units=units_of(environment))
+    log = open_log(config, environment.spec, algorithm, slots=1, node=node, units=units_of(environment))
     assert log.writer is not None
     with closing(log.writer):
         import_earlier_runs(log, read_earlier_runs(config, environment, ""))
@@ -90,7 +90,9 @@ def test_a_new_run_learns_from_the_steps_of_two_runs_of_ppo(tmp_path: Path) -> N
     for name in (name for name in imported if name.startswith(("observation", "action", "reward", "terminated"))):
         assert sorted(imported[name]) == sorted(np.concatenate([steps[name] for steps in earlier])), name
     assert (imported["learned_reward"] == imported["reward"]).all(), "this run has no wrapper that scales them"
-    assert (log.way.steps.waiting.total(), log.way.progress.learned) == (0, 0), "they don't count for the budget"
+    assert (log.strategy.steps.waiting.total(), log.strategy.progress.learned) == (0, 0), (
+        "they don't count for the budget"
+    )
 
     rollout = new_rollout(algorithm, environment.spec, 4, 1)
     rollout.valid.fill_(True)
@@ -149,7 +151,7 @@ def test_atari_frames_are_logged_and_imported_if_the_log_has_a_size(tmp_path: Pa
     algorithm = create_algorithm(config, pool.format.spec, 0, torch.device("cpu"))
     node = tmp_path / "a/nodes/n0"
     node.mkdir(parents=True)
-    log = open_log(config, pool.format.spec, algorithm, columns=1, node=node, units=units_of(pool.format))
+    log = open_log(config, pool.format.spec, algorithm, slots=1, node=node, units=units_of(pool.format))
     assert log.writer is not None
     with closing(log.writer):
         process = Node(config, algorithm, log)

@@ -48,8 +48,8 @@ def write(writer: LogWriter, first: int, stop: int, log: LogId = LOG) -> None:
 def positions(node: Path) -> list[int]:
     records = []
     for file in read_files([node]):
-        numbers = np.frombuffer(file.piece.data, np.int64).tolist()
-        assert numbers == list(range(file.piece.first, file.piece.first + len(numbers)))
+        numbers = np.frombuffer(file.chunk.data, np.int64).tolist()
+        assert numbers == list(range(file.chunk.first, file.chunk.first + len(numbers)))
         records += numbers
     return records
 
@@ -104,7 +104,7 @@ def test_the_limit_includes_the_logs_of_earlier_processes(tmp_path: Path) -> Non
     for number in (9, 10, 11):
         with closing(LogWriter(tmp_path, HEADER, 16_000)) as writer:
             write(writer, 0, 1000, LogId(0, number))
-    assert {file.piece.log.number for file in read_files([tmp_path])} == {10, 11}
+    assert {file.chunk.log.number for file in read_files([tmp_path])} == {10, 11}
 
 
 @pytest.mark.parametrize("fault", ["little room", "a torn write", "no quota"])

@@ -21,8 +21,8 @@ from zpala.environments.spaces.formats import spec_of
 from zpala.experience.log import ExperienceLog
 from zpala.experience.progress import Progress
 from zpala.experience.replay import LogReplayBuffer
-from zpala.experience.steps import COLUMN, EPISODE, NEXT, STEP, VERSION, RolloutPacker, StepFormat, Steps
-from zpala.experience.strategies.pending_steps import ALL_COLUMNS
+from zpala.experience.steps import EPISODE, NEXT, SLOT, STEP, VERSION, RolloutPacker, StepFormat, Steps
+from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import RoundSettings
@@ -44,23 +44,23 @@ PEER = LogId(1, 7)
 
 
 def log_of(step_format: StepFormat, capacity: int = 100, held: int = 100) -> tuple[ExperienceLog, LogReplayBuffer]:
-    rules = RoundSettings(num_steps=2, columns=1, shortest=1, size_max=100, wait_s=1.0)
+    round_settings = RoundSettings(num_steps=2, slots=1, shortest=1, size_max=100, wait_s=1.0)
     replay = LogReplayBuffer(capacity, clips_rewards=False, pinned=False)
-    way = SharedReplay(rules, LogId(0, 1), 1, Progress(1000), lambda: 0.0)
+    strategy = SharedReplay(round_settings, LogId(0, 1), 1, Progress(1000), lambda: 0.0)
     return ExperienceLog(
-        step_format, way, store=StepStore(step_format.dtype.itemsize, held, threading.RLock()), replay=replay
+        step_format, strategy, store=StepStore(step_format.dtype.itemsize, held, threading.RLock()), replay=replay
     ), replay
 
 
-def arrive(log: ExperienceLog, pieces: list[Chunk]) -> None:
-    """Adds ``pieces`` to the store, as the proxy does."""
+def arrive(log: ExperienceLog, chunks: list[Chunk]) -> None:
+    """Adds ``chunks`` to the store, as the proxy does."""
     assert log.store is not None
-    for arrived in pieces:
+    for arrived in chunks:
         log.store.add(arrived)
 
 
-def receive(log: ExperienceLog, pieces: list[Chunk]) -> None:
-    arrive(log, pieces)
+def receive(log: ExperienceLog, chunks: list[Chunk]) -> None:
+    arrive(log, chunks)
     log.receive()
 
 
@@ -85,7 +85,7 @@ def expected_targets(numbers: list[int]) -> dict[int, tuple[int, int]]:
     return {first: (sum(range(first, stop)), stop) for first, stop in stops.items()}
 
 
-def piece() -> Steps:
+def chunk() -> Steps:
     steps = np.zeros(3, FORMAT.dtype)
     steps["actions"] = [0, 1, 2]
     masks(steps)[...] = 1
@@ -115,44 +115,44 @@ def spoil_position(rows: np.ndarray) -> None:
         (lambda steps: spoil_position(steps[NEXT]), "next observations position are not finite"),
         (lambda steps: steps["actions"].fill(3), "outside of the action space"),
         (lambda steps: steps["actions"].fill(-1), "outside of the action space"),
-        (lambda steps: steps[COLUMN].fill(2**31), "impossible number"),
+        (lambda steps: steps[SLOT].fill(2**31), "impossible number"),
         (lambda steps: masks(steps).fill(0), "mask forbids"),
     ],
 )
 def test_a_step_with_impossible_numbers_is_rejected(
     spoil: Callable[[Steps], None], words: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    steps = piece()
+    steps = chunk()
     spoil(steps[1:2])
     log, replay = log_of(FORMAT)
     receive(log, [Chunk(PEER, 0, steps.tobytes())])
     assert words in caplog.text
-    assert [step.position for new in log.way.batch().values() for step in new] == [0, 2]
+    assert [step.position for new in log.strategy.batch().values() for step in new] == [0, 2]
     assert set(replay.sample(50, torch.Generator().manual_seed(0)).actions.tolist()) == {0, 2}
 
 
 @settings(max_examples=200, deadline=None, derandomize=True, database=None)
 @given(st.integers(0, 3 * FORMAT.dtype.itemsize - 8), st.binary(min_size=8, max_size=8))
 def test_any_bytes_give_a_finite_rollout(position: int, inserted: bytes) -> None:
-    data = piece().tobytes()
+    data = chunk().tobytes()
     log, _ = log_of(FORMAT)
     receive(log, [Chunk(PEER, 0, data[:position] + inserted + data[position + 8 :] + data)])
     rollout = Rollout(SPEC, 2, 1, extra=FORMAT.extra)
-    log.pack(log.way.batch(), lambda rows, columns: rollout)
+    log.pack(log.strategy.batch(), lambda rows, columns: rollout)
     assert all(np.isfinite(array).all() for name, array in rollout.copies().items() if name != "raw_rewards")
     assert not rollout.has_illegal_actions()
 
 
 def test_a_node_that_copies_a_model_finds_the_earlier_steps_in_the_log_and_cuts_no_piece() -> None:
     """Three simulators have made six steps each, and the model has learned from four of each."""
-    rules = RoundSettings(num_steps=6, columns=1, shortest=4, size_max=100, wait_s=1.0)
-    way = SharedBatch(rules, LogId(0, 1), 1, Progress(1000), lambda: 0.0)
-    way.load_marks({"learned": 12, "logs": [(PEER, {ALL_COLUMNS: 12})]})
-    log = ExperienceLog(NUMBERS, way, store=StepStore(NUMBERS.dtype.itemsize, 100))
+    round_settings = RoundSettings(num_steps=6, slots=1, shortest=4, size_max=100, wait_s=1.0)
+    strategy = SharedBatch(round_settings, LogId(0, 1), 1, Progress(1000), lambda: 0.0)
+    strategy.load_offsets({"learned": 12, "logs": [(PEER, {ALL_SLOTS: 12})]})
+    log = ExperienceLog(NUMBERS, strategy, store=StepStore(NUMBERS.dtype.itemsize, 100))
     steps = numbered([10 * column + step for step in range(6) for column in range(3)])
-    steps[COLUMN] = steps[EPISODE]
+    steps[SLOT] = steps[EPISODE]
     receive(log, [Chunk(PEER, 0, steps.tobytes())])
-    rollout = log.pack(log.way.batch(), lambda rows, columns: Rollout(NUMBERS.spec, rows, columns))
+    rollout = log.pack(log.strategy.batch(), lambda rows, columns: Rollout(NUMBERS.spec, rows, columns))
     assert rollout.rewards.T.tolist() == [[2, 3, 4, 5, 0, 0], [12, 13, 14, 15, 0, 0], [22, 23, 24, 25, 0, 0], 6 * [0]]
     assert rollout.rewards[rollout.valid & ~rollout.reused].tolist() == [4, 14, 24, 5, 15, 25]
     assert rollout.final_observations[rollout.truncated].flatten().tolist() == [6, 16, 26]
@@ -165,7 +165,7 @@ def test_overlapping_pieces_count_once_and_a_target_ends_at_a_gap_or_a_crash() -
     log, replay = log_of(NUMBERS)
     for first, stop in ((0, 2), (1, 4), (0, 3), (4, 5), (7, 12)):
         receive(log, [Chunk(PEER, first, numbered(numbers[first:stop]).tobytes())])
-    assert len(replay) == log.way.steps.waiting.total() == 10
+    assert len(replay) == log.strategy.steps.waiting.total() == 10
     assert targets(replay) == expected_targets([0, 1, 2, 3, 4, 7, 8, 10, 11, 12])
 
 
@@ -208,20 +208,20 @@ def test_the_proxy_overwrites_no_step_in_the_middle_of_a_sample(monkeypatch: pyt
 
 def test_a_backlog_waits_in_the_store_and_each_of_its_steps_is_in_one_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     """The model has learned from the steps 0 to 3, and step 30 is impossible."""
-    monkeypatch.setattr("zpala.experience.log.PIECE_BYTES", 3 * NUMBERS.dtype.itemsize)
+    monkeypatch.setattr("zpala.experience.log.CHUNK_BYTES", 3 * NUMBERS.dtype.itemsize)
     monkeypatch.setattr("zpala.experience.log.NEW_BYTES_MAX", 0)
     log, replay = log_of(NUMBERS)
-    log.way.load_marks({"learned": 4, "logs": [(PEER, {ALL_COLUMNS: 4})]})
+    log.strategy.load_offsets({"learned": 4, "logs": [(PEER, {ALL_SLOTS: 4})]})
     steps = numbered(list(range(61)))
     steps["actions"][30] = 9
     receive(log, [Chunk(LogId(2, 7), 500, steps[40:].tobytes()), Chunk(PEER, 0, steps[:35].tobytes())])
     receive(log, [Chunk(PEER, 35, steps[35:40].tobytes())])
     assert len(replay) == 60
     learned = []
-    while log.way.is_full:
-        assert log.way.steps.waiting.total() < 12
-        rollout = log.pack(batch := log.way.batch(), lambda rows, columns: Rollout(NUMBERS.spec, rows, columns))
-        log.way.commit(batch, Idle(), 0.0)
+    while log.strategy.is_full:
+        assert log.strategy.steps.waiting.total() < 12
+        rollout = log.pack(batch := log.strategy.batch(), lambda rows, columns: Rollout(NUMBERS.spec, rows, columns))
+        log.strategy.commit(batch, Idle(), 0.0)
         learned += rollout.rewards.flatten().tolist()
     assert sorted(learned) == [*range(4, 30), *range(31, 61)]
     assert (replay.added, log.rejected, log.new_steps) == (60, 1, 0)
@@ -233,9 +233,9 @@ def test_a_backlog_that_the_store_has_dropped_is_skipped(monkeypatch: pytest.Mon
     receive(log, [Chunk(PEER, 0, numbered(list(range(8))).tobytes())])
     receive(log, [Chunk(PEER, 8, numbered([8, 9]).tobytes())])
     assert log.backlog == {PEER: 2}
-    log.way.commit(log.way.batch(), Idle(), 0.0)
+    log.strategy.commit(log.strategy.batch(), Idle(), 0.0)
     receive(log, [Chunk(PEER, 10, numbered(list(range(10, 19))).tobytes())])
-    assert [step.position for step in log.way.steps.streams[PEER, 0]] == [*range(2, 8), *range(11, 19)]
+    assert [step.position for step in log.strategy.steps.streams[PEER, 0]] == [*range(2, 8), *range(11, 19)]
     assert targets(replay) == expected_targets(list(range(11, 19)))
 
 

@@ -183,11 +183,13 @@ class RawNode:
         agreement: The values that the node requires in HELLO.
     """
 
-    def __init__(self, server: RawServer, port: int, *, rank: int, incarnation: int, agreement: dict[str, str]) -> None:
+    def __init__(
+        self, server: RawServer, port: int, *, rank: int, incarnation: int, config_fingerprint: dict[str, str]
+    ) -> None:
         self.rank = rank
         self.incarnation = incarnation
-        self.agreement = agreement
-        self.condition = m.ReportedState(phase="waiting")
+        self.config_fingerprint = config_fingerprint
+        self.reported_state = m.ReportedState(phase="waiting")
         self.run_id = b""
         self.client = RawClient.dealer(port)
         self._server = server
@@ -208,8 +210,8 @@ class RawNode:
                 rank=self.rank,
                 incarnation=self.incarnation,
                 run_id=self.run_id,
-                agreement=self.agreement,
-                condition=self.condition,
+                config_fingerprint=self.config_fingerprint,
+                reported_state=self.reported_state,
             )
         )
         welcome: m.Welcome = self.client.hear(m.Welcome, down=True)
@@ -235,13 +237,15 @@ class RawNode:
                 rank=self.rank,
                 incarnation=self.incarnation,
                 run_id=self.run_id,
-                condition=self.condition,
+                reported_state=self.reported_state,
             )
         )
         return hello
 
     def heartbeat(self) -> None:
-        self.client.say(m.Heartbeat(session=self.welcome.session, run_id=self.run_id, condition=self.condition))
+        self.client.say(
+            m.Heartbeat(session=self.welcome.session, run_id=self.run_id, reported_state=self.reported_state)
+        )
 
 
 def mutation(frames: Sequence[bytes], random: Random) -> bytes:

@@ -23,7 +23,7 @@ FUZZ = settings(
 U64_MAX = 2**64 - 1
 
 PROGRESS = m.ProcessProgress(12, 23456, m.EpisodeMeans(-20.5, 100))
-CONDITION = m.ReportedState(phase="running", version=4711, progress=PROGRESS, finish_reason="budget")
+REPORTED_STATE = m.ReportedState(phase="running", version=4711, progress=PROGRESS, finish_reason="budget")
 MOST_EPISODES = m.EpisodeMeans(0.1, 100, m.METRICS_MAX * (m.MetricMean(0.1, 100),), crashes=100)
 XID = m.ExchangeId(rank=3, incarnation=1_700_000_000_000_000_000, number=77)
 DIGEST = (m.ProcessEntry(0, 1_700_000_000_000_000_000, 1000, 0, "running"), m.ProcessEntry(65535, U64_MAX, U64_MAX))
@@ -31,15 +31,22 @@ RUN_ID = b"\x00\x01\x02\x03\xfc\xfd\xfe\xff"
 SESSION = 2**63 + 1
 LOG = m.LogId(65535, U64_MAX)
 ROUND = m.RoundEntry(65535, U64_MAX, U64_MAX, m.RoundStatus(U64_MAX, 2**20, U64_MAX, U64_MAX, U64_MAX, U64_MAX))
-AGREEMENT = {"environment": "CartPole-v1", "network": "mlp ä"}
+CONFIG_FINGERPRINT = {"environment": "CartPole-v1", "network": "mlp ä"}
 
 SAMPLES: list[m.Message] = [
-    m.Hello(node="gpu1", rank=3, incarnation=9, run_id=RUN_ID, agreement=AGREEMENT, condition=CONDITION),
-    m.Heartbeat(session=SESSION, run_id=RUN_ID, condition=CONDITION, processes=DIGEST),
+    m.Hello(
+        node="gpu1",
+        rank=3,
+        incarnation=9,
+        run_id=RUN_ID,
+        config_fingerprint=CONFIG_FINGERPRINT,
+        reported_state=REPORTED_STATE,
+    ),
+    m.Heartbeat(session=SESSION, run_id=RUN_ID, reported_state=REPORTED_STATE, processes=DIGEST),
     m.ExchangeOffer(session=SESSION, xid=XID, version=4711),
     m.StateRequest(session=SESSION, state_id=5, part=1),
-    m.Welcome(session=SESSION, node="[::1]:5670", rank=0, incarnation=8, run_id=b"", condition=CONDITION),
-    m.Reject(code="agreement", field="seed", mine="1", yours="2", fatal=True, known_incarnation=8),
+    m.Welcome(session=SESSION, node="[::1]:5670", rank=0, incarnation=8, run_id=b"", reported_state=REPORTED_STATE),
+    m.Reject(code="config_mismatch", field="seed", mine="1", yours="2", fatal=True, known_incarnation=8),
     m.ExchangeData(session=SESSION, xid=XID, version=4711, checksum=0xFEDCBA9876543210),
     m.ExchangeDone(session=SESSION, xid=XID, reason="busy"),
     m.Leave(session=SESSION, reason="budget"),
@@ -62,8 +69,8 @@ SAMPLES: list[m.Message] = [
         node="n1",
         rank=1,
         run_id=b"12345678",
-        agreement={"seed": "1"},
-        condition=CONDITION,
+        config_fingerprint={"seed": "1"},
+        reported_state=REPORTED_STATE,
         peers=(m.PeerStatus(0, "alive", averaged=True),),
         isolation="has not averaged",
         returns={"charts/cluster_crashed_share": 0.5},
@@ -147,11 +154,13 @@ def test_frame_length_limit(message: m.Message, limit: int) -> None:
 
 
 def test_the_longest_heartbeat_can_be_sent() -> None:
-    condition = dataclasses.replace(CONDITION, progress=m.ProcessProgress(2**40, 2**50, MOST_EPISODES))
+    reported_state = dataclasses.replace(REPORTED_STATE, progress=m.ProcessProgress(2**40, 2**50, MOST_EPISODES))
     entry = m.ProcessEntry(65535, U64_MAX, 2**40, m.AGE_UNKNOWN, "rejoining", 2**40, MOST_EPISODES, 2**40)
     decision = m.EnvArgsUpdate(U64_MAX, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
     assert encode(
-        m.Heartbeat(session=U64_MAX, run_id=bytes(8), condition=condition, processes=64 * (entry,), decision=decision)
+        m.Heartbeat(
+            session=U64_MAX, run_id=bytes(8), reported_state=reported_state, processes=64 * (entry,), decision=decision
+        )
     )
 
 
@@ -164,7 +173,11 @@ def test_a_message_that_is_too_long_is_not_sent() -> None:
     with pytest.raises(ValueError, match=str(codec.UP_MAX)):
         encode(
             m.Hello(
-                node="x", rank=0, incarnation=1, agreement={str(i): "v" * 256 for i in range(64)}, condition=CONDITION
+                node="x",
+                rank=0,
+                incarnation=1,
+                config_fingerprint={str(i): "v" * 256 for i in range(64)},
+                reported_state=REPORTED_STATE,
             )
         )
 
@@ -175,7 +188,7 @@ def changed(number: int, **changes: Any) -> m.Message:
 
 def hello_with(**changes: Any) -> m.Message:
     progress = m.ProcessProgress(episodes=MOST_EPISODES._replace(**changes))
-    return changed(HELLO, condition=m.ReportedState(phase="running", progress=progress))
+    return changed(HELLO, reported_state=m.ReportedState(phase="running", progress=progress))
 
 
 HELLO, HEARTBEAT, OFFER, REJECT, DONE, STATE = 0, 1, 2, 5, 7, 9
@@ -185,11 +198,15 @@ EDGES: list[tuple[str, m.Message, m.Message]] = [
     ("ExchangeDone.xid.0", changed(DONE, xid=m.ExchangeId(65535, 0, 0)), changed(DONE, xid=m.ExchangeId(65536, 0, 0))),
     ("Hello.node", changed(HELLO, node="x" * TEXT_MAX_BYTES), changed(HELLO, node="x" * (TEXT_MAX_BYTES + 1))),
     ("Hello.run_id", changed(HELLO, run_id=bytes(8)), changed(HELLO, run_id=bytes(9))),
-    ("Hello.agreement", changed(HELLO, agreement={"k" * 32: ""}), changed(HELLO, agreement={"k" * 33: ""})),
-    ("Hello.condition.progress.2.0", hello_with(return_mean=-1.7e308), hello_with(return_mean=math.nan)),
-    ("Hello.condition.progress.2.2", hello_with(), hello_with(metrics=(m.METRICS_MAX + 1) * (m.MetricMean(),))),
     (
-        "Hello.condition.progress.2.2.0.0",
+        "Hello.config_fingerprint",
+        changed(HELLO, config_fingerprint={"k" * 32: ""}),
+        changed(HELLO, config_fingerprint={"k" * 33: ""}),
+    ),
+    ("Hello.reported_state.progress.2.0", hello_with(return_mean=-1.7e308), hello_with(return_mean=math.nan)),
+    ("Hello.reported_state.progress.2.2", hello_with(), hello_with(metrics=(m.METRICS_MAX + 1) * (m.MetricMean(),))),
+    (
+        "Hello.reported_state.progress.2.2.0.0",
         hello_with(metrics=(m.MetricMean(-1.7e308, 1),)),
         hello_with(metrics=(m.MetricMean(math.inf, 1),)),
     ),

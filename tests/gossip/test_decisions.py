@@ -58,11 +58,13 @@ def test_of_two_decisions_at_the_same_time_one_wins_everywhere() -> None:
 
 @pytest.mark.parametrize("args", ["", "[1]", "{", '{"a": "\u00e9"}', "[" * 1024, '{"a": "' + "x" * 1024 + '"}'])
 def test_only_short_json_objects_are_accepted(args: str) -> None:
-    heartbeat = Heartbeat(session=1, run_id=b"", condition=ReportedState(phase="running"))
+    heartbeat = Heartbeat(session=1, run_id=b"", reported_state=ReportedState(phase="running"))
     frame = encode(heartbeat)
     with pytest.raises(ValueError, match="decision"):
         encode(
-            Heartbeat(session=1, run_id=b"", condition=ReportedState(phase="running"), decision=EnvArgsUpdate(1, args))
+            Heartbeat(
+                session=1, run_id=b"", reported_state=ReportedState(phase="running"), decision=EnvArgsUpdate(1, args)
+            )
         )
     broken = frame.replace(b"\xa2{}", b"\xa2{,")
     assert broken != frame

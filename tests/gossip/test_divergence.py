@@ -56,16 +56,16 @@ def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_lear
     versions = [node.learner.version for node in cluster.nodes]
     assert min(versions[:2]) > max(versions[2:]) + 20
     steps = [node.learner.updates for node in cluster.nodes]
-    adopted = len(cluster.adoptions)
+    adopted = len(cluster.state_loads)
     for node in cluster.nodes:
         node.learner.longest_wait_s = 0.0
         node.learner.slot[:] = 7.0 if node.rank < 2 else 8.0
     cluster.network.heal()
     behind = cluster.nodes[2:]
-    assert cluster.run(20.0, lambda: len(cluster.adoptions) >= adopted + 2)
+    assert cluster.run(20.0, lambda: len(cluster.state_loads) >= adopted + 2)
     cluster.run(3.0)
     assert [node.fatal for node in cluster.nodes] == [None] * 4
-    assert sorted({rank for _, rank in cluster.adoptions[adopted:]}) == [2, 3]
+    assert sorted({rank for _, rank in cluster.state_loads[adopted:]}) == [2, 3]
     assert [node.protocol.metrics()["rejoins"] for node in cluster.nodes] == [0, 0, 1, 1]
     assert [node.learner.slot[0] for node in cluster.nodes] == [7.0] * 4  # the optimiser's state came along
     for node in cluster.nodes:
@@ -143,7 +143,7 @@ def test_a_node_that_diverges_soon_after_the_start_does_not_get_the_first_state_
     cluster.run(0.1)  # No heartbeat has told the newer versions yet.
     ahead.slot[:] = 7.0
     behind.vector[:-1] *= -1.0
-    assert cluster.run(0.3, lambda: len(cluster.adoptions) == 2)
+    assert cluster.run(0.3, lambda: len(cluster.state_loads) == 2)
     assert behind.slot[0] == 7.0
 
 
@@ -264,7 +264,7 @@ def test_a_running_node_that_adopts_again_is_not_ended_by_a_newcomer_that_disagr
     node.learner.vector[:-1] *= -1.0
     cluster.network.bandwidth = 60.0
     assert cluster.run(20.0, lambda: node.protocol.phase == Phase.REJOINING)
-    cluster.nodes[2].protocol._sessions.agreement["seed"] = "2"
+    cluster.nodes[2].protocol._sessions.config_fingerprint["seed"] = "2"
     cluster.nodes[2].run()
     assert cluster.run(3.0, lambda: cluster.nodes[2].fatal is not None and cluster.nodes[2].fatal.exit_code == 2)
     assert node.protocol.phase == Phase.REJOINING

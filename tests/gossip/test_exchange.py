@@ -41,7 +41,7 @@ def pair(**options: Any) -> VirtualCluster:
         pacing = node.protocol._partners.pacing
         pacing.not_before = 1e9
         node.learner.apply_and_publish(waiting=False)
-        pacing.news, pacing.not_before = False, 0.0
+        pacing.has_new_snapshot, pacing.not_before = False, 0.0
     cluster.run(0.1)
     cluster.network.sent.clear()
     cluster.ledger.applied.clear()

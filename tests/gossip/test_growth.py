@@ -37,8 +37,12 @@ class GrowingCluster(VirtualCluster):
         self.size += count
         self.hosts, self.topology = hosts_of(self.size), self.graph(self.size)
         self.periods += self.periods[:1] * count
-        agreement = {"seed": "1", "hosts": self.hosts.agreed(self.size), "topology graph": self.topology.digest()}
-        self.agreements[:] = [agreement] * self.size
+        config_fingerprint = {
+            "seed": "1",
+            "hosts": self.hosts.agreed(self.size),
+            "topology graph": self.topology.digest(),
+        }
+        self.agreements[:] = [config_fingerprint] * self.size
         for rank in lines:
             self._absent(rank)
         return lines
@@ -123,7 +127,7 @@ def test_new_lines_come_in_while_the_copies_change_one_after_the_other(order: st
             "n2",
         }
         assert sum("n2" in text and "does not know this node yet" in text for text in texts(cluster, rank)) == 1
-        assert rank in {who for _, who in cluster.adoptions}
+        assert rank in {who for _, who in cluster.state_loads}
     assert cluster.counter("renewed") == cluster.counter("dead") == cluster.counter("unconfirmed") == 0
     kept = [(m.rank, m.session_in, m.session_out) for m in cluster.nodes[0].protocol._node.members if m.rank < 3]
     assert kept == sessions, "nobody has lost a session"
@@ -214,13 +218,13 @@ def test_a_new_node_that_no_peer_knows_waits_beyond_all_timeouts_and_starts_no_r
 # ---- one node --------------------------------------------------------------------------------------------------------
 
 
-def agreement(hosts: HostList, graph: str, lines: int | None = None) -> dict[str, str]:
+def config_fingerprint(hosts: HostList, graph: str, lines: int | None = None) -> dict[str, str]:
     return {"seed": "1", "hosts": hosts.agreed(lines or len(hosts)), "topology graph": graph}
 
 
 def protocol_of(size: int, **options: Any) -> Any:
     hosts = hosts_of(size)
-    return make(size, hosts=hosts, agreement=agreement(hosts, full(size).digest()), **options)
+    return make(size, hosts=hosts, config_fingerprint=config_fingerprint(hosts, full(size).digest()), **options)
 
 
 RUNNING = ReportedState(phase="running", progress=ProcessProgress(updates=5))
@@ -228,10 +232,10 @@ RUNNING = ReportedState(phase="running", progress=ProcessProgress(updates=5))
 
 def test_a_shorter_list_with_other_nodes_is_rejected_with_both_values() -> None:
     protocol = protocol_of(4)
-    other = agreement(hosts_of(3, "x"), full(3).digest())
-    actions = protocol.on_up(b"x", hello(agreement=other), 0.2)
+    other = config_fingerprint(hosts_of(3, "x"), full(3).digest())
+    actions = protocol.on_up(b"x", hello(config_fingerprint=other), 0.2)
     (reject,) = of_type(actions, Reject)
-    assert (reject.code, reject.field) == ("agreement", "hosts")
+    assert (reject.code, reject.field) == ("config_mismatch", "hosts")
     assert (reject.mine, reject.yours) == (hosts_of(4).agreed(3), other["hosts"])
     assert '"hosts"' in fatals(actions)[0].text
 
@@ -246,18 +250,22 @@ def test_a_newcomer_that_is_not_known_and_disagrees_stops() -> None:
 
 
 def test_a_line_beyond_the_senders_own_list_is_rejected_for_good() -> None:
-    (reject,) = of_type(protocol_of(3).on_up(b"x", hello(rank=7, agreement=agreement(hosts_of(5), "")), 0.2), Reject)
+    (reject,) = of_type(
+        protocol_of(3).on_up(b"x", hello(rank=7, config_fingerprint=config_fingerprint(hosts_of(5), "")), 0.2), Reject
+    )
     assert (reject.code, reject.fatal) == ("unknown_line", True)
 
 
 def test_two_lists_that_grew_differently_part_company() -> None:
     """Each has appended another node: the next HELLO shows it, and says both."""
     protocol = protocol_of(2)
-    protocol.on_up(b"x", hello(agreement=agreement(hosts_of(2), full(2).digest())), 0.2)
+    protocol.on_up(b"x", hello(config_fingerprint=config_fingerprint(hosts_of(2), full(2).digest())), 0.2)
     protocol._node.fire(Trigger.RUN_STARTED, 0.3)
     protocol.on_hosts(hosts_of(3), full(3), 0.4)
     strange = parse_hosts("n0 10.0.0.1:5000\nn1 10.0.0.2:5000\nq 10.0.0.3:5000", "x")
-    actions = protocol.on_up(b"x", hello(agreement=agreement(strange, full(3).digest()), condition=RUNNING), 0.5)
+    actions = protocol.on_up(
+        b"x", hello(config_fingerprint=config_fingerprint(strange, full(3).digest()), reported_state=RUNNING), 0.5
+    )
     (reject,) = of_type(actions, Reject)
     assert (reject.field, reject.mine, reject.yours) == ("hosts", hosts_of(3).agreed(3), strange.agreed(3))
     assert not next(iter(protocol._node.members)).established
@@ -266,19 +274,21 @@ def test_two_lists_that_grew_differently_part_company() -> None:
 
 def test_two_graphs_are_compared_once_the_lists_are_equally_long() -> None:
     protocol = protocol_of(2)
-    other = agreement(hosts_of(3), ring(3).digest() + "0")
-    assert of_type(protocol.on_up(b"x", hello(agreement=other), 0.2), Welcome)
+    other = config_fingerprint(hosts_of(3), ring(3).digest() + "0")
+    assert of_type(protocol.on_up(b"x", hello(config_fingerprint=other), 0.2), Welcome)
     protocol._node.fire(Trigger.RUN_STARTED, 0.3)
     asked = of_type(protocol.on_hosts(hosts_of(3), full(3), 0.4), Hello)
-    assert all(message.agreement == agreement(hosts_of(3), full(3).digest()) for message in asked)
-    (reject,) = of_type(protocol.on_up(b"x", hello(agreement=other), 0.5), Reject)
+    assert all(message.config_fingerprint == config_fingerprint(hosts_of(3), full(3).digest()) for message in asked)
+    (reject,) = of_type(protocol.on_up(b"x", hello(config_fingerprint=other), 0.5), Reject)
     assert reject.field == "topology graph"
 
 
 def test_a_moved_node_is_connected_at_its_new_address_unless_there_is_a_session() -> None:
     protocol = protocol_of(3)
-    protocol.on_up(b"x", hello(agreement=agreement(hosts_of(3), full(3).digest())), 0.2)
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=RUNNING), None, 0.3)
+    protocol.on_up(b"x", hello(config_fingerprint=config_fingerprint(hosts_of(3), full(3).digest())), 0.2)
+    protocol.on_down(
+        1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", reported_state=RUNNING), None, 0.3
+    )
     moved = parse_hosts("n0 10.0.0.1:5000\nn1 10.9.9.1:5000\nn2 10.9.9.2:5000", "x")
     actions = protocol.on_hosts(moved, full(3), 2.0)
     assert [action.rank for action in actions if isinstance(action, Disconnect)] == [2]
@@ -288,13 +298,15 @@ def test_a_moved_node_is_connected_at_its_new_address_unless_there_is_a_session(
 
 def test_new_lines_are_connected_and_old_peers_informed() -> None:
     protocol = protocol_of(2)
-    protocol.on_up(b"x", hello(agreement=agreement(hosts_of(2), full(2).digest())), 0.2)
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=RUNNING), None, 0.2)
+    protocol.on_up(b"x", hello(config_fingerprint=config_fingerprint(hosts_of(2), full(2).digest())), 0.2)
+    protocol.on_down(
+        1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", reported_state=RUNNING), None, 0.2
+    )
     actions = protocol.on_hosts(hosts_of(4), full(4), 0.21)
     assert [action.rank for action in actions if isinstance(action, Connect)] == [2, 3]
     told = [action for action in actions if isinstance(action, SendUp) and isinstance(action.message, Hello)]
     assert [action.rank for action in told] == [1, 2, 3]
-    assert {action.message.agreement["hosts"] for action in told} == {hosts_of(4).agreed(4)}  # type: ignore[union-attr]
+    assert {action.message.config_fingerprint["hosts"] for action in told} == {hosts_of(4).agreed(4)}  # type: ignore[union-attr]
 
 
 def test_what_does_not_follow_is_never_taken() -> None:
@@ -308,8 +320,8 @@ def test_what_does_not_follow_is_never_taken() -> None:
 def test_a_key_that_is_appended_speaks_for_its_line() -> None:
     keys = ["a" * 64, "b" * 64, "c" * 64]
     two, three = (parse_hosts("\n".join(f"n{i} 10.0.0.{i + 1}:5000 {keys[i]}" for i in range(n)), "x") for n in (2, 3))
-    protocol = make(2, hosts=two, agreement=agreement(two, full(2).digest()))
-    newcomer = hello(rank=2, agreement=agreement(three, full(3).digest()))
+    protocol = make(2, hosts=two, config_fingerprint=config_fingerprint(two, full(2).digest()))
+    newcomer = hello(rank=2, config_fingerprint=config_fingerprint(three, full(3).digest()))
     (reject,) = of_type(protocol.on_up(b"x", newcomer, 0.1, keys[2]), Reject)
     assert reject.code == "key"
     protocol.on_hosts(three, full(3), 0.2)

@@ -58,9 +58,9 @@ def made(rank: int = 0, budget: int = 1000, run_id: bytes = RUN, incarnation: in
     return table_of(node_state(rank, run_id, incarnation), budget)
 
 
-def resume(record: RunCounts, incarnation: int) -> KnownProcesses:
-    state = node_state(record.rank, b"", incarnation)
-    node = table_of(state, resumed=record)
+def resume(run_counts: RunCounts, incarnation: int) -> KnownProcesses:
+    state = node_state(run_counts.rank, b"", incarnation)
+    node = table_of(state, resumed=run_counts)
     state.run_id = RUN
     node.follow_run()
     return node
@@ -248,8 +248,8 @@ def test_another_runs_progress_is_not_taken_for_the_own() -> None:
 
 def test_a_new_run_counts_from_zero_and_a_resumed_one_continues() -> None:
     run = node_state(run_id=b"", incarnation=2)
-    record = RunCounts(run_id=RUN, rank=0, incarnation=1, counts=((0, 1, 70), (1, 1, 30)))
-    node = table_of(run, resumed=record)
+    run_counts = RunCounts(run_id=RUN, rank=0, incarnation=1, counts=((0, 1, 70), (1, 1, 30)))
+    node = table_of(run, resumed=run_counts)
     run.run_id = RUN
     node.follow_run()
     assert (node.total, set(node.run_record().counts)) == (100, {(0, 0, 70), (0, 2, 0), (1, 1, 30)})

@@ -24,7 +24,7 @@ def state(protocol: Any) -> Any:
     return (
         protocol.phase,
         protocol.run_id,
-        [(m.rank, m.liveness, m.established, m.incarnation, m.condition) for m in protocol._node.members],
+        [(m.rank, m.liveness, m.established, m.incarnation, m.reported_state) for m in protocol._node.members],
     )
 
 
@@ -59,7 +59,7 @@ def test_a_hello_for_another_nodes_line_is_rejected_and_changes_nothing(rank: in
     protocol = keyed()
     protocol.on_up(b"real", hello(1), 0.1, KEYS[1])
     before = state(protocol)
-    actions = protocol.on_up(b"x", hello(rank, incarnation=2**62, agreement={"seed": "other"}), 0.2, key)
+    actions = protocol.on_up(b"x", hello(rank, incarnation=2**62, config_fingerprint={"seed": "other"}), 0.2, key)
     (reject,) = of_type(actions, Reject)
     assert (reject.code, reject.field, reject.fatal) == ("key", "key", True)
     assert reject.mine == (KEYS[rank] if rank < 3 else "(no such line)")
@@ -94,7 +94,7 @@ def test_a_session_is_of_no_use_to_another_key() -> None:
     (welcome,) = of_type(protocol.on_up(b"x", hello(1), 0.1, KEYS[1]), Welcome)
     before = state(protocol)
     messages: list[UpMessage] = [
-        Heartbeat(session=welcome.session, run_id=b"", condition=ALONE),
+        Heartbeat(session=welcome.session, run_id=b"", reported_state=ALONE),
         StateRequest(session=welcome.session),
     ]
     for message in messages:
@@ -122,8 +122,10 @@ def test_messages_of_a_keyed_peer_fill_neither_the_log_nor_the_memory() -> None:
     protocol, _ = alone_with_a_session()
     said = []
     for number in range(100):
-        agreement = {"seed": "1", f"field {number}": "x"}
-        said += warnings(protocol.on_up(b"%d" % number, hello(1, incarnation=9, agreement=agreement), 0.6, None))
+        config_fingerprint = {"seed": "1", f"field {number}": "x"}
+        said += warnings(
+            protocol.on_up(b"%d" % number, hello(1, incarnation=9, config_fingerprint=config_fingerprint), 0.6, None)
+        )
         said += warnings(protocol.on_down(1, Reject(code=f"code {number}", fatal=True), None, 0.6))
     assert len(said) == WARNINGS_MAX
     assert protocol.metrics()["rejects_sent"] == 100

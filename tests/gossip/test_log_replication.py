@@ -10,7 +10,7 @@ import pytest
 from zpala.gossip import codec, log_replication
 from zpala.gossip.events import Chunk, SendDown, SendUp, StepsArrived, ToLearner
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.log_replication import LOGS_MAX, NEWS_INTERVAL_S, LogReplicator
+from zpala.gossip.log_replication import DIGEST_INTERVAL_S, LOGS_MAX, LogReplicator
 from zpala.gossip.membership import Liveness, Member, Membership, NodeState
 from zpala.gossip.messages import (
     COUNT_MAX,
@@ -38,7 +38,7 @@ OLD = LogId(5, 1)  # the log of a process that has ended
 class Node:
     """A node whose steps have two bytes, with sessions to its ``peers``. All its messages pass the codec."""
 
-    def __init__(self, rank: int, peers: Iterable[int], pieces: Iterable[Chunk] = (), held_steps: int = 10**6) -> None:
+    def __init__(self, rank: int, peers: Iterable[int], chunks: Iterable[Chunk] = (), held_steps: int = 10**6) -> None:
         settings = GossipSettings()
         members = Membership(settings)
         for peer in peers:
@@ -47,14 +47,14 @@ class Node:
             members.bind(member, bytes([member.rank]), session=1)
             member.session_out = 1
             member.liveness = Liveness.ALIVE
-            member.condition = ReportedState(phase=Phase.RUNNING)
+            member.reported_state = ReportedState(phase=Phase.RUNNING)
         self.state = NodeState(
             rank=rank, hosts=HOSTS, settings=settings, incarnation=1, members=members, rng=random.Random(0)
         )
         self.store = StepStore(2, held_steps)
         self.logs = LogReplicator(self.state, self.store)
-        for piece in pieces:
-            self.store.add(piece)
+        for chunk in chunks:
+            self.store.add(chunk)
         self._seen = self.store.lengths()
         self.logs.on_round(RoundStatus(OWN_NUMBER))
         self.now = 0.0
@@ -63,7 +63,7 @@ class Node:
     def peer(self, rank: int) -> Member:
         return self.state.members.add(rank)
 
-    def advance(self, seconds: float = NEWS_INTERVAL_S) -> list[SendUp | SendDown]:
+    def advance(self, seconds: float = DIGEST_INTERVAL_S) -> list[SendUp | SendDown]:
         """Lets time pass, takes the steps that have arrived, and returns the node's messages."""
         self.now += seconds
         self.logs.advance(self.now)
@@ -80,23 +80,23 @@ class Node:
     def _read_unseen(self) -> Iterator[Chunk]:
         for log, length in self.store.lengths().items():
             while (seen := self._seen.get(log, 0)) < length:
-                piece, serials = self.store.read(log, seen, 10**6)
-                self._seen[log] = piece.first + len(serials)
-                yield piece
+                chunk, serials = self.store.read(log, seen, 10**6)
+                self._seen[log] = chunk.first + len(serials)
+                yield chunk
 
     def hear(self, rank: int, lengths: Iterable[tuple[LogId, int]], total: int = 0) -> None:
         entries = tuple(LogLength(*entry) for entry in lengths)
-        news = LogDigest(session=1, run_id=b"", rounds=(), lengths=entries, total=total)
-        self.logs.on_news(self.peer(rank), news, self.now)
+        digest = LogDigest(session=1, run_id=b"", rounds=(), lengths=entries, total=total)
+        self.logs.on_digest(self.peer(rank), digest, self.now)
 
-    def receive(self, rank: int, piece: Chunk, digest: int | None = None) -> None:
-        digest = checksum(piece.data) if digest is None else digest
-        header = StepsData(session=1, log=piece.log, first=piece.first, checksum=digest)
-        self.logs.on_data(self.peer(rank), header, memoryview(piece.data), self.now)
+    def receive(self, rank: int, chunk: Chunk, digest: int | None = None) -> None:
+        digest = checksum(chunk.data) if digest is None else digest
+        header = StepsData(session=1, log=chunk.log, first=chunk.first, checksum=digest)
+        self.logs.on_data(self.peer(rank), header, memoryview(chunk.data), self.now)
 
     @property
     def delivered(self) -> list[Chunk]:
-        return [piece for pieces in self.deliveries for piece in pieces]
+        return [chunk for chunks in self.deliveries for chunk in chunks]
 
 
 def talk(*nodes: Node, turns: int = 10, loses_news: bool = False) -> None:
@@ -107,7 +107,7 @@ def talk(*nodes: Node, turns: int = 10, loses_news: bool = False) -> None:
                 target = by_rank[action.rank if isinstance(action, SendUp) else action.link[0]]
                 sender = target.peer(node.state.rank)
                 if isinstance(action.message, LogDigest) and not loses_news:
-                    target.logs.on_news(sender, action.message, target.now)
+                    target.logs.on_digest(sender, action.message, target.now)
                 elif isinstance(action.message, StepsRequest):
                     target.logs.on_request(sender, action.message)
                 elif isinstance(action, SendDown) and isinstance(action.message, StepsData) and action.payload:
@@ -119,42 +119,42 @@ def requests(sent: list[SendUp | SendDown]) -> list[SendUp]:
 
 
 def test_a_new_node_has_all_of_many_logs_in_its_first_delivery() -> None:
-    pieces = [Chunk(LogId(0, number), 0, b"aabb") for number in range(10, 10 + 3 * ENTRIES_SENT_MAX)]
-    old, new = Node(0, [1], pieces), Node(1, [0])
-    talk(old, new, turns=3 * len(pieces))
+    chunks = [Chunk(LogId(0, number), 0, b"aabb") for number in range(10, 10 + 3 * ENTRIES_SENT_MAX)]
+    old, new = Node(0, [1], chunks), Node(1, [0])
+    talk(old, new, turns=3 * len(chunks))
     assert new.now > new.state.settings.exchange_timeout_s
-    assert sorted(new.deliveries[0]) == pieces
+    assert sorted(new.deliveries[0]) == chunks
 
 
 def test_heartbeats_repeat_the_lengths_of_all_logs_in_turn() -> None:
     old, new = Node(0, [1]), Node(1, [0])
     talk(old, new)
-    pieces = [Chunk(LogId(0, number), 0, b"aa") for number in range(10, 10 + 2 * ENTRIES_SENT_MAX)]
-    for piece in pieces:
-        old.receive(1, piece)
+    chunks = [Chunk(LogId(0, number), 0, b"aa") for number in range(10, 10 + 2 * ENTRIES_SENT_MAX)]
+    for chunk in chunks:
+        old.receive(1, chunk)
     old.logs.on_round(RoundStatus(OWN_NUMBER))
     talk(old, new, loses_news=True)
     assert new.delivered == []
     for _ in range(5):  # The fifth is needed because its own log takes a turn, too.
         old.logs.on_heartbeat(has_distant_nodes=False)
         talk(old, new, turns=2 * ENTRIES_SENT_MAX)
-    assert sorted(new.delivered) == pieces
+    assert sorted(new.delivered) == chunks
 
 
 def test_steps_from_its_own_disk_dont_end_the_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_replication, "PAYLOAD_BYTES", 4)
-    piece = Chunk(OLD, 0, b"aabbccddee")
-    old, new = Node(0, [1], [piece]), Node(1, [0], [Chunk(LogId(1, 1), 0, bytes(100))])
+    chunk = Chunk(OLD, 0, b"aabbccddee")
+    old, new = Node(0, [1], [chunk]), Node(1, [0], [Chunk(LogId(1, 1), 0, bytes(100))])
     talk(old, new)
-    assert new.deliveries[0] == [piece]
+    assert new.deliveries[0] == [chunk]
 
 
 def test_a_gap_does_not_end_the_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_replication, "PAYLOAD_BYTES", 4)
-    pieces = [Chunk(OLD, 0, b"aa"), Chunk(OLD, 2, b"ccddeeff")]
-    old, new = Node(0, [1], pieces), Node(1, [0], [Chunk(LogId(1, 1), 0, bytes(100))])
+    chunks = [Chunk(OLD, 0, b"aa"), Chunk(OLD, 2, b"ccddeeff")]
+    old, new = Node(0, [1], chunks), Node(1, [0], [Chunk(LogId(1, 1), 0, bytes(100))])
     talk(old, new)
-    assert new.deliveries[0] == pieces
+    assert new.deliveries[0] == chunks
 
 
 def test_a_false_total_delays_the_first_delivery_only_until_the_timeout() -> None:
@@ -178,8 +178,8 @@ def test_the_steps_on_both_sides_of_a_gap_are_passed_on() -> None:
 
 def test_beyond_the_memory_limit_the_steps_that_came_first_go() -> None:
     second, third = LogId(5, 2), LogId(5, 3)
-    pieces = [Chunk(OLD, 0, b"aabb"), Chunk(second, 0, b"ccddee"), Chunk(third, 0, b"ff")]
-    old, new = Node(0, [1], pieces, held_steps=3), Node(1, [0])
+    chunks = [Chunk(OLD, 0, b"aabb"), Chunk(second, 0, b"ccddee"), Chunk(third, 0, b"ff")]
+    old, new = Node(0, [1], chunks, held_steps=3), Node(1, [0])
     talk(old, new)
     assert sorted(new.deliveries[0]) == [Chunk(OLD, 2, b""), Chunk(second, 1, b"ddee"), Chunk(third, 0, b"ff")]
 
@@ -203,12 +203,12 @@ def test_the_centre_of_a_star_passes_news_on_only_if_its_neighbours_have_distant
     assert 1 not in right.state.rounds
     right.logs.on_heartbeat(has_distant_nodes=True)
     talk(centre, left, right)
-    piece = Chunk(LogId(1, OWN_NUMBER), 0, b"aa")
-    left.store.add(piece)
+    chunk = Chunk(LogId(1, OWN_NUMBER), 0, b"aa")
+    left.store.add(chunk)
     left.logs.on_round(RoundStatus(OWN_NUMBER, learned=80))
     talk(centre, left, right)
     assert right.state.rounds[1].round.learned == 80
-    assert right.delivered == [piece]
+    assert right.delivered == [chunk]
 
 
 # ---- hostile peers ---------------------------------------------------------------------------------------------------
@@ -230,8 +230,8 @@ def test_no_peer_writes_into_the_log_or_the_round_of_this_node() -> None:
     own = LogId(0, OWN_NUMBER)
     node = Node(0, [1], [Chunk(own, 0, b"aa")])
     entries = tuple(RoundEntry(rank, COUNT_MAX, COUNT_MAX, RoundStatus(learned=5)) for rank in (0, len(HOSTS)))
-    news = LogDigest(session=1, run_id=b"", rounds=entries, lengths=(LogLength(own, 9),), total=0)
-    node.logs.on_news(node.peer(1), news, node.now)
+    digest = LogDigest(session=1, run_id=b"", rounds=entries, lengths=(LogLength(own, 9),), total=0)
+    node.logs.on_digest(node.peer(1), digest, node.now)
     assert requests(node.advance()) == []
     node.receive(1, Chunk(own, 1, b"xx"))
     node.advance()

@@ -130,16 +130,16 @@ def test_the_first_ten_updates_neither_stall_nor_are_waited_for() -> None:
 
 
 @pytest.mark.parametrize(
-    "condition",
+    "reported_state",
     [
         ReportedState(phase=Phase.FINISHED, progress=ProcessProgress(updates=50)),
         ReportedState(phase=Phase.JOINING, progress=ProcessProgress(updates=50)),
         ReportedState(phase=Phase.RUNNING, progress=ProcessProgress(updates=50), finish_reason="budget"),
     ],
 )
-def test_no_learner_waits_for_a_node_that_does_not_learn(condition: ReportedState) -> None:
+def test_no_learner_waits_for_a_node_that_does_not_learn(reported_state: ReportedState) -> None:
     membership, member = make()
-    membership.record_progress(member, condition, b"", 0.0)
+    membership.record_progress(member, reported_state, b"", 0.0)
     assert not membership.may_wait_for(member, 0.1)
 
 
@@ -165,7 +165,7 @@ def test_older_news_is_not_taken() -> None:
     membership.record_progress(
         member, ReportedState(phase=Phase.JOINING, progress=ProcessProgress(updates=0)), b"", 0.1
     )
-    assert (member.condition.phase, member.run_id) == (Phase.RUNNING, b"n")
+    assert (member.reported_state.phase, member.run_id) == (Phase.RUNNING, b"n")
 
 
 def test_a_final_exchange_over_a_long_distance_moves_the_node_away_from_all_peers() -> None:

@@ -17,7 +17,7 @@ from zpala.transport.topology_files import load_topology
 
 
 def bridged(topology: Topology, live: set[int]) -> networkx.Graph:
-    return networkx.Graph({rank: topology.bridge(rank, live)[0] for rank in live})
+    return networkx.Graph({rank: topology.repair_peers(rank, live)[0] for rank in live})
 
 
 def subsets(size: int, smallest: int = 1) -> list[set[int]]:
@@ -45,10 +45,10 @@ def test_any_live_nodes_stay_connected_and_need_to_know_only_the_nodes_that_they
         assert networkx.is_connected(bridged(topology, live))
         edges = contracted_edges(topology, live)
         for rank in live:
-            neighbours, missing = topology.bridge(rank, live)
+            neighbours, missing = topology.repair_peers(rank, live)
             assert neighbours == {other for other in live if {rank, other} in edges}
             for belief in (neighbours, set(range(7)) - missing):
-                assert topology.bridge(rank, belief) == (neighbours, missing)
+                assert topology.repair_peers(rank, belief) == (neighbours, missing)
 
 
 def test_a_ring_in_any_order_stays_a_ring_and_a_star_a_star() -> None:

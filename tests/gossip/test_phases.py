@@ -45,7 +45,7 @@ def test_a_state_that_is_loaded_after_a_stop_starts_no_learner() -> None:
     protocol = cluster.nodes[1].protocol
     assert cluster.run(5.0, lambda: protocol._joiner.arrived is not None)
     protocol.on_stop(cluster.now)
-    assert ToLearner(StartTraining()) not in protocol.on_adopted(cluster.now)
+    assert ToLearner(StartTraining()) not in protocol.on_state_loaded(cluster.now)
     assert protocol.phase is Phase.LEAVING
 
 
@@ -64,7 +64,7 @@ def test_a_node_that_is_stopped_during_an_exchange_completes_it() -> None:
     node = cluster.nodes[0]
     assert cluster.run(10.0, lambda: cluster.counter("applied") > 2 and node.exchanges.current is not None)
     node.do(node.protocol.on_stop(cluster.now))
-    assert node.protocol.status(cluster.now).condition.phase == Phase.STOPPING
+    assert node.protocol.status(cluster.now).reported_state.phase == Phase.STOPPING
     cluster.run(1.0)
     assert (node.protocol.phase, node.drained) == (Phase.LEAVING, "leave")
     assert node.endings[-1].reason != "leaving"

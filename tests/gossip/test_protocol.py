@@ -60,7 +60,7 @@ from zpala.gossip.protocol import Protocol
 from zpala.gossip.sessions import WARNINGS_MAX
 from zpala.gossip.settings import GossipSettings
 
-AGREEMENT = {"seed": "1"}
+CONFIG_FINGERPRINT = {"seed": "1"}
 ALONE = ReportedState(phase="waiting")
 STALE = Reject(code="stale_incarnation", field="incarnation", known_incarnation=500)
 
@@ -75,7 +75,7 @@ def make(
     *,
     hosts: HostList | None = None,
     settings: GossipSettings | None = None,
-    agreement: dict[str, str] = AGREEMENT,
+    config_fingerprint: dict[str, str] = CONFIG_FINGERPRINT,
     run_id: bytes = b"",
     memory: TransferBuffers | None = None,
     stoppable: bool = False,
@@ -84,7 +84,7 @@ def make(
     run_id = run_id or (b"nonce..." if rank == 0 else b"another.")
     protocol = Protocol(
         NodeIdentity(rank, incarnation=100, run_id=run_id),
-        ClusterSpec(hosts, full(size), settings or GossipSettings(), agreement),
+        ClusterSpec(hosts, full(size), settings or GossipSettings(), config_fingerprint),
         StopConditions(budget=10**6),
         PriorTraining(),
         memory or TransferBuffers(schema_of(NUMEL), vectors(BUFFERS_MIN), {"parameters": vectors(1)[0]}),
@@ -101,8 +101,8 @@ def hello(rank: int = 1, incarnation: int = 7, **options: Any) -> Hello:
         "node": f"n{rank}",
         "rank": rank,
         "incarnation": incarnation,
-        "agreement": AGREEMENT,
-        "condition": ALONE,
+        "config_fingerprint": CONFIG_FINGERPRINT,
+        "reported_state": ALONE,
     }
     return Hello(**(fields | options))
 
@@ -142,7 +142,7 @@ def test_the_same_hello_on_the_same_link_keeps_the_session_and_on_another_replac
         of_type(protocol.on_up(link, hello(), 0.1 * i), Welcome)[0].session for i, link in enumerate([b"x", b"x", b"y"])
     ]
     assert sessions[0] == sessions[1] != sessions[2]
-    old = protocol.on_up(b"x", Heartbeat(session=sessions[0], run_id=b"", condition=ALONE), 0.5)
+    old = protocol.on_up(b"x", Heartbeat(session=sessions[0], run_id=b"", reported_state=ALONE), 0.5)
     assert of_type(old, Reject) == [Reject(code="no_session")]
 
 
@@ -154,7 +154,9 @@ def test_log_lines_about_unknown_fields_are_limited() -> None:
     said = [
         [
             action
-            for action in protocol.on_up(b"y", hello(agreement={**AGREEMENT, f"field {number}": "1"}), 0.2)
+            for action in protocol.on_up(
+                b"y", hello(config_fingerprint={**CONFIG_FINGERPRINT, f"field {number}": "1"}), 0.2
+            )
             if isinstance(action, LogMessage)
         ]
         for number in range(WARNINGS_MAX + 1)
@@ -165,7 +167,7 @@ def test_log_lines_about_unknown_fields_are_limited() -> None:
 
 def test_a_phase_of_a_later_version_is_no_error() -> None:
     protocol = make(3)
-    assert of_type(protocol.on_up(b"x", hello(condition=ReportedState(phase="hibernating")), 0.2), Welcome)
+    assert of_type(protocol.on_up(b"x", hello(reported_state=ReportedState(phase="hibernating")), 0.2), Welcome)
     assert protocol.phase is Phase.WAITING
 
 
@@ -179,7 +181,9 @@ def test_an_unknown_session_is_rejected() -> None:
 
 def test_an_unknown_session_leads_to_hello() -> None:
     protocol = make()
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=ALONE), None, 0.1)
+    protocol.on_down(
+        1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", reported_state=ALONE), None, 0.1
+    )
     assert of_type(protocol.on_down(1, Reject(code="no_session"), None, 0.5), Hello)
 
 
@@ -208,7 +212,9 @@ def test_a_restart_with_a_clock_that_went_back_raises_its_incarnation_once() -> 
 def test_a_restart_with_a_clock_that_went_back_is_no_twin_although_another_peer_took_it_in() -> None:
     """n1 is new and doesn't know the process before, n2 does."""
     protocol = make()
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=ALONE), None, 0.1)
+    protocol.on_down(
+        1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", reported_state=ALONE), None, 0.1
+    )
     actions = protocol.on_down(2, STALE, None, 0.2)
     assert not fatals(actions)
     assert [message.incarnation for message in of_type(actions, Hello)] == [501, 501], (
@@ -218,7 +224,9 @@ def test_a_restart_with_a_clock_that_went_back_is_no_twin_although_another_peer_
 
 def test_the_older_of_two_live_twins_stops() -> None:
     protocol = make()
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=ALONE), None, 0.1)
+    protocol.on_down(
+        1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", reported_state=ALONE), None, 0.1
+    )
     (fatal,) = fatals(protocol.on_down(1, STALE, None, 5.0))
     assert fatal.exit_code == 8
     assert protocol.deadline() == math.inf
@@ -230,7 +238,7 @@ def test_the_older_of_two_live_twins_stops() -> None:
         (hello(rank=9), "unknown_line"),
         (hello(rank=0, incarnation=100), "self"),
         (hello(rank=0, incarnation=99), "duplicate"),
-        (hello(agreement={"seed": "2"}), "agreement"),
+        (hello(config_fingerprint={"seed": "2"}), "config_mismatch"),
     ],
 )
 def test_refusals(message: Hello, code: str) -> None:
@@ -252,7 +260,7 @@ def test_a_new_node_that_takes_the_line_of_a_running_one_stops_alone() -> None:
 
 
 def test_a_disagreement_names_field_and_values_even_when_one_side_has_no_such_field() -> None:
-    actions = make().on_up(b"x", hello(agreement={"seed": "1", "wire": "f16"}), 0.2)
+    actions = make().on_up(b"x", hello(config_fingerprint={"seed": "1", "wire": "f16"}), 0.2)
     (reject,) = of_type(actions, Reject)
     assert (reject.field, reject.mine, reject.yours) == ("wire", "(not given)", "f16")
     (fatal,) = fatals(actions)
@@ -262,7 +270,7 @@ def test_a_disagreement_names_field_and_values_even_when_one_side_has_no_such_fi
 
 def test_an_answer_from_the_wrong_line_is_no_session() -> None:
     protocol = make()
-    welcome = Welcome(session=5, node="n2", rank=2, incarnation=7, run_id=b"", condition=ALONE)
+    welcome = Welcome(session=5, node="n2", rank=2, incarnation=7, run_id=b"", reported_state=ALONE)
     actions = protocol.on_down(1, welcome, None, 0.1)
     assert any(isinstance(action, LogMessage) and "answers as rank 2" in action.text for action in actions)
     assert not next(iter(protocol._node.members)).established
@@ -270,9 +278,11 @@ def test_an_answer_from_the_wrong_line_is_no_session() -> None:
 
 def test_every_header_that_is_sent_can_be_encoded() -> None:
     """The agreement, the texts and the counters must fit the frames."""
-    agreement = {f"field {i}": "x" * 32 for i in range(20)}
-    protocol = make(agreement=agreement)
-    actions = protocol.start(0.0) + protocol.on_up(b"x", hello(agreement=agreement | {"field 3": "y" * 200}), 0.2)
+    config_fingerprint = {f"field {i}": "x" * 32 for i in range(20)}
+    protocol = make(config_fingerprint=config_fingerprint)
+    actions = protocol.start(0.0) + protocol.on_up(
+        b"x", hello(config_fingerprint=config_fingerprint | {"field 3": "y" * 200}), 0.2
+    )
     for action in actions:
         if isinstance(action, SendUp | SendDown):
             encode(action.message)
@@ -286,12 +296,14 @@ def alone_with_a_session(**options: Any) -> tuple[Protocol, int]:
     protocol = make(2, **options)
     welcome = of_type(protocol.on_up(b"x", hello(), 0.1), Welcome)[0]
     waiting = ReportedState(phase="waiting")
-    protocol.on_down(1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", condition=waiting), None, 0.2)
+    protocol.on_down(
+        1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", reported_state=waiting), None, 0.2
+    )
     protocol.on_state_captured(StateCaptured(state_id=1, version=0, optimizer_steps=0), 0.3)
     running = Heartbeat(
         session=welcome.session,
         run_id=b"nonce...",
-        condition=ReportedState(phase="running", progress=ProcessProgress(updates=20)),
+        reported_state=ReportedState(phase="running", progress=ProcessProgress(updates=20)),
     )
     protocol.on_up(b"x", running, 0.4)
     assert protocol.phase == "running"
@@ -338,7 +350,7 @@ def test_a_peer_that_enters_another_run_loses_its_session() -> None:
     heartbeat = Heartbeat(
         session=session,
         run_id=b"younger.",
-        condition=ReportedState(phase="running", progress=ProcessProgress(updates=21)),
+        reported_state=ReportedState(phase="running", progress=ProcessProgress(updates=21)),
     )
     protocol.on_up(b"x", heartbeat, 0.7)
     assert of_type(protocol.on_up(b"x", heartbeat, 0.8), Reject) == [Reject(code="no_session")]
@@ -361,7 +373,9 @@ def test_a_bad_frame_is_counted_logged_sometimes_and_answered() -> None:
 
 def test_leave_of_an_older_process_is_ignored() -> None:
     protocol, _ = alone_with_a_session()
-    protocol.on_down(1, Welcome(session=6, node="n1", rank=1, incarnation=8, run_id=b"", condition=ALONE), None, 0.6)
+    protocol.on_down(
+        1, Welcome(session=6, node="n1", rank=1, incarnation=8, run_id=b"", reported_state=ALONE), None, 0.6
+    )
     protocol.on_down(1, Leave(session=5, reason="stop"), None, 0.7)
     assert protocol.metrics()["left"] == 0
     protocol.on_down(1, Leave(session=6, reason="stop"), None, 0.8)
@@ -425,12 +439,12 @@ def test_stop_ends_the_process_once_in_any_phase_before_the_end() -> None:
     for protocol in (waiting, running):
         phase = protocol.phase
         answers = [protocol.on_up(b"z", Stop(node="n0"), 0.6) for _ in range(3)]
-        assert [of_type(answer, Status)[0].condition.phase for answer in answers] == [phase] * 3
+        assert [of_type(answer, Status)[0].reported_state.phase for answer in answers] == [phase] * 3
         assert [Terminate() in answer for answer in answers] == [True, False, False]
     finished, _ = alone_with_a_session(stoppable=True)
     finished.on_finished("budget", 0.6)
     actions = finished.on_up(b"z", Stop(node="n0"), 0.7)
-    assert of_type(actions, Status)[0].condition.phase == "finished"
+    assert of_type(actions, Status)[0].reported_state.phase == "finished"
     assert Terminate() not in actions, "its exit status stays 0"
 
 
@@ -472,7 +486,7 @@ def test_the_steps_of_an_unfinished_rollout_are_shown_but_use_no_budget() -> Non
     actions = protocol.on_progress(ProcessProgress(env_steps=80), 2 * 10**6, 0.6)
     actions += protocol.on_up(b"z", StatusQuery(), 0.7)
     (status,) = of_type(actions, Status)
-    assert (status.condition.progress.env_steps, status.condition.finish_reason) == (80 + 2 * 10**6, "")
+    assert (status.reported_state.progress.env_steps, status.reported_state.finish_reason) == (80 + 2 * 10**6, "")
 
 
 def test_a_peer_leaves_once() -> None:
@@ -483,11 +497,11 @@ def test_a_peer_leaves_once() -> None:
 
 def test_counters_are_merged_by_maximum_and_end_the_run() -> None:
     protocol, session = alone_with_a_session()
-    condition = ReportedState(phase="running", progress=ProcessProgress(updates=21))
+    reported_state = ReportedState(phase="running", progress=ProcessProgress(updates=21))
 
     def beat(steps: int, now: float) -> list[Any]:
         digest = (ProcessEntry(1, 7, steps), ProcessEntry(5, 3, 10))
-        heartbeat = Heartbeat(session=session, run_id=b"nonce...", condition=condition, processes=digest)
+        heartbeat = Heartbeat(session=session, run_id=b"nonce...", reported_state=reported_state, processes=digest)
         return protocol.on_up(b"x", heartbeat, now)
 
     beat(700_000, 0.6)
@@ -501,7 +515,7 @@ def test_steps_of_another_run_do_not_count(run_id: bytes, phase: str) -> None:
     """A newcomer has heard of yesterday's run and tells of it before it joins today's."""
     protocol, session = alone_with_a_session()
     digest = (ProcessEntry(5, 3, 10**9),)
-    foreign = Heartbeat(session=session, run_id=run_id, condition=ReportedState(phase=phase), processes=digest)
+    foreign = Heartbeat(session=session, run_id=run_id, reported_state=ReportedState(phase=phase), processes=digest)
     sent = views(protocol.on_up(b"x", foreign, 0.6) + protocol.on_timer(2.0))
     assert sent
     assert not any(view.finish_reason or view.other_env_steps for view in sent)
@@ -511,11 +525,11 @@ def test_what_was_heard_of_a_run_that_could_not_be_joined_is_forgotten() -> None
     protocol, running = make(rank=1), ReportedState(phase="running", progress=ProcessProgress(updates=30))
     protocol.start(0.0)
     old: dict[str, Any] = {"rank": 0, "incarnation": 7, "run_id": b"old run."}
-    (welcome,) = of_type(protocol.on_up(b"x", hello(**old, condition=running), 0.1), Welcome)
-    protocol.on_down(0, Welcome(session=5, node="n0", condition=running, **old), None, 0.2)
+    (welcome,) = of_type(protocol.on_up(b"x", hello(**old, reported_state=running), 0.1), Welcome)
+    protocol.on_down(0, Welcome(session=5, node="n0", reported_state=running, **old), None, 0.2)
     assert protocol.run_id == b"old run."
     heartbeat = Heartbeat(
-        session=welcome.session, run_id=b"old run.", condition=running, processes=(ProcessEntry(0, 7, 999),)
+        session=welcome.session, run_id=b"old run.", reported_state=running, processes=(ProcessEntry(0, 7, 999),)
     )
     protocol.on_up(b"x", heartbeat, 0.4)
     assert protocol._known.total == 999
@@ -562,7 +576,7 @@ def test_only_urgent_offers_need_no_snapshot_and_no_cpu_time_but_all_wait_for_th
     pacing = OfferRateLimit(0.2)
     pacing.not_before = 5.02
     assert (pacing.ready_at(urgent=False), pacing.ready_at(urgent=True)) == (math.inf, 5.02)
-    pacing.news = True
+    pacing.has_new_snapshot = True
     assert pacing.ready_at(urgent=False) == 5.02
     pacing.cost(600.0, 1.0)
     assert (pacing.ready_at(urgent=False), pacing.ready_at(urgent=True)) == (1.0 + DEBT_S, 5.02)
@@ -571,7 +585,7 @@ def test_only_urgent_offers_need_no_snapshot_and_no_cpu_time_but_all_wait_for_th
 def test_gossip_takes_no_more_than_its_share() -> None:
     share, cost_s = 0.2, 0.01
     pacing = OfferRateLimit(share)
-    pacing.news = True
+    pacing.has_new_snapshot = True
     now, spent_s = 0.0, 0.0
     while now < 20.0:
         pacing.cost(cost_s, now)

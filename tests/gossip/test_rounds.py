@@ -15,7 +15,7 @@ from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
 
 PERIOD_S = 1.0  # about the duration of a round
-COLUMNS = 2
+SLOTS = 2
 both_modes = pytest.mark.parametrize("is_off_policy", [False, True], ids=["on-policy", "off-policy"])
 
 
@@ -29,7 +29,7 @@ def running(periods: list[float], topology: Topology | None = None, **training: 
         topology=topology,
         periods=periods,
         start_times=[0.37 * rank for rank in range(size)],
-        training=Training(**{"columns": [COLUMNS] * size, **training}),
+        training=Training(**{"slots": [SLOTS] * size, **training}),
     )
     cluster.run(4.0)
     assert cluster.all_started()
@@ -45,7 +45,7 @@ def made_within(cluster: VirtualCluster, seconds: float) -> list[int]:
 
 
 def copiers(cluster: VirtualCluster, since: float) -> set[int]:
-    return {rank for when, rank in cluster.adoptions if when >= since}
+    return {rank for when, rank in cluster.state_loads if when >= since}
 
 
 def last_batches(learner: RoundLearner, count: int) -> list[set[int]]:
@@ -64,7 +64,7 @@ def test_every_node_learns_from_every_step_in_equal_batches(topology: Topology |
     for learner in cluster.round_learners():
         assert made <= learner.lineage
         assert last_batches(learner, 2)[0] in last_batches(cluster.round_learners()[0], 3)
-        assert len(learner.batches[-1]) == 5 * COLUMNS * STEPS_PER_PERIOD
+        assert len(learner.batches[-1]) == 5 * SLOTS * STEPS_PER_PERIOD
         assert learner.timeouts == 0
 
 
@@ -105,7 +105,7 @@ def test_a_learner_that_hangs_costs_one_wait_and_then_copies_a_state(topology: T
     hanging.wake()
     cluster.run(3.0)
     assert copiers(cluster, woke_at) == {3}
-    assert abs(hanging.version - healthy[0].version) <= hanging.way.size
+    assert abs(hanging.version - healthy[0].version) <= hanging.strategy.size
     added = [exchange for node in cluster.nodes for exchange in node.endings if exchange.added]
     assert all(exchange.snapshot and exchange.snapshot.version == exchange.peer_version for exchange in added)
     assert cluster.problems() == []
@@ -153,7 +153,7 @@ def test_after_a_partition_the_model_with_more_env_steps_is_copied_not_that_with
 
 @pytest.mark.slow
 def test_after_a_partition_the_nodes_return_to_equal_batches() -> None:
-    cluster = running([PERIOD_S] * 3, columns=[4] * 3)
+    cluster = running([PERIOD_S] * 3, slots=[4] * 3)
     first, _, lone = cluster.round_learners()
     cluster.network.partition([0, 1], [2])
     cluster.run(6.0)
@@ -169,12 +169,12 @@ def test_a_slow_learner_keeps_simulating_and_copies_its_peer_until_that_dies(is_
     cluster = running([PERIOD_S] * 2, is_off_policy=is_off_policy)
     fast, slow = cluster.round_learners()
     slow.learning_s = 4 * PERIOD_S
-    assert cluster.run(20.0, lambda: slow.way.follows)
+    assert cluster.run(20.0, lambda: slow.strategy.follows)
     updates = slow.updates
     fast_steps, slow_steps = made_within(cluster, 15.0)
     assert slow_steps >= 0.9 * fast_steps > 100
     assert slow.updates == updates
-    assert 0 <= fast.version - slow.version <= fast.way.size
+    assert 0 <= fast.version - slow.version <= fast.strategy.size
     cluster.kill(0)
     made_within(cluster, 15.0)
     assert slow.updates >= updates + 2

@@ -245,7 +245,7 @@ def test_the_last_learner_stays_for_a_peer_that_copies_it_and_has_not_heard_of_t
     cluster.run(0.1)
     if has_trained:
         copier.protocol._startup.rejoin(None, cluster.now)
-    assert cluster.run(10.0, lambda: any(peer.condition.phase in COPYING for peer in donor.protocol._node.members))
+    assert cluster.run(10.0, lambda: any(peer.reported_state.phase in COPYING for peer in donor.protocol._node.members))
     donor.learner.finish_reason = "target"
     drained(cluster, 20.0)
     assert [node.drained for node in cluster.nodes] == ["drained"] * 2

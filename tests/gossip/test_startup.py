@@ -24,7 +24,7 @@ WAITING, JOINING, RUNNING, FINISHED = Phase.WAITING, Phase.JOINING, Phase.RUNNIN
 
 
 def peer(rank: int, phase: Phase, run_id: bytes, version: int = 0) -> Member:
-    return Member(rank=rank, run_id=run_id, condition=ReportedState(phase=phase, version=version))
+    return Member(rank=rank, run_id=run_id, reported_state=ReportedState(phase=phase, version=version))
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_all_nodes_start_together_with_the_lowest_lines_parameters(order: tuple[
     one_run(cluster)
     assert cluster.nodes[0].protocol.run_id[4] == 0  # that byte is the leader's line
     assert max(map(when_running, cluster.nodes)) - min(map(when_running, cluster.nodes)) < 0.1
-    assert sorted(rank for _, rank in cluster.adoptions) == [1, 2]
+    assert sorted(rank for _, rank in cluster.state_loads) == [1, 2]
     for node in cluster.nodes:
         np.testing.assert_array_equal(node.learner.vector, first)
 
@@ -89,17 +89,17 @@ def test_a_welcome_that_a_heartbeat_has_overtaken_does_not_take_a_peer_out_of_th
     assert cluster.run(5.0, cluster.all_started)
     node = cluster.nodes[1]
     peer = node.membership.get(0)
-    before = peer.run_id, peer.condition
+    before = peer.run_id, peer.reported_state
     late = Welcome(
         session=peer.session_out,
         node="n0",
         rank=0,
         incarnation=peer.incarnation,
         run_id=b"",
-        condition=ReportedState(phase=WAITING.value),
+        reported_state=ReportedState(phase=WAITING.value),
     )
     node.do(node.protocol.on_down(0, late, None, cluster.now))
-    assert (peer.run_id, peer.condition) == before
+    assert (peer.run_id, peer.reported_state) == before
 
 
 def test_after_the_timeout_it_starts_with_the_connected_nodes_and_logs_it() -> None:
@@ -160,7 +160,7 @@ def test_a_cluster_of_sixteen_starts_within_a_second() -> None:
 
 def test_two_waiting_nodes_that_disagree_both_stop_and_name_field_and_values() -> None:
     cluster = VirtualCluster(2, 8)
-    cluster.nodes[1].protocol._sessions.agreement["seed"] = "2"
+    cluster.nodes[1].protocol._sessions.config_fingerprint["seed"] = "2"
     cluster.run(2.0)
     for node, mine, theirs in ((cluster.nodes[0], "1", "2"), (cluster.nodes[1], "2", "1")):
         assert node.fatal is not None
@@ -171,7 +171,7 @@ def test_two_waiting_nodes_that_disagree_both_stop_and_name_field_and_values() -
 
 def test_a_running_node_only_mentions_a_newcomer_that_disagrees() -> None:
     cluster = VirtualCluster(3, 9, settings=GossipSettings(wait_for=2), start_times=[0.0, 0.0, 3.0])
-    cluster.nodes[2].protocol._sessions.agreement["topology"] = "other"
+    cluster.nodes[2].protocol._sessions.config_fingerprint["topology"] = "other"
     cluster.run(5.0)
     assert cluster.nodes[2].fatal is not None
     assert cluster.nodes[2].fatal.exit_code == 2
@@ -212,7 +212,9 @@ def test_a_young_run_does_not_join_one_that_began_long_ago(older_s: int, joins: 
     assert protocol.phase is RUNNING
     other = (began - older_s).to_bytes(4) + b"them"
     protocol.on_up(
-        b"x", hello(run_id=other, condition=ReportedState(phase="running", progress=ProcessProgress(updates=500))), 61.0
+        b"x",
+        hello(run_id=other, reported_state=ReportedState(phase="running", progress=ProcessProgress(updates=500))),
+        61.0,
     )
     assert (protocol.run_id == other) is joins
 
@@ -271,7 +273,7 @@ def test_all_nodes_get_the_first_state_although_the_run_begins_before_their_last
     def record(source: int, target: int, message: object) -> bool:
         if isinstance(message, StateData):
             states.append(message)
-        elif isinstance(message, Hello | Welcome) and message.condition.version > 0:
+        elif isinstance(message, Hello | Welcome) and message.reported_state.version > 0:
             late_handshakes.append(message)
         return False
 

@@ -171,7 +171,7 @@ def test_a_donor_that_dies_in_the_middle_is_replaced_by_the_next() -> None:
     cluster.kill(donor.rank)
     assert cluster.run(20.0, lambda: late.learner.state == "learning")
     assert late.protocol.metrics()["adoption_failures"] >= 1
-    assert len(cluster.adoptions) >= 1
+    assert len(cluster.state_loads) >= 1
     assert late.learner.slot[0] == 10.0
 
 
@@ -192,7 +192,7 @@ def test_a_damaged_part_is_rejected_and_the_next_donor_asked(part: int) -> None:
     late = cluster.nodes[2]
     assert damaged == 1
     assert late.protocol.metrics()["adoption_rejected"] == 1
-    assert [rank for _, rank in cluster.adoptions].count(2) == 1
+    assert [rank for _, rank in cluster.state_loads].count(2) == 1
     assert late.learner.slot[0] == 10.0
     assert np.abs(late.learner.vector - cluster.nodes[0].learner.vector).max() < 0.5
 

@@ -64,8 +64,8 @@ def test_gaps_overlaps_and_empty_or_oversized_pieces_are_held_as_in_a_list(capac
             near_end = max(0, plain.lengths[log] + rng.randint(-capacity - 2, 2))
             bytes_max = rng.choice((0, 2 * STEP_BYTES, 4 * STEP_BYTES - 1, 10**6))
             for first in (0, near_end, COUNT_MAX):
-                piece, serials = store.read(log, first, bytes_max)
-                assert (piece, serials.tolist()) == plain.read(log, first, bytes_max)
+                chunk, serials = store.read(log, first, bytes_max)
+                assert (chunk, serials.tolist()) == plain.read(log, first, bytes_max)
     assert store.count > 3 * capacity
 
 
@@ -78,11 +78,11 @@ def test_requests_and_rejected_pieces_leave_no_trace() -> None:
     assert not store._indices
 
 
-@pytest.mark.parametrize("pieces_per_log", [1, 100, 1000])
-def test_the_indices_take_no_more_than_their_share_of_memory(pieces_per_log: int) -> None:
+@pytest.mark.parametrize("chunks_per_log", [1, 100, 1000])
+def test_the_indices_take_no_more_than_their_share_of_memory(chunks_per_log: int) -> None:
     store = StepStore(1, 100_000)
     for number in range(1000):
-        log = LogId(0, number // pieces_per_log % 10)
+        log = LogId(0, number // chunks_per_log % 10)
         store.add(Chunk(log, store.length(log) + 1, bytes(1000)))
         arrays = [array for index in store._indices.values() for array in (index.positions, index.serials)]
         assert sum(map(sys.getsizeof, arrays)) <= INDEX_BYTES * store.capacity

@@ -42,9 +42,9 @@ class Recorder(A2C):
         self._record("update")
         return statistics
 
-    def adopted(self) -> None:
-        self._record("adopted")
-        super().adopted()
+    def state_loaded(self) -> None:
+        self._record("state_loaded")
+        super().state_loaded()
 
     def count(self, name: str) -> int:
         return sum(call.name == name for call in self.calls)

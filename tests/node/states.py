@@ -14,10 +14,10 @@ from zpala.rl.learning.algorithm import Algorithm
 class State:
     """Has the ``training`` state, and the parts that own its entries."""
 
-    def __init__(self, config: Config, algorithm: Algorithm, way: Strategy) -> None:
-        self.way = way
-        self.report = MetricsAggregator(way.progress, 1, 1.0, 0.0)
+    def __init__(self, config: Config, algorithm: Algorithm, strategy: Strategy) -> None:
+        self.strategy = strategy
+        self.report = MetricsAggregator(strategy.progress, 1, 1.0, 0.0)
         self.callbacks = Callbacks(config.run.callbacks)
         self.simulators = EnvironmentStates(is_new=True)
-        self.run = RunState(way.progress, self.callbacks)
-        self.training = training_state(algorithm, way, self.report, self.callbacks, self.simulators, self.run)
+        self.run = RunState(strategy.progress, self.callbacks)
+        self.training = training_state(algorithm, strategy, self.report, self.callbacks, self.simulators, self.run)

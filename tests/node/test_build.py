@@ -18,7 +18,7 @@ from zpala.errors import ConfigError
 from zpala.gossip.codec import UP_MAX
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import ENTRIES_SENT_MAX, WORD_MAX
-from zpala.node.setup.build import agreement, check_parts, create_algorithm
+from zpala.node.setup.build import check_parts, config_fingerprint, create_algorithm
 from zpala.node.setup.experience import open_log
 from zpala.node.setup.preflight import check_environment
 from zpala.node.state.averaged_model import NodeModel
@@ -55,9 +55,9 @@ def agreed(name: str = "a2c", **settings: dict[str, object]) -> dict[str, str]:
     spec = specification(config.environment)
     algorithm = create_algorithm(config, spec, 0, torch.device("cpu"))
     schema = NodeModel(TrainingState(algorithm)).schema
-    way = open_log(config, spec, algorithm, columns=config.environment.num_envs).way
+    strategy = open_log(config, spec, algorithm, slots=config.environment.num_envs).strategy
     hosts = parse_hosts(HOSTS, "hosts.txt")
-    return dict(agreement(config, spec, algorithm.network, schema, hosts, load_topology("full", 2), way))
+    return dict(config_fingerprint(config, spec, algorithm.network, schema, hosts, load_topology("full", 2), strategy))
 
 
 @pytest.mark.parametrize("name", sorted(ALGORITHMS))
@@ -67,7 +67,7 @@ def test_another_algorithm_is_another_agreement(name: str) -> None:
     assert found["algorithm"] == name
     others = (
         {"algorithm"}
-        if ALGORITHMS[name].NEEDS.heads == ALGORITHMS["a2c"].NEEDS.heads
+        if ALGORITHMS[name].CAPABILITIES.heads == ALGORITHMS["a2c"].CAPABILITIES.heads
         else {"algorithm", "network", "layout"}
     )
     if name in ("ppo", "dqn", "sac"):  # They share their steps.

@@ -22,9 +22,9 @@ from zpala.environments.adapters.instances import Instance
 from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.environments.wrapping.attributes import AttributeOverride
 from zpala.experience.log import ExperienceLog
-from zpala.experience.steps import COLUMN, NEXT, STEP
+from zpala.experience.steps import NEXT, SLOT, STEP
 from zpala.experience.strategies import strategy
-from zpala.experience.strategies.pending_steps import ALL_COLUMNS
+from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.gossip.events import Chunk, ClusterView, DeltaQueued
 from zpala.gossip.messages import LogId, RoundStatus
 from zpala.node.loop import collectors
@@ -120,7 +120,7 @@ class Node:
         self.algorithm = algorithm
         self.log = log
         self.link = Idle()
-        updates = Updater(algorithm, MetricsAggregator(log.way.progress, 1, 1.0, 0.0), Path("faults"))
+        updates = Updater(algorithm, MetricsAggregator(log.strategy.progress, 1, 1.0, 0.0), Path("faults"))
         self.collector = build_collector(config, updates, log)
 
     def attach(self, pool: Pool) -> None:
@@ -129,9 +129,9 @@ class Node:
 
     def rollouts(self, count: int) -> Iterator[Rollout]:
         for _ in range(count):
-            self.log.way.begin_round(self.link)
+            self.log.strategy.begin_round(self.link)
             rollout, batch = self.collector.collect(self.link, lambda: None)
-            self.log.way.commit(batch, self.link, 0.0)
+            self.log.strategy.commit(batch, self.link, 0.0)
             yield rollout
 
 
@@ -145,7 +145,7 @@ def node_for(algorithm_name: str, **settings: object) -> Node:
     config = load_config(None, given | {name.replace("__", "."): value for name, value in settings.items()})
     spec = environment_spec(f"{__name__}:Numbered")
     algorithm = create_algorithm(config, spec, 0, torch.device("cpu"))
-    log = open_log(config, spec, algorithm, columns=len(STEP_S))
+    log = open_log(config, spec, algorithm, slots=len(STEP_S))
     return Node(config, algorithm, log)
 
 
@@ -335,9 +335,11 @@ def test_collectors_take_over_from_each_other_in_the_middle_of_episodes(monkeypa
                 for (t, n), number, step in steps_of(rollout):
                     seen.append((number, step))
                     check_step(rollout, t, n, envs[number], step)
-    assert len(set(seen)) == len(seen) == node.log.way.progress.learned == 8 * NUM_STEPS * len(STEP_S)
+    assert len(set(seen)) == len(seen) == node.log.strategy.progress.learned == 8 * NUM_STEPS * len(STEP_S)
     assert (
-        node.log.way.progress.env_steps == node.log.way.steps.lengths.total() == sum(len(env.actions) for env in envs)
+        node.log.strategy.progress.env_steps
+        == node.log.strategy.steps.lengths.total()
+        == sum(len(env.actions) for env in envs)
     )
 
 
@@ -375,20 +377,20 @@ def test_stacked_frames_of_uneven_environments_are_stored_about_once(monkeypatch
     spec = EnvironmentSpec("Frames", (4, 8, 8), np.dtype(np.uint8), Discrete(2), 4, True, "frames")
     config = load_config(None, {"algorithm.name": f"{__name__}:OwnUpdate", "environment.num_envs": 8})
     algorithm = create_algorithm(config, environment_spec("CartPole-v1"), 0, torch.device("cpu"))
-    log = open_log(config, spec, algorithm, columns=8)
+    log = open_log(config, spec, algorithm, slots=8)
     rollout = Rollout(spec, 4, 8)
     replay = FrameReplayBuffer(spec, 4000, 8)
     rng = np.random.default_rng(0)
     ends = rng.uniform(0.7, 1.3, (250, 8)).cumsum(axis=0)
     for step, column in zip(*np.unravel_index(ends.argsort(axis=None), ends.shape), strict=True):
         record = np.zeros(1, log.format.dtype)
-        record[COLUMN], record[STEP] = column, step
+        record[SLOT], record[STEP] = column, step
         for name, first in (("observations", step), (NEXT, step + 1)):
             record[name][0, :, 0, 0], record[name][0, :, 0, 1] = first + np.arange(4), column
         log.append(record, is_new=True)
-        if log.way.is_full:
-            log.pack(batch := log.way.batch(), lambda rows, columns: rollout)
-            log.way.commit(batch, Idle(), 0.0)
+        if log.strategy.is_full:
+            log.pack(batch := log.strategy.batch(), lambda rows, columns: rollout)
+            log.strategy.commit(batch, Idle(), 0.0)
             replay.add(rollout)
     assert len(replay) > 1900
     assert replay._frame_count < 1.15 * len(replay)
@@ -412,10 +414,10 @@ def test_the_buffer_of_large_images_gets_the_steps_of_a_copied_model_once(monkey
         log.receive()
 
     def copy_model(learned: int) -> None:
-        log.way.load_marks({"learned": learned, "logs": [(peer, {ALL_COLUMNS: learned})]})
+        log.strategy.load_offsets({"learned": learned, "logs": [(peer, {ALL_SLOTS: learned})]})
 
     copy_model(5)  # The buffer of a checkpoint has these steps.
-    log.way.join(node.link)
+    log.strategy.join(node.link)
     receive(0, 20)
     copy_model(30)
     receive(20, 40)  # Ten of these arrive after the model that has learned from them.

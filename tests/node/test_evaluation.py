@@ -30,7 +30,7 @@ from zpala.runs.checkpoints import (
     load_checkpoint,
 )
 from zpala.runs.directory import NodeDirectory
-from zpala.runs.manifest import make_record
+from zpala.runs.manifest import make_manifest
 from zpala.system.child_process import start_fork_server
 
 
@@ -117,7 +117,7 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
             },
         )
         folder = CheckpointFolder(directory.checkpoints_path, node)
-        made.append(Evaluator(config, make_record(config, None), directory, 0, folder, model))
+        made.append(Evaluator(config, make_manifest(config, None), directory, 0, folder, model))
         return made[-1]
 
     yield factory

@@ -19,10 +19,10 @@ from tests.environments.pools import environment_spec
 from tests.rl.rollouts import spec as spec_with
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
-from zpala.experience.files import PIECE_BYTES, LogFileHeader, LogWriter, fields_of
+from zpala.experience.files import CHUNK_BYTES, LogFileHeader, LogWriter, fields_of
 from zpala.experience.log import ExperienceLog
-from zpala.experience.steps import COLUMN, STEP, VERSION, StepFormat
-from zpala.experience.strategies.pending_steps import ALL_COLUMNS
+from zpala.experience.steps import SLOT, STEP, VERSION, StepFormat
+from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.gossip.events import Chunk
 from zpala.gossip.messages import LogId
 from zpala.gossip.store import StepStore
@@ -38,7 +38,7 @@ def log_for(
     spec = environment_spec(env)
     algorithm = create_algorithm(config, spec, 0, torch.device("cpu"))
     rank = 0 if node is None else int(node.name[1:])
-    return open_log(config, spec, algorithm, columns=16, rank=rank, hosts=2, node=node, task=task)
+    return open_log(config, spec, algorithm, slots=16, rank=rank, hosts=2, node=node, task=task)
 
 
 def store_of(log: ExperienceLog) -> StepStore:
@@ -55,7 +55,7 @@ def store_of(log: ExperienceLog) -> StepStore:
     ],
 )
 def test_a_piece_is_longer_than_its_returns_and_its_memory_reach(settings: dict[str, object], shortest: int) -> None:
-    assert log_for(settings).way.rules.shortest == shortest
+    assert log_for(settings).strategy.settings.shortest == shortest
 
 
 @pytest.mark.parametrize(
@@ -70,15 +70,15 @@ def test_a_piece_is_longer_than_its_returns_and_its_memory_reach(settings: dict[
 def test_each_node_learns_from_its_own_steps(
     caplog: pytest.LogCaptureFixture, settings: dict[str, object], warning: str
 ) -> None:
-    assert not log_for(settings).way.SHARES_STEPS
+    assert not log_for(settings).strategy.SHARES_STEPS
     assert (warning in caplog.text) if warning else not caplog.text
 
 
 @pytest.mark.slow
 def test_a_batch_of_images_is_exchanged_only_on_request(caplog: pytest.LogCaptureFixture) -> None:
-    assert not log_for({}, "ALE/Pong-v5").way.SHARES_STEPS
+    assert not log_for({}, "ALE/Pong-v5").strategy.SHARES_STEPS
     assert "needs more env_steps: a batch has 231 MB" in caplog.text  # 16 x 256 steps with 2 x 4 x 84 x 84 bytes
-    assert log_for({"gossip.max_batch_mb": 240}, "ALE/Pong-v5").way.SHARES_STEPS
+    assert log_for({"gossip.max_batch_mb": 240}, "ALE/Pong-v5").strategy.SHARES_STEPS
 
 
 @pytest.mark.parametrize(
@@ -128,8 +128,8 @@ def test_a_node_reads_only_the_newest_steps_that_fit_into_its_memory(tmp_path: P
     assert log.writer is not None
     log.writer.close()
     read_earlier_steps(log, load_config(None, settings), tmp_path / "n0", "")
-    pieces = [store_of(log).read(log_id, 0, 10**9)[0] for log_id in store_of(log).lengths()]
-    read_mb = [sum(len(piece.data) for piece in pieces if piece.log.rank == rank) / 1e6 for rank in range(3)]
+    chunks = [store_of(log).read(log_id, 0, 10**9)[0] for log_id in store_of(log).lengths()]
+    read_mb = [sum(len(chunk.data) for chunk in chunks if chunk.log.rank == rank) / 1e6 for rank in range(3)]
     assert read_mb == pytest.approx([1.2, 0.0, 0.8], abs=0.001)
 
 
@@ -147,9 +147,9 @@ def test_a_node_leaves_room_for_the_newest_steps_of_other_machines(tmp_path: Pat
     assert log.writer is not None
     log.writer.close()
     read_earlier_steps(log, load_config(None, settings), tmp_path / "n0", "")
-    piece, _ = store_of(log).read(earlier.way.log, 0, 10**9)
-    assert steps.tobytes().endswith(piece.data)
-    assert 0 <= len(piece.data) - capacity // 4 * steps.itemsize <= PIECE_BYTES
+    chunk, _ = store_of(log).read(earlier.strategy.log, 0, 10**9)
+    assert steps.tobytes().endswith(chunk.data)
+    assert 0 <= len(chunk.data) - capacity // 4 * steps.itemsize <= CHUNK_BYTES
 
 
 def test_an_algorithm_with_its_own_update_fills_its_own_replay_buffer() -> None:
@@ -169,7 +169,7 @@ def test_the_bytes_of_an_observation_decide_whether_it_is_logged(
     )
     spec = spec_with(shape)
     algorithm = create_algorithm(config, spec, 0, torch.device("cpu"))
-    log = open_log(config, spec, algorithm, columns=1, node=tmp_path)
+    log = open_log(config, spec, algorithm, slots=1, node=tmp_path)
     if log.writer is not None:
         log.writer.close()
     assert (log.writer is not None) == (log.replay is not None) == has_log
@@ -189,7 +189,7 @@ def test_resuming_a_full_log_needs_little_more_memory_than_was_checked(
     spec = spec_with((floats,))
     steps = np.zeros(int(1.3 * capacity), StepFormat(spec, {}).dtype)
     steps[VERSION] = np.arange(len(steps))
-    steps[STEP], steps[COLUMN] = np.divmod(steps[VERSION], 8)
+    steps[STEP], steps[SLOT] = np.divmod(steps[VERSION], 8)
     logs = [LogId(rank, 1 + rank) for rank in range(nodes)]
     for log_id in logs:
         node = tmp_path / f"n{log_id.rank}"
@@ -205,10 +205,12 @@ def test_resuming_a_full_log_needs_little_more_memory_than_was_checked(
     tracemalloc.start()
     try:
         algorithm = create_algorithm(config, spec, 0, torch.device("cpu"))
-        log = open_log(config, spec, algorithm, columns=8, node=tmp_path / "n0")
+        log = open_log(config, spec, algorithm, slots=8, node=tmp_path / "n0")
         assert log.writer is not None
         log.writer.close()
-        log.way.load_marks({"learned": nodes * learned, "logs": [(log_id, {ALL_COLUMNS: learned}) for log_id in logs]})
+        log.strategy.load_offsets(
+            {"learned": nodes * learned, "logs": [(log_id, {ALL_SLOTS: learned}) for log_id in logs]}
+        )
         read_earlier_steps(log, config, tmp_path / "n0", "")
         restore_steps(log, algorithm)
         _, peak = tracemalloc.get_traced_memory()

@@ -15,7 +15,7 @@ from zpala.node.state.init_from import InitialWeights
 from zpala.rl.models.networks import Network
 from zpala.runs.manifest import Manifest
 
-RECORD = Manifest(task="", settings={}, spaces={}, versions={}, sources={}, objects={})
+MANIFEST = Manifest(task="", settings={}, spaces={}, versions={}, sources={}, objects={})
 CRITIC = "critic.hidden.0,critic.hidden.1"
 TRUNK = "trunk.hidden.0,trunk.hidden.1"
 
@@ -27,7 +27,7 @@ def network(inputs: int = 3, actions: int = 2, **options: object) -> Network:
 
 def weights(of: Network) -> InitialWeights:
     parameters = {name: parameter.detach().numpy() for name, parameter in of.named_parameters()}
-    return InitialWeights(Path("old"), of.describe(), parameters, (), RECORD, Path("old/nodes/n0/checkpoints/final"))
+    return InitialWeights(Path("old"), of.describe(), parameters, (), MANIFEST, Path("old/nodes/n0/checkpoints/final"))
 
 
 def test_an_equal_network_takes_everything() -> None:
@@ -80,7 +80,7 @@ def test_a_pattern_without_a_match_lists_the_names() -> None:
 @pytest.mark.parametrize(("game", "is_taken"), [("ALE/Pong-v5", True), ("qbert", False)])
 def test_only_the_same_game_takes_the_background(game: str, is_taken: bool) -> None:
     new = network_of(environment_spec("pong"), name="small_cnn", normalize_observations=True)
-    old = replace(weights(new), record=RECORD.model_copy(update={"settings": {"environment.id": "pong"}}))
+    old = replace(weights(new), manifest=MANIFEST.model_copy(update={"settings": {"environment.id": "pong"}}))
     names = old.without_other_background(old.chosen(new, ()), new, game).parameters
     assert ("inputs.normalizer.total" in names) is is_taken
     assert "trunk.hidden.weight" in names

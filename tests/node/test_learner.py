@@ -72,8 +72,8 @@ class Node:
         assert isinstance(algorithm, Recorder)
         self.algorithm = algorithm
         self.algorithm.turned_at = self.turned_at
-        log = open_log(self.config, spec, algorithm, columns=self.config.environment.num_envs)
-        state = State(self.config, algorithm, log.way)
+        log = open_log(self.config, spec, algorithm, slots=self.config.environment.num_envs)
+        state = State(self.config, algorithm, log.strategy)
         updates = Updater(algorithm, state.report, self.folder)
         collector = build_collector(self.config, updates, log, len(self.hosts))
         supervisor = ThreadSupervisor()
@@ -95,7 +95,7 @@ class Node:
         collector.attach(environments)
         connection = Connection(
             claim,
-            ClusterSpec(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, agreement={}),
+            ClusterSpec(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, config_fingerprint={}),
             StopConditions(self.config.run.total_env_steps),
             PriorTraining(),
             NodeModel(state.training),
@@ -126,10 +126,10 @@ def told(node: Node) -> int:
     """Returns how often the algorithm was told of an adoption, which must never happen within an update."""
     names = [call.name for call in node.calls]
     for index, name in enumerate(names):
-        if name == "adopted":
+        if name == "state_loaded":
             assert index == 0 or names[index - 1] == "update"
             assert index + 1 == len(names) or names[index + 1] == "begin"
-    return names.count("adopted")
+    return names.count("state_loaded")
 
 
 def distance(one: np.ndarray, other: np.ndarray) -> float:
@@ -163,8 +163,8 @@ def test_adopted_is_called_once_for_copied_parameters_and_never_for_averaging(
         node.enough = lambda node: node.port.deltas_applied >= 20
     list(pool.map(Node.run, nodes))
     assert all(node.port.deltas_applied >= 20 for node in nodes)
-    assert (told(first), told(second)) == (0, 1) == (first.port.adoptions, second.port.adoptions)
-    assert second.calls[0].name == "adopted"
+    assert (told(first), told(second)) == (0, 1) == (first.port.state_loads, second.port.state_loads)
+    assert second.calls[0].name == "state_loaded"
     assert distance(second.initial, first.initial) > 0.1
     assert np.array_equal(second.calls[0].parameters, first.initial)
 
@@ -188,7 +188,7 @@ def test_a_late_node_adopts_the_state_before_its_first_rollout(
     pool.submit(late.run).result(LIMIT_S)
     running.result(LIMIT_S)
     assert (told(early), told(late)) == (0, 1)
-    assert late.calls[0].name == "adopted"
+    assert late.calls[0].name == "state_loaded"
     assert late.calls[0].optimizer_steps >= 30, "the optimiser's state is the other's already"
     assert distance(late.calls[0].parameters, early.initial) < distance(late.calls[0].parameters, late.initial)
     adopted_from = [call for call in early.calls if np.array_equal(call.parameters, late.calls[0].parameters)]
@@ -202,7 +202,7 @@ def test_a_diverged_node_adopts_another_state(make: Callable[..., list[Node]], p
     deltas_before = [0, 0]
 
     def enough(node: Node) -> bool:
-        if sum(each.algorithm.count("adopted") for each in nodes) < 2:  # the start was one
+        if sum(each.algorithm.count("state_loaded") for each in nodes) < 2:  # the start was one
             deltas_before[node.rank] = node.port.deltas_applied
         return node.port.deltas_applied >= deltas_before[node.rank] + 20  # averaged again
 
@@ -215,7 +215,7 @@ def test_a_diverged_node_adopts_another_state(make: Callable[..., list[Node]], p
     assert sum(again) >= 1
     turned = []
     for node, times in zip(nodes, again, strict=True):
-        rejoined = [index for index, call in enumerate(node.calls) if call.name == "adopted" and index > 0]
+        rejoined = [index for index, call in enumerate(node.calls) if call.name == "state_loaded" and index > 0]
         assert len(rejoined) == times
         for index in rejoined:
             before, after = node.calls[index - 1].parameters, node.calls[index].parameters

@@ -43,9 +43,9 @@ def attend(tmp_path: Path) -> Iterator[Attend]:
         return made[-1]
 
     yield make
-    for attendance in made:
-        attendance.close(0)
-        attendance.claim.close()
+    for client in made:
+        client.close(0)
+        client.claim.close()
 
 
 def test_a_rank_is_free_once_its_process_has_ended_or_its_job_was_requeued(attend: Attend, tmp_path: Path) -> None:

@@ -47,8 +47,8 @@ def command(node: str | None = "n0", hosts: str = HOSTS, code: str = "first", **
         None, {"preset": "cartpole", **{name.replace("__", "."): value for name, value in settings.items()}}
     )
     sources = {"mine.py": SourceFile(path="/mine.py", checksum=code, text="")}
-    record = Manifest(task="", settings=config.values(), spaces={}, versions={}, sources=sources, objects={})
-    return Invocation(config, record, hosts, node)
+    manifest = Manifest(task="", settings=config.values(), spaces={}, versions={}, sources=sources, objects={})
+    return Invocation(config, manifest, hosts, node)
 
 
 def launch_command(nodes: int = 2, **settings: object) -> Invocation:
@@ -71,7 +71,7 @@ def start_run(
     node.mkdir(parents=True, exist_ok=True)
     (node / "run.json").write_text(json.dumps({"exit_code": 0, **process}))
     (node / "metrics.jsonl").write_text("{}\n")
-    add_revision(node, started.record)
+    add_revision(node, started.manifest)
     content = CheckpointContent(
         {"x": np.zeros(1, np.float32)}, {}, {"finish_reason": reason, "cluster_env_steps": steps}
     )
@@ -129,7 +129,7 @@ def test_changed_code_starts_a_new_run_with_a_warning(caplog: pytest.LogCaptureF
 def test_changed_data_starts_a_new_run_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     def with_data(checksum: str) -> Invocation:
         data = {"price.txt": DataFile(path="/price.txt", size=1, checksum=checksum)}
-        return replace(command(), record=command().record.model_copy(update={"data": data}))
+        return replace(command(), manifest=command().manifest.model_copy(update={"data": data}))
 
     run = start_run(with_data("first"))
     assert chosen(with_data("first")) == run != chosen(with_data("second"))
@@ -222,7 +222,7 @@ def test_the_launcher_is_a_fact_of_the_run_and_not_of_its_hosts_file() -> None:
 def test_a_launch_on_other_machines_returns_to_a_finished_run_until_it_has_all_files() -> None:
     remote = replace(command(None), facts=RunFacts(launcher=Launcher.SSH))
     run = start_run(remote, "budget")
-    add_revision(run, remote.record)
+    add_revision(run, remote.manifest)
     (run / UNFETCHED).touch()
     assert chosen(remote) == run
     assert chosen(replace(remote, hosts_text=HOSTS.replace("10.0.0", "10.0.1"))) != run, (

@@ -16,22 +16,22 @@ from zpala.node.shutdown import ShutdownHandler, exit_code_of, log_error
 
 
 def test_the_first_signal_sets_the_flag_and_its_echo_changes_nothing() -> None:
-    with ShutdownHandler() as ending:
+    with ShutdownHandler() as shutdown:
         os.kill(os.getpid(), signal.SIGTERM)
         os.kill(os.getpid(), signal.SIGTERM)  # at once: an echo
-        assert ending.signal == signal.SIGTERM
+        assert shutdown.signal == signal.SIGTERM
     assert signal.getsignal(signal.SIGTERM) is not None
 
 
 def test_a_closed_terminal_is_a_reason_to_end_unless_nohup_ignores_it() -> None:
-    with ShutdownHandler() as ending:
+    with ShutdownHandler() as shutdown:
         os.kill(os.getpid(), signal.SIGHUP)
-        assert ending.signal == signal.SIGHUP
+        assert shutdown.signal == signal.SIGHUP
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with ShutdownHandler() as ending:
+        with ShutdownHandler() as shutdown:
             os.kill(os.getpid(), signal.SIGHUP)
-            assert ending.signal is None
+            assert shutdown.signal is None
             assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     finally:
         signal.signal(signal.SIGHUP, before)
@@ -43,9 +43,9 @@ def test_a_second_signal_ends_the_process_at_once() -> None:
         import time
         from zpala.system.signals import SAME_SIGNAL_S
         from zpala.node.shutdown import ShutdownHandler
-        with ShutdownHandler() as ending:
+        with ShutdownHandler() as shutdown:
             print("ready", flush=True)
-            while ending.signal is None:
+            while shutdown.signal is None:
                 time.sleep(0.01)
             until = time.monotonic() + SAME_SIGNAL_S
             while time.monotonic() <= until:

@@ -32,7 +32,7 @@ from zpala.node.state.saver import content_of
 from zpala.node.state.training_state import StateScope
 from zpala.rl.algorithms.dqn import DQN
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, load_checkpoint
-from zpala.runs.manifest import make_record
+from zpala.runs.manifest import make_manifest
 from zpala.system.threads import ThreadSupervisor
 from zpala.transport.binding import claim_rank
 from zpala.transport.topology_files import load_topology
@@ -51,13 +51,13 @@ class Node:
         self.config = config = load_config(None, settings)
         self.pool = started("CartPole-v1", 1, wrappers=["NormalizeReward", "NormalizeObservation"])
         spec = self.pool.format.spec
-        self.record = make_record(config, spec)
+        self.manifest = make_manifest(config, spec)
         algorithm = create_algorithm(config, spec, 0, torch.device("cpu"))
         assert isinstance(algorithm, DQN)
         assert algorithm._target is not None
         self.algorithm = algorithm
         self.target = algorithm._target.vector
-        self.state = State(config, algorithm, open_log(config, spec, algorithm, columns=1).way)
+        self.state = State(config, algorithm, open_log(config, spec, algorithm, slots=1).strategy)
         self.state.simulators.pool = self.pool
         self.model = NodeModel(self.state.training)
 
@@ -70,7 +70,7 @@ class Node:
             vector.fill_(TRAINED)
         self.target.fill_(-TRAINED)
         self.algorithm.optimizer.steps = self.algorithm.env_steps = TRAINED
-        state.way.progress.learned = state.way.progress.updates = TRAINED
+        state.strategy.progress.learned = state.strategy.progress.updates = TRAINED
         self.statistics("return_rms")["count"] = self.statistics("obs_rms")["count"] = TRAINED
         state.callbacks.state = {"Mine": [TRAINED]}
         state.report.load_state({**state.report.state(0.0), "worst": {"return": TRAINED}})
@@ -83,13 +83,13 @@ class Node:
             "optimizer": min(float(vector[0]) for vector in self.algorithm.optimizer.state.values()),
             "optimizer_steps": self.algorithm.optimizer.steps,
             "kept attribute": self.algorithm.env_steps,
-            "marks": state.way.progress.learned,
+            "marks": state.strategy.progress.learned,
             "reward scale": decoded(self.statistics("return_rms")["count"]),
             "observation scale": decoded(self.statistics("obs_rms")["count"]),
             "version": state.run.history.version,
             "callbacks": state.callbacks.state.get("Mine", [0])[0],
             "target network": -self.target[0],
-            "progress": state.way.progress.node_updates,
+            "progress": state.strategy.progress.node_updates,
             "report": state.report.state(0.0)["worst"].get("return"),
         }
         return {name for name, value in values.items() if value == TRAINED}
@@ -100,7 +100,7 @@ class Node:
 
     def saved(self, run: Path) -> Checkpoint:
         hosts = parse_hosts(f"n0 127.0.0.1:{free_ports(1)[0]}\n", "hosts.txt")
-        cluster = ClusterSpec(hosts, load_topology("full", 1), self.config.gossip, agreement={})
+        cluster = ClusterSpec(hosts, load_topology("full", 1), self.config.gossip, config_fingerprint={})
         control = ProcessHooks(ThreadSupervisor(), lambda: False)
         with (
             closing(claim_rank(hosts, name="n0")) as claim,
@@ -108,11 +108,11 @@ class Node:
                 claim, cluster, StopConditions(100), PriorTraining(version=TRAINED), self.model, control
             ) as self.state.run.connection,
         ):
-            content = content_of(self.state.training, self.state.way.progress, self.record, complete=True)
+            content = content_of(self.state.training, self.state.strategy.progress, self.manifest, complete=True)
         return load_checkpoint(CheckpointFolder(run / "nodes/n0/checkpoints", "n0").write(content), complete=True)
 
     def restore(self, checkpoint: Checkpoint, scope: StateScope) -> None:
-        restore(checkpoint, scope, self.state.training, self.config, self.record)
+        restore(checkpoint, scope, self.state.training, self.config, self.manifest)
 
 
 @pytest.mark.parametrize("share_steps", [True, False])
@@ -129,7 +129,7 @@ def test_each_source_sets_only_its_entries(tmp_path: Path, source: str, expected
     trained = Node(share_steps=share_steps).trained()
     node = Node(share_steps=share_steps)
     if source == "peer":
-        node.model.adopt(*trained.captured())
+        node.model.load_peer_state(*trained.captured())
     elif source == "init_from":
         node.state.training.load(weights(trained.saved(tmp_path).path).chosen(node.algorithm.network, ()))
         assert node.state.run.history == PriorTraining(version=1)
@@ -147,7 +147,7 @@ def test_a_peer_that_sends_a_whole_checkpoint_sets_only_the_entries_of_the_model
     entries = json.dumps({**checkpoint.state, "wrappers": checkpoint.wrapper_states})
     attributes = save({name: torch.tensor(array) for name, array in checkpoint.local.items()})
     node = Node()
-    node.model.adopt(trained.captured()[0], entries.encode() + b"\n" + attributes)
+    node.model.load_peer_state(trained.captured()[0], entries.encode() + b"\n" + attributes)
     assert node.trained_entries() == OF_MODEL
 
 
@@ -160,38 +160,38 @@ def test_an_entry_cannot_replace_another_or_the_summary_of_a_checkpoint(tmp_path
         node.saved(tmp_path)
 
 
-def notes_of(entries: object, **attributes: torch.Tensor) -> bytes:
+def extra_state_of(entries: object, **attributes: torch.Tensor) -> bytes:
     return json.dumps(entries).encode() + b"\n" + save(attributes)
 
 
-HOSTILE_NOTES = {
+HOSTILE_EXTRA_STATES = {
     "nothing": b"",
     "no text": b"\xff\xfe\xfd\n" + save({}),
     "deep nesting": b"[" * 100_000 + b"\n" + save({}),
-    "torn tensors": notes_of({}, env_steps=torch.tensor(1))[:-1],
-    "a list": notes_of(["marks"]),
-    "null": notes_of(None),
-    "negative optimizer_steps": notes_of({"optimizer_steps": -1}),
-    "huge optimizer_steps": notes_of({"optimizer_steps": 10**400}),
-    "wrong marks": notes_of({"marks": {"learned": 1, "logs": [[[0], 5]]}}),
-    "a short scale": notes_of({"reward_scale": [1.0]}),
-    "a nested scale": notes_of({"reward_scale": [[1], {}, None]}),
-    "a huge scale": notes_of({"reward_scale": [10**400, 0, 1]}),
-    "a negative variance": notes_of({"reward_scale": [TRAINED, 0, -1]}),
-    "a mean of NaN": notes_of({"reward_scale": [TRAINED, np.nan, 1]}),
-    "a vector as counter": notes_of({}, env_steps=torch.ones(2)),
-    "NaN as counter": notes_of({}, env_steps=torch.tensor(np.nan)),
-    "a counter that will overflow": notes_of({}, env_steps=torch.tensor(2**63 - 1)),
+    "torn tensors": extra_state_of({}, env_steps=torch.tensor(1))[:-1],
+    "a list": extra_state_of(["marks"]),
+    "null": extra_state_of(None),
+    "negative optimizer_steps": extra_state_of({"optimizer_steps": -1}),
+    "huge optimizer_steps": extra_state_of({"optimizer_steps": 10**400}),
+    "wrong marks": extra_state_of({"marks": {"learned": 1, "logs": [[[0], 5]]}}),
+    "a short scale": extra_state_of({"reward_scale": [1.0]}),
+    "a nested scale": extra_state_of({"reward_scale": [[1], {}, None]}),
+    "a huge scale": extra_state_of({"reward_scale": [10**400, 0, 1]}),
+    "a negative variance": extra_state_of({"reward_scale": [TRAINED, 0, -1]}),
+    "a mean of NaN": extra_state_of({"reward_scale": [TRAINED, np.nan, 1]}),
+    "a vector as counter": extra_state_of({}, env_steps=torch.ones(2)),
+    "NaN as counter": extra_state_of({}, env_steps=torch.tensor(np.nan)),
+    "a counter that will overflow": extra_state_of({}, env_steps=torch.tensor(2**63 - 1)),
 }
 
 
-@pytest.mark.parametrize("name", HOSTILE_NOTES)
+@pytest.mark.parametrize("name", HOSTILE_EXTRA_STATES)
 def test_unusable_notes_cost_only_their_entries(name: str) -> None:
     node = Node()
-    _, notes_before = node.captured()
-    node.model.adopt(Node().trained().captured()[0], HOSTILE_NOTES[name])
+    _, extra_state_before = node.captured()
+    node.model.load_peer_state(Node().trained().captured()[0], HOSTILE_EXTRA_STATES[name])
     assert node.trained_entries() == VECTORS
-    assert node.captured()[1] == notes_before
+    assert node.captured()[1] == extra_state_before
     assert node.target[0] == TRAINED
 
 

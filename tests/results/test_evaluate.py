@@ -35,8 +35,8 @@ from zpala.rl.models.networks import build_network
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder, load_checkpoint
 from zpala.runs.directory import create_node_directory, node_directories
-from zpala.runs.manifest import add_revision, make_record
-from zpala.runs.trained_models import load_agents, load_trained, record_of
+from zpala.runs.manifest import add_revision, make_manifest
+from zpala.runs.trained_models import load_agents, load_trained, manifest_of
 from zpala.runs.trust import note_as_trusted
 
 LENGTHS = "tests.results.test_evaluate:Lengths"
@@ -107,25 +107,25 @@ def save(
     **state: object,
 ) -> None:
     directory = create_node_directory(run, node, config_toml=config.to_toml(), hosts_text="")
-    record = add_revision(directory.path, make_record(config, spec_of(config)))
-    note_as_trusted(record)
+    manifest = add_revision(directory.path, make_manifest(config, spec_of(config)))
+    note_as_trusted(manifest)
     content = CheckpointContent(
         parameters,
         {},
-        {"env_steps": 1, "evaluation_task": record.evaluation_task, **state},
+        {"env_steps": 1, "evaluation_task": manifest.evaluation_task, **state},
         wrapper_states=wrapper_states,
-        record=record.to_toml(),
+        manifest=manifest.to_toml(),
     )
     CheckpointFolder(directory.checkpoints_path, node).write(content, final=True)
 
 
-def change_record(run: Path, **fields: object) -> None:
+def change_manifest(run: Path, **fields: object) -> None:
     """Gives every node a newer checkpoint with other ``fields`` in its record, as the sender of a run can."""
     for node in node_directories(run):
         checkpoint = load_checkpoint(node)
-        record = record_of(checkpoint).model_copy(update=fields)
+        manifest = manifest_of(checkpoint).model_copy(update=fields)
         CheckpointFolder(node / "checkpoints", node.name).write(
-            replace(checkpoint, record=record.to_toml()), final=True
+            replace(checkpoint, manifest=manifest.to_toml()), final=True
         )
 
 
@@ -203,7 +203,7 @@ def test_a_run_a_node_and_a_checkpoint_can_be_named_in_many_ways(run: Path, tmp_
 
 def test_weights_of_an_earlier_zpala_can_be_read(run: Path) -> None:
     """A new run has settings of its own."""
-    change_record(run, settings={**load_trained(run).record.settings, "network.former": 1})
+    change_manifest(run, settings={**load_trained(run).manifest.settings, "network.former": 1})
     with pytest.raises(ConfigError, match="former"):
         load_trained(run)
     assert weights(run).parameters.keys() == parameters_of(configure(), 0).keys()
@@ -477,7 +477,7 @@ def test_a_missing_algorithm_file_is_taken_from_the_record_or_named(tmp_path: Pa
     assert evaluated([tmp_path / "run"], episodes=1).scores[0].episodes == 1
     path.unlink()
     assert evaluated([tmp_path / "run"], episodes=1).scores[0].episodes == 1
-    change_record(tmp_path / "run", sources={})
+    change_manifest(tmp_path / "run", sources={})
     with pytest.raises(ConfigError, match=rf"algorithm.name: {path}:Mine: file '{path}' not found"):
         evaluated([tmp_path / "run"], episodes=1)
 

@@ -21,7 +21,7 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import POINTS_MAX, SPS, csv_text, curve, iqm_curve, mean_curve, read_runs, title
 from zpala.results.plot import plot_runs
 from zpala.runs.directory import create_node_directory
-from zpala.runs.manifest import add_revision, make_record
+from zpala.runs.manifest import add_revision, make_manifest
 
 SPEC = environment_spec("CartPole-v1")
 HEADER = "label,run,node,time_s,env_steps,cluster_env_steps,return,return_count,cluster_return,sps\n"
@@ -54,7 +54,7 @@ def make_run(run: Path, nodes: Mapping[str, Sequence[Mapping[str, Any]]], **over
     config = load_config(None, {key.replace("__", "."): value for key, value in overrides.items()})
     for name, rows in nodes.items():
         directory = create_node_directory(run, name, config_toml=config.to_toml(), hosts_text="")
-        add_revision(directory.path, make_record(config, SPEC))
+        add_revision(directory.path, make_manifest(config, SPEC))
         (directory.path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     return run
 

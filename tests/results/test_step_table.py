@@ -23,8 +23,8 @@ from tests.experience.test_files import frame
 from tests.node.test_collectors import Node
 from zpala.config.precedence import load_config
 from zpala.experience.files import LogFileHeader, fields_of, read_files
-from zpala.experience.steps import COLUMN, EPISODE, STEP
-from zpala.experience.strategies.pending_steps import ALL_COLUMNS
+from zpala.experience.steps import EPISODE, SLOT, STEP
+from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.gossip.messages import LogId
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience import open_log, read_earlier_steps, restore_steps
@@ -141,7 +141,7 @@ def simulate(run: Path, env: str = "Diarist", rank: int = 0, **settings: Any) ->
     algorithm = create_algorithm(config, spec, 0, torch.device("cpu"))
     node = run / f"nodes/n{rank}"
     node.mkdir(parents=True, exist_ok=True)
-    log = open_log(config, spec, algorithm, columns=spec.columns(2), rank=rank, node=node, units=units_of(pool.format))
+    log = open_log(config, spec, algorithm, slots=spec.num_slots(2), rank=rank, node=node, units=units_of(pool.format))
     assert log.writer is not None
     with closing(log.writer):
         process = Node(config, algorithm, log)
@@ -228,10 +228,10 @@ def test_a_header_that_lies_costs_only_its_file(
 ) -> None:
     simulate(tmp_path)
     simulate(tmp_path)
-    _, (path, header, piece, _) = read_files([tmp_path / "nodes/n0"])
+    _, (path, header, chunk, _) = read_files([tmp_path / "nodes/n0"])
     document = header.model_dump()
     document["units"]["observations"][0] |= change
-    path.write_bytes(frame(json.dumps(document).encode()) + frame(piece.data))
+    path.write_bytes(frame(json.dumps(document).encode()) + frame(chunk.data))
     assert len(zpala.Run(tmp_path).steps()["step"]) == 16
     assert str(path) in caplog.text
 
@@ -265,11 +265,11 @@ def test_a_million_steps_are_read_within_seconds(tmp_path: Path, frame_steps: in
     config = load_config(None, {"algorithm.name": "sac", "algorithm.capacity": count})
     algorithm = create_algorithm(config, environment.spec, 0, torch.device("cpu"))
     node = tmp_path / "nodes/n0"
-    log = open_log(config, environment.spec, algorithm, columns=8, node=node)
+    log = open_log(config, environment.spec, algorithm, slots=8, node=node)
     assert log.writer is not None
     log.writer.close()
     steps = np.zeros(count, log.format.dtype)
-    rows, steps[COLUMN] = np.divmod(np.arange(count), 8)
+    rows, steps[SLOT] = np.divmod(np.arange(count), 8)
     steps[EPISODE], steps[STEP] = np.divmod(rows, 1000)
     earlier = LogId(0, 1)
     header = LogFileHeader(log=earlier, task="", fields=fields_of(steps.dtype), units=units_of(environment))
@@ -284,7 +284,7 @@ def test_a_million_steps_are_read_within_seconds(tmp_path: Path, frame_steps: in
     assert len(zpala.Run(tmp_path).steps()["observation.16"]) == count
     columns_s = time.process_time() - began
 
-    log.way.load_marks({"learned": count, "logs": [(earlier, {ALL_COLUMNS: count})]})
+    log.strategy.load_offsets({"learned": count, "logs": [(earlier, {ALL_SLOTS: count})]})
     began = time.process_time()
     read_earlier_steps(log, config, node, "")
     restore_steps(log, algorithm)

@@ -12,7 +12,7 @@ from zpala.rl.registry import find_algorithm
 
 
 def varying_parameters(config: Config) -> dict[str, NDArray[np.float32]]:
-    heads = find_algorithm(config.algorithm.name).NEEDS.heads
+    heads = find_algorithm(config.algorithm.name).CAPABILITIES.heads
     network = build_network(spec_of(config), config.network, heads, seed=1)
     parameters = {name: parameter.detach().numpy().copy() for name, parameter in network.named_parameters()}
     parameters["policy.weight" if "policy.weight" in parameters else "advantage.weight"] *= 100.0

@@ -25,8 +25,8 @@ class LoneNode:
     def __init__(self, config: Config, pool: Pool) -> None:
         self.spec = pool.format.spec
         self.algorithm = create_algorithm(config, self.spec, 0, torch.device("cpu"))
-        log = open_log(config, self.spec, self.algorithm, columns=pool.num_envs)
-        updates = Updater(self.algorithm, MetricsAggregator(log.way.progress, 1, 1.0, 0.0), faults=Path())
+        log = open_log(config, self.spec, self.algorithm, slots=pool.num_envs)
+        updates = Updater(self.algorithm, MetricsAggregator(log.strategy.progress, 1, 1.0, 0.0), faults=Path())
         self.collector = LockStepCollector(updates, log, pool.num_envs)
         self.algorithm.network.inputs.start(self.collector.attach(pool))
 

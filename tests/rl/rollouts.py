@@ -54,7 +54,7 @@ def agent_of(
     **config: Any,
 ) -> Agent:
     """Builds an algorithm with the same parameters every time. ``config`` goes to ``network_of``."""
-    network = network_of(given or spec(), kind.NEEDS.heads, **config)
+    network = network_of(given or spec(), kind.CAPABILITIES.heads, **config)
     flat = FlatParameters(network, device)
     context = Context(
         network, flat, optimizer_of(flat, optimizer), settings, seed=5, reuse_activations=reuse_activations

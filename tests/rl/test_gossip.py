@@ -39,7 +39,7 @@ class Agent:
         config = load_config(None, {"algorithm.name": name, "network.hidden_sizes": [16], **overrides})
         self.environments = started("tests.rl.scripted:GuessEnv", ENVS, seeds=[100 * rank + i for i in range(ENVS)])
         spec = self.environments.format.spec
-        network = build_network(spec, config.network, ALGORITHMS[name].NEEDS.heads, seed=1)
+        network = build_network(spec, config.network, ALGORITHMS[name].CAPABILITIES.heads, seed=1)
         self.flat = FlatParameters(network)
         optimizer = optimizer_of(self.flat, "adam")
         self.algorithm: Algorithm = build_algorithm(Context(network, self.flat, optimizer, config.algorithm, seed=rank))

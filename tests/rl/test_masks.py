@@ -71,7 +71,7 @@ def make_locks(mask: Any = None) -> Locks:
 
 
 def agent_for(name: str, given: EnvironmentSpec, **network: Any) -> Algorithm:
-    made = network_of(given, ALGORITHMS[name].NEEDS.heads, **network)
+    made = network_of(given, ALGORITHMS[name].CAPABILITIES.heads, **network)
     flat = FlatParameters(made)
     values = {"learning_starts": 1, "capacity": 200, "batch_size": 8, "minibatch_size": 16, "epochs": 2}
     kind = ALGORITHMS[name].Settings
@@ -129,7 +129,7 @@ def test_every_observation_has_its_own_mask(name: str, args: dict[str, Any]) -> 
 def test_algorithms_take_only_legal_actions(name: str, network: dict[str, Any], game: str) -> None:
     """Environments raise at illegal ones: while learning, and in evaluation by chance and by the best."""
     given = environment_spec(game)
-    if isinstance(given.actions, MultiDiscrete) and ALGORITHMS[name].NEEDS.heads == "action_values":
+    if isinstance(given.actions, MultiDiscrete) and ALGORITHMS[name].CAPABILITIES.heads == "action_values":
         return
     agent = agent_for(name, given, **network)
     environments = started(game, ENVS, seeds=[1, 2, 3, 4])

@@ -14,7 +14,7 @@ import pytest
 from gymnasium.spaces import Box, Dict, Discrete
 
 from tests.environments.pools import specification, started
-from tests.results.test_evaluate import change_record, save
+from tests.results.test_evaluate import change_manifest, save
 from tests.results.test_plot import make_run, rows_of
 from tests.runs.evaluations import evaluation_json
 from zpala import Run, load_policy
@@ -30,7 +30,7 @@ from zpala.node.state.init_from import weights
 from zpala.results.curves import read_runs
 from zpala.runs.checkpoints import EVALUATION, CheckpointContent, CheckpointFolder, best_checkpoint
 from zpala.runs.directory import FORMAT_VERSION, ResumeMode
-from zpala.runs.manifest import Manifest, add_revision, make_record, newest_record, parse_record, read_revisions
+from zpala.runs.manifest import Manifest, add_revision, make_manifest, newest_manifest, parse_manifest, read_revisions
 from zpala.runs.trust import settings_for_resuming
 from zpala.system.user_code.objects import names_of
 from zpala.version import __version__
@@ -53,9 +53,9 @@ def configure(**settings: object) -> Config:
     return load_config(None, {name.replace("__", "."): value for name, value in settings.items()})
 
 
-def record_with(**settings: object) -> Manifest:
+def manifest_with(**settings: object) -> Manifest:
     config = configure(**settings)
-    return make_record(config, specification(config.environment))
+    return make_manifest(config, specification(config.environment))
 
 
 @pytest.mark.parametrize("everything", [True, False])
@@ -68,9 +68,9 @@ def test_a_preset_does_not_replace_a_none_in_a_written_run_file(tmp_path: Path, 
 
 def test_a_record_keeps_every_kind_of_value() -> None:
     args = {"none": None, "day": date(2020, 1, 2), "limit": math.inf, "text": 'a\n"""b', "mixed": [1, None, {"a": 0.5}]}
-    record = make_record(configure(environment__args=args), specification(configure().environment))
-    read = parse_record(record.to_toml(), Path())
-    assert read == record
+    manifest = make_manifest(configure(environment__args=args), specification(configure().environment))
+    read = parse_manifest(manifest.to_toml(), Path())
+    assert read == manifest
     assert read.settings["environment.args"] == args
     assert read.settings["run.target_return"] is None
 
@@ -81,7 +81,7 @@ def test_a_stored_object_changes_with_its_values_and_not_with_its_pickle() -> No
             "environment.id": lambda: gymnasium.make("CartPole-v1", max_episode_steps=limit),
             "algorithm.lr": lambda progress: rate,
         }
-        return record_with(**names_of(code))
+        return manifest_with(**names_of(code))
 
     first, slower, longer = trained(5, 0.1), trained(5, 0.01), trained(9, 0.1)
     assert first.settings["environment.id"] != slower.settings["environment.id"]
@@ -90,16 +90,16 @@ def test_a_stored_object_changes_with_its_values_and_not_with_its_pickle() -> No
 
 
 def test_a_setting_that_a_later_version_adds_is_no_difference() -> None:
-    record = record_with()
-    later = record.model_copy(update={"settings": record.settings | {"network.added": 1, "run.seed": 2}})
-    assert record.differences(later) == {"run.seed": (1, 2)}
+    manifest = manifest_with()
+    later = manifest.model_copy(update={"settings": manifest.settings | {"network.added": 1, "run.seed": 2}})
+    assert manifest.differences(later) == {"run.seed": (1, 2)}
 
 
 def test_only_a_change_adds_a_revision(tmp_path: Path) -> None:
-    assert newest_record(tmp_path) is None
-    numbers = [add_revision(tmp_path, record_with(algorithm__gamma=gamma)).revision for gamma in (0.9, 0.9, 0.5, 0.9)]
+    assert newest_manifest(tmp_path) is None
+    numbers = [add_revision(tmp_path, manifest_with(algorithm__gamma=gamma)).revision for gamma in (0.9, 0.9, 0.5, 0.9)]
     assert numbers == [1, 1, 2, 3]
-    assert [record.settings["algorithm.gamma"] for record in read_revisions(tmp_path)] == [0.9, 0.5, 0.9]
+    assert [manifest.settings["algorithm.gamma"] for manifest in read_revisions(tmp_path)] == [0.9, 0.5, 0.9]
 
 
 def test_records_differ_in_code_and_settings_of_learning_but_not_in_folders(tmp_path: Path) -> None:
@@ -107,14 +107,14 @@ def test_records_differ_in_code_and_settings_of_learning_but_not_in_folders(tmp_
     for folder, source in (("here", SOURCE), ("there", SOURCE), ("edited", SOURCE + "COST = 1\n")):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "recorded.py").write_text(source)
-        records.append(record_with(environment__id=f"{tmp_path / folder}/recorded.py:make", node__name=folder))
+        records.append(manifest_with(environment__id=f"{tmp_path / folder}/recorded.py:make", node__name=folder))
     here, there, edited = records
     assert (here.differences(there), here.task) == ({}, there.task)
     assert list(here.differences(edited)) == ["recorded.py"]
     assert here.task != edited.task
     (tmp_path / "there/recorded.py").write_text("")
     assert (here.edited_files(), there.edited_files()) == ([], [str(tmp_path / "there/recorded.py")])
-    assert record_with().differences(record_with(algorithm__gamma=0.5)) == {"algorithm.gamma": (0.99, 0.5)}
+    assert manifest_with().differences(manifest_with(algorithm__gamma=0.5)) == {"algorithm.gamma": (0.99, 0.5)}
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_records_differ_in_code_and_settings_of_learning_but_not_in_folders(tmp_
 def test_the_task_changes_only_with_the_transitions_of_training(
     settings: dict[str, object], same_task: bool, same_evaluation: bool
 ) -> None:
-    before, now = record_with(), record_with(**settings)
+    before, now = manifest_with(), manifest_with(**settings)
     assert (now.task == before.task) is same_task
     assert (now.evaluation_task == before.evaluation_task) is same_evaluation
 
@@ -150,7 +150,7 @@ def test_only_an_edit_of_code_that_runs_changes_the_task(tmp_path: Path, edited:
     for folder, source in (("before", "COST = 1\n"), ("edited", edited)):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "recorded.py").write_text(SOURCE + source)
-        tasks.append(record_with(environment__id=f"{tmp_path / folder}/recorded.py:make").task)
+        tasks.append(manifest_with(environment__id=f"{tmp_path / folder}/recorded.py:make").task)
     assert (tasks[0] == tasks[1]) is same_task
 
 
@@ -171,9 +171,9 @@ def test_the_order_of_keys_does_not_change_the_input_of_the_network() -> None:
     observation = {"goal": [0.5], "agent": {"y": [0.25], "x": [-1.0]}}
     for order in (list, reversed):
         agent = Dict(list(order([("x", NUMBER), ("y", NUMBER)])))
-        packing = ObservationEncoder(Dict(list(order([("goal", NUMBER), ("agent", agent)]))))
-        row = np.zeros((1, *packing.shape), np.uint8)
-        packing.pack(observation, row)
+        encoder = ObservationEncoder(Dict(list(order([("goal", NUMBER), ("agent", agent)]))))
+        row = np.zeros((1, *encoder.shape), np.uint8)
+        encoder.pack(observation, row)
         assert row.view(np.float32)[0, ::4].tolist() == [-1.0, 0.25, 0.5]
 
 
@@ -190,7 +190,7 @@ def test_renamed_keys_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     with pytest.raises(ConfigError, match="player"):
         load_policy(run)
     with pytest.raises(ConfigError, match=r"run\.init_from.*player"):
-        weights(run).compare(record_with(environment__id=f"{__name__}:Spaces"), ())
+        weights(run).compare(manifest_with(environment__id=f"{__name__}:Spaces"), ())
 
 
 @pytest.mark.parametrize(
@@ -223,7 +223,7 @@ def test_other_spaces_are_reported(
 
 def test_other_versions_are_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     run = untrained(tmp_path)
-    change_record(run, versions={**record_with().versions, "gymnasium": "0.1"})
+    change_manifest(run, versions={**manifest_with().versions, "gymnasium": "0.1"})
     load_policy(run)
     assert "gymnasium '0.1'" in caplog.text
 
@@ -239,7 +239,7 @@ def test_runs_are_pooled_only_if_everything_that_affects_learning_is_equal(tmp_p
         find_callback(f"{file}:Levels")
         runs.append(make_run(tmp_path / f"level{level}", nodes, run__callbacks=[f"{file}:Levels"]))
     runs.append(make_run(tmp_path / "resumed", nodes, algorithm__gamma=0.5))
-    add_revision(runs[-1] / "nodes/n0", record_with())
+    add_revision(runs[-1] / "nodes/n0", manifest_with())
     labels = [run.label for run in read_runs(runs)]
     assert labels[0] == labels[1]
     assert len(set(labels)) == len(runs) - 1
@@ -251,7 +251,7 @@ def test_another_format_is_refused_with_the_version_that_wrote_it(
 ) -> None:
     run = untrained(tmp_path)
     (run / "nodes/n0/metrics.jsonl").write_text('{"time_s": 1.0, "env_steps": 1}\n')
-    command = Invocation(configure(run__directory=str(run)), record_with(), "n0 a:1\n", "n0")
+    command = Invocation(configure(run__directory=str(run)), manifest_with(), "n0 a:1\n", "n0")
     importing = configure(algorithm__name="dqn", run__steps_from=[str(run)])
     monkeypatch.setattr("zpala.runs.directory.FORMAT_VERSION", FORMAT_VERSION - change)
     for read in (

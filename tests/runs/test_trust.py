@@ -13,7 +13,7 @@ import torch
 
 import zpala
 from tests.node.states import State
-from tests.results.test_evaluate import change_record
+from tests.results.test_evaluate import change_manifest
 from tests.runs.test_manifest import SOURCE, configure, untrained
 from tests.system.stored_names import name_of
 from zpala.config.toml_files import toml_document
@@ -26,7 +26,7 @@ from zpala.node.state.restore import restore
 from zpala.node.state.training_state import StateScope
 from zpala.runs import trust
 from zpala.runs.checkpoints import Checkpoint
-from zpala.runs.manifest import SourceFile, make_record
+from zpala.runs.manifest import SourceFile, make_manifest
 from zpala.runs.trained_models import load_trained
 from zpala.runs.trust import settings_for_resuming
 from zpala.system.stdio import print_error
@@ -62,14 +62,14 @@ def _another_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("sent.py").write_text("open('marker', 'w').close()\n")
 
 
-def forget_notes() -> None:
+def forget_extra_state() -> None:
     trust._noted.clear()
     shutil.rmtree("state", ignore_errors=True)
 
 
 def sent(settings: dict[str, object]) -> Path:
     run = untrained(Path("run"))
-    change_record(run, settings={**load_trained(run).record.settings, **settings})
+    change_manifest(run, settings={**load_trained(run).manifest.settings, **settings})
     return run
 
 
@@ -96,7 +96,7 @@ def test_a_sent_run_is_not_resumed(name: str, value: object) -> None:
 
 def test_a_run_of_shipped_parts_needs_no_trust_and_its_code_is_not_used() -> None:
     run = sent({"environment.wrappers": ["ClipReward(-1, max_reward=1.0)"], **dict(TRAINING)})
-    change_record(run, sources={"pygame.py": SourceFile(path="/missing/pygame.py", checksum="", text="")})
+    change_manifest(run, sources={"pygame.py": SourceFile(path="/missing/pygame.py", checksum="", text="")})
     paths = list(sys.path)
     assert zpala.evaluate(run, episodes=1).scores[0].episodes == 1
     assert sys.path == paths
@@ -118,7 +118,7 @@ def test_an_own_run_needs_no_trust_in_a_later_process() -> None:
     trust._noted.clear()
     zpala.load_policy(run)
     assert settings_for_resuming(run, {}, trust=False).environment.args == {"sutton_barto_reward": True}
-    forget_notes()
+    forget_extra_state()
     with pytest.raises(RunDirectoryError, match="--trust"):
         zpala.load_policy(run)
     zpala.load_policy(run, trust=True)
@@ -132,8 +132,8 @@ def test_a_program_without_a_folder_for_notes_trusts_its_own_run() -> None:
 def test_a_replaced_pickle_needs_trust() -> None:
     name = name_of(lambda progress: 0.1)
     run = untrained(Path("run"), algorithm__lr=name)
-    assert list(load_trained(run).record.objects) == [name]
-    change_record(run, objects={name: b64encode(pickle.dumps(print)).decode()})
+    assert list(load_trained(run).manifest.objects) == [name]
+    change_manifest(run, objects={name: b64encode(pickle.dumps(print)).decode()})
     with pytest.raises(RunDirectoryError, match="--trust"):
         zpala.load_policy(run)
 
@@ -150,10 +150,10 @@ def test_the_recorded_copy_of_a_missing_file_runs_unless_it_was_replaced(
     assert Path(copy).read_text() == SOURCE
     assert str(file) in caplog.text
     zpala.load_policy(run)
-    change_record(run, sources={file.name: SourceFile(path=str(file), checksum="", text=Path("sent.py").read_text())})
+    change_manifest(run, sources={file.name: SourceFile(path=str(file), checksum="", text=Path("sent.py").read_text())})
     with pytest.raises(RunDirectoryError, match="--trust"):
         zpala.load_policy(run)
-    change_record(run, sources={"../outside.py": SourceFile(path=str(file), checksum="", text="")})
+    change_manifest(run, sources={"../outside.py": SourceFile(path=str(file), checksum="", text="")})
     with pytest.raises(RunDirectoryError, match="outside"):
         zpala.load_policy(run, trust=True)
     assert not Path("marker").exists()
@@ -163,7 +163,7 @@ def test_a_changed_file_runs_and_is_named(tmp_path: Path, caplog: pytest.LogCapt
     file = tmp_path / "corrected.py"
     file.write_text(SOURCE)
     run = untrained(Path("run"), environment__id=f"{file}:make")
-    change_record(run, sources={file.name: SourceFile(path=str(file), checksum="of an earlier version", text="")})
+    change_manifest(run, sources={file.name: SourceFile(path=str(file), checksum="of an earlier version", text="")})
     zpala.load_policy(run)
     assert str(file) in caplog.text
 
@@ -174,17 +174,17 @@ def test_a_checkpoint_sets_arguments_of_environments_only_in_a_run_with_callback
 ) -> None:
     config = configure(run__callbacks=callbacks)
     spec = find_format(config.environment).spec
-    record, algorithm = make_record(config, spec), create_algorithm(config, spec, 0, torch.device("cpu"))
-    state = State(config, algorithm, open_log(config, spec, algorithm, columns=1).way)
+    manifest, algorithm = make_manifest(config, spec), create_algorithm(config, spec, 0, torch.device("cpu"))
+    state = State(config, algorithm, open_log(config, spec, algorithm, slots=1).strategy)
     counts = dict.fromkeys(("env_steps", "cluster_env_steps", "updates", "optimizer_steps"), 1)
     run = {"nonce": "", "version": 1, "counts": [], "decision": [1, '{"xml_file": ["/etc/passwd", 0]}']}
     checkpoint = Checkpoint(
         model={name: view.detach().numpy() for name, view in algorithm.flat.named_parameters().items()},
         optimizer={slot: vector.numpy() for slot, vector in algorithm.optimizer.state.items()},
         state={**counts, "report": {"time_s": 1.0, "episodes": [], "fair_episodes": [], "worst": {}}, "run": run},
-        record=record.to_toml(),
+        manifest=manifest.to_toml(),
     )
-    restore(checkpoint, StateScope.NODE, state.training, config, record)
+    restore(checkpoint, StateScope.NODE, state.training, config, manifest)
     resumed = state.run.history.resumed
     assert resumed is not None
     assert resumed.decision.args == args

@@ -110,13 +110,13 @@ class VirtualCluster:
         self.linger_s = 0.5  # time from the end of a run until its process exits
         self.hosts = parse_hosts("\n".join(f"n{i} 10.0.{i // 250}.{i % 250 + 1}:5000" for i in range(size)), "memory")
         self.schema = schema_of(numel)
-        agreement = {"seed": "1", "hosts": self.hosts.agreed(size), "topology graph": self.topology.digest()}
-        self.agreements = [agreement] * size
+        config_fingerprint = {"seed": "1", "hosts": self.hosts.agreed(size), "topology graph": self.topology.digest()}
+        self.agreements = [config_fingerprint] * size
         self.violations: list[str] = []
         self.forced: list[
             tuple[float, int, tuple[int, ...]]
         ] = []  # waits that timed out: (time, waiting rank, awaited ranks)
-        self.adoptions: list[tuple[float, int]] = []
+        self.state_loads: list[tuple[float, int]] = []
         self._exchanged = 0  # deltas applied since the sums were last checked
         self.nodes: list[SimulatedNode] = []
         self.clock = Clock()
@@ -269,19 +269,22 @@ class VirtualCluster:
             for learner in learners
             if (missing := surviving - steps.logs[learner.node.process])
         ]
-        rules = learners[0].way.rules
-        oldest = max(map(len, steps.lineages)) - POLICY_AGE_MAX * rules.num_steps * rules.columns
+        round_settings = learners[0].strategy.settings
+        oldest = max(map(len, steps.lineages)) - POLICY_AGE_MAX * round_settings.num_steps * round_settings.slots
         for learner in learners:
-            rank, way = learner.node.rank, learner.way
+            rank, strategy = learner.node.rank, learner.strategy
             new = {
-                number for stream in way.steps.streams.values() for step in stream for number in numbers_in(step.record)
+                number
+                for stream in strategy.steps.streams.values()
+                for step in stream
+                for number in numbers_in(step.record)
             }
             unused = steps.logs[learner.node.process] - steps.used - new
-            if isinstance(way, SharedBatch):
+            if isinstance(strategy, SharedBatch):
                 unused = {number for number in unused if steps.version(number) >= oldest}
             if unused:
                 problems.append(f"node {rank} has dropped {len(unused)} steps from which no model has learned")
-            if way.is_full and not way.follows:
+            if strategy.is_full and not strategy.follows:
                 problems.append(f"node {rank} doesn't learn from a whole batch")
         return problems
 

@@ -66,7 +66,7 @@ class Learner:
         self._wait_began = 0.0
         self._capture: CaptureState | None = None  # a request that arrived while the learner hung
 
-    def notes(self) -> bytes:
+    def extra_state(self) -> bytes:
         return b""
 
     def boot(self) -> None:
@@ -82,7 +82,7 @@ class Learner:
             self.publish()
             self.next_update()
         elif isinstance(event, LoadPeerState):
-            self.adopt(event)
+            self.load_peer_state(event)
         elif isinstance(event, CaptureState):
             if self.state == "hung":
                 self._capture = event
@@ -90,7 +90,10 @@ class Learner:
             node.parts["parameters"][:] = self.vector
             node.parts["slot"][:] = self.slot
             captured = StateCaptured(
-                state_id=event.state_id, version=self.version, optimizer_steps=self.updates, notes=self.notes()
+                state_id=event.state_id,
+                version=self.version,
+                optimizer_steps=self.updates,
+                extra_state=self.extra_state(),
             )
             node.do(node.protocol.on_state_captured(captured, node.cluster.now))
         elif isinstance(event, SnapshotLent):
@@ -109,7 +112,7 @@ class Learner:
             self.state = "drained"
             node.ended(event)
 
-    def adopt(self, event: LoadPeerState) -> None:
+    def load_peer_state(self, event: LoadPeerState) -> None:
         """Copies another node's state, before its first update or after it has diverged."""
         node = self.node
         if self.state in ("finished", "drained"):
@@ -121,8 +124,8 @@ class Learner:
         self.version = max(self.version, event.version)
         if node.learns:
             node.cluster.ledger.moved(self.vector - before)
-        node.cluster.adoptions.append((node.cluster.now, node.rank))
-        node.do(node.protocol.on_adopted(node.cluster.now))
+        node.cluster.state_loads.append((node.cluster.now, node.rank))
+        node.do(node.protocol.on_state_loaded(node.cluster.now))
         if node.learns:
             self.publish(waiting=True)
 

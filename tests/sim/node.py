@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster import VirtualCluster
     from tests.sim.network import Connection
 
-NOTES_BYTES_MAX = 2**20
+EXTRA_BYTES_MAX = 2**20
 NORM_TOLERANCE = 1e-4  # relative tolerance between two float32 sums of squares that are added in different orders
 
 
@@ -87,7 +87,7 @@ class SimulatedNode:
             ),
             history=PriorTraining(self.learner.version),
             memory=TransferBuffers(
-                cluster.schema, self.buffers, self.parts, 0 if cluster.training is None else NOTES_BYTES_MAX
+                cluster.schema, self.buffers, self.parts, 0 if cluster.training is None else EXTRA_BYTES_MAX
             ),
             rng=random.Random(f"{cluster.seed} {rank} {incarnation}"),
             now=cluster.now,
@@ -226,8 +226,8 @@ class SimulatedNode:
         membership, patience = self.membership, self.cluster.patience
         learn = membership.record_progress
 
-        def watch(member: Member, condition: ReportedState, run_id: bytes, now: float) -> None:
-            learn(member, condition, run_id, now)
+        def watch(member: Member, reported_state: ReportedState, run_id: bytes, now: float) -> None:
+            learn(member, reported_state, run_id, now)
             patience.heard(self.process, member, now)
 
         membership.record_progress = watch

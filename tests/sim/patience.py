@@ -39,7 +39,7 @@ class Patience:
         before = self._heard.get(key)
         if before is None or news > before[0] or key in self._joining:
             self._heard[key] = news, now
-        if member.condition.phase in COPYING:
+        if member.reported_state.phase in COPYING:
             self._joining.add(key)
         else:
             self._joining.discard(key)

@@ -290,7 +290,7 @@ class Process:
                 self._clock.later(UPDATE_S * self.world.rng.uniform(0.9, 1.1), self._update, self)
             case events.LoadPeerState():
                 self._version = max(self._version, event.version)
-                self.proxy.call(protocol.on_adopted)
+                self.proxy.call(protocol.on_state_loaded)
                 self._publish()
             case events.CaptureState():
                 state = events.StateCaptured(state_id=event.state_id, version=self._version, optimizer_steps=0)

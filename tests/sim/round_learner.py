@@ -43,18 +43,18 @@ NO_VIEW = ClusterView()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Training:
-    """The settings of a cluster whose nodes run a ``Strategy``. ``columns`` has each node's number of simulators."""
+    """The settings of a cluster whose nodes run a ``Strategy``. ``slots`` has each node's number of simulators."""
 
-    columns: Sequence[int]
+    slots: Sequence[int]
     shares_steps: bool = True
     is_off_policy: bool = False
     has_shared_disk: bool = False
     is_crowded: bool = False  # whether there are more simulators than the run file has, and their pieces are too short
 
-    def rules(self, wait_s: float) -> RoundSettings:
+    def round_settings(self, wait_s: float) -> RoundSettings:
         return RoundSettings(
             num_steps=STEPS_PER_PERIOD,
-            columns=min(self.columns) if self.is_crowded else sum(self.columns),
+            slots=min(self.slots) if self.is_crowded else sum(self.slots),
             shortest=STEPS_PER_PERIOD if self.is_crowded else 2,
             size_max=HELD_STEPS // 4,
             wait_s=wait_s,
@@ -65,7 +65,7 @@ class Checkpoint(NamedTuple):
     version: int
     vector: Vector
     lineage: int
-    notes: bytes
+    extra_state: bytes
 
 
 @dataclass(slots=True)
@@ -95,39 +95,39 @@ class RoundLearner(Learner):
         self.simulates = True
         self.has_news = False
         self.busy_until = -math.inf
-        self.adoption: LoadPeerState | None = None
-        self.adoptions = 0
+        self.peer_state: LoadPeerState | None = None
+        self.state_loads = 0
         self.optimizer_steps = 0
         self.batches: list[list[int]] = []
         self.timeouts = 0
         self.slot[:] = 0
         self.store = StepStore(RECORD.size, HELD_STEPS)
-        self.work = SimulatedWork(self)
+        self.sampler = SimulatedWork(self)
         self.link = SimulatedLink(self)
-        self.way = self._build_way()
+        self.strategy = self._build_strategy()
         self.disk = Disk()
         self._turns = self._train()
         self._end_reason = ""
         if training.shares_steps:
             self._resume(node.cluster.disks[0 if training.has_shared_disk else node.rank])
 
-    def _build_way(self) -> Strategy:
+    def _build_strategy(self) -> Strategy:
         node, training = self.node, self.training
-        rules = training.rules(node.cluster.settings.exchange_timeout_s)
+        round_settings = training.round_settings(node.cluster.settings.exchange_timeout_s)
         log = LogId(*node.process)
-        columns = training.columns[node.rank]
+        slots = training.slots[node.rank]
         progress = Progress(node.cluster.budget)
         if training.shares_steps:
-            way_class = SharedReplay if training.is_off_policy else SharedBatch
-            return way_class(rules, log, columns, progress, self.clock)
-        own_rules = replace(rules, columns=columns)
-        return OwnRollouts(own_rules, log, progress, CheckedScaling(self), averages_each_step=training.is_off_policy)
+            strategy_class = SharedReplay if training.is_off_policy else SharedBatch
+            return strategy_class(round_settings, log, slots, progress, self.clock)
+        own_settings = replace(round_settings, slots=slots)
+        return OwnRollouts(own_settings, log, progress, CheckedScaling(self), averages_each_step=training.is_off_policy)
 
     def _resume(self, disk: Disk) -> None:
         self.disk = disk
         if disk.checkpoint is not None:
-            self.version, self.vector[:], self.slot[0], notes = disk.checkpoint
-            self.way.load_marks(json.loads(notes))
+            self.version, self.vector[:], self.slot[0], extra_state = disk.checkpoint
+            self.strategy.load_offsets(json.loads(extra_state))
 
     def clock(self) -> float:
         return max(self.node.cluster.now, self.busy_until)
@@ -136,8 +136,8 @@ class RoundLearner(Learner):
     def lineage(self) -> frozenset[int]:
         return self.node.cluster.steps.lineages[int(self.slot[0])]
 
-    def notes(self) -> bytes:
-        return json.dumps(self.way.marks()).encode() if self.way.SHARES_STEPS else b""
+    def extra_state(self) -> bytes:
+        return json.dumps(self.strategy.offsets()).encode() if self.strategy.SHARES_STEPS else b""
 
     def violation(self, text: str) -> None:
         self.node.cluster.violation(f"node {self.node.rank} {text}")
@@ -148,35 +148,35 @@ class RoundLearner(Learner):
     def _train(self) -> Iterator[None]:
         """Yields whenever virtual time has to pass. ``update`` continues it."""
         while True:
-            self.way.attend(self.link)
-            self.adopt_if_arrived()
+            self.strategy.poll(self.link)
+            self.load_if_arrived()
             self.link.average()
             self.proceed()
             yield
             if self._end_reason:
                 break
             yield from self._round()
-        while not self.way.try_to_finish(self.link):
+        while not self.strategy.try_to_finish(self.link):
             yield from self._rest()
-        self.adopt_if_arrived()
+        self.load_if_arrived()
         super().finish(self._end_reason)
 
     def _round(self) -> Iterator[None]:
-        way, link = self.way, self.link
-        adoptions = self.adoptions
-        self.work.optimizer_steps = 0
-        way.begin_round(link)
-        while not way.advance(self.work, link):
-            if self.finish_reason or link.view.finish_reason or self.adoptions > adoptions:
+        strategy, link = self.strategy, self.link
+        state_loads = self.state_loads
+        self.sampler.optimizer_steps = 0
+        strategy.begin_round(link)
+        while not strategy.advance(self.sampler, link):
+            if self.finish_reason or link.view.finish_reason or self.state_loads > state_loads:
                 return
             yield from self._rest()
-        batch = way.batch()
+        batch = strategy.batch()
         self._check_batch(batch)
-        learning_s = self.work.update(way.needed)
+        learning_s = self.sampler.update(strategy.needed)
         self.next_update()
         yield
         self._record_update(batch)
-        way.commit(batch, link, learning_s)
+        strategy.commit(batch, link, learning_s)
         self._check_counts()
         self._save_if_due()
 
@@ -185,7 +185,7 @@ class RoundLearner(Learner):
     def update(self) -> None:
         if self.state == "learning" and self.node.cluster.now >= self.due_at:  # An event may have replaced this call.
             self.has_news = False
-            self.work.write()
+            self.sampler.write()
             next(self._turns, None)
 
     def next_update(self, rest_s: float = 0.0) -> None:
@@ -206,11 +206,11 @@ class RoundLearner(Learner):
         if isinstance(event, StartTraining):
             self.state = "catching up"
             self.node.joined()
-            self.way.join(link)
+            self.strategy.join(link)
         elif isinstance(event, StepsArrived):
             link.have_steps_arrived = True
         elif isinstance(event, LoadPeerState) and self.state in ("learning", "hung"):
-            self.adoption = event
+            self.peer_state = event
         else:
             super().receive(event)
         if self.state == "catching up" and (link.have_steps_arrived or not link.catches_up):
@@ -230,43 +230,45 @@ class RoundLearner(Learner):
 
     # ---- the model and the log ---------------------------------------------------------------------------------------
 
-    def adopt_if_arrived(self) -> None:
-        if self.adoption is not None:
-            self.adopt(self.adoption)
+    def load_if_arrived(self) -> None:
+        if self.peer_state is not None:
+            self.load_peer_state(self.peer_state)
 
-    def adopt(self, event: LoadPeerState) -> None:
-        self.adoption = None
+    def load_peer_state(self, event: LoadPeerState) -> None:
+        self.peer_state = None
         if self.state not in ("finished", "drained"):
-            self.adoptions += 1
+            self.state_loads += 1
             self.has_news = True
-            if self.way.SHARES_STEPS:
-                self.way.load_marks(json.loads(event.notes))
-            self.way.adopted()
+            if self.strategy.SHARES_STEPS:
+                self.strategy.load_offsets(json.loads(event.extra_state))
+            self.strategy.state_loaded()
             if self.state == "waiting":
                 self.version = 0
-        super().adopt(event)
+        super().load_peer_state(event)
 
     @property
     def is_snapshot_due(self) -> bool:
-        return bool(self.deltas) or self._changed or self.learns == self.way.follows
+        return bool(self.deltas) or self._changed or self.learns == self.strategy.follows
 
     def publish(self, waiting: bool = False) -> None:
         if self.state != "catching up":
-            self.learns = not self.way.follows or self.state == "finished"
+            self.learns = not self.strategy.follows or self.state == "finished"
             super().publish(waiting)
 
     def read_store(self, log: LogId) -> None:
         """Gives the ledger and the way the steps of ``log`` that they haven't seen."""
-        while (seen := self.way.steps.lengths[log]) < self.store.length(log):
+        while (seen := self.strategy.steps.lengths[log]) < self.store.length(log):
             (_, first, data), _ = self.store.read(log, seen, PAYLOAD_BYTES)
             steps = [
-                (column, LoggedStep(position, version, RECORD.pack(number, column, version)))
-                for position, (number, column, version) in enumerate(RECORD.iter_unpack(data), first)
+                (slot, LoggedStep(position, version, RECORD.pack(number, slot, version)))
+                for position, (number, slot, version) in enumerate(RECORD.iter_unpack(data), first)
             ]
             self.node.cluster.steps.logged(self.node.process, [step.record for _, step in steps])
-            first_needed = 0 if log == self.way.log else self.way.first_needed(log, self.training.columns[log.rank])
-            needed = [(column, step) for column, step in steps if step.position >= first_needed]
-            self.way.add(log, first + len(steps), needed)
+            first_needed = (
+                0 if log == self.strategy.log else self.strategy.first_needed(log, self.training.slots[log.rank])
+            )
+            needed = [(slot, step) for slot, step in steps if step.position >= first_needed]
+            self.strategy.add(log, first + len(steps), needed)
             self.has_news = True
 
     def _record_update(self, batch: Batch) -> None:
@@ -277,35 +279,35 @@ class RoundLearner(Learner):
     def _save_if_due(self) -> None:
         last = self.disk.checkpoint
         if self.updates % CHECKPOINT_EVERY == 0 and (last is None or last.version < self.version):
-            self.disk.checkpoint = Checkpoint(self.version, self.vector.copy(), int(self.slot[0]), self.notes())
+            self.disk.checkpoint = Checkpoint(self.version, self.vector.copy(), int(self.slot[0]), self.extra_state())
 
     # ---- checks ------------------------------------------------------------------------------------------------------
 
     def _check_batch(self, batch: Batch) -> None:
-        way = self.way
+        strategy = self.strategy
         versions = [step.version for steps in batch.values() for step in steps]
-        if len(versions) != way.needed:
-            self.violation(f"has {len(versions)} steps in a batch of {way.needed}")
-        if way.SHARES_STEPS and not self.link.keeps_state:
+        if len(versions) != strategy.needed:
+            self.violation(f"has {len(versions)} steps in a batch of {strategy.needed}")
+        if strategy.SHARES_STEPS and not self.link.keeps_state:
             self.violation("lets its peers copy half of an update")
-        if isinstance(way, SharedReplay) and self.work.optimizer_steps < way.needed // TRAIN_FREQUENCY:
+        if isinstance(strategy, SharedReplay) and self.sampler.optimizer_steps < strategy.needed // TRAIN_FREQUENCY:
             self.violation("ends a round with optimiser steps that are still due")
-        if isinstance(way, SharedBatch):
-            self.timeouts += way._expects_steps()
-            oldest = way.progress.learned - way.age_max
+        if isinstance(strategy, SharedBatch):
+            self.timeouts += strategy._expects_steps()
+            oldest = strategy.progress.learned - strategy.age_max
             if self.link.view.rounds and min(versions) < oldest:
                 self.violation("learns from a step that is too old")
-            for stream, earlier in (way.reused_steps(batch) or {}).items():
+            for stream, earlier in (strategy.reused_steps(batch) or {}).items():
                 positions = [step.position for step in (*earlier, *batch[stream])]
                 if positions != sorted(set(positions)) or any(step.version < oldest for step in earlier):
                     self.violation("lengthens a piece with wrong steps")
 
     def _check_counts(self) -> None:
         """Checks the way's progress. Steps that are shared are checked by ``VirtualCluster.unsettled``."""
-        progress = self.way.progress
+        progress = self.strategy.progress
         if not progress.updates == self.updates == len(self.batches):
             self.violation(f"has miscounted its {len(self.batches)} updates")
-        if not self.way.SHARES_STEPS and progress.env_steps != (learned := sum(map(len, self.batches))):
+        if not self.strategy.SHARES_STEPS and progress.env_steps != (learned := sum(map(len, self.batches))):
             self.violation(f"has used up {progress.env_steps} of its steps, but has learned from {learned}")
 
 
@@ -321,20 +323,20 @@ class SimulatedWork:
 
     def start_steps(self) -> None:
         learner = self._learner
-        for column in range(learner.training.columns[learner.node.rank]):
-            if learner.simulates and column not in self._under_way:
+        for slot in range(learner.training.slots[learner.node.rank]):
+            if learner.simulates and slot not in self._under_way:
                 step_s = learner.period_s / STEPS_PER_PERIOD * self._cluster.rng.uniform(0.25, 1.25)
-                self._under_way[column] = learner.clock() + step_s, learner.way.progress.learned
+                self._under_way[slot] = learner.clock() + step_s, learner.strategy.progress.learned
 
     def finish_steps(self, wait_s: float) -> None:
         learner, cluster = self._learner, self._cluster
-        way, process = learner.way, learner.node.process
-        if finished := [column for column, (ends_at, _) in self._under_way.items() if ends_at <= cluster.now]:
-            data = b"".join(cluster.steps.make(process, column, self._under_way.pop(column)[1]) for column in finished)
+        strategy, process = learner.strategy, learner.node.process
+        if finished := [slot for slot, (ends_at, _) in self._under_way.items() if ends_at <= cluster.now]:
+            data = b"".join(cluster.steps.make(process, slot, self._under_way.pop(slot)[1]) for slot in finished)
             self._unwritten.append((cluster.now + WRITE_DELAY_S, data))
-            learner.store.add(Chunk(way.log, way.steps.lengths[way.log], data))
-            learner.read_store(way.log)
-            if not way.SHARES_STEPS and way.steps.waiting.total() > 2 * way.size:
+            learner.store.add(Chunk(strategy.log, strategy.steps.lengths[strategy.log], data))
+            learner.read_store(strategy.log)
+            if not strategy.SHARES_STEPS and strategy.steps.waiting.total() > 2 * strategy.size:
                 learner.violation("doesn't learn from a whole batch")
 
     def time_left(self) -> float:
@@ -344,7 +346,7 @@ class SimulatedWork:
         learner = self._learner
         due = env_steps // TRAIN_FREQUENCY - self.optimizer_steps if learner.training.is_off_policy else 0
         for _ in range(due):
-            self._step(learner.learning_s * TRAIN_FREQUENCY / learner.way.size)
+            self._step(learner.learning_s * TRAIN_FREQUENCY / learner.strategy.size)
         return due > 0
 
     def update(self, env_steps: int) -> float:
@@ -359,7 +361,7 @@ class SimulatedWork:
 
     def write(self) -> None:
         """Lets the steps reach the disk whose delay is over."""
-        logs, own = self._learner.disk.logs, self._learner.way.log
+        logs, own = self._learner.disk.logs, self._learner.strategy.log
         while self._unwritten and self._unwritten[0][0] <= self._cluster.now:
             logs[own] = logs.get(own, b"") + self._unwritten.popleft()[1]
 
@@ -369,7 +371,7 @@ class SimulatedWork:
         learner.optimizer_steps += 1
         learner.busy_until = learner.clock() + duration_s
         learner.has_news = True
-        learner.way.stepped(learner.link)
+        learner.strategy.stepped(learner.link)
 
 
 class SimulatedLink:
@@ -390,13 +392,13 @@ class SimulatedLink:
 
     def average(self) -> None:
         self.applied = []
-        if self._learner.adoption is None:
+        if self._learner.peer_state is None:
             self.applied += self._learner.deltas
             self._learner.apply_and_publish(waiting=False)
 
     def listen(self, wait_s: float) -> None:
         learner = self._learner
-        learner.adopt_if_arrived()
+        learner.load_if_arrived()
         if learner.is_snapshot_due:
             self.average()
         self.take_steps()
@@ -446,7 +448,7 @@ class CheckedScaling:
         learner = self._learner
         if self._measured_steps < learner.optimizer_steps:
             learner.violation("has not measured an optimiser step")
-        if self._restarts < learner.adoptions:
+        if self._restarts < learner.state_loads:
             learner.violation("keeps the measurements of a model that was replaced")
         self._applied_at_begin = learner.applied_through
         return 1.0

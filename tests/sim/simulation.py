@@ -286,7 +286,7 @@ class Simulation:
         names = ("applied", "unconfirmed", "timeouts", "busy_sent", "suspects", "dead", "renewed", "pauses")
         counts = {name: int(cluster.counter(name)) for name in names}
         counts |= {
-            "adoptions": len(cluster.adoptions),
+            "adoptions": len(cluster.state_loads),
             "staleness_timeouts": len(cluster.forced),
             "resets": cluster.network.resets,
             "held": cluster.network.held,
@@ -316,7 +316,7 @@ class Simulation:
 
 def _random_training(size: int, rng: random.Random, shares_steps: bool) -> Training:
     return Training(
-        columns=[rng.randint(1, 3) for _ in range(size)],
+        slots=[rng.randint(1, 3) for _ in range(size)],
         shares_steps=shares_steps,
         is_off_policy=rng.random() < 0.5,
         has_shared_disk=rng.random() < 0.5,

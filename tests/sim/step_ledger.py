@@ -37,9 +37,9 @@ class StepLedger:
         self.lineages: list[frozenset[int]] = [frozenset()]
         self._report = report
 
-    def make(self, process: Process, column: int, version: int) -> bytes:
+    def make(self, process: Process, slot: int, version: int) -> bytes:
         """Returns the record of a step that a simulator of ``process`` has finished."""
-        self.records.append(RECORD.pack(len(self.records), column, version))
+        self.records.append(RECORD.pack(len(self.records), slot, version))
         self.made[process] += 1
         return self.records[-1]
 

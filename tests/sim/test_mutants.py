@@ -11,7 +11,7 @@ from tests.sim import missing_nodes
 from tests.sim.cluster import VirtualCluster
 from tests.sim.simulation import LOGS, OWN_ROLLOUTS_SEED, ROUNDS_EVERY, Scenario, simulate
 from zpala.experience.strategies.own_rollouts import OwnRollouts
-from zpala.experience.strategies.pending_steps import ALL_COLUMNS
+from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import GossipLink, Strategy
@@ -114,10 +114,10 @@ def test_waiting_for_a_learner_that_hangs(monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.parametrize("text", ["connections are missing", "have not kept one budget"])
 def test_not_bridging_over_missing_nodes(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
-    def without_bridges(self: Topology, rank: int, live: set[int]) -> tuple[set[int], set[int]]:
+    def without_overlay_repair(self: Topology, rank: int, live: set[int]) -> tuple[set[int], set[int]]:
         return set(self.neighbours(rank) & live), set(self.neighbours(rank) - live)
 
-    monkeypatch.setattr(Topology, "bridge", without_bridges)
+    monkeypatch.setattr(Topology, "repair_peers", without_overlay_repair)
     stars = range(missing_nodes.NAMES.index("star"), SEEDS, len(missing_nodes.NAMES))
     assert any(text in violation for seed in stars for violation in missing_nodes.simulate(seed)[0])
 
@@ -126,32 +126,32 @@ def test_not_bridging_over_missing_nodes(monkeypatch: pytest.MonkeyPatch, text: 
 
 
 def test_copying_a_model_without_its_marks(monkeypatch: pytest.MonkeyPatch) -> None:
-    load_marks = Strategy.load_marks
-    monkeypatch.setattr(Strategy, "load_marks", lambda self, saved: load_marks(self, {"learned": saved["learned"]}))
+    load_offsets = Strategy.load_offsets
+    monkeypatch.setattr(Strategy, "load_offsets", lambda self, saved: load_offsets(self, {"learned": saved["learned"]}))
     caught("learns from a step twice", LOGS)
 
 
 def test_marks_without_their_columns(monkeypatch: pytest.MonkeyPatch) -> None:
-    marks = Strategy.marks
+    offsets = Strategy.offsets
 
-    def without_columns(self: Strategy) -> dict[str, Any]:
-        logs = [(log, {ALL_COLUMNS: positions[ALL_COLUMNS]}) for log, positions in marks(self)["logs"]]
-        return marks(self) | {"logs": logs}
+    def without_slots(self: Strategy) -> dict[str, Any]:
+        logs = [(log, {ALL_SLOTS: positions[ALL_SLOTS]}) for log, positions in offsets(self)["logs"]]
+        return offsets(self) | {"logs": logs}
 
-    monkeypatch.setattr(Strategy, "marks", without_columns)
+    monkeypatch.setattr(Strategy, "offsets", without_slots)
     caught("learns from a step twice", LOGS)
 
 
 def test_marks_that_include_the_new_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    marks = Strategy.marks
+    offsets = Strategy.offsets
 
     def with_new_steps(self: Strategy) -> dict[str, Any]:
         steps = self.steps
-        ends = {log: {ALL_COLUMNS: max(length, steps.first_new(log))} for log, length in steps.lengths.items()}
-        logs = dict(marks(self)["logs"])
-        return marks(self) | {"logs": [(log, logs.get(log, {}) | ends.get(log, {})) for log in logs | ends]}
+        ends = {log: {ALL_SLOTS: max(length, steps.first_pending(log))} for log, length in steps.lengths.items()}
+        logs = dict(offsets(self)["logs"])
+        return offsets(self) | {"logs": [(log, logs.get(log, {}) | ends.get(log, {})) for log in logs | ends]}
 
-    monkeypatch.setattr(Strategy, "marks", with_new_steps)
+    monkeypatch.setattr(Strategy, "offsets", with_new_steps)
     caught("from which no model has learned", LOGS)
 
 
@@ -162,7 +162,7 @@ def test_dropping_late_steps_off_policy(monkeypatch: pytest.MonkeyPatch) -> None
         commit(self, batch, link, learning_s)
         for stream, steps in list(self.steps.streams.items()):
             if steps[0].version < self.progress.learned - POLICY_AGE_MAX * self.size:
-                self.steps.mark(stream, steps[0].position + 1)
+                self.steps.consume(stream, steps[0].position + 1)
         self._count_own_steps()
 
     monkeypatch.setattr(SharedReplay, "commit", commit_and_drop)
@@ -170,13 +170,13 @@ def test_dropping_late_steps_off_policy(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_passing_on_only_the_own_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    send_news = LogReplicator._send_news
+    send_digest = LogReplicator._send_digest
 
-    def send_own_news(self: LogReplicator, now: float) -> None:
+    def send_own_digest(self: LogReplicator, now: float) -> None:
         self._untold = {log: None for log in self._untold if log.rank == self._node.rank}
-        send_news(self, now)
+        send_digest(self, now)
 
-    monkeypatch.setattr(LogReplicator, "_send_news", send_own_news)
+    monkeypatch.setattr(LogReplicator, "_send_digest", send_own_digest)
     caught("steps in its log", LOGS)
 
 
@@ -195,8 +195,8 @@ def test_never_repeating_a_length(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_appending_a_piece_that_two_peers_have_sent_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     add = StepStore.add
 
-    def without_comparing(self: StepStore, piece: Chunk) -> range:
-        return add(self, piece._replace(first=max(piece.first, self.length(piece.log))))
+    def without_comparing(self: StepStore, chunk: Chunk) -> range:
+        return add(self, chunk._replace(first=max(chunk.first, self.length(chunk.log))))
 
     monkeypatch.setattr(StepStore, "add", without_comparing)
     caught("twice in its log", LOGS)
@@ -214,9 +214,9 @@ def test_ending_a_round_before_its_optimiser_steps(monkeypatch: pytest.MonkeyPat
     ("name", "mutant", "text"),
     [
         ("stepped", lambda self, link: link.average(), "measures averaging"),
-        ("adopted", lambda self: None, "a model that was replaced"),
+        ("state_loaded", lambda self: None, "a model that was replaced"),
         ("commit", Strategy.commit, "has miscounted"),
-        ("attend", lambda self, link: self.skip_own(), "but has learned from"),
+        ("poll", lambda self, link: self.skip_own(), "but has learned from"),
         ("is_full", False, "doesn't learn from a whole batch"),
     ],
 )

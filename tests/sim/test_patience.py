@@ -18,7 +18,7 @@ def peer(updates: int, incarnation: int = 20) -> Member:
     return Member(
         rank=1,
         incarnation=incarnation,
-        condition=ReportedState(phase="running", progress=ProcessProgress(updates=updates)),
+        reported_state=ReportedState(phase="running", progress=ProcessProgress(updates=updates)),
     )
 
 

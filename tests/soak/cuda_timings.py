@@ -119,11 +119,11 @@ def overlap(device: torch.device) -> dict[str, Any]:
             parameters.add_(delta.to(device, non_blocking=True))
         snapshot.copy_(parameters)
 
-    def block(boundary: Callable[[int], None]) -> float:
+    def block(sync: Callable[[int], None]) -> float:
         played.wait()
         began = time.perf_counter()
         for number in range(60 if cuda else 2):
-            boundary(number)
+            sync(number)
             played.turn()
         return time.perf_counter() - began
 

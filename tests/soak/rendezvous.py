@@ -42,8 +42,8 @@ def delay_files(late_s: float) -> None:
     history: deque[tuple[float, FolderListing]] = deque([(-late_s, FolderListing(frozenset(), {}))])
     current = Rendezvous.listing
 
-    def listing(meeting: Rendezvous) -> FolderListing:
-        history.append((time.monotonic(), current(meeting)))
+    def listing(rendezvous: Rendezvous) -> FolderListing:
+        history.append((time.monotonic(), current(rendezvous)))
         while len(history) > 1 and history[1][0] <= time.monotonic() - late_s:
             history.popleft()
         return history[0][1]
@@ -60,24 +60,24 @@ def attend(run: Path, config: Config, options: argparse.Namespace, results: Any)
             counts.update([event]) if event in OPERATIONS and not isinstance(arguments[0], int) else None
         )
     )
-    attendance = ThreadedRendezvousClient(run, config, {})
-    hosts = attendance.hosts()
+    client = ThreadedRendezvousClient(run, config, {})
+    hosts = client.hosts()
     connection = Connection(
-        attendance.claim,
-        ClusterSpec(hosts, attendance.topology(hosts), config.gossip, {}),
+        client.claim,
+        ClusterSpec(hosts, client.topology(hosts), config.gossip, {}),
         StopConditions(10**9),
-        PriorTraining(resumed=RunCounts(run_id=attendance.run_id, rank=0, incarnation=0, counts=())),
+        PriorTraining(resumed=RunCounts(run_id=client.run_id, rank=0, incarnation=0, counts=())),
         VectorModel(torch.ones(4)),
         ProcessHooks(ThreadSupervisor()),
     )
     with connection:
-        attendance.connect(connection.proxy)
+        client.connect(connection.proxy)
         connection.join(LIMIT_S)
         while connection.view.live < options.nodes - 1:
-            connection.attend(ProcessProgress(), 1.0)
+            connection.poll(ProcessProgress(), 1.0)
         met_at, before = time.monotonic(), counts.total()
         while time.monotonic() < met_at + COUNTED_S:
-            connection.attend(ProcessProgress(), 1.0)
+            connection.poll(ProcessProgress(), 1.0)
         results.put((met_at, before, counts.total() - before, connection.protocol.run_id))
         time.sleep(LIMIT_S)
 
@@ -102,7 +102,7 @@ def main() -> None:
             for process in processes:
                 process.start()
             started = time.monotonic()
-            met_at, meeting, lasting, runs = zip(*(results.get(timeout=LIMIT_S) for _ in processes), strict=True)
+            met_at, rendezvous, lasting, runs = zip(*(results.get(timeout=LIMIT_S) for _ in processes), strict=True)
         finally:
             for process in filter(lambda process: process.pid, processes):
                 process.kill()
@@ -112,7 +112,7 @@ def main() -> None:
         f"{max(met_at) - started:.1f} s after the last start"
     )
     print(
-        f"opened and renamed files per second: {sum(meeting) / (max(met_at) - began):.0f} until then, "
+        f"opened and renamed files per second: {sum(rendezvous) / (max(met_at) - began):.0f} until then, "
         f"{sum(lasting) / COUNTED_S:.0f} later"
     )
 

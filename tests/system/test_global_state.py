@@ -41,7 +41,7 @@ def doubles() -> Iterator[None]:
 def learnt(name: str, given: EnvironmentSpec, network: dict[str, Any]) -> torch.Tensor:
     """The parameters after three updates on noise."""
     values = {"learning_starts": 1, "capacity": 200, "batch_size": 8} if name in ("dqn", "sac") else {}
-    built = network_of(given, ALGORITHMS[name].NEEDS.heads, **network)
+    built = network_of(given, ALGORITHMS[name].CAPABILITIES.heads, **network)
     flat = FlatParameters(built)
     agent = build_algorithm(Context(built, flat, optimizer_of(flat), ALGORITHMS[name].Settings(**values), seed=5))
     rollout = Rollout(given, 8, 4, extra=agent.per_step())
@@ -58,9 +58,9 @@ def learnt(name: str, given: EnvironmentSpec, network: dict[str, Any]) -> torch.
 @pytest.mark.parametrize("name", slow_except(sorted(ALGORITHMS), "ppo"))
 @pytest.mark.parametrize("network", [{"normalize_observations": True}, {"lstm_size": 8}], ids=["normalized", "lstm"])
 def test_the_default_dtype_changes_no_bit(name: str, network: dict[str, Any], request: pytest.FixtureRequest) -> None:
-    if "lstm_size" in network and ALGORITHMS[name].NEEDS.heads == "action_values":
+    if "lstm_size" in network and ALGORITHMS[name].CAPABILITIES.heads == "action_values":
         network = {"dueling": True}
-    elif "lstm_size" in network and not ALGORITHMS[name].NEEDS.lstm:
+    elif "lstm_size" in network and not ALGORITHMS[name].CAPABILITIES.lstm:
         network = {}
     given = replace(spec(), actions=Box((-1.0,), (1.0,))) if name == "sac" else spec()
     expected = learnt(name, given, network)

@@ -83,7 +83,7 @@ class PlayedLearner:
                     self.model[:] = self._state
                     self._version = max(self._version, version)
                     self._published_through = -1
-                    self.proxy.call(self.protocol.on_adopted)
+                    self.proxy.call(self.protocol.on_state_loaded)
                 case events.Drained(reason=reason):
                     self.drained = reason
                 case events.Fatal(text=text):
@@ -152,7 +152,7 @@ class Pair:
         text = "\n".join(f"{host}:{port} {key}" for (host, port), key in zip(addresses, public, strict=True))
         self.hosts = hosts = parse_hosts(text, "hosts.txt")
         schema = Schema((("x", (numel,), 0, numel),), numel)
-        self.agreement = {"schema": schema.fingerprint}
+        self.config_fingerprint = {"schema": schema.fingerprint}
         gossip = GossipSettings(**{"max_share": 1.0, "wait_for": 2, **settings})  # type: ignore[arg-type]
         self.protocols: list[Protocol] = []
         self.learners: list[PlayedLearner] = []
@@ -160,7 +160,7 @@ class Pair:
             state, *buffers = [np.zeros(numel, dtype=np.float32) for _ in range(1 + BUFFERS_MIN)]
             protocol = Protocol(
                 NodeIdentity(rank, incarnation=time.time_ns(), run_id=bytes([rank + 1]) * 8),
-                ClusterSpec(hosts, load_topology("full", len(hosts)), gossip, self.agreement),
+                ClusterSpec(hosts, load_topology("full", len(hosts)), gossip, self.config_fingerprint),
                 StopConditions(BUDGET),
                 PriorTraining(),
                 TransferBuffers(schema, buffers, {"parameters": state}),

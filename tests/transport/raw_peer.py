@@ -42,13 +42,13 @@ def meanwhile(pair: Pair, attack: Callable[[], None], limit_s: float = LIMIT_S) 
 
 
 def raw_node(pair: Pair, server: RawServer) -> RawNode:
-    return RawNode(server, pair.ports[0], rank=RAW, incarnation=5, agreement=pair.agreement)
+    return RawNode(server, pair.ports[0], rank=RAW, incarnation=5, config_fingerprint=pair.config_fingerprint)
 
 
 def join(node: RawNode) -> None:
     """A session each way with node 0, as a running member of its run."""
     node.run_id = node.hello().run_id
-    node.condition = m.ReportedState(phase="running", version=1, progress=m.ProcessProgress(updates=1))
+    node.reported_state = m.ReportedState(phase="running", version=1, progress=m.ProcessProgress(updates=1))
     node.serve(0)
     node.heartbeat()
 

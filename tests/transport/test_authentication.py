@@ -87,7 +87,13 @@ def siege(make_key: Callable[[], SecretKey]) -> Iterator[Siege]:
 def hello(siege: Siege, rank: int, incarnation: int = LATER) -> bytes:
     """Equal to the honest ones' in everything but who says it."""
     return codec.encode(
-        m.Hello(node="x", rank=rank, incarnation=incarnation, agreement=siege.pair.agreement, condition=CONDITION)
+        m.Hello(
+            node="x",
+            rank=rank,
+            incarnation=incarnation,
+            config_fingerprint=siege.pair.config_fingerprint,
+            reported_state=CONDITION,
+        )
     )
 
 

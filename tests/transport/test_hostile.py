@@ -184,10 +184,16 @@ def test_an_invalid_message_is_rejected_with_the_reason_and_the_connection_stays
 
 def honest_frames(pair: Pair, session: int) -> list[bytes]:
     """One of every up message, with a session that is in force."""
-    condition = m.ReportedState(phase="waiting")
+    reported_state = m.ReportedState(phase="waiting")
     said: list[m.UpMessage] = [
-        m.Hello(node="raw", rank=RAW, incarnation=5, agreement=pair.agreement, condition=condition),
-        m.Heartbeat(session=session, run_id=b"", condition=condition),
+        m.Hello(
+            node="raw",
+            rank=RAW,
+            incarnation=5,
+            config_fingerprint=pair.config_fingerprint,
+            reported_state=reported_state,
+        ),
+        m.Heartbeat(session=session, run_id=b"", reported_state=reported_state),
         m.ExchangeOffer(session=session, xid=XID, version=1),
         m.StateRequest(session=session, state_id=1, part=1),
         m.StatusQuery(),
@@ -222,8 +228,8 @@ def test_damaged_frames_are_rejected_and_counted(pair: Pair) -> None:
                     node="raw",
                     rank=RAW,
                     incarnation=5,
-                    agreement=pair.agreement,
-                    condition=m.ReportedState(phase="waiting"),
+                    config_fingerprint=pair.config_fingerprint,
+                    reported_state=m.ReportedState(phase="waiting"),
                 )
                 client.say(hello)
                 answer = client.hear(m.Welcome, m.Reject, down=True)  # chance may have made a HELLO of a later process
@@ -250,7 +256,13 @@ def is_served(client: RawClient, rank: int) -> None:
     deadline = time.monotonic() + LIMIT_S
     while True:
         client.say(
-            m.Hello(node="raw", rank=rank, incarnation=1, agreement={}, condition=m.ReportedState(phase="waiting"))
+            m.Hello(
+                node="raw",
+                rank=rank,
+                incarnation=1,
+                config_fingerprint={},
+                reported_state=m.ReportedState(phase="waiting"),
+            )
         )
         while (answer := client.receive_within(2.0)) is not None:
             message = codec.decode_down(answer[0])
@@ -295,9 +307,9 @@ def test_chance_bytes_and_other_protocols_cost_their_connection(pair: Pair) -> N
 
 def down_frames(session: int) -> list[bytes]:
     """One of every down message."""
-    condition = m.ReportedState(phase="waiting")
+    reported_state = m.ReportedState(phase="waiting")
     said: list[m.DownMessage] = [
-        m.Welcome(session=session, node="raw", rank=RAW, incarnation=5, run_id=b"", condition=condition),
+        m.Welcome(session=session, node="raw", rank=RAW, incarnation=5, run_id=b"", reported_state=reported_state),
         m.Reject(code="bad_message", mine="fuzz"),
         m.ExchangeData(session=session, xid=XID, version=1, checksum=7),
         m.ExchangeDone(session=session, xid=XID, reason="busy"),

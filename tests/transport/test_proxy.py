@@ -32,7 +32,7 @@ from zpala.transport.sockets import Socket
 
 NUMEL = 100_000
 XID = m.ExchangeId(0, 1, 2)
-HELLO = m.Hello(node="a", rank=0, incarnation=1, condition=m.ReportedState(phase="waiting"))
+HELLO = m.Hello(node="a", rank=0, incarnation=1, reported_state=m.ReportedState(phase="waiting"))
 REQUEST = m.StateRequest(session=7)
 DONE = m.ExchangeDone(session=7, xid=XID, reason="busy")
 LEAVE = m.Leave(session=7, reason="end")
@@ -106,8 +106,8 @@ class Script(Protocol):
     def on_state_captured(self, captured: events.StateCaptured, now: float) -> list[Action]:
         return self._note("captured", captured)
 
-    def on_adopted(self, now: float) -> list[Action]:
-        return self._note("adopted")
+    def on_state_loaded(self, now: float) -> list[Action]:
+        return self._note("state_loaded")
 
     def on_stop(self, now: float) -> list[Action]:
         return self._note("stop") or [ToLearner(events.Drained(reason="leave"))]
@@ -330,8 +330,8 @@ def test_the_protocol_learns_the_cpu_time_of_the_proxy(stage: Stage) -> None:
     stage.script.answers["waiting"] = busy
     stage.start()
     stage.proxy.call(stage.script.on_waiting, True)
-    stage.proxy.call(stage.script.on_adopted)
-    stage.script.expect("adopted")
+    stage.proxy.call(stage.script.on_state_loaded)
+    stage.script.expect("state_loaded")
     stage.script.due = time.monotonic()
     stage.script.expect("timer")
     assert 0.02 <= stage.script.cost_s < 1.0

@@ -59,26 +59,26 @@ class Connection:
         self.view = events.ClusterView()  # the proxy's newest summary of the cluster
         # The last view before a peer left. Its mean return still includes that peer's episodes.
         self.view_before_leave: events.ClusterView | None = None
-        self.record: events.RunCounts | None = None  # the newest run record, for a checkpoint
+        self.run_counts: events.RunCounts | None = None  # the newest run record, for a checkpoint
         self.decision = UNDECIDED  # the newest environment arguments that callbacks have set
         self.staleness_limit = StalenessLimit(settings.max_staleness, settings.max_wait_s)
         self._have_steps_arrived = False
         self.version = history.version
         self.optimizer_steps = history.optimizer_steps
-        self.adoptions = 0
-        # The deltas that the last ``boundary``, ``attend`` or ``average`` has applied, in order.
+        self.state_loads = 0
+        # The deltas that the last ``sync``, ``poll`` or ``average`` has applied, in order.
         self.applied: list[events.DeltaQueued] = []
         self.deltas_applied = 0
         self.drained: str | None = None  # why the node has left the run
 
-        self._handover = ModelBuffers(model)
+        self._buffers = ModelBuffers(model)
         run_id = (time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4)
         self.protocol = Protocol(
             NodeIdentity(claim.rank, incarnation=time.time_ns(), run_id=run_id),
             cluster,
             goal,
             history,
-            self._handover.memory,
+            self._buffers.memory,
             rng=random.Random(),
             now=time.monotonic(),
             stoppable=control.terminate is not None,
@@ -133,7 +133,7 @@ class Connection:
             self._receive(WAIT_SLICE_S)
             self._apply()
 
-    def boundary(self, progress: ProcessProgress, *, hold_back: bool = False) -> int:
+    def sync(self, progress: ProcessProgress, *, hold_back: bool = False) -> int:
         """Applies deltas and publishes between two updates, and waits at the staleness limit.
 
         With ``hold_back``, it publishes only if it waits. It returns the number of updates since a
@@ -151,8 +151,8 @@ class Connection:
             self._apply()
         return self.staleness_limit.staleness(self._position) if self.view.eligible else 0
 
-    def attend(self, progress: ProcessProgress, wait_s: float = 0.0) -> None:
-        """Does the work of ``boundary``, but waits only for any event, and at most ``wait_s``."""
+    def poll(self, progress: ProcessProgress, wait_s: float = 0.0) -> None:
+        """Does the work of ``sync``, but waits only for any event, and at most ``wait_s``."""
         self.applied.clear()
         self._receive(wait_s)
         self._apply()
@@ -161,12 +161,12 @@ class Connection:
     def drain(self, reason: str, progress: ProcessProgress, limit_s: float) -> None:
         """Ends the run for ``reason``, and averages until the neighbours' parameters are close."""
         deadline = time.monotonic() + limit_s
-        self._handover.changed = True  # SAC and DQN also learn in a round that is never completed.
+        self._buffers.changed = True  # SAC and DQN also learn in a round that is never completed.
         progress = progress._replace(learns=True)  # Every node takes part in the final average.
         while self.drained is None and time.monotonic() < deadline:
             self._apply()
             self._publish(progress, urgent=True)
-            if not self._finished and not self._handover.changed:
+            if not self._finished and not self._buffers.changed:
                 self._finished = True
                 self.proxy.call(self.protocol.on_finished, reason)
             self._receive(0.02)
@@ -191,13 +191,13 @@ class Connection:
 
         It neither adopts a state nor raises ``Interrupted``, so that the update is completed.
         """
-        self._handover.changed = True
+        self._buffers.changed = True
         if not self._staleness_is_auto:
             self._count_step()
         self.applied.clear()
         while not self.proxy.events.empty():
             self._handle_event(self.proxy.events.get_nowait())
-        if self.view.live and self._handover.adoption is None:
+        if self.view.live and self._buffers.peer_state is None:
             self._add_deltas()
             self._publish(progress)
 
@@ -212,7 +212,7 @@ class Connection:
 
         They learn from the same batch themselves, so they must not get half of that update.
         """
-        self._handover.keep_state()
+        self._buffers.keep_state()
 
     def updated(self, optimizer_steps: int = 0, learned: int = 0) -> None:
         """Records that an update has ended, with these totals of optimiser steps and of shared env_steps."""
@@ -225,7 +225,7 @@ class Connection:
         if self._updates_since_leave > 1:
             self.view_before_leave = None
         self.optimizer_steps = optimizer_steps
-        self._handover.updated()
+        self._buffers.updated()
 
     def _count_step(self) -> None:
         self._position += 1
@@ -244,7 +244,7 @@ class Connection:
         return True
 
     def copy_leader(self) -> None:
-        """Asks for the state of the neighbour that has learned most. ``adoptions`` grows when it has arrived."""
+        """Asks for the state of the neighbour that has learned most. ``state_loads`` grows when it has arrived."""
         self.proxy.call(self.protocol.on_behind)
 
     def decide(self, args: str) -> None:
@@ -274,13 +274,13 @@ class Connection:
         """Records an event without changing the model."""
         match event:
             case events.DeltaQueued():
-                self._handover.deltas.append(event)
+                self._buffers.deltas.append(event)
             case events.SnapshotLent():
-                self._handover.lent_buffer = event.buffer
+                self._buffers.lent_buffer = event.buffer
             case events.CaptureState():
-                self._handover.wanted_state_id = event.state_id
+                self._buffers.wanted_state_id = event.state_id
             case events.LoadPeerState() if not self._finished:
-                self._handover.adoption = event
+                self._buffers.peer_state = event
             case events.ClusterView():
                 peer_has_left = event.live < self.view.live
                 if peer_has_left and self.view.return_count and self.view_before_leave is None:
@@ -294,9 +294,9 @@ class Connection:
                 self._have_steps_arrived = True
             case events.RunCounts():
                 # A new run id means that the node has given up its run for an older one.
-                if self.record is not None and event.run_id != self.record.run_id:
+                if self.run_counts is not None and event.run_id != self.run_counts.run_id:
                     self.decision = event.decision
-                self.record = event
+                self.run_counts = event
             case events.StartTraining():
                 self._started = True
             case events.Drained():
@@ -306,40 +306,40 @@ class Connection:
 
     def _apply(self) -> None:
         """Adopts a state that has arrived, adds the deltas, and captures a state that is wanted."""
-        if (adoption := self._handover.adopt()) is not None:
+        if (peer_state := self._buffers.load_peer_state()) is not None:
             if self._started:
-                self.version = max(self.version, adoption.version)
+                self.version = max(self.version, peer_state.version)
             else:
-                self.version = adoption.version
-            self.optimizer_steps = adoption.optimizer_steps
-            self.adoptions += 1
+                self.version = peer_state.version
+            self.optimizer_steps = peer_state.optimizer_steps
+            self.state_loads += 1
             # A slow node may copy a state after every update. The proxy itself logs a copy after a divergence.
             level = logging.DEBUG if self._started else logging.INFO
-            _log.log(level, "received parameters of version %d from a peer", adoption.version)
-            self.proxy.call(self.protocol.on_adopted)
+            _log.log(level, "received parameters of version %d from a peer", peer_state.version)
+            self.proxy.call(self.protocol.on_state_loaded)
         self._add_deltas()
         self._capture()
 
     def _add_deltas(self) -> None:
-        for delta in self._handover.add_deltas():
+        for delta in self._buffers.add_deltas():
             self.staleness_limit.record_delta(delta.rank, delta.peer_version, self._position)
             self.applied.append(delta)
             self.deltas_applied += 1
 
     def _capture(self) -> None:
-        if (state_id := self._handover.capture()) is not None:
+        if (state_id := self._buffers.capture()) is not None:
             captured = events.StateCaptured(
                 state_id=state_id,
                 version=self.version,
                 optimizer_steps=self.optimizer_steps,
-                notes=self._handover.notes,
+                extra_state=self._buffers.extra_state,
             )
             self.proxy.call(self.protocol.on_state_captured, captured)
 
     def _publish(self, progress: ProcessProgress, *, urgent: bool = False) -> None:
-        buffer = self._handover.snapshot(urgent=urgent, alone=not self.view.live)
+        buffer = self._buffers.snapshot(urgent=urgent, alone=not self.view.live)
         if buffer is not None:
             published = events.SnapshotPublished(
-                version=self.version, applied_through=self._handover.applied_through, progress=progress, waiting=urgent
+                version=self.version, applied_through=self._buffers.applied_through, progress=progress, waiting=urgent
             )
             self.proxy.call(self.protocol.on_published, published, buffer)

@@ -17,7 +17,7 @@ class AveragedModel(Protocol):
     schema: Schema
     device: torch.device
     state_sizes: dict[str, int]  # the length of every float32 vector, "parameters" first
-    notes_bytes_max: int  # It is 0 if the state has no notes.
+    extra_bytes_max: int  # It is 0 if the state has no notes.
 
     def copy_parameters(self, out: Tensor) -> None:
         """Copies the parameters into ``out``, f32[numel]."""
@@ -28,5 +28,5 @@ class AveragedModel(Protocol):
     def capture(self, state: Mapping[str, Tensor]) -> bytes:
         """Copies the model's vectors into ``state``, for a node that joins, and returns the notes."""
 
-    def adopt(self, state: Mapping[str, Tensor], notes: bytes) -> None:
+    def load_peer_state(self, state: Mapping[str, Tensor], extra_state: bytes) -> None:
         """Replaces the model's state by a peer's ``state``."""

@@ -29,11 +29,11 @@ class ModelBuffers:
         self.lent_buffer: int | None = None
         self.deltas: list[DeltaQueued] = []
         self.wanted_state_id: int | None = None
-        self.adoption: LoadPeerState | None = None
+        self.peer_state: LoadPeerState | None = None
 
         self.changed = True  # whether the parameters have changed since the last snapshot
         self.applied_through = 0  # the number of the last delta that was applied or dropped
-        self.notes = b""  # the notes of the state that was captured last
+        self.extra_state = b""  # the notes of the state that was captured last
         self._model = model
         self._clock = clock
         self._buffers = [self._lendable(model.schema.numel) for _ in range(BUFFERS_MIN)]
@@ -46,7 +46,7 @@ class ModelBuffers:
             model.schema,
             [buffer.numpy() for buffer in self._buffers],
             {name: vector.numpy() for name, vector in self._state.items()},
-            model.notes_bytes_max,
+            model.extra_bytes_max,
         )
 
     def _lendable(self, size: int) -> Tensor:
@@ -90,28 +90,28 @@ class ModelBuffers:
         return deltas
 
     @torch.no_grad()
-    def adopt(self) -> LoadPeerState | None:
+    def load_peer_state(self) -> LoadPeerState | None:
         """Loads a peer's state if one has arrived, and returns its description."""
-        adoption = self.adoption
-        if adoption is not None:
+        peer_state = self.peer_state
+        if peer_state is not None:
             self._take_deltas()  # These deltas belong to the parameters that are replaced.
-            self._model.adopt(self._state, adoption.notes)
-            self.adoption = None
+            self._model.load_peer_state(self._state, peer_state.extra_state)
+            self.peer_state = None
             self.changed = True
-        return adoption
+        return peer_state
 
     @torch.no_grad()
     def capture(self) -> int | None:
         """Copies the state if a joining node has asked for it, and returns the request's id."""
         state_id = self.wanted_state_id
         # Until an adoption is done, the same vectors hold the peer's state.
-        if state_id is None or self.adoption is not None:
+        if state_id is None or self.peer_state is not None:
             return None
         if self._kept_state:
             for name, vector in self._kept_state.items():
                 self._state[name].copy_(vector)
         else:
-            self.notes = self._model.capture(self._state)
+            self.extra_state = self._model.capture(self._state)
         self.wanted_state_id = None
         return state_id
 
@@ -121,7 +121,7 @@ class ModelBuffers:
         self._kept_state = {
             name: torch.empty_like(vector, device=self._model.device) for name, vector in self._state.items()
         }
-        self.notes = self._model.capture(self._kept_state)
+        self.extra_state = self._model.capture(self._kept_state)
 
     def updated(self) -> None:
         self._kept_state = {}

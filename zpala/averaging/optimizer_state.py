@@ -94,7 +94,7 @@ class OptimizerStates:
                 for slot, name in enumerate(layout.numbers, start=1):
                     slots[slot] = float(state[name])
 
-    def adopt(self, vectors: Mapping[str, Tensor]) -> None:
+    def load(self, vectors: Mapping[str, Tensor]) -> None:
         for optimizer, layout, parameter, index in self._parameters():
             if layout is None or not layout.names or NUMBERS not in vectors:
                 continue

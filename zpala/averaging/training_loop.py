@@ -154,7 +154,7 @@ class Gossip:
         try:
             topology = load_topology(gossip_settings.topology, len(hosts))
             optimizer_states = OptimizerStates(optimizers, self._model)
-            agreement = {
+            config_fingerprint = {
                 "model": shortened(self._model.describe()),
                 "hosts": hosts.agreed(len(hosts)),
                 "topology graph": topology.digest(),
@@ -162,7 +162,7 @@ class Gossip:
             }
             self._connection = Connection(
                 claim,
-                ClusterSpec(hosts, topology, gossip_settings, agreement),
+                ClusterSpec(hosts, topology, gossip_settings, config_fingerprint),
                 StopConditions(budget=NO_END),
                 PriorTraining(version=optimizer_states.steps),
                 TrainingLoopModel(self._model, optimizer_states),
@@ -215,7 +215,7 @@ class Gossip:
             connection.updated()
             progress = ProcessProgress(updates=self._updates, env_steps=self._updates)
             hold_back = check is not None and check.count_step(connection.version)
-            connection.boundary(progress, hold_back=hold_back)
+            connection.sync(progress, hold_back=hold_back)
             if check is not None and check.conclude(connection.applied):
                 self._seed_check = None
             self.steps = connection.version
@@ -330,7 +330,7 @@ class TrainingLoopModel:
     def __init__(self, flat: FlatModel, optimizers: OptimizerStates) -> None:
         self.schema = Schema(flat.entries, flat.numel, flat.trainable_from)
         self.device = flat.parameters.device
-        self.notes_bytes_max = 0
+        self.extra_bytes_max = 0
         self.state_sizes = {"parameters": flat.numel, **optimizers.sizes}
         if flat.frozen:
             self.state_sizes[FROZEN] = len(flat.frozen_checksum())
@@ -362,10 +362,10 @@ class TrainingLoopModel:
             state[FROZEN].copy_(self._flat.frozen_checksum())
         return b""
 
-    def adopt(self, state: Mapping[str, Tensor], notes: bytes) -> None:
+    def load_peer_state(self, state: Mapping[str, Tensor], extra_state: bytes) -> None:
         self._flat.parameters.copy_(state["parameters"])
         self._flat.write_buffers()
-        self._optimizers.adopt(state)
+        self._optimizers.load(state)
         if FROZEN in state and not torch.equal(state[FROZEN], self._flat.frozen_checksum()):
             _log.warning(
                 "the frozen parameters differ from those of the other processes. They aren't "

@@ -52,11 +52,11 @@ def env_check(
     from zpala.diagnostics.environment_check import examine
 
     if as_json:
-        examination = examine(settings, steps, episode=episode)
-        print_result(examination.json())
+        report = examine(settings, steps, episode=episode)
+        print_result(report.json())
     else:
-        examination = examine(settings, steps, print_result, episode=episode)
-    raise typer.Exit(ExitCode.FINISHED if examination.usable else ExitCode.USAGE)
+        report = examine(settings, steps, print_result, episode=episode)
+    raise typer.Exit(ExitCode.FINISHED if report.usable else ExitCode.USAGE)
 
 
 @with_settings()

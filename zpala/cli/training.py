@@ -133,10 +133,11 @@ def launch(
             metavar="PATH", help="With --peers: a file or folder that the machines need besides your code. Repeatable."
         ),
     ] = None,
-    no_trial: Annotated[
+    no_preflight: Annotated[
         bool,
         typer.Option(
-            "--no-trial", help="With --peers or --slurm: don't try the environment on this machine, where it can't run."
+            "--no-preflight",
+            help="With --peers or --slurm: don't try the environment on this machine, where it can't run.",
         ),
     ] = False,
     detach: Annotated[
@@ -175,15 +176,16 @@ def launch(
     seed_list = None if seeds is None else _parse_seeds(seeds, overrides)
     # Until there are nodes to stop, these signals end the command at once. Ctrl-C is not among
     # them, because it has to restore the terminal.
-    ending = (signal.SIGTERM, signal.SIGUSR1)
-    end_on_signals(ending, before=kill_fork_server)
+    shutdown = (signal.SIGTERM, signal.SIGUSR1)
+    end_on_signals(shutdown, before=kill_fork_server)
     if slurm is not None and not (dry_run or resume):
         from zpala.cluster.slurm.submission import refuse_early
 
         refuse_early(slurm)
     # The fork server starts first, so that its slow imports run in parallel with those below.
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ending)  # The handler needs its process id.
-    if not no_trial and (slurm is None or not (python or setup or export)):  # Otherwise this process makes no trial.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, shutdown)  # The handler needs its process id.
+    # Otherwise this process makes no trial.
+    if not no_preflight and (slurm is None or not (python or setup or export)):
         preload_nodes()
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
     with progress("loading PyTorch"):
@@ -199,7 +201,15 @@ def launch(
         # With a replay buffer, every node makes all optimiser steps, so further ones would only compete for the cores.
         default_nodes = 1 if isinstance(settings.algorithm, ReplaySettings) and slurm is None else 4
     machines = RemoteOptions(
-        peers, python, setup, tuple(export or ()), tuple(data or ()), detach, slurm, dry_run=dry_run, no_trial=no_trial
+        peers,
+        python,
+        setup,
+        tuple(export or ()),
+        tuple(data or ()),
+        detach,
+        slurm,
+        dry_run=dry_run,
+        no_preflight=no_preflight,
     )
     chosen = choose_nodes(nodes, machines, settings.run.directory if resume else None, default_nodes)
     if seed_list is not None:

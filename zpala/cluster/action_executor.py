@@ -19,9 +19,9 @@ from zpala.cluster.reconciler import (
     ObservedState,
     ObservedStatus,
     after_action,
-    after_sighting,
-    first_seen,
+    after_status,
     submitted,
+    track_node,
 )
 from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import Error, SecurityError
@@ -52,13 +52,13 @@ class BackendReport(NamedTuple):
     """A new sighting of a node, and the action that preceded it with its error, if any."""
 
     rank: int
-    sighting: ObservedStatus
+    observed_status: ObservedStatus
     action: NodeAction | None
     error: Error | None
 
 
 class ActionExecutor:
-    """Keeps observing the ``backends`` after their first ``sightings``, and hands them actions.
+    """Keeps observing the ``backends`` after their first ``observed_statuses``, and hands them actions.
 
     ``used`` names the nodes that may have left files on their machines.
     """
@@ -66,15 +66,15 @@ class ActionExecutor:
     def __init__(
         self,
         backends: Sequence[Backend],
-        sightings: Sequence[ObservedStatus],
+        observed_statuses: Sequence[ObservedStatus],
         *,
         begun: bool = True,
         used: Container[str] = (),
     ) -> None:
         now = time.monotonic()
         self.nodes = [
-            first_seen(backend.host.rank, sighting, now, used=backend.host.name in used)
-            for backend, sighting in zip(backends, sightings, strict=True)
+            track_node(backend.host.rank, observed_status, now, used=backend.host.name in used)
+            for backend, observed_status in zip(backends, observed_statuses, strict=True)
         ]
         self.begun = begun
         self._backends = backends
@@ -111,7 +111,7 @@ class ActionExecutor:
             now = time.monotonic()
             if report.action is not None:
                 node = after_action(node, report.action, report.error, now)
-            self.nodes[report.rank] = after_sighting(node, report.sighting, now)
+            self.nodes[report.rank] = after_status(node, report.observed_status, now)
             reports.append(report)
         return reports
 
@@ -143,11 +143,11 @@ class ActionExecutor:
                 except Error as raised:
                     error = raised
                     time.sleep(backend.poll_s)
-                sighting = sight(backend)
-                self._reports.put(BackendReport(backend.host.rank, sighting, action, error))
-                if action is not None or sighting.stage is not last.stage:
+                observed_status = try_observe(backend)
+                self._reports.put(BackendReport(backend.host.rank, observed_status, action, error))
+                if action is not None or observed_status.stage is not last.stage:
                     self._has_news.set()
-                last = sighting
+                last = observed_status
         except Exception as bug:  # The command must not wait for a thread that has ended.
             self._reports.put(bug)
 
@@ -158,7 +158,7 @@ def _pause_s(backend: Backend, last: ObservedStatus) -> float:
     return RETRY_S if last.problem else backend.poll_s
 
 
-def sight(backend: Backend) -> ObservedStatus:
+def try_observe(backend: Backend) -> ObservedStatus:
     """Observes a node. An error becomes the sighting's ``problem``."""
     try:
         return backend.observe()
@@ -166,7 +166,7 @@ def sight(backend: Backend) -> ObservedStatus:
         return ObservedStatus(problem=error)
 
 
-def at_once(backends: Sequence[B], work: Callable[[B], T]) -> list[T]:
+def in_parallel(backends: Sequence[B], work: Callable[[B], T]) -> list[T]:
     """Calls ``work`` for all ``backends`` in parallel, and returns the results in order."""
     with ThreadPoolExecutor(min(len(backends), 128) or 1) as pool:
         try:

@@ -54,19 +54,19 @@ _TRYING_AGAIN = "Trying again; a running node continues meanwhile."
 
 
 class ControlLoop:
-    """Drives the nodes of a launch towards ``wanted``, which signals and ``zpala stop`` change."""
+    """Drives the nodes of a launch towards ``desired``, which signals and ``zpala stop`` change."""
 
     def __init__(
         self,
         run: Path,
         backends: Sequence[LocalBackend | SshBackend | SlurmBackend],
-        wanted: DesiredState,
+        desired: DesiredState,
         display: Display,
         before_action: Callable[[Action], None] = lambda action: None,
         *,
         received: list[int] | None = None,
     ) -> None:
-        self.wanted = wanted
+        self.desired = desired
         self._run = run
         self._backends = backends
         self._display = display
@@ -85,7 +85,7 @@ class ControlLoop:
                 self._show_problem(node, None)
             while True:
                 self._update_goal()
-                for action in reconcile(self.wanted, loop.observed):
+                for action in reconcile(self.desired, loop.observed):
                     self._before_action(action)
                     if action is LauncherAction.FINISH:
                         return loop.observed
@@ -109,14 +109,14 @@ class ControlLoop:
         """Returns the exit status if a signal or ``zpala stop`` has ended the watch, or else 0."""
         if self._received:
             return exit_status_after(self._received[0])
-        return ExitCode.STOPPED if self.wanted.goal is Goal.STOP else 0
+        return ExitCode.STOPPED if self.desired.goal is Goal.STOP else 0
 
     def summarise(self, observed: ObservedState) -> int:
         """Prints how the run has ended, and returns the launcher's exit status."""
         last_line = self._labels(never_reached(observed), "never reached ")
         is_running = any(node.last.is_alive for node in observed.nodes)
-        detaches = self.wanted.goal is Goal.DETACH and is_running and not is_finished(observed)
-        if detaches or self.wanted.goal is Goal.LEAVE:
+        detaches = self.desired.goal is Goal.DETACH and is_running and not is_finished(observed)
+        if detaches or self.desired.goal is Goal.LEAVE:
             self._display.leave(last_line)
             return self.cancelled()
         status = exit_status(observed)
@@ -140,18 +140,18 @@ class ControlLoop:
     def _update_goal(self) -> None:
         """Only Ctrl-C stops remote nodes, because a laptop that shuts down sends SIGTERM."""
         received = self._received
-        wanted = self.wanted
+        desired = self.desired
         if received[1:] and received[-1] == signal.SIGINT:
-            wanted = replace(wanted, goal=Goal.KILL)
-        elif received[:1] == [signal.SIGINT] and wanted.goal is not Goal.KILL:
-            wanted = replace(wanted, goal=Goal.STOP, stop_signal=signal.SIGINT)
-        elif wanted.goal in (Goal.RUN, Goal.DETACH):
+            desired = replace(desired, goal=Goal.KILL)
+        elif received[:1] == [signal.SIGINT] and desired.goal is not Goal.KILL:
+            desired = replace(desired, goal=Goal.STOP, stop_signal=signal.SIGINT)
+        elif desired.goal in (Goal.RUN, Goal.DETACH):
             if received:
-                wanted = replace(wanted, goal=Goal.LEAVE if self._is_remote else Goal.STOP)
+                desired = replace(desired, goal=Goal.LEAVE if self._is_remote else Goal.STOP)
             elif (self._run / STOP_REQUEST).exists():
-                wanted = replace(wanted, goal=Goal.STOP)
-        if wanted.goal is not self.wanted.goal:
-            self.wanted = replace(wanted, since=time.monotonic())
+                desired = replace(desired, goal=Goal.STOP)
+        if desired.goal is not self.desired.goal:
+            self.desired = replace(desired, since=time.monotonic())
 
     def _show_node(self, node: TrackedNode, begun: bool) -> TrackedNode:
         """Shows a node's new output, metrics and state. Returns what is known after its metrics."""

@@ -183,8 +183,8 @@ class WatchedRun:
         if self._directory is None:
             self._extend_curves(reports)
         edges = dict.fromkeys(_topology_edges(config, len(reports)), False)
-        for host, sighting, *_ in reports:
-            for peer in sighting.status.peers if sighting.status else ():
+        for host, observed_status, *_ in reports:
+            for peer in observed_status.status.peers if observed_status.status else ():
                 pair = min(host.rank, peer.rank), max(host.rank, peer.rank)
                 has_averaged = peer.averaged and peer.liveness == Liveness.ALIVE
                 edges[pair] = edges.get(pair, False) or has_averaged
@@ -206,12 +206,14 @@ class WatchedRun:
 
     def _extend_curves(self, reports: Iterable[NodeReport]) -> None:
         """Appends a point to the curve of each node whose status reply has new env_steps."""
-        statuses = {host.name: sighting.status for host, sighting, *_ in reports if sighting.status}
+        statuses = {
+            host.name: observed_status.status for host, observed_status, *_ in reports if observed_status.status
+        }
         time_s = time.monotonic() - self._started
         for name, status in statuses.items():
             rows = self._rows.get(name, [])
-            if status.condition.progress.env_steps > (rows[-1]["env_steps"] if rows else 0):
-                phase = status.condition.phase if rows else ""  # The first row has no speed.
+            if status.reported_state.progress.env_steps > (rows[-1]["env_steps"] if rows else 0):
+                phase = status.reported_state.phase if rows else ""  # The first row has no speed.
                 self._rows[name] = [*rows, {**metrics_of(status), "time_s": time_s, "phase": phase}]
         total = sum(rows[-1]["env_steps"] for rows in self._rows.values())
         for rows in self._rows.values():
@@ -224,15 +226,15 @@ class WatchedRun:
 
 def _node(report: NodeReport, rows: Mapping[str, dict[str, float]]) -> dict[str, Any]:
     """Returns a node's row on the page. Its status reply is newer than the logged ``rows``."""
-    sighting = report.sighting
+    observed_status = report.observed_status
     logged = rows.get(directory_name(report.host.name), {})
-    row = {**logged, **metrics_of(sighting.status)} if sighting.status else logged
-    shows_speed = sighting.state in (DisplayState.RUNNING, DisplayState.FINISHING, DisplayState.FINISHED)
+    row = {**logged, **metrics_of(observed_status.status)} if observed_status.status else logged
+    shows_speed = observed_status.state in (DisplayState.RUNNING, DisplayState.FINISHING, DisplayState.FINISHED)
     return {
         "name": report.host.name,
-        "state": sighting.state,
+        "state": observed_status.state,
         "advice": report.advice,
-        "reason": sighting.reason,
+        "reason": observed_status.reason,
         # A reply counts only the steps since the node's last start.
         "env_steps": max(row.get("env_steps", 0), logged.get("env_steps", 0)),
         "return": row.get(NODE_RETURN),

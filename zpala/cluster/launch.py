@@ -54,7 +54,7 @@ from zpala.runs.directory import (
     write_run_files,
     writing,
 )
-from zpala.runs.manifest import DataFile, make_record
+from zpala.runs.manifest import DataFile, make_manifest
 from zpala.runs.rendezvous import facts_of, hosts_of, new_facts, written_by_owner
 from zpala.runs.trust import note_as_trusted
 from zpala.system.signals import exit_status_after, signal_name
@@ -105,7 +105,7 @@ def choose_nodes(
         return machines
     if machines != RemoteOptions():
         raise ConfigError(
-            "--python, --setup, --export, --data, --no-trial and --detach are for nodes on other machines. "
+            "--python, --setup, --export, --data, --no-preflight and --detach are for nodes on other machines. "
             "Name those with --peers hosts.txt, or use --slurm."
         )
     return nodes or default
@@ -196,10 +196,10 @@ class _Launcher:
         else:
             self._hosts, self._machines = _hosts_and_data(machines, config, resume)
         load_topology(config.gossip.topology, len(self._hosts))
-        self._trial: PreflightResult | None = None
+        self._preflight: PreflightResult | None = None
         with progress("trying the environment and the network"), _shown_warnings() as self._warned:
             self._findings = self._try(config)
-        note_as_trusted(self._findings.record)  # So later commands load the run without --trust.
+        note_as_trusted(self._findings.manifest)  # So later commands load the run without --trust.
         self._facts = [*self._findings.facts, *advice_on_algorithm(config, self._findings.option)]
         self._data: dict[str, DataFile] = {}
         if self._machines.data:
@@ -211,17 +211,17 @@ class _Launcher:
         resume = _RESUME[self._resume]
         if self._is_local:
             preload_nodes()  # The fork server prepares while the settings are checked.
-            self._trial, findings = try_here(config, resume, len(self._hosts))
+            self._preflight, findings = try_here(config, resume, len(self._hosts))
             return findings
         run = config.run.directory
         plan = (find_plan(run) if run is not None else None) or new_plan(Path(), remote=True)
         plan.take_options(self._machines)
-        if plan.no_trial:
-            return PreflightReport(record=make_record(config, None))
+        if plan.no_preflight:
+            return PreflightReport(manifest=make_manifest(config, None))
         if self.is_on_slurm and (plan.setup or plan.python or plan.variables):
             return try_as_in_a_job(config, resume, plan)
         preload_nodes()
-        self._trial, findings = try_here(config, resume)
+        self._preflight, findings = try_here(config, resume)
         return findings
 
     def run(self, config: Config) -> LaunchResult:
@@ -237,10 +237,12 @@ class _Launcher:
                     return LaunchResult(run, remote.run())
             with _local_plan(command, run, resume) as plan, display:
                 display.introduce()
-                assert self._trial is not None  # noqa: S101  # see ``_try``
-                children = [LocalBackend(plan, host, config, run, self._trial, resume=resume) for host in plan.hosts]
-                wanted = DesiredState(Goal.RUN, time.monotonic(), stop_limit_s(config))
-                watch = ControlLoop(run, children, wanted, display)
+                assert self._preflight is not None  # noqa: S101  # see ``_try``
+                children = [
+                    LocalBackend(plan, host, config, run, self._preflight, resume=resume) for host in plan.hosts
+                ]
+                desired = DesiredState(Goal.RUN, time.monotonic(), stop_limit_s(config))
+                watch = ControlLoop(run, children, desired, display)
                 with closing(ActionExecutor(children, [ObservedStatus()] * len(children))) as loop:
                     return LaunchResult(run, watch.summarise(watch.run(loop)))
 
@@ -283,17 +285,21 @@ class _Launcher:
     def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, Display, bool]]:
         """Yields a run's command, locked directory and display, and whether it is continued."""
         resume = self._resume
-        record = make_record(config, self._trial.spec if self._trial else None).model_copy(update={"data": self._data})
-        if self._trial is None:  # Only the process of the trial could see these.
-            tried = self._findings.record
-            record = record.model_copy(update={"task": tried.task, "spaces": tried.spaces, "sources": tried.sources})
+        manifest = make_manifest(config, self._preflight.spec if self._preflight else None).model_copy(
+            update={"data": self._data}
+        )
+        if self._preflight is None:  # Only the process of the trial could see these.
+            tried = self._findings.manifest
+            manifest = manifest.model_copy(
+                update={"task": tried.task, "spaces": tried.spaces, "sources": tried.sources}
+            )
         if self.is_on_slurm:
             hosts_text = ""
             run_facts = new_facts(Launcher.SLURM, len(self._hosts))
         else:
             hosts_text = "".join(f"{host.line}\n" for host in self._hosts)
             run_facts = RunFacts(launcher=Launcher.LOCAL if self._is_local else Launcher.SSH, nodes=len(self._hosts))
-        command = Invocation(config, record, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts)
+        command = Invocation(config, manifest, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts)
         with _taken_run(command, _RESUME[resume]) as run:
             facts = list(self._facts)
             used_directories = command.own_directories(run)

@@ -35,20 +35,20 @@ if TYPE_CHECKING:
 class LocalBackend:
     """Starts, signals and observes the node ``host`` of ``plan`` on this machine.
 
-    ``trial`` is the launcher's test of the environment, which the node needn't repeat. ``resume``
+    ``preflight`` is the launcher's test of the environment, which the node needn't repeat. ``resume``
     says whether the first process continues the node's directory. Later ones always do.
     """
 
     poll_s = 0.1
 
     def __init__(
-        self, plan: LaunchPlan, host: Host, config: Config, run: Path, trial: PreflightResult, *, resume: bool
+        self, plan: LaunchPlan, host: Host, config: Config, run: Path, preflight: PreflightResult, *, resume: bool
     ) -> None:
         self.host = host
         self.output: deque[str] = deque()  # the lines of its stderr that nobody has taken yet
         self._directory = node_path(run, host.name)
         self._stop_s = stop_limit_s(config)
-        self._trial = trial
+        self._preflight = preflight
         self._arguments = ["node", "--peers", str(run / "hosts.txt"), str(run / "config.toml")]
         self._arguments += ["--name", host.name, "--run-dir", str(run)]
         self._arguments += ["--key", str(plan.key_file(host))]
@@ -94,7 +94,7 @@ class LocalBackend:
         try:
             self._process = ChildProcess(
                 _run_node,
-                self._trial,
+                self._preflight,
                 [*self._arguments, "--resume", "auto"] if self._resume else self._arguments,
                 start_method=preload_nodes(),
                 stdout=subprocess.DEVNULL,
@@ -124,8 +124,8 @@ class LocalBackend:
             self._process = None
 
 
-def _run_node(connection: Connection, trial: PreflightResult, arguments: Sequence[str]) -> None:
+def _run_node(connection: Connection, preflight: PreflightResult, arguments: Sequence[str]) -> None:
     from zpala.node.setup.preflight import inherited_trials
 
-    inherited_trials.append(trial)
+    inherited_trials.append(preflight)
     run_command(connection, arguments)

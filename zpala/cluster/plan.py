@@ -41,7 +41,7 @@ class RemoteOptions:
     slurm: str | None = None
     jobs: int = 0  # the number of nodes on Slurm, or 0 elsewhere; see ``choose_nodes``
     dry_run: bool = False
-    no_trial: bool = False
+    no_preflight: bool = False
 
 
 class LaunchPlan(BaseModel):
@@ -55,7 +55,7 @@ class LaunchPlan(BaseModel):
     # that start; see ``Helper.view``.
     launch: str = "none yet"
     config: str = ""  # the settings, in TOML
-    record: str = ""  # the ``Manifest`` in TOML; the run directory's copy might have been changed
+    manifest: str = ""  # the ``Manifest`` in TOML; the run directory's copy might have been changed
     cwd: Path = Path()
     init_files: list[Path] = []  # the checkpoint files of ``run.init_from``
     step_files: list[Path] = []  # the logs of ``run.steps_from``
@@ -65,7 +65,7 @@ class LaunchPlan(BaseModel):
     data: list[Path] = []
     slurm: str | None = None
     site: dict[str, str] | None = None  # see ``SlurmClient``; None until a cluster is chosen
-    no_trial: bool = False
+    no_preflight: bool = False
 
     @property
     def hosts_text(self) -> str:
@@ -83,7 +83,7 @@ class LaunchPlan(BaseModel):
         self.variables |= exported(machines.export)
         self.data = list(machines.data)
         names_machines = machines.slurm is not None or machines.peers is not None
-        self.no_trial = machines.no_trial or (self.no_trial and not names_machines)
+        self.no_preflight = machines.no_preflight or (self.no_preflight and not names_machines)
         self.slurm = self.slurm if machines.slurm is None else machines.slurm
 
     def set_hosts(self, hosts: Sequence[Host]) -> None:

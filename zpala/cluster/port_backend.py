@@ -61,7 +61,7 @@ class PortBackend:
         if (status := answer.status) is not None:
             if facts is not None and is_current and _is_replaced(facts, status):
                 return ObservedStatus(ProcessStage.ENDED)
-            phase = status.condition.phase
+            phase = status.reported_state.phase
             return ObservedStatus(ProcessStage.TRAINING, phase=phase, status=status, round_trip_s=answer.round_trip_s)
         return self._without_answer(answer, self._facts())  # It may have ended meanwhile.
 

@@ -20,7 +20,7 @@ from zpala.config.toml_files import toml_source
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.directory import ResumeMode
-from zpala.runs.manifest import Manifest, make_record
+from zpala.runs.manifest import Manifest, make_manifest
 from zpala.system.child_process import end_programs_with_this_process
 from zpala.system.global_state import torch_threads
 from zpala.system.stdio import STDERR, STDOUT, end_process
@@ -31,14 +31,14 @@ from zpala.version import exact_version
 if TYPE_CHECKING:
     from zpala.environments.stepping.preflight import PreflightResult
 
-NO_TRIAL = "If it can run only on the nodes' machines, or only after their --setup, add --no-trial."
+NO_PREFLIGHT = "If it can run only on the nodes' machines, or only after their --setup, add --no-preflight."
 
 
 class PreflightRequest(BaseModel):
     """The run that the prepared process shall try."""
 
     config: str  # in TOML
-    record: Manifest
+    manifest: Manifest
     resume: ResumeMode
     version: str
     variables: dict[str, str]  # A container may remove or replace those of --export.
@@ -47,7 +47,7 @@ class PreflightRequest(BaseModel):
 class PreflightReport(BaseModel):
     """The run's record with the spaces of its environment, and lines for the user. Or the error of the trial."""
 
-    record: Manifest
+    manifest: Manifest
     facts: list[str] = []
     option: str = ""  # see ``better_option``
     error: str = ""
@@ -71,32 +71,32 @@ def try_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> tuple[
     from zpala.system.memory import free_bytes
 
     try:
-        trial = check_environment(config, 0, resume, nodes_here=local_nodes or 1)
+        preflight = check_environment(config, 0, resume, nodes_here=local_nodes or 1)
         if config.environment.compare_only:  # No step of that trial has asked the controller.
-            try_environment(config.with_workers(trial.workers).environment.with_controller_in_loop())
+            try_environment(config.with_workers(preflight.workers).environment.with_controller_in_loop())
     except Error as error:
         if not local_nodes:
-            error.args = (f"{error}\nThe environment was tried on this machine. {NO_TRIAL}",)
+            error.args = (f"{error}\nThe environment was tried on this machine. {NO_PREFLIGHT}",)
         raise
-    spec = trial.spec
+    spec = preflight.spec
     # With more threads, a worker that is forked later would wait forever for its parent's OpenMP
     # threads.
     with torch_threads(1):
         network = check_parts(config, spec)
     for callback in config.run.callbacks:
         find_callback(callback)
-    record = make_record(config, spec)
+    manifest = make_manifest(config, spec)
     if config.run.init_from is not None and resume is not ResumeMode.AUTO:
         trained = weights(config.run.init_from)
         if config.run.init_state:
-            trained.whole_state(record, network)
+            trained.whole_state(manifest, network)
         trained.chosen(network, config.run.init_parts)
-    imported = {} if resume is ResumeMode.AUTO else read_earlier_runs(config, trial.format, record.task)
+    imported = {} if resume is ResumeMode.AUTO else read_earlier_runs(config, preflight.format, manifest.task)
     # Check this now, before config.toml gets settings that the nodes would refuse.
     if resume is ResumeMode.AUTO and config.run.directory is not None:
         folders = sorted(config.run.directory.glob("nodes/*/checkpoints"))
         if saved := next(filter(checkpoint_paths, folders), None):
-            check_resumable(load_checkpoint(saved.parent), record, network)
+            check_resumable(load_checkpoint(saved.parent), manifest, network)
     if local_nodes:
         check_memory(config, spec, local_nodes, free_bytes())
     images = "images " if spec.images else ""
@@ -108,7 +108,7 @@ def try_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> tuple[
         *describe_controller(config),
         *describe_earlier_runs(imported),
     ]
-    return trial, PreflightReport(record=record, facts=facts, option=better_option(config, spec))
+    return preflight, PreflightReport(manifest=manifest, facts=facts, option=better_option(config, spec))
 
 
 def try_as_in_a_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> PreflightReport:
@@ -117,7 +117,7 @@ def try_as_in_a_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> Pre
     lines = [*preparation_lines(plan.variables, plan.setup), f"exec {shlex.join(python)}"]
     request = PreflightRequest(
         config=config.to_toml(),
-        record=make_record(config, None),
+        manifest=make_manifest(config, None),
         resume=resume,
         version=exact_version(),
         variables=plan.variables,
@@ -141,7 +141,7 @@ def try_as_in_a_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> Pre
             return findings
     raise ConfigError(
         f"the trial with --setup and --python has ended with exit status {result.returncode}; any output is above. "
-        f"That Python must have zpala {exact_version()}. {NO_TRIAL}"
+        f"That Python must have zpala {exact_version()}. {NO_PREFLIGHT}"
     )
 
 
@@ -159,11 +159,11 @@ def main() -> None:
                 f"{sys.executable} has zpala {exact_version()}, and this command is {request.version}. "
                 "Install the same version in both."
             )
-        add_pickles(request.record.pickles())
+        add_pickles(request.manifest.pickles())
         config = load_config(toml_source(request.config, "the settings"), {})
         _, findings = try_here(config, request.resume)
     except Error as error:
-        findings = PreflightReport(record=request.record, error=str(error), exit_code=error.exit_code)
+        findings = PreflightReport(manifest=request.manifest, error=str(error), exit_code=error.exit_code)
     print(f"\n{findings.model_dump_json()}", file=answers, flush=True)
     end_process(0)
 

@@ -237,26 +237,26 @@ Action = NodeAction | LauncherAction
 # ---- remembering ---------------------------------------------------------------------------------
 
 
-def first_seen(rank: int, sighting: ObservedStatus, now: float, *, used: bool = False) -> TrackedNode:
+def track_node(rank: int, observed_status: ObservedStatus, now: float, *, used: bool = False) -> TrackedNode:
     unknown = TrackedNode(rank, ObservedStatus(fetched=not used), now, now, used=used)
-    return after_sighting(unknown, sighting, now)
+    return after_status(unknown, observed_status, now)
 
 
-def after_sighting(node: TrackedNode, sighting: ObservedStatus, now: float) -> TrackedNode:
-    if sighting.problem is not None:
+def after_status(node: TrackedNode, observed_status: ObservedStatus, now: float) -> TrackedNode:
+    if observed_status.problem is not None:
         lost_at = node.lost_at if node.last.problem else now
-        return replace(node, last=replace(node.last, problem=sighting.problem), lost_at=lost_at)
-    if sighting.failure is not None and sighting.failure not in node.failures:
-        node = replace(node, failures=(*node.failures, sighting.failure))
-    if sighting.stage is not node.last.stage:
+        return replace(node, last=replace(node.last, problem=observed_status.problem), lost_at=lost_at)
+    if observed_status.failure is not None and observed_status.failure not in node.failures:
+        node = replace(node, failures=(*node.failures, observed_status.failure))
+    if observed_status.stage is not node.last.stage:
         node = replace(node, since=now, tries=0)
-        if sighting.is_alive:
+        if observed_status.is_alive:
             node = replace(node, signal=0, rows=None, unmet=frozenset())
-    if sighting.stage is ProcessStage.TRAINING:
+    if observed_status.stage is ProcessStage.TRAINING:
         node = replace(node, used=True, was_alive=True)
-    elif sighting.stage is ProcessStage.QUEUED:
+    elif observed_status.stage is ProcessStage.QUEUED:
         node = replace(node, was_alive=True)
-    return replace(node, last=sighting)
+    return replace(node, last=observed_status)
 
 
 def submitted(node: TrackedNode, action: NodeAction) -> TrackedNode:
@@ -291,17 +291,17 @@ def after_row(node: TrackedNode, unmet: frozenset[int], now: float) -> TrackedNo
 # ---- deciding ------------------------------------------------------------------------------------
 
 
-def reconcile(wanted: DesiredState, observed: ObservedState) -> list[Action]:
+def reconcile(desired: DesiredState, observed: ObservedState) -> list[Action]:
     """Returns the actions that are due: at most one per node, or else BEGIN or FINISH.
 
     The caller applies ``submitted``, and later ``after_action`` together with a newer sighting.
     """
-    if wanted.goal is Goal.DETACH and is_finished(observed):  # Only its files are left to fetch.
-        wanted = replace(wanted, goal=Goal.RUN)
-    run = _Run(wanted, observed)
-    limits_s = {Goal.KILL: ENDING_S, Goal.STOP: wanted.stop_s + ABSENT_S}  # A machine may lie.
-    gives_up = observed.now > wanted.since + limits_s.get(wanted.goal, math.inf)
-    if gives_up or wanted.goal is Goal.LEAVE or (run.is_stopping and not observed.begun):
+    if desired.goal is Goal.DETACH and is_finished(observed):  # Only its files are left to fetch.
+        desired = replace(desired, goal=Goal.RUN)
+    run = _Run(desired, observed)
+    limits_s = {Goal.KILL: ENDING_S, Goal.STOP: desired.stop_s + ABSENT_S}  # A machine may lie.
+    gives_up = observed.now > desired.since + limits_s.get(desired.goal, math.inf)
+    if gives_up or desired.goal is Goal.LEAVE or (run.is_stopping and not observed.begun):
         return [LauncherAction.FINISH]
     steps = [(node, LauncherAction.WAIT if node.busy else run.step(node)) for node in observed.nodes]
     present = [step for node, step in steps if step and (node.busy or not node.last.problem)]
@@ -313,21 +313,23 @@ def reconcile(wanted: DesiredState, observed: ObservedState) -> list[Action]:
     return [LauncherAction.FINISH]
 
 
-def must_attach(sightings: Sequence[ObservedStatus], *, may_fetch: bool) -> bool:
+def must_attach(observed_statuses: Sequence[ObservedStatus], *, may_fetch: bool) -> bool:
     """Returns whether a launcher follows the nodes that it finds, instead of starting all anew.
 
     It does if one trains. It also does if one has finished, and ``may_fetch`` says that files of
     this very run are still on the machines.
     """
-    has_finished = may_fetch and any(sighting.state is DisplayState.FINISHED for sighting in sightings)
-    return has_finished or any(sighting.stage is ProcessStage.TRAINING for sighting in sightings)
+    has_finished = may_fetch and any(
+        observed_status.state is DisplayState.FINISHED for observed_status in observed_statuses
+    )
+    return has_finished or any(observed_status.stage is ProcessStage.TRAINING for observed_status in observed_statuses)
 
 
-def renewed(sighting: ObservedStatus) -> ObservedStatus:
+def renewed(observed_status: ObservedStatus) -> ObservedStatus:
     """Returns a sighting as it is for a launch that starts all nodes anew."""
-    if sighting.stage is not ProcessStage.ENDED:
-        return sighting
-    return replace(sighting, stage=ProcessStage.IDLE, exit_code=None, failure=None)
+    if observed_status.stage is not ProcessStage.ENDED:
+        return observed_status
+    return replace(observed_status, stage=ProcessStage.IDLE, exit_code=None, failure=None)
 
 
 def is_finished(observed: ObservedState) -> bool:
@@ -401,16 +403,16 @@ def exit_status(observed: ObservedState) -> int:
 class _Run:
     """The facts about the whole run on which the next step of each node depends."""
 
-    def __init__(self, wanted: DesiredState, observed: ObservedState) -> None:
-        self._wanted = wanted
+    def __init__(self, desired: DesiredState, observed: ObservedState) -> None:
+        self._desired = desired
         self._observed = observed
         self._now = observed.now
         nodes = observed.nodes
         gone = [node for node in nodes if node.last.stage is ProcessStage.ENDED]
         self._has_trained = any(node.has_joined or node.late for node in nodes)
         is_misconfigured = any(node.last.exit_code in SETUP_CODES for node in gone)
-        self.is_stopping = wanted.goal in (Goal.STOP, Goal.KILL) or (
-            is_misconfigured and wanted.starts and not self._has_trained
+        self.is_stopping = desired.goal in (Goal.STOP, Goal.KILL) or (
+            is_misconfigured and desired.starts and not self._has_trained
         )
         # A node that is started after the end would find no peers, and begin a run of its own.
         ends = [node.since for node in gone if node.last.state is DisplayState.FINISHED]
@@ -429,7 +431,7 @@ class _Run:
         if not node.last.is_alive:
             if start := self._start(node):
                 return start
-            wants_files = self._observed.begun and self._wanted.goal is not Goal.DETACH
+            wants_files = self._observed.begun and self._desired.goal is not Goal.DETACH
             if wants_files and not node.last.fetched and node.tries < TRIES_MAX:
                 return FetchFiles(node.rank)
             return None
@@ -439,7 +441,7 @@ class _Run:
             return self._end(node)
         if node.last.stage is ProcessStage.READY:
             return ReleaseNode(node.rank) if self._observed.begun else None
-        if node.last.stage in (ProcessStage.QUEUED, ProcessStage.TRAINING) and self._wanted.goal is Goal.DETACH:
+        if node.last.stage in (ProcessStage.QUEUED, ProcessStage.TRAINING) and self._desired.goal is Goal.DETACH:
             return None
         return self._follow(node)
 
@@ -449,7 +451,7 @@ class _Run:
     def _start(self, node: TrackedNode) -> Action | None:
         """Starts a node that was never started, was killed, or had ended before this command."""
         is_due = node.last.stage is ProcessStage.IDLE or node.last.was_killed or not node.was_alive
-        if not (is_due and self._wanted.starts) or self.is_stopping or self._over_at is not None:
+        if not (is_due and self._desired.starts) or self.is_stopping or self._over_at is not None:
             return None
         if not node.starts:
             if not self._observed.begun or not self._has_trained:
@@ -457,7 +459,7 @@ class _Run:
             return StartNode(node.rank, True, "the node is not running: starting it")
         lifetime_s = node.since - node.starts[-1]
         restart = plan_restart(node.attempts, made_progress=node.has_joined, crashed_after_s=lifetime_s)
-        must_report = self._wanted.goal is Goal.DETACH or not self._observed.begun
+        must_report = self._desired.goal is Goal.DETACH or not self._observed.begun
         if restart is None or (must_report and node.failures):
             return None
         if self._now < node.since + restart.pause_s:
@@ -470,7 +472,7 @@ class _Run:
         if node.last.stage is ProcessStage.OUTDATED:
             return SignalNode(node.rank, signal.SIGTERM, "ending the process of an earlier launch")
         if self.is_stopping:
-            return SignalNode(node.rank, self._wanted.stop_signal)
+            return SignalNode(node.rank, self._desired.stop_signal)
         if is_apart(node, self._observed):
             reason = "it can't reach the other nodes, and would spend the budget again: stopping it"
             return SignalNode(node.rank, signal.SIGTERM, reason)
@@ -484,18 +486,18 @@ class _Run:
 
     def _end(self, node: TrackedNode) -> Action | None:
         """Signals a node that shall end, kills it if it doesn't, and at last gives it up."""
-        wanted = self._wanted
+        desired = self._desired
         waited_s = self._now - node.signalled_at
         if node.signal == signal.SIGKILL:
             return LauncherAction.WAIT if waited_s < ENDING_S else None
-        if wanted.goal is Goal.KILL:
+        if desired.goal is Goal.KILL:
             return SignalNode(node.rank, signal.SIGKILL)
         if not node.signal:
             return self._signal(node)
-        if waited_s < wanted.stop_s:
+        if waited_s < desired.stop_s:
             return self._follow(node)
-        reason = f"still running {wanted.stop_s:g} s after the signal: killed"
-        return SignalNode(node.rank, signal.SIGKILL, reason) if wanted.kills else None
+        reason = f"still running {desired.stop_s:g} s after the signal: killed"
+        return SignalNode(node.rank, signal.SIGKILL, reason) if desired.kills else None
 
     def preparation(self, actions: list[Action], *, is_waiting: bool) -> list[Action]:
         """Returns the actions before the run begins. ``is_waiting`` says that checks go on."""
@@ -505,10 +507,10 @@ class _Run:
         must_fail = (
             any(node.failures for node in nodes)
             or not all(isinstance(problem, NetworkError) for problem in problems)
-            or len(present) < self._wanted.wait_for
+            or len(present) < self._desired.wait_for
         )
         is_running = any(node.last.stage is ProcessStage.TRAINING for node in nodes)  # It answered late.
-        if is_running or (must_fail and is_waiting and self._now > self._wanted.since + REPORT_S):
+        if is_running or (must_fail and is_waiting and self._now > self._desired.since + REPORT_S):
             return [LauncherAction.FINISH]
         if is_waiting:
             return actions
@@ -516,11 +518,11 @@ class _Run:
         if unprobed := [rank for rank in ranks if not nodes[rank].probed]:
             return [ProbePeers(rank, tuple(peer for peer in ranks if peer != rank)) for rank in unprobed]
         ready = sum(node.last.stage is ProcessStage.READY for node in present)
-        return [LauncherAction.FINISH if must_fail or ready < self._wanted.wait_for else LauncherAction.BEGIN]
+        return [LauncherAction.FINISH if must_fail or ready < self._desired.wait_for else LauncherAction.BEGIN]
 
     def awaits(self, absent: Sequence[TrackedNode]) -> bool:
         """Returns whether to wait for the machines of the ``absent`` nodes, which aren't done."""
-        if self._wanted.goal is Goal.DETACH:
+        if self._desired.goal is Goal.DETACH:
             return False
         running = [node for node in absent if node.used or node.last.stage is ProcessStage.QUEUED]
         awaited = [node for node in absent if node.was_alive] if self.is_stopping else running

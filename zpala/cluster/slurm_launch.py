@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from zpala.cluster.action_executor import ActionExecutor, sight
+from zpala.cluster.action_executor import ActionExecutor, try_observe
 from zpala.cluster.control_loop import ControlLoop
 from zpala.cluster.launch_display import Display
 from zpala.cluster.plan import RemoteOptions, find_plan, new_plan
@@ -51,8 +51,8 @@ from zpala.runs.directory import (
     write_run_files,
     writing,
 )
-from zpala.runs.manifest import add_revision, newest_record
-from zpala.runs.rendezvous import Rendezvous, hosts_of, node_name, open_meeting
+from zpala.runs.manifest import add_revision, newest_manifest
+from zpala.runs.rendezvous import Rendezvous, hosts_of, node_name, open_rendezvous
 
 _log = logging.getLogger(__name__)
 
@@ -81,9 +81,9 @@ class SlurmLaunch:
         """Finds the run's jobs, and decides whether the command returns to them or starts anew."""
         run = self._run
         machines = self._machines
-        with suppress(OSError):  # ``open_meeting`` says so if it belongs to another user.
+        with suppress(OSError):  # ``open_rendezvous`` says so if it belongs to another user.
             run.chmod(stat.S_IMODE(run.stat().st_mode) & ~0o022)
-        earlier_facts = open_meeting(run)
+        earlier_facts = open_rendezvous(run)
         self._facts = self._command.facts.model_copy(update={"id": earlier_facts.id})
         plan = find_plan(run) or new_plan(run, remote=True).model_copy(update={"id": self._facts.id})
         if machines.slurm is None and plan.slurm is None:
@@ -101,12 +101,12 @@ class SlurmLaunch:
         if existing and earlier_options not in (None, plan.slurm):
             text = "the jobs that exist keep their options (%s). To change them, stop the run first"
             _log.warning(text, earlier_options)
-        before = newest_record(run)
-        changes = "" if before is None else changed_settings(before, self._command.record)
+        before = newest_manifest(run)
+        changes = "" if before is None else changed_settings(before, self._command.manifest)
         self._is_finished = not changes and Rendezvous(run).listing().is_finished()
         self._attaches = before is not None and (bool(existing) or self._is_finished)
         if before is not None:
-            check_changes(run, changes, before, self._command.record, attaches=self._attaches)
+            check_changes(run, changes, before, self._command.manifest, attaches=self._attaches)
 
     def _warn_of_options(self) -> None:
         """Says where the jobs differ from the command line."""
@@ -189,24 +189,24 @@ class SlurmLaunch:
 
     def stop_surplus_jobs(self) -> None:
         queue = self.submission.queue
-        meeting = Rendezvous(self._run)
+        rendezvous = Rendezvous(self._run)
         for rank, job in self.submission.existing.items():
             if rank >= self._facts.nodes:
-                self.submission.patiently(partial(queue.slurm.stop_job, job, meeting, meeting.newest(rank)))
+                self.submission.patiently(partial(queue.slurm.stop_job, job, rendezvous, rendezvous.newest(rank)))
         queue.forget()
 
     def watch(self, goal: Goal, received: list[int]) -> int:
         """Follows the jobs, and returns the exit status. It obeys the signals in ``received``, and adds new ones."""
         nodes = [SlurmBackend(self._run, host, self.submission.queue) for host in hosts_of((), self._facts.nodes)]
-        wanted = DesiredState(goal, time.monotonic(), stop_limit_s(self._command.config), starts=False)
-        sightings = list(map(sight, nodes))
+        desired = DesiredState(goal, time.monotonic(), stop_limit_s(self._command.config), starts=False)
+        observed_statuses = list(map(try_observe, nodes))
         for rank in self.submission.ids.keys() | self.submission.existing.keys():
-            if rank < len(nodes) and sightings[rank].problem:  # Its job exists, even if Slurm is silent now.
-                sightings[rank] = ObservedStatus(ProcessStage.QUEUED)
-        watch = ControlLoop(self._run, nodes, wanted, self.display, received=received)
-        with self.display, closing(ActionExecutor(nodes, sightings)) as loop:
+            if rank < len(nodes) and observed_statuses[rank].problem:  # Its job exists, even if Slurm is silent now.
+                observed_statuses[rank] = ObservedStatus(ProcessStage.QUEUED)
+        watch = ControlLoop(self._run, nodes, desired, self.display, received=received)
+        with self.display, closing(ActionExecutor(nodes, observed_statuses)) as loop:
             for rank in self.submission.ids:
-                loop.nodes[rank] = replace(loop.nodes[rank], starts=(wanted.since,))
+                loop.nodes[rank] = replace(loop.nodes[rank], starts=(desired.since,))
             self.display.introduce()
             observed = watch.run(loop)
             if not any(node.last.is_alive or node.last.problem for node in observed.nodes):
@@ -240,7 +240,7 @@ class SlurmLaunch:
         write_atomically(run / UNFETCHED, "\n".join(self.display.nodes) + "\n")
         if not self._attaches:
             plan.cwd = Path.cwd()
-            freeze(run, add_revision(run, command.record))
+            freeze(run, add_revision(run, command.manifest))
             Rendezvous(run).reopen()
             # The directory may be moved between two launches.
             config_toml = command.config.with_run(directory=None).to_toml()

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
-from zpala.cluster.action_executor import ActionExecutor, at_once, close_all, sight
+from zpala.cluster.action_executor import ActionExecutor, close_all, in_parallel, try_observe
 from zpala.cluster.control_loop import ControlLoop
 from zpala.cluster.launch_display import Display
 from zpala.cluster.plan import RemoteOptions, is_on_machines, load_plan, new_plan
@@ -49,7 +49,7 @@ from zpala.runs.directory import (
     write_run_files,
     writing,
 )
-from zpala.runs.manifest import Manifest, add_revision, describe_differences, digest, parse_record
+from zpala.runs.manifest import Manifest, add_revision, describe_differences, digest, parse_manifest
 from zpala.runs.trained_models import load_agents
 from zpala.system.tables_and_progress import progress
 
@@ -90,21 +90,21 @@ class SshLaunch:
     def run(self) -> int:
         """Starts or finds the nodes, watches them, and returns the launcher's exit status."""
         with progress("connecting to the machines"):
-            sightings = at_once(self._nodes, sight)
-        attaches = self._attaches(sightings)
+            observed_statuses = in_parallel(self._nodes, try_observe)
+        attaches = self._attaches(observed_statuses)
         if not attaches:
             self._renew_plan()
-            sightings = list(map(renewed, sightings))
+            observed_statuses = list(map(renewed, observed_statuses))
         config = self._command.config
         wait_for = config.gossip.wait_for
-        needed = len(sightings) if wait_for == "all" else min(wait_for, len(sightings))
-        wanted = DesiredState(self._goal, time.monotonic(), stop_limit_s(config), wait_for=needed)
-        watch = ControlLoop(self._run, self._nodes, wanted, self._display, self._before_action)
+        needed = len(observed_statuses) if wait_for == "all" else min(wait_for, len(observed_statuses))
+        desired = DesiredState(self._goal, time.monotonic(), stop_limit_s(config), wait_for=needed)
+        watch = ControlLoop(self._run, self._nodes, desired, self._display, self._before_action)
         if attaches:
             self._save()
         with (
             self._display,
-            closing(ActionExecutor(self._nodes, sightings, begun=attaches, used=self._unfetched)) as loop,
+            closing(ActionExecutor(self._nodes, observed_statuses, begun=attaches, used=self._unfetched)) as loop,
         ):
             observed = watch.run(loop)
             if not observed.begun:
@@ -129,19 +129,19 @@ class SshLaunch:
                 self._run.rmdir()
                 RUNS.rmdir()
 
-    def _attaches(self, sightings: Sequence[ObservedStatus]) -> bool:
+    def _attaches(self, observed_statuses: Sequence[ObservedStatus]) -> bool:
         """Returns whether to follow the nodes of an earlier command, instead of starting them.
 
         Raises RunDirectoryError if they still run, and this command would change the run.
         """
         if self._is_new:
             return False
-        before = parse_record(self._plan.record, self._run)
-        changes = changed_settings(before, self._command.record)
+        before = parse_manifest(self._plan.manifest, self._run)
+        changes = changed_settings(before, self._command.manifest)
         if [host.line for host in self._earlier_hosts] != [host.line for host in self._plan.hosts]:
             changes = "it has another hosts.txt"
-        attaches = must_attach(sightings, may_fetch=bool(self._unfetched) and not changes)
-        check_changes(self._run, changes, before, self._command.record, attaches=attaches)
+        attaches = must_attach(observed_statuses, may_fetch=bool(self._unfetched) and not changes)
+        check_changes(self._run, changes, before, self._command.manifest, attaches=attaches)
         return attaches
 
     def _renew_plan(self) -> None:
@@ -155,13 +155,13 @@ class SshLaunch:
             plan.step_files = [file for run in config.run.steps_from for file in step_files(run)]
         plan.cwd = Path.cwd()
         plan.config = config.to_toml()
-        plan.record = self._command.record.to_toml()
-        plan.launch = f"{digest([plan.record, plan.hosts_text])} {secrets.token_hex(4)}"
+        plan.manifest = self._command.manifest.to_toml()
+        plan.launch = f"{digest([plan.manifest, plan.hosts_text])} {secrets.token_hex(4)}"
 
     def _before_action(self, action: Action) -> None:
         """Saves what a later command must know of ``action``, in case this one is killed."""
         if action is LauncherAction.BEGIN:
-            add_revision(self._run, self._command.record)
+            add_revision(self._run, self._command.manifest)
             self._save()
         elif isinstance(action, ReleaseNode):
             self._unfetched.add(self._nodes[action.rank].host.name)
@@ -191,7 +191,7 @@ class SshLaunch:
                 return f"its copy of the run is not deleted: {error}"
             return folder and f"{folder} keeps the files that are not fetched, such as those of your code"
 
-        for node, text in zip(nodes, at_once(nodes, tidy), strict=True):
+        for node, text in zip(nodes, in_parallel(nodes, tidy), strict=True):
             self._display.note(node.host.name, text)
 
     def _raise_problems(self, observed: ObservedState) -> int:

@@ -20,7 +20,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from zpala.cluster.action_executor import Backend, at_once, close_all, sight
+from zpala.cluster.action_executor import Backend, close_all, in_parallel, try_observe
 from zpala.cluster.plan import copy_error, find_plan, is_on_machines, load_plan
 from zpala.cluster.port_backend import PortBackend
 from zpala.cluster.reconciler import DisplayState, ObservedStatus
@@ -50,7 +50,7 @@ class NodeReport(NamedTuple):
     """A node's sighting, with a message that says what is wrong and what to do, or ""."""
 
     host: Host
-    sighting: ObservedStatus
+    observed_status: ObservedStatus
     advice: str = ""
     last_row: Mapping[str, float] = MappingProxyType({})  # the final metrics of a node that has ended
 
@@ -70,16 +70,16 @@ class StatusPoller:
         self._fetches = fetches
         self._source: object = None  # what the backends were made from
 
-    def sightings(self) -> list[ObservedStatus]:
+    def observed_statuses(self) -> list[ObservedStatus]:
         """Observes all nodes at once. Raises ``Error`` if ``peers`` or the key can't be used."""
         self._find_backends()
-        return at_once(self.backends, sight)
+        return in_parallel(self.backends, try_observe)
 
     def reports(self) -> list[NodeReport]:
-        sightings = self.sightings()
-        reports = compared([backend.host for backend in self.backends], sightings)
+        observed_statuses = self.observed_statuses()
+        reports = compared([backend.host for backend in self.backends], observed_statuses)
         for index, report in enumerate(reports):
-            if not report.sighting.is_alive:
+            if not report.observed_status.is_alive:
                 reports[index] = report._replace(last_row=last_row(node_path(self._peers, report.host.name)))
         return reports
 
@@ -145,15 +145,15 @@ def _refuse_copy(directory: Path) -> None:
             raise copy_error(directory.parents[1], facts.directory.parent.parent)
 
 
-def advice_of(sighting: ObservedStatus) -> str:
+def advice_of(observed_status: ObservedStatus) -> str:
     """Returns why a node can't be reached or has failed, or "" if neither is so."""
-    if error := sighting.problem or sighting.failure:
+    if error := observed_status.problem or observed_status.failure:
         return str(error)
-    if sighting.state is not DisplayState.FAILED:
+    if observed_status.state is not DisplayState.FAILED:
         return ""
-    if sighting.exit_code is None:
+    if observed_status.exit_code is None:
         return "its process was killed, or its machine went down"
-    return f"ended with exit status {sighting.exit_code}: {describe_status(sighting.exit_code)}"
+    return f"ended with exit status {observed_status.exit_code}: {describe_status(observed_status.exit_code)}"
 
 
 def watch(peers: Path, key: Path | None, render: Callable[[Sequence[NodeReport]], str]) -> None:
@@ -170,19 +170,21 @@ def watch(peers: Path, key: Path | None, render: Callable[[Sequence[NodeReport]]
                 time.sleep(WATCH_S)
 
 
-def compared(hosts: Sequence[Host], sightings: Sequence[ObservedStatus]) -> list[NodeReport]:
+def compared(hosts: Sequence[Host], observed_statuses: Sequence[ObservedStatus]) -> list[NodeReport]:
     """Returns a report for each node, with advice if it has a problem or doesn't fit the others."""
-    statuses = [sighting.status for sighting in sightings if sighting.status is not None]
+    statuses = [observed_status.status for observed_status in observed_statuses if observed_status.status is not None]
     run_id = mode([status.run_id for status in statuses if status.run_id] or [b""])
-    names = statuses[0].agreement if statuses else {}
-    usual = {name: mode(status.agreement.get(name, "") for status in statuses) for name in names}
+    names = statuses[0].config_fingerprint if statuses else {}
+    usual = {name: mode(status.config_fingerprint.get(name, "") for status in statuses) for name in names}
     starting = {status.rank for status in statuses if not _is_warm(status)}
     reports = []
-    for host, sighting in zip(hosts, sightings, strict=True):
-        advice = advice_of(sighting)
-        if sighting.status is not None:
-            advice = _other_node(host, sighting.status) or _misfit(sighting.status, run_id, usual, starting)
-        reports.append(NodeReport(host, sighting, printable(advice)))
+    for host, observed_status in zip(hosts, observed_statuses, strict=True):
+        advice = advice_of(observed_status)
+        if observed_status.status is not None:
+            advice = _other_node(host, observed_status.status) or _misfit(
+                observed_status.status, run_id, usual, starting
+            )
+        reports.append(NodeReport(host, observed_status, printable(advice)))
     return reports
 
 
@@ -196,8 +198,8 @@ def _other_node(host: Host, status: Status) -> str:
 
 def _is_warm(status: Status) -> bool:
     """Returns whether a node has learned for long enough to have averaged. One that copies its model has not."""
-    progress = status.condition.progress
-    return status.condition.phase == Phase.RUNNING and progress.learns and progress.updates >= WARM_UPDATES
+    progress = status.reported_state.progress
+    return status.reported_state.phase == Phase.RUNNING and progress.learns and progress.updates >= WARM_UPDATES
 
 
 def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str], starting: set[int]) -> str:
@@ -206,7 +208,7 @@ def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str], starting
     The nodes with the ranks ``starting`` can't be expected to average yet.
     """
     for name, usual in settings.items():
-        if (value := status.agreement.get(name, "")) != usual:
+        if (value := status.config_fingerprint.get(name, "")) != usual:
             return f"its {name} is {value}, that of most nodes {usual}; start it with the same"
     if status.run_id and status.run_id != run_id:
         return f"it belongs to run {status.run_id.hex()}, most nodes to {run_id.hex()}; stop it and repeat its command"
@@ -230,19 +232,19 @@ def as_text(reports: Sequence[NodeReport]) -> str:
 
 def _cells(report: NodeReport, names: Mapping[int, str]) -> dict[str, str]:
     """Returns the texts of a node's row by column. Add a key here to add a column."""
-    sighting = report.sighting
+    observed_status = report.observed_status
     cells = {
         "node": report.host.name,
-        "state": state_text(sighting.state, sighting.reason),
-        "job": sighting.job,
-        "machine": sighting.machine,
+        "state": state_text(observed_status.state, observed_status.reason),
+        "job": observed_status.job,
+        "machine": observed_status.machine,
     }
     if report.last_row:
         cells["env_steps"] = format_number(report.last_row, "env_steps")
         cells["training return"] = format_training_return(report.last_row)
-    if (status := sighting.status) is None:
+    if (status := observed_status.status) is None:
         return cells
-    cells["env_steps since start"] = f"{status.condition.progress.env_steps:,}"
+    cells["env_steps since start"] = f"{status.reported_state.progress.env_steps:,}"
     cells |= summarise(metrics_of(status))
     if report.host.address:  # Otherwise the status comes from a file.
         unheard = [peer.rank for peer in remaining_peers(status) if peer.liveness != Liveness.ALIVE]
@@ -271,7 +273,7 @@ def state_text(state: DisplayState, queue_reason: str) -> str:
 
 def metrics_of(status: Status) -> dict[str, float]:
     """Converts a node's status reply to a row of metrics, with the keys of metrics.jsonl."""
-    progress = status.condition.progress
+    progress = status.reported_state.progress
     peers = [peer for peer in status.peers if peer.liveness in (Liveness.ALIVE, Liveness.SUSPECT)]
     return {
         **returns_of(status.returns),
@@ -291,30 +293,30 @@ def as_json(reports: Sequence[NodeReport]) -> str:
 
 
 def _json_fields(report: NodeReport) -> Mapping[str, object]:
-    sighting = report.sighting
+    observed_status = report.observed_status
     facts: dict[str, object] = {
         "node": report.host.name,
         "address": report.host.host_port if report.host.address else None,
-        "state": sighting.state,
+        "state": observed_status.state,
         "advice": report.advice,
     }
-    known = {"job": sighting.job, "machine": sighting.machine, "reason": sighting.reason}
+    known = {"job": observed_status.job, "machine": observed_status.machine, "reason": observed_status.reason}
     facts |= {name: text for name, text in known.items() if text}
     if row := report.last_row:
         facts |= {"env_steps": row.get("env_steps"), "return": training_return(row)[0]}
-    if (status := sighting.status) is not None:
-        condition = status.condition
+    if (status := observed_status.status) is not None:
+        reported_state = status.reported_state
         mean_return, crashed_share = training_return(status.returns)
         facts |= {
             "run": status.run_id.hex(),
-            "phase": condition.phase,
-            "env_steps": condition.progress.env_steps,
-            "updates": condition.progress.updates,
+            "phase": reported_state.phase,
+            "env_steps": reported_state.progress.env_steps,
+            "updates": reported_state.progress.updates,
             "return": mean_return,
             "crashed_share": crashed_share or 0.0,
             "peers": [
                 {"rank": peer.rank, "liveness": peer.liveness, "averaged": peer.averaged} for peer in status.peers
             ],
-            "round_trip_s": round(sighting.round_trip_s, 6),
+            "round_trip_s": round(observed_status.round_trip_s, 6),
         }
     return facts

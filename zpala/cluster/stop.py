@@ -45,14 +45,14 @@ def stop(peers: Path, key: Path | None) -> list[StopResult]:
         is_watched = peers.is_dir() and not _take_over(peers, stack)
         nodes = stack.enter_context(closing(StatusPoller(peers, key, START_S, fetches=not is_watched)))
         try:
-            before = nodes.sightings()  # A launcher that got the request first could end the nodes unseen.
+            before = nodes.observed_statuses()  # A launcher that got the request first could end the nodes unseen.
         finally:
             if is_watched:
                 with suppress(OSError):  # The nodes still get the request themselves.
                     write_atomically(peers / STOP_REQUEST, "")
         loop = stack.enter_context(closing(ActionExecutor(nodes.backends, before)))
-        wanted = DesiredState(Goal.STOP, time.monotonic(), END_S, kills=False)
-        while (actions := reconcile(wanted, loop.observed)) != [LauncherAction.FINISH]:
+        desired = DesiredState(Goal.STOP, time.monotonic(), END_S, kills=False)
+        while (actions := reconcile(desired, loop.observed)) != [LauncherAction.FINISH]:
             for action in actions:
                 assert not isinstance(action, LauncherAction)  # noqa: S101  # The run has begun.
                 loop.submit(action)

@@ -69,7 +69,7 @@ def load_config(run_file: Path | SettingsSource | None, overrides: Mapping[str, 
         for key, value in source.values.items():
             places[key] = source.place(key)
             _put(tree, key, value)
-    if tree.get("environment", {}).get("controller") is not None and not algorithm.NEEDS.correction:
+    if tree.get("environment", {}).get("controller") is not None and not algorithm.CAPABILITIES.correction:
         tree["environment"]["compare_only"] = True
     try:
         if "name" in tree["algorithm"]:  # ``model_fields_set`` tells later whether the user has chosen one.

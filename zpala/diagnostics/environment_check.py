@@ -29,7 +29,13 @@ from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.actor import Actor
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import Pool, PoolOptions
-from zpala.environments.stepping.preflight import first_results, is_shipped, random_steps, trial_pool, try_environment
+from zpala.environments.stepping.preflight import (
+    first_results,
+    is_shipped,
+    preflight_pool,
+    random_steps,
+    try_environment,
+)
 from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.node.setup.build import check_parts
 from zpala.rl.action_spaces import Box
@@ -122,7 +128,7 @@ class _Check:
             start_s = max(start_s, pool.busy_s)
             spec = pool.format.spec
             self._describe(spec)
-            steps = max(2, self._steps // spec.columns(settings.num_envs))
+            steps = max(2, self._steps // spec.num_slots(settings.num_envs))
             alone = self._play(pool, steps, episode)
             step_s = float(np.median(alone.durations))
         report.steps_per_s = len(alone.rewards) / len(alone.durations) / max(step_s, 1e-9)
@@ -149,15 +155,15 @@ class _Check:
         if self._settings.workers != "auto":
             return 0.0, None
         with self._phase("trying the environment"):
-            trial = try_environment(self._settings, keep=True)
-            if trial.start_s <= SLOW_S:
-                trial.close()  # Only new simulators can be compared with each other.
-        if trial.failure:
-            self._describe(trial.spec)
-            raise EnvironmentFailed(trial.failure)
-        self._workers = trial.workers
-        self.report.workers = f"{trial.workers}, because {trial.reason}"
-        return trial.start_s, trial.take_kept()
+            preflight = try_environment(self._settings, keep=True)
+            if preflight.start_s <= SLOW_S:
+                preflight.close()  # Only new simulators can be compared with each other.
+        if preflight.failure:
+            self._describe(preflight.spec)
+            raise EnvironmentFailed(preflight.failure)
+        self._workers = preflight.workers
+        self.report.workers = f"{preflight.workers}, because {preflight.reason}"
+        return preflight.start_s, preflight.take_kept()
 
     @contextmanager
     def _phase(self, text: str) -> Iterator[None]:
@@ -174,7 +180,7 @@ class _Check:
         options = PoolOptions(workers=workers, kept=kept, avoids_main_thread=not self._workers)
         with ExitStack() as stack:
             with self._phase("starting the environment"):
-                pool = stack.enter_context(trial_pool(self._settings, num_envs, options))
+                pool = stack.enter_context(preflight_pool(self._settings, num_envs, options))
             yield pool
 
     def _play(self, pool: Pool, steps: int, episode: bool = False) -> _Play:

@@ -66,14 +66,14 @@ class Controller:
             actions = self._actions
         if spec.masked is not None:
             actions = self._format.random_actions(rows, [self._generator] * len(rows))
-        for column, observation in observations.items():
-            if begins[column] or column not in self._running:
-                self._running[column] = self._create()
+        for slot, observation in observations.items():
+            if begins[slot] or slot not in self._running:
+                self._running[slot] = self._create()
             # The observation may be the simulator's own array, which the controller must not change.
-            action = self._checked(given[column] if column in given else self._running[column](deepcopy(observation)))
+            action = self._checked(given[slot] if slot in given else self._running[slot](deepcopy(observation)))
             if spec.masked is not None:
-                self._check_mask(action, unpack(spec.masked, rows)[MASK][column])
-            actions[column] = action.reshape(spec.actions.shape)
+                self._check_mask(action, unpack(spec.masked, rows)[MASK][slot])
+            actions[slot] = action.reshape(spec.actions.shape)
         self._actions = actions
         self.repeat(rows)
 

@@ -60,7 +60,7 @@ def read_runs(
         for part in read_file(path, PART_BYTES, is_strict=True):
             _check_fit(run, part, header, step_format, insists)
             empty = [other for other in empty if other != run]
-            log, first, data = part.piece
+            log, first, data = part.chunk
             steps = step_format.converted(np.frombuffer(data, part.header.dtype)[max(0, lengths[log] - first) :])
             if not len(steps):
                 continue

@@ -38,7 +38,7 @@ WRITE_INTERVAL_S = 1.0
 WRITE_LIMIT_S = 12.0  # the longest wait for the last steps to be written
 FILES = 8  # The disk's limit is divided into this many files, of which the oldest is deleted.
 RESERVE_BYTES = 100_000_000  # The log leaves this much of the disk to checkpoints.
-PIECE_BYTES = 2**18  # Steps are read in pieces of about this size, so that reading needs little memory.
+CHUNK_BYTES = 2**18  # Steps are read in pieces of about this size, so that reading needs little memory.
 _FRAME = struct.Struct("<IIQ")
 _CONTENT_MAX = 2**30
 _NumberType = Annotated[str, Field(pattern=r"^[<|][biuf][1248]$")]  # as NumPy names it
@@ -101,7 +101,7 @@ class LogFilePart(NamedTuple):
 
     path: Path
     header: LogFileHeader
-    piece: Chunk
+    chunk: Chunk
     offset: int
 
 
@@ -146,7 +146,7 @@ def read_file(
             header = LogFileHeader.model_validate_json(text)
             # NumPy's sum can overflow, and its arrays would then reach beyond their memory.
             step_bytes = sum(np.dtype(number).itemsize * math.prod(shape) for _, number, shape in header.fields)
-            first = header.first if start is None else start.piece.first
+            first = header.first if start is None else start.chunk.first
             offset = file.tell() if start is None else file.seek(start.offset)
             while data := _joined(frames, part_bytes):
                 if not 0 < step_bytes == header.dtype.itemsize or len(data) % step_bytes:
@@ -209,18 +209,18 @@ class LogWriter:
         self._thread = threading.Thread(target=self._run, name="steps", daemon=True)
         self._thread.start()
 
-    def append(self, piece: Chunk) -> None:
-        self._queued.append(piece)
+    def append(self, chunk: Chunk) -> None:
+        self._queued.append(chunk)
 
     def flush(self) -> None:
         """Writes all pieces so far, and waits for the disk."""
         with self._lock:
-            pieces = self._queued[:]
-            del self._queued[: len(pieces)]
+            chunks = self._queued[:]
+            del self._queued[: len(chunks)]
             try:
-                for log, group in groupby(pieces, key=lambda piece: piece.log):
+                for log, group in groupby(chunks, key=lambda chunk: chunk.log):
                     consecutive = list(group)
-                    self._write(log, consecutive[0].first, memoryview(b"".join(piece.data for piece in consecutive)))
+                    self._write(log, consecutive[0].first, memoryview(b"".join(chunk.data for chunk in consecutive)))
             except OSError as error:
                 self._path = None  # The file may have a torn end.
                 if not self._has_failed:
@@ -252,7 +252,7 @@ class LogWriter:
                 self._room = max(smallest, min(self._bytes_max // FILES, _CONTENT_MAX))
                 self._path = self._begin_file(log, first, self._bytes_max - self._room)
             count = (self._room - len(header) - _FRAME.size) // self._step_bytes
-            size = min(count, max(1, PIECE_BYTES // self._step_bytes)) * self._step_bytes
+            size = min(count, max(1, CHUNK_BYTES // self._step_bytes)) * self._step_bytes
             content, data = bytes(data[:size]), data[size:]
             frames = header + _frame(content)
             self._room -= len(frames)

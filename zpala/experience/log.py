@@ -11,17 +11,17 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from zpala.experience.files import PIECE_BYTES, LogWriter
+from zpala.experience.files import CHUNK_BYTES, LogWriter
 from zpala.experience.replay import LogReplayBuffer
 from zpala.experience.steps import (
-    COLUMN,
     IMPORTED,
+    SLOT,
     VERSION,
     Numbers,
     RolloutPacker,
     StepFormat,
     Steps,
-    places_of_whole_pieces,
+    places_of_whole_fragments,
 )
 from zpala.experience.strategies.pending_steps import Batch, LoggedStep
 from zpala.experience.strategies.strategy import Strategy
@@ -52,21 +52,21 @@ class ExperienceLog:
     def __init__(
         self,
         step_format: StepFormat,
-        way: Strategy,
+        strategy: Strategy,
         *,
         store: StepStore | None = None,
         writer: LogWriter | None = None,
         replay: LogReplayBuffer | None = None,
     ) -> None:
         self.format = step_format
-        self.way = way
+        self.strategy = strategy
         self.store = store
         self.writer = writer
         self.replay = replay
         self.rejected = 0
         self.backlog: Counter[LogId] = Counter()
         self._packer = RolloutPacker()
-        self._width = way.rules.columns  # the columns of a rollout with room for reused steps
+        self._width = strategy.settings.slots  # the columns of a rollout with room for reused steps
         if replay is not None and store is not None:
             replay.view(store, step_format.dtype)
 
@@ -78,32 +78,32 @@ class ExperienceLog:
     @property
     def has_room(self) -> bool:
         """Whether the new steps are so few that further ones may be taken from the store."""
-        return self.store is not None and self.way.steps.waiting.total() < self.store.capacity
+        return self.store is not None and self.strategy.steps.waiting.total() < self.store.capacity
 
     @property
     def new_steps(self) -> int:
-        return self.way.steps.waiting.total() + self.backlog.total()
+        return self.strategy.steps.waiting.total() + self.backlog.total()
 
     @property
     def saved_new_steps(self) -> int:
         """The steps that are in no update yet, and from which a later process would learn."""
-        if self.writer is None or not self.way.SHARES_STEPS:
+        if self.writer is None or not self.strategy.SHARES_STEPS:
             return 0
-        steps = self.way.steps
-        own = steps.lengths[self.way.log] - self.way.progress.env_steps  # It includes the rows in lock step.
-        return self.new_steps - steps.waiting[self.way.log] + own
+        steps = self.strategy.steps
+        own = steps.lengths[self.strategy.log] - self.strategy.progress.env_steps  # It includes the rows in lock step.
+        return self.new_steps - steps.waiting[self.strategy.log] + own
 
     def append(self, steps: Steps, *, is_new: bool) -> None:
         """Adds steps that this node has just made. They are not ``is_new`` if a rollout has them already."""
-        own = self.way.log
-        piece = Chunk(own, self.way.steps.lengths[own], steps.tobytes())
+        own = self.strategy.log
+        chunk = Chunk(own, self.strategy.steps.lengths[own], steps.tobytes())
         if self.writer is not None:
-            self.writer.append(piece)
+            self.writer.append(chunk)
         if self.store is not None:
-            serials = self.store.add(piece)
+            serials = self.store.add(chunk)
             if self.replay is not None:
                 self.replay.admit(own, steps[len(steps) - len(serials) :], np.arange(serials.start, serials.stop))
-        self._tell_way(piece, steps, np.arange(len(steps) if is_new else 0))
+        self._tell_strategy(chunk, steps, np.arange(len(steps) if is_new else 0))
 
     def receive(self, on_imported: Callable[[Steps], None] | None = None) -> int:
         """Checks the steps from disks and peers in the store, lets the node learn from them, and counts them.
@@ -112,52 +112,54 @@ class ExperienceLog:
         """
         self._shorten_backlog()
         count = 0
-        for piece, serials in self._unseen():
-            steps = np.frombuffer(piece.data, self.format.dtype)
+        for chunk, serials in self._unseen():
+            steps = np.frombuffer(chunk.data, self.format.dtype)
             count += len(steps)
-            is_possible = self._check(piece.log, steps)
+            is_possible = self._check(chunk.log, steps)
             if self.replay is not None:
-                self.replay.admit(piece.log, steps[is_possible], serials[is_possible])
+                self.replay.admit(chunk.log, steps[is_possible], serials[is_possible])
             is_imported = is_possible & (steps[VERSION] == IMPORTED)
             if on_imported is not None and is_imported.any():
                 on_imported(steps[is_imported])
-            needed = self._needed(piece, steps, is_possible)
-            if piece.log not in self.backlog:
-                if not len(needed) or self._way_has_room:
-                    self._tell_way(piece, steps, needed)
+            needed = self._needed(chunk, steps, is_possible)
+            if chunk.log not in self.backlog:
+                if not len(needed) or self._strategy_has_room:
+                    self._tell_strategy(chunk, steps, needed)
                     continue
-                self.way.add(piece.log, piece.first + int(needed[0]))
-            self.backlog[piece.log] = piece.first + len(steps) - self.way.steps.lengths[piece.log]
+                self.strategy.add(chunk.log, chunk.first + int(needed[0]))
+            self.backlog[chunk.log] = chunk.first + len(steps) - self.strategy.steps.lengths[chunk.log]
         return count
 
     @property
-    def _way_has_room(self) -> bool:
-        limit = max(NEW_ROUNDS_MIN * self.way.size, NEW_BYTES_MAX // (self.format.dtype.itemsize + STEP_OBJECT_BYTES))
-        return self.replay is None or self.way.steps.waiting.total() < limit
+    def _strategy_has_room(self) -> bool:
+        limit = max(
+            NEW_ROUNDS_MIN * self.strategy.size, NEW_BYTES_MAX // (self.format.dtype.itemsize + STEP_OBJECT_BYTES)
+        )
+        return self.replay is None or self.strategy.steps.waiting.total() < limit
 
     def _shorten_backlog(self) -> None:
-        while self.store is not None and self.backlog and self._way_has_room:
+        while self.store is not None and self.backlog and self._strategy_has_room:
             log = min(self.backlog)
-            length = self.way.steps.lengths[log]
+            length = self.strategy.steps.lengths[log]
             stop = length + self.backlog[log]
-            piece, _ = self.store.read(log, length, PIECE_BYTES)
-            piece = piece._replace(first=min(piece.first, stop))  # The store may have dropped the whole backlog.
-            steps = np.frombuffer(piece.data, self.format.dtype)[: stop - piece.first]
-            self._tell_way(piece, steps, self._needed(piece, steps, self._check(log, steps, is_repeated=True)))
-            self.backlog -= Counter({log: piece.first + len(steps) - length})
+            chunk, _ = self.store.read(log, length, CHUNK_BYTES)
+            chunk = chunk._replace(first=min(chunk.first, stop))  # The store may have dropped the whole backlog.
+            steps = np.frombuffer(chunk.data, self.format.dtype)[: stop - chunk.first]
+            self._tell_strategy(chunk, steps, self._needed(chunk, steps, self._check(log, steps, is_repeated=True)))
+            self.backlog -= Counter({log: chunk.first + len(steps) - length})
 
-    def _needed(self, piece: Chunk, steps: Steps, is_possible: NDArray[np.bool_]) -> Numbers:
-        """Returns the indices of those ``steps`` of ``piece`` that the way needs."""
+    def _needed(self, chunk: Chunk, steps: Steps, is_possible: NDArray[np.bool_]) -> Numbers:
+        """Returns the indices of those ``steps`` of ``chunk`` that the way needs."""
         indices = np.flatnonzero(is_possible & (steps[VERSION] != IMPORTED))
-        first_needed = self.way.first_needed(piece.log, int(steps[COLUMN].max(initial=0)) + 1)
-        return indices[piece.first + indices >= first_needed]
+        first_needed = self.strategy.first_needed(chunk.log, int(steps[SLOT].max(initial=0)) + 1)
+        return indices[chunk.first + indices >= first_needed]
 
     def _unseen(self) -> Iterator[tuple[Chunk, Numbers]]:
         """Yields the steps in the store that are not checked yet, in small pieces."""
         if self.store is not None:
             for log, length in self.store.lengths().items():
-                while (seen := self.way.steps.lengths[log] + self.backlog[log]) < length:
-                    yield self.store.read(log, seen, PIECE_BYTES)
+                while (seen := self.strategy.steps.lengths[log] + self.backlog[log]) < length:
+                    yield self.store.read(log, seen, CHUNK_BYTES)
 
     def pack(self, batch: Batch, rollout_for: Callable[[int, int], Rollout]) -> Rollout:
         """Returns a rollout with the steps of ``batch``, and with the reused ones that lengthen its pieces.
@@ -165,23 +167,27 @@ class ExperienceLog:
         ``rollout_for(rows, columns)`` returns the rollout to fill.
         """
         self._shorten_backlog()
-        rules = self.way.rules
+        round_settings = self.strategy.settings
         count = sum(map(len, batch.values()))
-        reused = self.way.reused_steps(batch)
-        pieces = batch if reused is None else {stream: reused[stream] + steps for stream, steps in batch.items()}
-        lengths = [len(piece) for piece in pieces.values()]
-        logs = np.repeat([self._packer.trajectories.number_of(log) for log, _ in pieces], lengths)
-        steps = np.frombuffer(b"".join(step.record for piece in pieces.values() for step in piece), self.format.dtype)
+        reused = self.strategy.reused_steps(batch)
+        fragments = batch if reused is None else {stream: reused[stream] + steps for stream, steps in batch.items()}
+        lengths = [len(fragment) for fragment in fragments.values()]
+        logs = np.repeat([self._packer.trajectories.number_of(log) for log, _ in fragments], lengths)
+        steps = np.frombuffer(
+            b"".join(step.record for fragment in fragments.values() for step in fragment), self.format.dtype
+        )
         if reused is None:
-            rollout = rollout_for(math.ceil(count / rules.columns), rules.columns)
+            rollout = rollout_for(math.ceil(count / round_settings.slots), round_settings.slots)
             self._packer.pack(logs, steps, rollout)
             return rollout
-        rows, columns = places_of_whole_pieces(lengths, rules.num_steps)
+        rows, columns = places_of_whole_fragments(lengths, round_settings.num_steps)
         while self._width <= columns[-1]:  # Each shape is compiled, or recorded as a CUDA graph, so they must be few.
             self._width *= 2
-        rollout = rollout_for(rules.num_steps, self._width)
+        rollout = rollout_for(round_settings.num_steps, self._width)
         self._packer.pack(logs, steps, rollout, (rows, columns))
-        is_reused = [step.position < batch[stream][0].position for stream, piece in pieces.items() for step in piece]
+        is_reused = [
+            step.position < batch[stream][0].position for stream, fragment in fragments.items() for step in fragment
+        ]
         rollout.reused[rows, columns] = torch.tensor(is_reused)
         rollout.batch_size = count
         return rollout
@@ -198,13 +204,13 @@ class ExperienceLog:
             is_possible &= ~has_problem
         return is_possible
 
-    def _tell_way(self, piece: Chunk, steps: Steps, needed: Numbers) -> None:
-        """Tells the way of the ``steps`` of ``piece``, and gives it those with the indices ``needed``."""
-        log, first, data = piece
+    def _tell_strategy(self, chunk: Chunk, steps: Steps, needed: Numbers) -> None:
+        """Tells the way of the ``steps`` of ``chunk``, and gives it those with the indices ``needed``."""
+        log, first, data = chunk
         size = steps.itemsize
-        fields = zip(needed.tolist(), steps[COLUMN][needed].tolist(), steps[VERSION][needed].tolist(), strict=True)
+        fields = zip(needed.tolist(), steps[SLOT][needed].tolist(), steps[VERSION][needed].tolist(), strict=True)
         entries = (
-            (column, LoggedStep(first + index, version, data[index * size : (index + 1) * size]))
-            for index, column, version in fields
+            (slot, LoggedStep(first + index, version, data[index * size : (index + 1) * size]))
+            for index, slot, version in fields
         )
-        self.way.add(log, first + len(steps), entries)
+        self.strategy.add(log, first + len(steps), entries)

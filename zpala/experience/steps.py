@@ -1,6 +1,6 @@
 """Steps as records, in which form they are logged, travel between nodes, and are packed into a rollout.
 
-A step's identity is its log, and four fields of its record: the ``COLUMN`` (environment times agents
+A step's identity is its log, and four fields of its record: the ``SLOT`` (environment times agents
 plus agent), the simulator's ``RESTART``, the ``EPISODE`` of that environment, and the ``STEP`` in that
 episode. All count from 0. So two records alone show whether one step follows the other.
 """
@@ -27,7 +27,7 @@ Numbers = NDArray[np.int64]
 Places = tuple[Numbers, Numbers]  # The row and the column of each step in a rollout.
 
 # These names have spaces, so that they differ from those of an algorithm's own tensors.
-COLUMN = "column number"
+SLOT = "column number"
 RESTART = "restart number"
 EPISODE = "episode number"
 STEP = "step number"
@@ -35,7 +35,7 @@ VERSION = "policy version"  # The env_steps that the model had learned from when
 IMPORTED = -1  # This is the ``VERSION`` of the steps of earlier runs. They only fill the replay buffer.
 NEXT = "next observations"  # At the end of an episode, it is the final observation.
 STAMP = (RESTART, EPISODE, STEP, VERSION)  # The collectors note these when they send an action.
-COLUMNS_MAX = 2**20
+SLOTS_MAX = 2**20
 # The squares of larger rewards overflow in a loss or its gradient, which would end every node.
 REWARD_MAX = 1e15
 _COPIED = ("observations", "actions", "rewards", "raw_rewards", "terminated", "truncated")
@@ -53,7 +53,7 @@ class StepFormat:
         # The flags are numbers, because a bool with another byte than 0 or 1 is undefined.
         example["terminated"] = example["truncated"] = np.zeros((1, 1), np.uint8)
         fields = [(name, example[name].dtype, example[name].shape[2:]) for name in (NEXT, *extra, *_COPIED)]
-        numbers = [(name, np.dtype(np.uint32), ()) for name in (COLUMN, RESTART, EPISODE, STEP)]
+        numbers = [(name, np.dtype(np.uint32), ()) for name in (SLOT, RESTART, EPISODE, STEP)]
         self.dtype = np.dtype([(VERSION, np.dtype(np.int64), ()), *numbers, *fields])
 
     def records(self, rollout: Rollout, stamps: Numbers, rows: Numbers, columns: Numbers) -> Steps:
@@ -64,7 +64,7 @@ class StepFormat:
             steps[name] = arrays[name][rows, columns]
         for name, tensor in rollout.extra.items():
             steps[name] = _as_numpy(tensor)[rows, columns]
-        steps[COLUMN] = columns
+        steps[SLOT] = columns
         for name, numbers in zip(STAMP, stamps[rows, columns // self.spec.agents].T, strict=True):
             steps[name] = numbers
         steps[NEXT] = arrays["observations"][rows + 1, columns]
@@ -106,7 +106,7 @@ class StepFormat:
             numbers |= {f"{name} {part}".strip(): array for part, array in self._arrays(steps[name]).items()}
         masks = {f"the {name} are not finite": ~np.isfinite(array) for name, array in numbers.items()}
         masks[f"a reward is beyond {REWARD_MAX:g}"] = np.abs(steps["rewards"]) > REWARD_MAX
-        masks["a step has an impossible number"] = (steps[COLUMN] >= COLUMNS_MAX) | (steps[VERSION] < IMPORTED)
+        masks["a step has an impossible number"] = (steps[SLOT] >= SLOTS_MAX) | (steps[VERSION] < IMPORTED)
         space = self.spec.actions
         if not isinstance(space, Box):
             actions = steps["actions"].reshape(len(steps), len(space.sizes))
@@ -159,7 +159,7 @@ class TrajectoryLinker:
 
         The steps of each simulator must come in their order. ``NO_STEP`` marks those without a predecessor.
         """
-        streams = logs * COLUMNS_MAX + steps[COLUMN].astype(np.int64)
+        streams = logs * SLOTS_MAX + steps[SLOT].astype(np.int64)
         numbers = steps[EPISODE].astype(np.int64) << 32 | steps[STEP]
         successors = np.where(has_ended(steps), -1, numbers + 1)
         previous = []
@@ -222,7 +222,7 @@ class RolloutPacker:
             tensor[indices] = torch.from_numpy(np.array(steps[name])).to(tensor.device, tensor.dtype)
 
 
-def places_of_whole_pieces(lengths: Sequence[int], num_steps: int) -> Places:
+def places_of_whole_fragments(lengths: Sequence[int], num_steps: int) -> Places:
     """Lays pieces with these ``lengths`` into columns of ``num_steps`` rows. It cuts only those that are longer."""
     cells: list[int] = []
     first = 0
@@ -237,7 +237,7 @@ def places_of_whole_pieces(lengths: Sequence[int], num_steps: int) -> Places:
 
 def _places(logs: Numbers, steps: Steps, rollout: Rollout) -> Places:
     """Returns the places of the ``steps``, which are sorted by simulator and agent."""
-    origins = steps[COLUMN].astype(np.int64)
+    origins = steps[SLOT].astype(np.int64)
     if len(steps) < rollout.valid.numel() or logs.min() < logs.max() or origins.max() >= rollout.num_envs:
         columns, rows = np.divmod(np.arange(len(steps)), math.ceil(len(steps) / rollout.num_envs))
         return rows, columns

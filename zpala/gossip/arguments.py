@@ -40,7 +40,7 @@ class ClusterSpec:
     settings: GossipSettings
     # These settings must be equal on all nodes. The protocol updates the fields "hosts" and
     # "topology graph" when hosts.txt grows.
-    agreement: Mapping[str, str]
+    config_fingerprint: Mapping[str, str]
     versions: str = ""  # A peer with other versions of Python or packages causes a warning.
     start_limit_s: float = 0.0  # the longest time that a node may need to start its simulators
     store: StepStore | None = None  # It has the steps of all nodes, if they share them.
@@ -78,4 +78,4 @@ class TransferBuffers:
     # The state that a new node copies: "parameters" first, then the optimiser's vectors. Every node
     # has the same names in the same order.
     state_parts: Mapping[str, Vector]
-    notes_bytes_max: int = 0  # It is 0 if the state has nothing besides these vectors.
+    extra_bytes_max: int = 0  # It is 0 if the state has nothing besides these vectors.

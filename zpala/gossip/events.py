@@ -15,7 +15,7 @@ other thread:
   ``applied_through`` reaches ``sequence``.
 * ``CaptureState`` lends the state parts to the learner for writing, until ``StateCaptured`` with
   the same ``state_id``.
-* ``LoadPeerState`` lends the state parts to the learner for reading, until ``Protocol.on_adopted``.
+* ``LoadPeerState`` lends the state parts to the learner for reading, until ``Protocol.on_state_loaded``.
 
 The fields of the learner's events are immutable values. The proxy carries out the actions of one
 event in their order.
@@ -66,7 +66,7 @@ class LoadPeerState:
 
     version: int
     optimizer_steps: int
-    notes: bytes = b""
+    extra_state: bytes = b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -215,7 +215,7 @@ class StateCaptured:
     state_id: int
     version: int
     optimizer_steps: int
-    notes: bytes = b""
+    extra_state: bytes = b""
 
 
 # ---- for the proxy -------------------------------------------------------------------------------

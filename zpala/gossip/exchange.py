@@ -153,7 +153,7 @@ class Exchanges:
             peer=member,
             state=state,
             delta=self._pool.take(),
-            final=self._node.phase in ENDED and member.condition.phase in ENDED,
+            final=self._node.phase in ENDED and member.reported_state.phase in ENDED,
             started_at=now,
             deadline=now + self._timeout_s,
             link=member.link,
@@ -192,7 +192,7 @@ class Exchanges:
         if snapshot is None:
             return
         exchange.peer_version = message.version
-        if not (exchange.final or self._node.is_level(snapshot.version, message.version)):
+        if not (exchange.final or self._node.can_average(snapshot.version, message.version)):
             self._abort(exchange, "version", now)
             return
         exchange.distance, problem = self._snapshots.compare(snapshot, payload, message.checksum, exchange.delta)

@@ -212,7 +212,7 @@ class KnownProcesses:
     def unmet(self) -> tuple[int, ...]:
         """Returns the ranks of the other nodes from which no sign of life has ever arrived."""
         node = self._node
-        if node.hosts.is_meeting:  # Nodes that come and go needn't meet each other.
+        if node.hosts.is_rendezvous:  # Nodes that come and go needn't meet each other.
             return ()
         return tuple(rank for rank in range(len(node.hosts)) if rank != node.rank and self._heard_at(rank) == -math.inf)
 
@@ -293,13 +293,13 @@ class Heartbeats:
         if not node.finish_reason:
             self._trained_until = now
         self._logs.on_heartbeat(bool(self._detector.others(now)))
-        condition = node.condition()
+        reported_state = node.reported_state()
         entries = known.entries(now)
         for member in node.members:
             heartbeat = Heartbeat(
                 session=member.session_out,
                 run_id=node.run_id,
-                condition=condition,
+                reported_state=reported_state,
                 processes=entries,
                 decision=known.decision,
                 needs_receiver=member.is_needed,
@@ -316,7 +316,7 @@ class Heartbeats:
 
     def _urgent(self, now: float) -> _Urgent:
         node = self._node
-        joining = [member for member in node.members if member.live and member.condition.phase in STARTING]
+        joining = [member for member in node.members if member.live and member.reported_state.phase in STARTING]
         urgent = _Urgent(eligible=node.eligible(now), neighbours_live=len(node.live_or_drained()), joining=len(joining))
         if not (node.shares_steps and node.committed):
             return urgent

@@ -84,7 +84,7 @@ class HostList:
     awaits_peer: bool = False  # An earlier node is training, so this one must not start alone.
 
     @property
-    def is_meeting(self) -> bool:
+    def is_rendezvous(self) -> bool:
         """Whether nodes come and go, each time with another address and key."""
         return self.present is not None
 
@@ -105,7 +105,7 @@ class HostList:
 
     def discontinued(self, later: HostList, source: str) -> str | None:
         """Returns why ``later``, from the file ``source``, can't replace this list, or None."""
-        if self.is_meeting and len(later) >= len(self):
+        if self.is_rendezvous and len(later) >= len(self):
             return None
         for before, after in zip(self.hosts, later.hosts, strict=False):
             if before.identity != after.identity:

@@ -30,7 +30,7 @@ from zpala.gossip.messages import (
 from zpala.gossip.snapshots import checksum
 from zpala.gossip.store import StepStore
 
-NEWS_INTERVAL_S = 0.01  # Changes within this time are told in one message.
+DIGEST_INTERVAL_S = 0.01  # Changes within this time are told in one message.
 PAYLOAD_BYTES = 4 * 2**20  # One message has at most this many bytes of steps, or one step.
 LOGS_MAX = 2**14  # This limits the memory when a node restarts in a loop, or a peer invents logs.
 # The assumed duration of a request before one is measured. It must not be too short: fast simulators
@@ -62,15 +62,15 @@ class LogReplicator:
         self._reached: set[LogId] = set()  # the logs that it has fetched to their end while catching up
         # Dictionaries keep their order, so that a seed always gives the same messages.
         self._untold: dict[LogId, None] = {}
-        self._has_news = False
+        self._has_changes = False
         self._told_at = -math.inf
         self._has_distant_nodes = False
         self._relays_until = -math.inf  # Until then, a neighbour needs this node to pass on the news of others.
 
     def deadline(self) -> float:
-        news_at = self._told_at + NEWS_INTERVAL_S if self._has_news else math.inf
+        digest_at = self._told_at + DIGEST_INTERVAL_S if self._has_changes else math.inf
         timeout_s = self._node.settings.exchange_timeout_s
-        return min([news_at, *(request.sent_at + timeout_s for request in self._requests.values())])
+        return min([digest_at, *(request.sent_at + timeout_s for request in self._requests.values())])
 
     def on_heartbeat(self, has_distant_nodes: bool) -> None:
         """Repeats some lengths soon, so that a lost message does no harm."""
@@ -78,7 +78,7 @@ class LogReplicator:
             self._known[log] = self._known.pop(log)  # The logs take turns.
             self._untold[log] = None
         self._has_distant_nodes = has_distant_nodes
-        self._has_news = True
+        self._has_changes = True
 
     # ---- from the learner ------------------------------------------------------------------------
 
@@ -90,31 +90,31 @@ class LogReplicator:
             self._note_growth(log)
         serial = 0 if earlier is None else earlier.serial + 1
         node.rounds[node.rank] = RoundEntry(node.rank, node.incarnation, serial, own_round)
-        self._has_news = True
+        self._has_changes = True
 
     def on_taken(self) -> None:
         self._learner_is_ready = True
 
     # ---- from peers ------------------------------------------------------------------------------
 
-    def on_news(self, member: Member, news: LogDigest, now: float) -> None:
+    def on_digest(self, member: Member, digest: LogDigest, now: float) -> None:
         node = self._node
-        if news.has_distant_nodes:
+        if digest.has_distant_nodes:
             self._relays_until = now + node.settings.dead_s
         if member.first_total is None:  # It may be new, and then lacks all lengths.
-            member.first_total = news.total
+            member.first_total = digest.total
             self._untold |= dict.fromkeys(self._known)
-            self._has_news = True
-        for log, length in news.lengths:
+            self._has_changes = True
+        for log, length in digest.lengths:
             if length > self._store.length(log) and self._accepts(log) and len(member.ahead) < LOGS_MAX:
                 member.ahead[log] = length
-        for entry in news.rounds:
+        for entry in digest.rounds:
             known = node.rounds.get(entry.rank)
             is_newer = known is None or (entry.incarnation, entry.serial) > (known.incarnation, known.serial)
             if is_newer and entry.rank != node.rank and entry.rank < len(node.hosts):
                 node.rounds.pop(entry.rank, None)  # The newest entries come last.
                 node.rounds[entry.rank] = entry
-                self._has_news |= now < self._relays_until
+                self._has_changes |= now < self._relays_until
 
     def on_request(self, member: Member, request: StepsRequest) -> None:
         """Sends the requested steps, or the first ones after them that are still held."""
@@ -145,7 +145,7 @@ class LogReplicator:
             return
         self._note_growth(log)
         self._has_undelivered = True
-        self._has_news |= now < self._relays_until  # Otherwise all nodes ask the writer itself.
+        self._has_changes |= now < self._relays_until  # Otherwise all nodes ask the writer itself.
         # The newest steps of a log don't prolong the wait, because they never stop coming.
         if self._catching_up_until is not None and log not in self._reached:
             self._catching_up_until = now + self._node.settings.exchange_timeout_s
@@ -159,8 +159,8 @@ class LogReplicator:
         """Asks for missing steps, gives the learner those that have arrived, and tells the neighbours."""
         self._ask(now)
         self._deliver(now)
-        if self._has_news and now >= self._told_at + NEWS_INTERVAL_S:
-            self._send_news(now)
+        if self._has_changes and now >= self._told_at + DIGEST_INTERVAL_S:
+            self._send_digest(now)
 
     def _ask(self, now: float) -> None:
         node = self._node
@@ -198,7 +198,7 @@ class LogReplicator:
         total = member.first_total
         return total is None or total > self._store.total or not self._reached.issuperset(member.ahead)
 
-    def _send_news(self, now: float) -> None:
+    def _send_digest(self, now: float) -> None:
         node = self._node
         lengths = tuple(LogLength(log, self._store.length(log)) for log in islice(self._untold, ENTRIES_SENT_MAX))
         for log, _ in lengths:
@@ -207,10 +207,10 @@ class LogReplicator:
         if now < self._relays_until:
             others = (entry for entry in reversed(node.rounds.values()) if entry.rank != node.rank)
             rounds += islice(others, ENTRIES_SENT_MAX - 1)
-        self._has_news = bool(self._untold)
+        self._has_changes = bool(self._untold)
         self._told_at = now
         for member in node.members:
-            news = LogDigest(
+            digest = LogDigest(
                 session=member.session_out,
                 run_id=node.run_id,
                 rounds=tuple(rounds),
@@ -218,7 +218,7 @@ class LogReplicator:
                 total=self._store.total,
                 has_distant_nodes=self._has_distant_nodes,
             )
-            node.send(member, news)
+            node.send(member, digest)
 
     # ---- the logs --------------------------------------------------------------------------------
 

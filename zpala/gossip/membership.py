@@ -60,7 +60,7 @@ class PeerProcessState:
     """This node's record of a peer's process. A restart of the peer resets it."""
 
     liveness: Liveness = Liveness.UNKNOWN
-    condition: m.ReportedState = field(default_factory=lambda: m.ReportedState(phase=Phase.WAITING))
+    reported_state: m.ReportedState = field(default_factory=lambda: m.ReportedState(phase=Phase.WAITING))
     run_id: bytes = b""  # It is empty while the peer waits for a run.
     heard_at: float = 0.0
     progress_at: float = 0.0  # the time at which it last reported a new update or phase
@@ -113,11 +113,11 @@ class Member(PeerProcessState):
 
     @property
     def updates(self) -> int:
-        return self.condition.progress.updates
+        return self.reported_state.progress.updates
 
     @property
     def learns(self) -> bool:
-        return self.condition.progress.learns
+        return self.reported_state.progress.learns
 
     @property
     def entry(self) -> m.ProcessEntry:
@@ -127,9 +127,9 @@ class Member(PeerProcessState):
             self.incarnation,
             env_steps=0,
             age=0,
-            phase=self.condition.phase,
-            version=0 if self.run_id else self.condition.version,
-            episodes=self.condition.progress.episodes,
+            phase=self.reported_state.phase,
+            version=0 if self.run_id else self.reported_state.version,
+            episodes=self.reported_state.progress.episodes,
         )
 
 
@@ -206,9 +206,9 @@ class Membership:
 
     # ---- messages from peers ---------------------------------------------------------------------
 
-    def record_progress(self, member: Member, condition: m.ReportedState, run_id: bytes, now: float) -> None:
+    def record_progress(self, member: Member, reported_state: m.ReportedState, run_id: bytes, now: float) -> None:
         """Records the progress that ``member`` reports. A report with fewer updates is ignored."""
-        new_updates = condition.progress.updates - member.updates
+        new_updates = reported_state.progress.updates - member.updates
         if new_updates < 0:
             return
         if new_updates and member.updates:
@@ -218,11 +218,11 @@ class Membership:
                 # One long hang must not inflate the mean.
                 period = min(period, PERIOD_GROWTH * member.update_period_s)
                 # The slow first updates must not outweigh the many that follow them.
-                weight = max(0.2, new_updates / condition.progress.updates)
+                weight = max(0.2, new_updates / reported_state.progress.updates)
             member.update_period_s += weight * (period - member.update_period_s)
-        if new_updates or condition.phase != member.condition.phase:
+        if new_updates or reported_state.phase != member.reported_state.phase:
             member.progress_at = now
-        member.condition = condition
+        member.reported_state = reported_state
         member.run_id = run_id
 
     def record_leave(self, member: Member) -> None:
@@ -254,7 +254,7 @@ class Membership:
         return member.liveness is Liveness.ALIVE and member.established and now >= member.quarantined_until
 
     def can_offer_to(self, member: Member, now: float) -> bool:
-        is_active = member.condition.phase in ACTIVE and member.learns
+        is_active = member.reported_state.phase in ACTIVE and member.learns
         return is_active and self.is_reachable(member, now) and now >= member.avoid_until
 
     def may_wait_for(self, member: Member, now: float) -> bool:
@@ -262,8 +262,8 @@ class Membership:
             member.updates >= WARM_UPDATES
             and member.learns
             and self.is_reachable(member, now)
-            and member.condition.phase == Phase.RUNNING
-            and not member.condition.finish_reason
+            and member.reported_state.phase == Phase.RUNNING
+            and not member.reported_state.finish_reason
             and member.unanswered < UNANSWERED_MAX
             and not self.is_stalled(member, now)
         )
@@ -289,7 +289,7 @@ class NodeState:
     progress: m.ProcessProgress = m.NO_PROGRESS
     finish_reason: str = ""
     learner_waits: bool = False  # whether the learner is at its staleness limit
-    has_notes: bool = False  # whether a state has notes besides its vectors; see ``state_transfer``
+    has_extra_state: bool = False  # whether a state has notes besides its vectors; see ``state_transfer``
     shares_steps: bool = False  # whether every node learns from the steps of all; see ``log_replication``
     rounds: dict[int, m.RoundEntry] = field(default_factory=dict)  # the newest of each rank
     unknown_until: float = -math.inf  # A node that a peer's hosts.txt lacks starts no run.
@@ -362,7 +362,7 @@ class NodeState:
             self.leave("fatal")
             self.out.learner(Fatal(exit_code=exit_code, text=text))
 
-    def condition(self) -> m.ReportedState:
+    def reported_state(self) -> m.ReportedState:
         return m.ReportedState(
             phase=self.phase.value,
             version=self.version if self.published_version is None else self.published_version,
@@ -393,7 +393,7 @@ class NodeState:
 
     def live(self) -> list[Member]:
         """Returns the live peers in this run that learn or have finished."""
-        return [peer for peer in self.in_run() if peer.live and peer.condition.phase in ACTIVE]
+        return [peer for peer in self.in_run() if peer.live and peer.reported_state.phase in ACTIVE]
 
     def live_or_drained(self) -> list[Member]:
         """Returns the live peers, and at the end of the run also those that have left after the final averaging."""
@@ -401,7 +401,7 @@ class NodeState:
 
     def has_converged(self) -> bool:
         """Returns whether all live neighbours have finished, with nearly this node's parameters."""
-        return all(peer.condition.phase in ENDED and peer.has_converged for peer in self.live())
+        return all(peer.reported_state.phase in ENDED and peer.has_converged for peer in self.live())
 
     def eligible(self, now: float) -> tuple[int, ...]:
         """Returns the ranks that the learner may wait for at its staleness limit."""
@@ -416,9 +416,9 @@ class NodeState:
 
     def version_of(self, member: Member) -> int:
         """Returns the peer's version. A round tells it sooner than a heartbeat."""
-        return max(member.condition.version, (self.round_of(member) or m.RoundStatus()).learned)
+        return max(member.reported_state.version, (self.round_of(member) or m.RoundStatus()).learned)
 
-    def is_level(self, version: int, other_version: int) -> bool:
+    def can_average(self, version: int, other_version: int) -> bool:
         """Returns whether two models may be averaged.
 
         Nodes that share their steps make the same updates. So a model that is more than half a
@@ -428,5 +428,5 @@ class NodeState:
 
     def leader(self, now: float) -> Member | None:
         """Returns the reachable neighbour that learns and has the highest version."""
-        learners = [peer for peer in self.reachable(now) if peer.learns and peer.condition.phase in ACTIVE]
+        learners = [peer for peer in self.reachable(now) if peer.learns and peer.reported_state.phase in ACTIVE]
         return max(learners, key=self.version_of, default=None)

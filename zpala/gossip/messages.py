@@ -207,7 +207,7 @@ class RoundStatus(NamedTuple):
     """A node's progress towards its next update; see ``experience/strategies/``."""
 
     log: Count = 0  # the number of the log that it writes
-    columns: SlotCount = 0
+    slots: SlotCount = 0
     learned: Count = 0  # the env_steps that its model has learned from
     size: Count = 0  # the env_steps of a round
     closed: Count = 0  # ``learned`` at the end of the last round that it has closed
@@ -241,9 +241,9 @@ class Hello:
     rank: Rank
     incarnation: Count
     run_id: RunId = b""  # It is empty while the sender waits for the start.
-    agreement: dict[Word, Text] = field(default_factory=dict)  # the settings that must be equal
+    config_fingerprint: dict[Word, Text] = field(default_factory=dict)  # the settings that must be equal
     versions: Text = ""  # the versions of Python and packages
-    condition: ReportedState
+    reported_state: ReportedState
     needs_receiver: bool = True  # see ``Heartbeat``
 
 
@@ -256,7 +256,7 @@ class Welcome:
     rank: Rank
     incarnation: Count
     run_id: RunId
-    condition: ReportedState
+    reported_state: ReportedState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -282,7 +282,7 @@ class Heartbeat:
 
     session: Count
     run_id: RunId
-    condition: ReportedState
+    reported_state: ReportedState
     processes: ProcessEntries = ()  # The sender's own entry comes first.
     decision: EnvArgsUpdate = UNDECIDED
     needs_receiver: bool = True  # Two nodes disconnect if neither needs the other.
@@ -412,8 +412,8 @@ class Status:
     node: Text
     rank: Rank
     run_id: RunId
-    agreement: dict[Word, Text]
-    condition: ReportedState
+    config_fingerprint: dict[Word, Text]
+    reported_state: ReportedState
     peers: Annotated[tuple[PeerStatus, ...], Field(max_length=ENTRIES_SENT_MAX)]
     isolation: Text = ""  # While no exchange succeeds, this is the node's warning without its subject.
     returns: dict[Word, Finite] = field(default_factory=dict)  # the returns in its newest row of metrics, by name

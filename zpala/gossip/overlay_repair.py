@@ -1,4 +1,4 @@
-"""Keeps this node connected to the nodes that ``Topology.bridge`` names. It runs in the proxy thread.
+"""Keeps this node connected to the nodes that ``Topology.repair_peers`` names. It runs in the proxy thread.
 
 The rule needs to know which nodes are live. A node judges its peers by its own connections, and
 other nodes by the heartbeats. Every node that the result depends on then becomes a peer. So a wrong
@@ -79,7 +79,7 @@ class OverlayRepair:
 
     def _counts_as_live(self, member: Member, now: float) -> bool:
         if member.liveness is Liveness.LEFT:  # At the end of the run, no node needs a substitute for leaving.
-            return bool(self._node.finish_reason and member.condition.finish_reason)
+            return bool(self._node.finish_reason and member.reported_state.finish_reason)
         if member.live and member.established:
             return True
         return member.is_connecting(now) and (member.live or member.is_expected)
@@ -91,7 +91,7 @@ class OverlayRepair:
         heard_of = {entry.rank for entry in self._detector.others(now)}
         expected = {rank for rank in usual | heard_of if rank not in presence and node.hosts.is_present(rank)}
         live = expected | {rank for rank, is_live in presence.items() if is_live}
-        neighbours, missing = self.topology.bridge(node.rank, live)
+        neighbours, missing = self.topology.repair_peers(node.rank, live)
         self._needed = neighbours | missing
         self._substitutes = neighbours - usual
         for rank in sorted(self._needed | node.sought):

@@ -32,7 +32,7 @@ class OfferRateLimit:
     """
 
     def __init__(self, max_share: float) -> None:
-        self.news = False  # whether the learner has published since the last accepted offer
+        self.has_new_snapshot = False  # whether the learner has published since the last accepted offer
         self.not_before = -math.inf  # the end of the back-off
         self._max_share = max_share
         self._paid_at = -math.inf  # By this time, the CPU time so far is within ``max_share``.
@@ -45,7 +45,7 @@ class OfferRateLimit:
         """Returns the earliest time of the next offer; inf if it needs a new snapshot first."""
         if urgent:
             return self.not_before
-        return max(self.not_before, self._paid_at) if self.news else math.inf
+        return max(self.not_before, self._paid_at) if self.has_new_snapshot else math.inf
 
 
 class PartnerSelector:
@@ -73,7 +73,7 @@ class PartnerSelector:
         same_run = node.in_run()
         possible = [member for member in same_run if node.members.can_offer_to(member, now)]
         if not draining:
-            possible = [member for member in possible if node.is_level(node.version, node.version_of(member))]
+            possible = [member for member in possible if node.can_average(node.version, node.version_of(member))]
         if not possible:
             pause_ends = (peer.avoid_until for peer in same_run if peer.avoid_until > now)
             self.due_at = min(pause_ends, default=math.inf)
@@ -83,19 +83,19 @@ class PartnerSelector:
             self.due_at = ready_at
             return
         member = node.rng.choice(sorted(urgent or possible, key=lambda member: member.rank))
-        self.pacing.news = False
+        self.pacing.has_new_snapshot = False
         self._exchanges.offer(member, now)
 
     def _urgent_peers(self, possible: list[Member], draining: bool) -> list[Member]:
         """Returns the peers in ``possible`` to average with at once, regardless of CPU cost."""
         if draining:
-            finished = [member for member in possible if member.condition.phase in ENDED]
+            finished = [member for member in possible if member.reported_state.phase in ENDED]
             return [member for member in finished if not member.has_converged]
         if self._node.learner_waits:
-            newer = [peer for peer in possible if peer.condition.version > peer.mixed_version]
+            newer = [peer for peer in possible if peer.reported_state.version > peer.mixed_version]
             return newer or possible
         # With shared steps, one exchange follows every update.
-        return possible if self._node.shares_steps and self.pacing.news else []
+        return possible if self._node.shares_steps and self.pacing.has_new_snapshot else []
 
     # ---- after an exchange -----------------------------------------------------------------------
 
@@ -115,7 +115,7 @@ class PartnerSelector:
                 "warning", f"rejected parameters of {node.name(member)}: {reason}; ignoring it for {ignored_s:.0f} s"
             )
         elif started_here:
-            self.pacing.news = True
+            self.pacing.has_new_snapshot = True
             if reason != CONNECTION:
                 self.pacing.not_before = now + node.rng.uniform(1.0, 3.0) * self._exchanges.median_s
             if reason in ("deltas", "not_running", "leaving", "version"):
@@ -159,7 +159,7 @@ class PartnerSelector:
         behind = (exchange.version, -node.rank) < (exchange.peer_version, -member.rank)
         outvoted = far_count > near_count or (far_count == near_count and behind)
         text = f"the parameters of {node.name(member)} are too different from this node's to average"
-        if not (outvoted and node.is_learning and member.condition.phase in ACTIVE):
+        if not (outvoted and node.is_learning and member.reported_state.phase in ACTIVE):
             node.out.log("warning", text)
             return
         node.out.log("warning", f"{text}: this node continues from that one's state")

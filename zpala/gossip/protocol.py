@@ -86,10 +86,10 @@ class Protocol:
             since=now,
             version=history.version,
             shares_steps=cluster.store is not None,
-            has_notes=memory.notes_bytes_max > 0,
+            has_extra_state=memory.extra_bytes_max > 0,
         )
         self.payload_bytes_max = max(
-            memory.schema.nbytes, memory.notes_bytes_max, *(part.nbytes for part in memory.state_parts.values())
+            memory.schema.nbytes, memory.extra_bytes_max, *(part.nbytes for part in memory.state_parts.values())
         )
         if cluster.store is not None:
             self.payload_bytes_max = max(self.payload_bytes_max, cluster.store.step_bytes, PAYLOAD_BYTES)
@@ -102,7 +102,7 @@ class Protocol:
         self._isolation = ""  # See ``Status.isolation``.
         # The last time at which a peer connected, or this process continued after a long pause.
         self._met_at = now
-        self._adopted_version = 0  # The learner may have asked for a copy before it got this one.
+        self._loaded_version = 0  # The learner may have asked for a copy before it got this one.
         self._lent = -1  # the buffer that the learner holds for its next snapshot
 
         self._pool = BufferPool(memory.buffers)
@@ -114,7 +114,9 @@ class Protocol:
         self._donor = Donor(node, memory.state_parts, known)
         self._startup = Startup(node, known, self._joiner, self._donor, identity.run_id, history, cluster.start_limit_s)
         self._sessions = Sessions(node, cluster, self._exchanges, self._startup)
-        self._bridges = OverlayRepair(node, cluster.topology, detector, self._sessions, self._exchanges, self._joiner)
+        self._overlay_repair = OverlayRepair(
+            node, cluster.topology, detector, self._sessions, self._exchanges, self._joiner
+        )
         self._partners = PartnerSelector(node, self._exchanges, self._startup)
         self._logs = LogReplicator(node, cluster.store or StepStore(1, 1))
         self._heartbeats = Heartbeats(node, known, self._exchanges, self._logs)
@@ -145,7 +147,7 @@ class Protocol:
 
     def status(self, now: float) -> m.Status:
         node = self._node
-        usual = self._bridges.topology.neighbours(node.rank)
+        usual = self._overlay_repair.topology.neighbours(node.rank)
         shown = [peer for peer in node.members if peer.live or peer.rank in usual]
         peers = [m.PeerStatus(peer.rank, peer.liveness, node.averaged_with(peer, now)) for peer in shown]
         env_steps = max(node.progress.env_steps, self._env_steps_made)
@@ -153,8 +155,8 @@ class Protocol:
             node=node.host.name,
             rank=node.rank,
             run_id=node.run_id,
-            agreement=self._sessions.agreement,
-            condition=replace(node.condition(), progress=node.progress._replace(env_steps=env_steps)),
+            config_fingerprint=self._sessions.config_fingerprint,
+            reported_state=replace(node.reported_state(), progress=node.progress._replace(env_steps=env_steps)),
             peers=tuple(peers[: m.ENTRIES_SENT_MAX]),
             isolation=self._isolation,
             returns=self._returns,
@@ -171,7 +173,7 @@ class Protocol:
         node = self._node
         self._lend()
         node.started_at = node.since = self._now = now
-        topology = self._bridges.topology
+        topology = self._overlay_repair.topology
         degree = len(topology.neighbours(node.rank))
         if topology.name == "full" and degree < topology.size - 1:
             node.out.log("info", f"topology full: of {topology.size} nodes each averages with {degree}, not with all")
@@ -225,7 +227,7 @@ class Protocol:
         node = self._node
         if node.phase in FINAL:
             return node.out.take()
-        self._bridges.advance(now)
+        self._overlay_repair.advance(now)
         before = None
         while node.phase is not before:  # One event may cause several transitions.
             before = node.phase
@@ -266,7 +268,7 @@ class Protocol:
         """Warns once per long period in which this node learns without averaging with a peer."""
         node = self._node
         peers = [member for member in node.members if member.liveness is not Liveness.LEFT and member.learns]
-        if node.hosts.is_meeting:  # Being alone is normal there.
+        if node.hosts.is_rendezvous:  # Being alone is normal there.
             peers = [member for member in peers if member.live]
         isolated = (
             node.phase is Phase.RUNNING
@@ -365,12 +367,12 @@ class Protocol:
             case m.StateRequest() if node.active:
                 self._donor.on_request(member, message, now)
             case m.LogDigest() if node.shares_steps and message.run_id == node.run_id:
-                self._logs.on_news(member, message, now)
+                self._logs.on_digest(member, message, now)
             case m.StepsRequest():
                 self._logs.on_request(member, message)
 
     def _on_heartbeat(self, member: Member, message: m.Heartbeat, now: float) -> None:
-        if self._sessions.stays_in_another_run(message.condition.phase, message.run_id, now):
+        if self._sessions.stays_in_another_run(message.reported_state.phase, message.run_id, now):
             # The peer must repeat HELLO, and the rejection of that names both runs.
             self._node.members.unbind(member)
             self._counters["foreign_run"] += 1
@@ -415,7 +417,7 @@ class Protocol:
             case m.StepsData():
                 self._logs.on_data(member, message, payload, now)
             case m.Leave(reason=m.UNNEEDED):
-                self._bridges.on_unneeded(member, now)
+                self._overlay_repair.on_unneeded(member, now)
             case m.Leave() if member.liveness is not Liveness.LEFT:
                 self._on_leave(member, message.reason, now)
 
@@ -437,7 +439,7 @@ class Protocol:
             self._node.out.log("info", f"{self._node.name(member)} connected")
 
     def _record_progress(self, member: Member, message: m.Hello | m.Welcome | m.Heartbeat, now: float) -> None:
-        self._node.members.record_progress(member, message.condition, message.run_id, now)
+        self._node.members.record_progress(member, message.reported_state, message.run_id, now)
         self._known.record_sign_of_life(member.entry, member.run_id, now)
         self._shutdown.check_finish(now)
 
@@ -478,21 +480,21 @@ class Protocol:
 
     def on_denied(self, now: float) -> list[Action]:
         """Gives the user time to add this node's key to the hosts.txt of a peer that denies it."""
-        if not self._node.hosts.is_meeting:  # In a meeting, the peer finds the key by itself.
+        if not self._node.hosts.is_rendezvous:  # In a meeting, the peer finds the key by itself.
             self._node.unknown_until = max(self._node.unknown_until, now + DENIED_S)
         return []
 
     def on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[Action]:
         """Switches to an edited hosts.txt, or to the current nodes of a meeting."""
         node = self._node
-        if topology.size != len(hosts) and not hosts.is_meeting:
+        if topology.size != len(hosts) and not hosts.is_rendezvous:
             raise ValueError(f"the topology is for {topology.size} nodes, not for {len(hosts)}")
         if node.hosts.discontinued(hosts, "hosts.txt") is not None:
             raise ValueError("these hosts do not follow on those so far")
         if self._begin_event(now) and node.phase is not Phase.LEAVING:
             before = node.hosts
             node.hosts = hosts
-            self._bridges.change_topology(topology)
+            self._overlay_repair.change_topology(topology)
             self._sessions.grow(before, topology.digest(), now)
         return self._advance(now)
 
@@ -513,7 +515,7 @@ class Protocol:
                 and node.phase is Phase.RUNNING
             )
             if not only_deltas_added:
-                self._partners.pacing.news = True
+                self._partners.pacing.has_new_snapshot = True
             self._shadow.publish(buffer, published.version, published.applied_through)
             node.version = node.published_version = published.version
             self._set_progress(published.progress)
@@ -584,7 +586,7 @@ class Protocol:
         It must be ahead of the learner's last ``on_round``, and of the last state that this node has copied.
         """
         node = self._node
-        version = max(node.round.learned, self._adopted_version)
+        version = max(node.round.learned, self._loaded_version)
         can_copy = self._begin_event(now) and not self._donor.capturing  # The learner asks again.
         if can_copy and (leader := self._copy_leader(version + 1, now)) and self._count_for_log("missed_updates"):
             node.out.log("info", f"this node has missed an update, and copies {node.name(leader)}'s state")
@@ -617,12 +619,12 @@ class Protocol:
             self._startup.captured(captured.version, now)
         return self._advance(now)
 
-    def on_adopted(self, now: float) -> list[Action]:
+    def on_state_loaded(self, now: float) -> list[Action]:
         """Enters RUNNING after ``LoadPeerState``, unless the learner has finished in the meantime."""
         if self._begin_event(now) and (state := self._joiner.arrived) is not None:
             self._shadow.ready = False
-            self._adopted_version = state.version
-            self._startup.adopted(state, now)
+            self._loaded_version = state.version
+            self._startup.state_loaded(state, now)
         return self._advance(now)
 
     def on_stop(self, now: float) -> list[Action]:

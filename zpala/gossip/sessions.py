@@ -42,14 +42,14 @@ WARNINGS_MAX = 16
 HOSTS = "hosts"  # The field of the agreement that holds ``HostList.agreed``.
 # The field of the agreement that holds the topology's digest, which depends on the number of nodes.
 GRAPH = "topology graph"
-REFUSALS = ("agreement", "other_run")  # These rejections show that the peer runs, but not with this node.
+REFUSALS = ("config_mismatch", "other_run")  # These rejections show that the peer runs, but not with this node.
 
 
 class Sessions:
     """Connects this node to its peers by a handshake that checks keys, settings and run."""
 
     def __init__(self, node: NodeState, cluster: ClusterSpec, exchanges: Exchanges, startup: Startup) -> None:
-        self.agreement = dict(cluster.agreement)
+        self.config_fingerprint = dict(cluster.config_fingerprint)
         self._node = node
         self._counters = node.counters
         self._members = node.members
@@ -117,10 +117,10 @@ class Sessions:
             rank=node.rank,
             incarnation=node.incarnation,
             run_id=node.run_id,
-            agreement=self.agreement,
+            config_fingerprint=self.config_fingerprint,
             versions=self._versions,
             needs_receiver=member.is_needed,
-            condition=node.condition(),
+            reported_state=node.reported_state(),
         )
         node.out.append(SendUp(member.rank, hello))
 
@@ -133,9 +133,11 @@ class Sessions:
         hosts = self._node.hosts
         self._rank_of_key = _ranks_by_key(hosts)
         new_values = {HOSTS: hosts.agreed(len(hosts)), GRAPH: graph}
-        self.agreement.update({field: value for field, value in new_values.items() if field in self.agreement})
+        self.config_fingerprint.update(
+            {field: value for field, value in new_values.items() if field in self.config_fingerprint}
+        )
         for member in self._members:
-            if hosts.is_meeting:
+            if hosts.is_rendezvous:
                 if before[member.rank].key != hosts[member.rank].key:
                     self.redial(member, now)
             elif member.session_out:
@@ -164,15 +166,15 @@ class Sessions:
         reject = (
             self._check_key(hello, key)
             or self._check_rank(hello)
-            or self._check_agreement(hello)
+            or self._check_fingerprint(hello)
             or self._check_run(hello, now)
         )
         if reject is not None:
             self._counters["rejects_sent"] += 1
-            node.out.append(SendDown(link, replace(reject, version=node.condition().version)))
+            node.out.append(SendDown(link, replace(reject, version=node.reported_state().version)))
             if reject.code in REFUSALS:
                 node.refused_at[hello.rank] = now
-            if reject.code == "agreement":
+            if reject.code == "config_mismatch":
                 self._report_disagreement(hello.rank, reject.field, reject.mine, reject.yours)
                 # The peer may have been accepted before, when one of the two lists was shorter.
                 if (member := self._members.by_link(link)) and member.rank == hello.rank:
@@ -188,7 +190,7 @@ class Sessions:
             rank=node.rank,
             incarnation=node.incarnation,
             run_id=node.run_id,
-            condition=node.condition(),
+            reported_state=node.reported_state(),
         )
         node.out.append(SendDown(link, welcome))
         if not member.session_out:
@@ -231,26 +233,26 @@ class Sessions:
             code = "self" if hello.incarnation == node.incarnation else "duplicate"
             return _difference(code, "rank", str(node.rank), str(hello.rank))
         if hello.rank >= len(node.hosts):
-            theirs = hello.agreement.get(HOSTS, "")
+            theirs = hello.config_fingerprint.get(HOSTS, "")
             if hello.rank >= agreed_node_count(theirs):
                 return _difference("unknown_line", "rank", str(node.rank), str(hello.rank))
             self._warn_of_longer_list(hello)
-            mine = self.agreement.get(HOSTS, "")
+            mine = self.config_fingerprint.get(HOSTS, "")
             return _difference("unknown_line", HOSTS, mine, theirs, fatal=False)
         member = self._members.get(hello.rank)
         if member is not None and hello.incarnation < member.incarnation:
             return Reject(code="stale_incarnation", field="incarnation", known_incarnation=member.incarnation)
         return None
 
-    def _check_agreement(self, hello: Hello) -> Reject | None:
+    def _check_fingerprint(self, hello: Hello) -> Reject | None:
         """Rejects the first setting that differs, and warns of other differences."""
-        theirs = hello.agreement
-        mine = self._comparable_agreement(theirs)
+        theirs = hello.config_fingerprint
+        mine = self._comparable_fingerprint(theirs)
         for field in [*mine, *sorted(theirs.keys() - mine.keys())]:
             own_value = mine.get(field, "(not given)")
             peer_value = theirs.get(field, "(not given)")
             if own_value != peer_value:
-                return _difference("agreement", field, own_value, peer_value)
+                return _difference("config_mismatch", field, own_value, peer_value)
         if hello.versions != self._versions:
             text = (
                 f"{self._label(hello.rank)} has other versions ({hello.versions}) than this node "
@@ -260,9 +262,9 @@ class Sessions:
         self._warn_of_longer_list(hello)
         return None
 
-    def _comparable_agreement(self, theirs: Mapping[str, str]) -> dict[str, str]:
+    def _comparable_fingerprint(self, theirs: Mapping[str, str]) -> dict[str, str]:
         """Returns this node's agreement, adapted to a peer whose hosts.txt has another length."""
-        mine = dict(self.agreement)
+        mine = dict(self.config_fingerprint)
         count = agreed_node_count(theirs.get(HOSTS, "")) if HOSTS in mine else 0
         if count and count != len(self._node.hosts):
             if count < len(self._node.hosts):
@@ -274,7 +276,7 @@ class Sessions:
         return mine
 
     def _warn_of_longer_list(self, hello: Hello) -> None:
-        theirs = agreed_node_count(hello.agreement.get(HOSTS, ""))
+        theirs = agreed_node_count(hello.config_fingerprint.get(HOSTS, ""))
         mine = len(self._node.hosts)
         if theirs > mine:
             text = (
@@ -284,7 +286,7 @@ class Sessions:
             self._warn_once(-1, f"{theirs} lines", text)
 
     def _check_run(self, hello: Hello, now: float) -> Reject | None:
-        if not self.stays_in_another_run(hello.condition.phase, hello.run_id, now):
+        if not self.stays_in_another_run(hello.reported_state.phase, hello.run_id, now):
             return None
         mine = self._node.run_id.hex()
         theirs = hello.run_id.hex()
@@ -296,7 +298,7 @@ class Sessions:
     def stays_in_another_run(self, phase: str, run_id: bytes, now: float) -> bool:
         """Joins a peer's run if this node gives way; returns whether the runs still differ."""
         different = self._node.committed and phase in ACTIVE and run_id != self._node.run_id
-        return different and not self._startup.gives_way(run_id.hex(), now)
+        return different and not self._startup.yields_to_run(run_id.hex(), now)
 
     def _reset_if_restarted(self, member: Member, incarnation: int, now: float) -> None:
         if incarnation <= member.incarnation:
@@ -350,10 +352,10 @@ class Sessions:
             self._fail_or_warn(rank, reject.code, text, ExitCode.DUPLICATE)
         elif reject.code == "unknown_line" and not reject.fatal:
             self._on_not_listed(rank, reject, now)
-        elif reject.code == "agreement":
+        elif reject.code == "config_mismatch":
             self._report_disagreement(rank, reject.field, reject.yours, reject.mine)
         elif reject.code == "other_run":
-            if not self._startup.gives_way(reject.mine, now) and node.committed:
+            if not self._startup.yields_to_run(reject.mine, now) and node.committed:
                 self._on_other_run(rank, reject)
         elif reject.code == "self":
             text = (
@@ -431,7 +433,7 @@ class Sessions:
             f"{self._label(rank)} belongs to another run ({reject.mine}) than this node "
             f"({reject.yours}); stop the old run, or use other ports for the new one"
         )
-        is_weaker = reject.fatal or self._node.condition().version < reject.version
+        is_weaker = reject.fatal or self._node.reported_state().version < reject.version
         if is_weaker and not self._members.has_connected_peer():
             self._node.fail(ExitCode.NETWORK, text)
         else:

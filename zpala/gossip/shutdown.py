@@ -55,7 +55,7 @@ class Shutdown:
         # A node that is copying a peer's state must learn of the end, too.
         if not node.committed or node.finish_reason:
             return
-        reasons = [peer.condition.finish_reason for peer in node.live() if peer.condition.finish_reason]
+        reasons = [peer.reported_state.finish_reason for peer in node.live() if peer.reported_state.finish_reason]
         if self._known.total >= self._known.budget:
             reasons.append(EndReason.BUDGET)
         elif self._targets_reached(now):
@@ -123,12 +123,12 @@ class Shutdown:
         if self._node.members.is_searching(now):  # The nodes behind a dead one may not know of the end.
             return False
         # A neighbour that is copying a state needs the rest of it, and then the final averaging.
-        if any(member.live and member.condition.phase in COPYING for member in self._node.in_run()):
+        if any(member.live and member.reported_state.phase in COPYING for member in self._node.in_run()):
             return False
         neighbours = self._node.live()
         if not neighbours:
             return True
-        neighbours_drained = all(member.condition.phase == Phase.DRAINED for member in neighbours)
+        neighbours_drained = all(member.reported_state.phase == Phase.DRAINED for member in neighbours)
         if self._node.settings.enabled and not neighbours_drained:
             return False
         return (

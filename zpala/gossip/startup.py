@@ -41,7 +41,7 @@ YOUNG_S = 30.0
 
 def run_to_join(peers: Sequence[Member]) -> bytes:
     """Returns the id of the run with the most active peers, in a tie the smallest; else empty."""
-    counts = Counter(peer.run_id for peer in peers if peer.condition.phase in ACTIVE)
+    counts = Counter(peer.run_id for peer in peers if peer.reported_state.phase in ACTIVE)
     return min(counts, key=lambda run_id: (-counts[run_id], run_id), default=b"")
 
 
@@ -99,7 +99,7 @@ class Startup:
             self._look_for_run(now)
         elif self._node.phase is Phase.JOINING:
             self._join(now)
-        elif self._was_alone and self._node.hosts.is_meeting:
+        elif self._was_alone and self._node.hosts.is_rendezvous:
             self._merge(now)
 
     # ---- waiting ---------------------------------------------------------------------------------
@@ -131,7 +131,7 @@ class Startup:
             if undialled := {host.rank for host in missing if host.rank not in node.members}:
                 node.sought |= undialled
                 return
-            is_unexpected = self._settings.wait_for == "all" and not node.hosts.is_meeting
+            is_unexpected = self._settings.wait_for == "all" and not node.hosts.is_rendezvous
             without = f" without {labels_of(missing)}" if missing else ""
             node.out.log(
                 "warning" if missing and is_unexpected else "info", f"starting run {self._own_run_id.hex()}{without}"
@@ -207,11 +207,11 @@ class Startup:
         connected = [member for member in self._node.live() if member.established]
         return [member for member in connected if member.learns] or connected
 
-    def adopted(self, state: StateData, now: float) -> None:
+    def state_loaded(self, state: StateData, now: float) -> None:
         """Enters RUNNING with the state that the learner has loaded, and passes that state on."""
         node = self._node
         self._joiner.reset()
-        self._donor.hold(state, self._joiner.notes, now)
+        self._donor.hold(state, self._joiner.extra_state, now)
         self._known.merge(state.processes, state.run_id, now)
         self._report_earlier_training()
         if node.phase is Phase.JOINING:
@@ -237,12 +237,12 @@ class Startup:
         if not donors or not node.is_learning:
             return
         self._was_alone = False
-        furthest = max(donors, key=lambda member: member.condition.version)
-        if furthest.condition.version > node.version and node.settings.enabled:
+        furthest = max(donors, key=lambda member: member.reported_state.version)
+        if furthest.reported_state.version > node.version and node.settings.enabled:
             node.out.log("info", f"this node began apart, and copies {node.name(furthest)}'s state")
             self.rejoin(furthest, now)
 
-    def gives_way(self, run: str, now: float) -> bool:
+    def yields_to_run(self, run: str, now: float) -> bool:
         """Joins a peer's run and returns True, if that began slightly before this node's run.
 
         A node never leaves a run that it has resumed or that is no longer young, and never joins a

@@ -35,7 +35,7 @@ class Joiner:
     def __init__(self, node: NodeState, parts: Mapping[str, Vector]) -> None:
         # The header of the last part, while the learner installs a complete state.
         self.arrived: StateData | None = None
-        self.notes = b""  # the notes of the last complete state
+        self.extra_state = b""  # the notes of the last complete state
         self.give_up_at = math.inf  # the end of the wait for the next part
         self._node = node
         self._parts = list(parts.items())
@@ -136,14 +136,16 @@ class Joiner:
             return
         self.reset()
         self.arrived = message
-        adoption = LoadPeerState(version=message.version, optimizer_steps=message.optimizer_steps, notes=self.notes)
-        self._node.out.learner(adoption)
+        peer_state = LoadPeerState(
+            version=message.version, optimizer_steps=message.optimizer_steps, extra_state=self.extra_state
+        )
+        self._node.out.learner(peer_state)
 
     def _store(self, payload: memoryview | None, digest: int) -> bool:
         """Stores the current part, and returns whether it is intact."""
         if self._part == len(self._parts):
-            self.notes = bytes(payload or b"")
-            return checksum(self.notes) == digest
+            self.extra_state = bytes(payload or b"")
+            return checksum(self.extra_state) == digest
         _, array = self._parts[self._part]
         if (received := _intact_vector(payload, array.nbytes, digest)) is not None:
             np.copyto(array, received)
@@ -151,7 +153,7 @@ class Joiner:
 
 
 def _part_count(node: NodeState, vectors: int) -> int:
-    return vectors + 1 if node.has_notes else vectors
+    return vectors + 1 if node.has_extra_state else vectors
 
 
 def _intact_vector(payload: memoryview | None, nbytes: int, digest: int) -> Vector | None:
@@ -171,7 +173,7 @@ class Donor:
         self._node = node
         self._known = known
         self._checksums: list[int] = []
-        self._notes = b""
+        self._extra_state = b""
         self._state_id = 0
         self._held: StateCaptured | StateData | None = None  # It describes the state in ``arrays``.
         self._held_since = -math.inf
@@ -222,16 +224,16 @@ class Donor:
         if not self.capturing or captured.state_id != self._state_id:
             return False
         self.capturing = False
-        self.hold(captured, captured.notes, now)
+        self.hold(captured, captured.extra_state, now)
         return True
 
-    def hold(self, state: StateCaptured | StateData, notes: bytes, now: float) -> None:
+    def hold(self, state: StateCaptured | StateData, extra_state: bytes, now: float) -> None:
         """Begins to send the state that is now in ``arrays``."""
         self._state_id += 1
         self._held = state
         self._held_since = now
-        self._notes = notes
-        self._checksums = [*map(checksum, self.arrays), checksum(notes)]
+        self._extra_state = extra_state
+        self._checksums = [*map(checksum, self.arrays), checksum(extra_state)]
         for member in self._waiting.values():
             self._send(member, 0, now)
         self._waiting.clear()
@@ -244,7 +246,7 @@ class Donor:
         self._transfers[member.rank, member.incarnation] = now
         if part == count - 1:
             del self._transfers[member.rank, member.incarnation]
-        payload = Payload("bytes", data=self._notes)
+        payload = Payload("bytes", data=self._extra_state)
         if part < len(self.arrays):
             payload = Payload("state", part)
             self._node.counters["bytes_sent"] += self.arrays[part].nbytes

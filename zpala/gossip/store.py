@@ -54,23 +54,23 @@ class StepStore:
         with self.lock:
             return dict(self._lengths)
 
-    def add(self, piece: Chunk) -> range:
-        """Holds the steps of ``piece`` that lengthen its log, and returns their serial numbers."""
-        steps = np.frombuffer(piece.data, np.uint8).reshape(-1, self.step_bytes)
-        stop = piece.first + len(steps)
+    def add(self, chunk: Chunk) -> range:
+        """Holds the steps of ``chunk`` that lengthen its log, and returns their serial numbers."""
+        steps = np.frombuffer(chunk.data, np.uint8).reshape(-1, self.step_bytes)
+        stop = chunk.first + len(steps)
         with self.lock:
-            length = self.length(piece.log)
+            length = self.length(chunk.log)
             if not length < stop <= STEPS_MAX:
                 return range(0)
-            first = max(length, piece.first, stop - self.capacity)
+            first = max(length, chunk.first, stop - self.capacity)
             serials = range(self.count, self.count + stop - first)
-            self.rows[np.arange(serials.start, serials.stop) % self.capacity] = steps[first - piece.first :]
-            index = self._indices.setdefault(piece.log, _Index())
+            self.rows[np.arange(serials.start, serials.stop) % self.capacity] = steps[first - chunk.first :]
+            index = self._indices.setdefault(chunk.log, _Index())
             index.positions.extend(range(first, stop))
             index.serials.extend(serials)
             self.count = serials.stop
             self.total += stop - length
-            self._lengths[piece.log] = stop
+            self._lengths[chunk.log] = stop
             if self.count - self._pruned_at > self.capacity // 8:
                 self._prune()
             return serials

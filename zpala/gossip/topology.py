@@ -31,7 +31,7 @@ class Topology:
             hops += 1
         return hops
 
-    def bridge(self, rank: int, live: Set[int]) -> tuple[set[int], set[int]]:
+    def repair_peers(self, rank: int, live: Set[int]) -> tuple[set[int], set[int]]:
         """Returns the neighbours of ``rank`` among the ``live`` nodes, and the missing nodes that decided this.
 
         The nearest live node takes over the edges of a missing node; in a tie, the lowest rank does.

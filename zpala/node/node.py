@@ -34,7 +34,7 @@ from zpala.node.reporting.episode_budget import EpisodeBudget
 from zpala.node.reporting.evaluation import Evaluator
 from zpala.node.reporting.metrics import MetricsAggregator, Totals
 from zpala.node.reporting.metrics_writer import MetricsWriter
-from zpala.node.setup.build import agreement, build_collector, build_updates
+from zpala.node.setup.build import build_collector, build_updates, config_fingerprint
 from zpala.node.setup.experience import (
     import_earlier_runs,
     new_log_id,
@@ -64,7 +64,7 @@ from zpala.rl.seeding import environment_seeds, seed_process
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
 from zpala.runs.directory import STOP_REQUEST, ResumeMode, create_node_directory
 from zpala.runs.log_file import FOLLOWED_VARIABLE
-from zpala.runs.manifest import add_revision, newest_record
+from zpala.runs.manifest import add_revision, newest_manifest
 from zpala.runs.metrics_log import MetricsLog
 from zpala.runs.trust import note_as_trusted
 from zpala.runs.wandb_upload import WandbUpload
@@ -95,20 +95,20 @@ def run_node(
     """
     with (
         Console(followed=FOLLOWED_VARIABLE in os.environ, quiet=watch is not None) as console,
-        ShutdownHandler() as ending,
+        ShutdownHandler() as shutdown,
         ExitStack() as stack,
     ):
-        ending.preparing = True
-        if (attendance := peers.attendance) is not None:
-            attendance.end = ending.stop
-            stack.callback(lambda: attendance.close(ending.exit_code))
-            stack.push(ending.record_error)
-        node = Node(Setup(config, peers, resume, ending, stack), console, ending, stack)
+        shutdown.preparing = True
+        if (rendezvous_client := peers.rendezvous_client) is not None:
+            rendezvous_client.end = shutdown.stop
+            stack.callback(lambda: rendezvous_client.close(shutdown.exit_code))
+            stack.push(shutdown.record_error)
+        node = Node(Setup(config, peers, resume, shutdown, stack), console, shutdown, stack)
         node.report.watch = watch
         reason = node.train()
         if watch is None:
             node.finish(reason)
-    return ending.exit_code
+    return shutdown.exit_code
 
 
 class Node:
@@ -118,15 +118,15 @@ class Node:
     ``finish``. Closing ``stack`` stops everything that the node has started.
     """
 
-    def __init__(self, setup: Setup, console: Console, ending: ShutdownHandler, stack: ExitStack) -> None:
+    def __init__(self, setup: Setup, console: Console, shutdown: ShutdownHandler, stack: ExitStack) -> None:
         self._setup = setup
         self._config = setup.config
         self._name = setup.host.name
         self._hosts = setup.peers.hosts
         self._callbacks = setup.callbacks
-        self._attendance = setup.peers.attendance
+        self._rendezvous_client = setup.peers.rendezvous_client
         self._console = console
-        self._ending = ending
+        self._shutdown = shutdown
         self._supervisor = ThreadSupervisor()
         self._simulators = EnvironmentStates(is_new=setup.earlier is None)
         self._run_id = b""
@@ -135,14 +135,14 @@ class Node:
         self._open_log(stack)
         self._load_state()
         self._start_collecting()
-        if self._attendance is not None:  # Much may have changed while the simulators started.
-            self._continue_meeting(self._attendance)
+        if self._rendezvous_client is not None:  # Much may have changed while the simulators started.
+            self._continue_rendezvous(self._rendezvous_client)
         self._build_loop()
         self._prepare_results(stack)
 
     def _open_files(self, stack: ExitStack) -> None:
         setup = self._setup
-        ending = self._ending
+        shutdown = self._shutdown
         self._directory = directory = create_node_directory(
             setup.run,
             self._name,
@@ -152,10 +152,10 @@ class Node:
         )
         # Without a checkpoint, only its directory shows that a node has started before.
         continues = setup.earlier is not None or setup.origin is not None
-        self._has_started_before = continues or newest_record(directory.path) is not None
-        ending.preparing = False
+        self._has_started_before = continues or newest_manifest(directory.path) is not None
+        shutdown.preparing = False
         self._obey_stop_file()
-        stack.callback(lambda: directory.finish(ending.exit_code))
+        stack.callback(lambda: directory.finish(shutdown.exit_code))
         self._console.log_to(directory.log_path)
         self._metrics = MetricsLog(
             directory.path,
@@ -167,12 +167,12 @@ class Node:
         setup.log()
 
         # The stack runs these steps in reverse order when the node ends.
-        stack.callback(ending.end_within)
+        stack.callback(shutdown.end_within)
         # The simulators and the upload have their own timeouts, so they close before this one.
         stack.callback(self._stop_environments)
         if self._config.run.wandb is not None:
             stack.callback(WandbUpload(directory.path, self._config.run.wandb).close)
-        stack.push(ending.record_error)
+        stack.push(shutdown.record_error)
         stack.callback(setup.algorithm.executor.close)
 
     def _open_log(self, stack: ExitStack) -> None:
@@ -182,19 +182,19 @@ class Node:
             setup.run_config,
             setup.spec,
             setup.algorithm,
-            columns=setup.spec.columns(self._config.environment.num_envs),
+            slots=setup.spec.num_slots(self._config.environment.num_envs),
             rank=setup.claim.rank,
             hosts=len(self._hosts),
             node=self._directory.path,
-            task=setup.record.task,
-            units=units_of(setup.trial.format),
+            task=setup.manifest.task,
+            units=units_of(setup.preflight.format),
         )
         self._directory.record(why_no_log=why_no_log(setup.run_config, setup.spec, setup.algorithm))
         if self._log.writer is not None:
             stack.callback(self._log.writer.close)
         import_earlier_runs(self._log, setup.imported)
-        self._way = self._log.way
-        self._progress = self._way.progress
+        self._strategy = self._log.strategy
+        self._progress = self._strategy.progress
 
     def _load_state(self) -> None:
         """Gathers the training state, and loads this node's checkpoint or the weights of ``run.init_from``."""
@@ -206,21 +206,21 @@ class Node:
         )
         self._run = RunState(self._progress, self._callbacks)
         self._state = training_state(
-            setup.algorithm, self._way, self.report, self._callbacks, self._simulators, self._run
+            setup.algorithm, self._strategy, self.report, self._callbacks, self._simulators, self._run
         )
         self._replay = ReplayCheckpointer(setup.algorithm, self._directory.path)
         if setup.earlier is not None:
-            restore(setup.earlier, StateScope.NODE, self._state, self._config, setup.record)
-            self._replay.load(setup.earlier.path, setup.record.task)
-            if setup.earlier.summary.task != setup.record.task:
+            restore(setup.earlier, StateScope.NODE, self._state, self._config, setup.manifest)
+            self._replay.load(setup.earlier.path, setup.manifest.task)
+            if setup.earlier.summary.task != setup.manifest.task:
                 self.report.forget_episodes()
         elif setup.origin is not None:
-            restore(setup.origin, StateScope.RUN_FILES, self._state, self._config, setup.record)
+            restore(setup.origin, StateScope.RUN_FILES, self._state, self._config, setup.manifest)
         elif setup.initial is not None:
             self._state.load(setup.initial)
             _log.info("starting with the weights of %s", run.init_from)
-        note_as_trusted(setup.record)
-        self._record = add_revision(self._directory.path, setup.record)
+        note_as_trusted(setup.manifest)
+        self._manifest = add_revision(self._directory.path, setup.manifest)
 
     def _start_collecting(self) -> None:
         """Starts the environments, and centres a new normaliser on their first observations."""
@@ -233,16 +233,16 @@ class Node:
         if setup.earlier is None and not any(name.startswith(STATISTICS) for name in loaded):
             algorithm.network.inputs.start(observations.to(algorithm.device))
 
-    def _continue_meeting(self, attendance: ThreadedRendezvousClient) -> None:
+    def _continue_rendezvous(self, rendezvous_client: ThreadedRendezvousClient) -> None:
         """Loads the furthest checkpoint of any node, in case this one finds no live peer."""
         setup = self._setup
-        attendance.await_checkpoints(self._check)
+        rendezvous_client.await_checkpoints(self._check)
         if (furthest := furthest_checkpoint(setup.run, setup.earlier)) is not None:
-            restore(furthest, StateScope.RUN_FILES, self._state, self._config, setup.record)
+            restore(furthest, StateScope.RUN_FILES, self._state, self._config, setup.manifest)
             self._skip_to(furthest.summary.cluster_env_steps)
             self._pool.set_args(self._callbacks.arguments)
-        self._run.rename(attendance.run_id)
-        self._hosts = attendance.hosts()
+        self._run.rename(rendezvous_client.run_id)
+        self._hosts = rendezvous_client.hosts()
 
     def _skip_to(self, cluster_env_steps: int) -> None:
         """Tells the report that another node's model, at ``cluster_env_steps``, has replaced the checkpoint's."""
@@ -267,7 +267,7 @@ class Node:
         self._saver = CheckpointSaver(run, folder, self._capture, self._replay, self._announced)
         self._evaluations = Evaluator(
             setup.run_config,
-            self._record,
+            self._manifest,
             self._directory,
             setup.claim.rank,
             folder,
@@ -281,7 +281,7 @@ class Node:
             connection=self._connection,
             log=self._log,
             pool=lambda: self._pool,
-            episode_budget=EpisodeBudget(run.total_env_steps, setup.trial.time_limit),
+            episode_budget=EpisodeBudget(run.total_env_steps, setup.preflight.time_limit),
             evaluations=self._evaluations,
             callbacks=self._callbacks,
             metrics=self._metrics,
@@ -294,8 +294,8 @@ class Node:
         config = self._config
         model = NodeModel(self._state)
         hosts = self._hosts
-        topology = setup.topology if self._attendance is None else self._attendance.topology(hosts)
-        versions = [f"{package} {version}" for package, version in setup.record.versions.items()]
+        topology = setup.topology if self._rendezvous_client is None else self._rendezvous_client.topology(hosts)
+        versions = [f"{package} {version}" for package, version in setup.manifest.versions.items()]
         targets = [target.measure.merit(target.value) for target in config.run.targets]
         terminate = partial(_terminate, setup.claim.listener.fileno())
         return Connection(
@@ -304,10 +304,12 @@ class Node:
                 hosts,
                 topology,
                 self._gossip,
-                agreement(config, setup.spec, setup.algorithm.network, model.schema, hosts, topology, self._way),
+                config_fingerprint(
+                    config, setup.spec, setup.algorithm.network, model.schema, hosts, topology, self._strategy
+                ),
                 shortened(", ".join(versions)),
                 config.environment.start_limit_s,
-                self._log.store if self._way.SHARES_STEPS else None,
+                self._log.store if self._strategy.SHARES_STEPS else None,
             ),
             StopConditions(config.run.total_env_steps, targets),
             replace(self._run.history, optimizer_steps=setup.algorithm.optimizer.steps, starts_anew=setup.starts_anew),
@@ -328,8 +330,8 @@ class Node:
         """Lets ``zpala stop`` reach the node while its port is silent. In a meeting, ``ThreadedRendezvousClient`` does
         so.
         """
-        if self._attendance is None:
-            self._ending.stop_file = self._directory.path / STOP_REQUEST
+        if self._rendezvous_client is None:
+            self._shutdown.stop_file = self._directory.path / STOP_REQUEST
 
     # ---- environments ----------------------------------------------------------------------------
 
@@ -338,7 +340,7 @@ class Node:
         setup = self._setup
         settings = self._config.environment
         rank = setup.claim.rank
-        start = self._way.log.number if self._has_started_before else 0
+        start = self._strategy.log.number if self._has_started_before else 0
         if start:  # A simulator may ignore its seed.
             reseed(setup.algorithm, start)
         seeds = environment_seeds(self._config.run.seed, rank, settings.num_envs, start)
@@ -348,8 +350,8 @@ class Node:
             # On a CPU, that is slower than one batch. Only Atari games are known to be thread-safe.
             actors=2 if setup.device.type == "cuda" and setup.spec.atari else 1,
             threads=setup.threads,
-            format=setup.trial.format,
-            kept=setup.trial.take_kept(),
+            format=setup.preflight.format,
+            kept=setup.preflight.take_kept(),
             states=self._simulators.state(),
             deterministic=self._config.run.deterministic,
             has_worked=lambda: setup.earlier is not None or setup.peers_have_stepped(),
@@ -366,44 +368,44 @@ class Node:
         """Restarts the environments with new seeds and a new log, before their first step."""
         if not self._pool.close():
             raise EnvironmentFailed("an environment did not stop for its restart")
-        self._way.log = new_log_id(self._setup.claim.rank)
+        self._strategy.log = new_log_id(self._setup.claim.rank)
         self._start_environments()
 
     def _stop_environments(self) -> None:
         """Closes the pool. If a thread hangs, the process will exit without a normal shutdown."""
         if self._simulators.pool is not None and not self._pool.close():
             _log.warning("a simulator is still in a call; the process ends anyway")
-            self._ending.abandoned = True
+            self._shutdown.abandoned = True
 
     # ---- training --------------------------------------------------------------------------------
 
     def train(self) -> EndReason:
         """Trains to the end of the run, sets the exit status, and returns why training ended."""
-        ending = self._ending
+        shutdown = self._shutdown
         connection = self._connection
-        attendance = self._attendance
+        rendezvous_client = self._rendezvous_client
         reason: EndReason | None = None
         failure: Exception | None = None
         try:
             with waiting_for("the log of experience to be read"):  # The proxy then needn't fetch these steps.
-                read_earlier_steps(self._log, self._config, self._directory.path, self._setup.record.task)
+                read_earlier_steps(self._log, self._config, self._directory.path, self._setup.manifest.task)
             with connection, ExitStack() as stack:
-                if attendance is not None:
-                    attendance.connect(connection.proxy)
-                    stack.callback(attendance.connect, None)
+                if rendezvous_client is not None:
+                    rendezvous_client.connect(connection.proxy)
+                    stack.callback(rendezvous_client.connect, None)
                 self._join()
                 # A finished run makes no update when it resumes, but may lack its verdict.
                 self._evaluations.updated(self._progress.cluster_env_steps, connection.view.first)
                 reason = self._learner.train(self._after_update)
-                if attendance is not None:
-                    attendance.ignore_finish()
+                if rendezvous_client is not None:
+                    rendezvous_client.ignore_finish()
                 self._link.drain(reason)
         except StopTraining:
             reason = EndReason.STOP
         except Interrupted:
             pass
         except Exception as error:  # It may come from any thread. ``finish`` still saves the state.
-            if not (isinstance(error, EnvironmentFailed) and ending.wait_for_signal(SAME_SIGNAL_S)):
+            if not (isinstance(error, EnvironmentFailed) and shutdown.wait_for_signal(SAME_SIGNAL_S)):
                 failure = error
         restore_loggers()
         missed = bool(self._config.run.targets) and reason is EndReason.BUDGET
@@ -411,45 +413,47 @@ class Node:
             self.report.check_targets()
         if failure is not None:
             log_error(failure)
-            ending.exit_code = exit_code_of(failure)
+            shutdown.exit_code = exit_code_of(failure)
             return EndReason.FAILURE
         # A finished run doesn't exit with SIGTERM's status, or a batch system would restart it.
-        if reason and ending.signal != signal.SIGINT:
-            ending.exit_code = int(ExitCode.TARGET_MISSED if missed else ExitCode.FINISHED)
+        if reason and shutdown.signal != signal.SIGINT:
+            shutdown.exit_code = int(ExitCode.TARGET_MISSED if missed else ExitCode.FINISHED)
         else:
-            ending.exit_code = ending.early_status
+            shutdown.exit_code = shutdown.early_status
         if reason:
             return reason
-        _log.log(ending.level, "%s: %s; stopping", self._name, ending.cause)
-        return EndReason.SIGNAL if ending.signal else EndReason.MEMORY
+        _log.log(shutdown.level, "%s: %s; stopping", self._name, shutdown.cause)
+        return EndReason.SIGNAL if shutdown.signal else EndReason.MEMORY
 
     def _join(self) -> None:
         """Waits for the start of the run, or copies the state of one that has begun."""
         setup = self._setup
         connection = self._connection
         timeout_s = self._gossip.start_timeout_s
-        self._ending.stop_file = None  # The port answers now, and a shared disk may be slow.
+        self._shutdown.stop_file = None  # The port answers now, and a shared disk may be slow.
         self._directory.record(answers=True)
         if len(self._hosts.present or self._hosts) > 1 and self._gossip.wait_for != 1:
             _log.info("%s: waiting for the other nodes, at most %g s", self._name, timeout_s)
         with waiting_for("the other nodes"):
             connection.join(timeout_s + JOIN_MARGIN_S)
-        if not self._has_started_before and connection.record is not None and connection.record.has_predecessor:
+        if not self._has_started_before and connection.run_counts is not None and connection.run_counts.has_predecessor:
             self._has_started_before = True
             _log.info("%s has trained in this run with another directory: its simulators get new seeds", self._name)
             self._restart_environments()
-        self._way.join(self._link)
+        self._strategy.join(self._link)
         restore_steps(self._log, setup.algorithm)
-        self._way.count(connection.view)
+        self._strategy.count(connection.view)
         self._simulators.is_new = False
         setup.probe.working()
-        if connection.adoptions:
+        if connection.state_loads:
             self._skip_to(self._progress.cluster_env_steps)
             if setup.initial is not None and connection.version > self._run.history.version:
                 text = "the run has begun earlier, so its parameters replace those of %s, which only its start can use"
                 # In a meeting, most nodes join late.
                 _log.log(
-                    logging.WARNING if self._attendance is None else logging.INFO, text, self._config.run.init_from
+                    logging.WARNING if self._rendezvous_client is None else logging.INFO,
+                    text,
+                    self._config.run.init_from,
                 )
         self.report.start(time.monotonic())
         self._callbacks.start(self._progress.fraction)
@@ -476,22 +480,22 @@ class Node:
     def _report_work(self) -> None:
         """Logs a row if one is due, and records that the learner is still training."""
         self._rows.write_if_due()
-        if self._attendance is not None:
-            self._attendance.env_steps = self._progress.env_steps + self._progress.open_env_steps
-            self._attendance.cluster_env_steps = self._progress.cluster_env_steps + self._log.saved_new_steps
+        if self._rendezvous_client is not None:
+            self._rendezvous_client.env_steps = self._progress.env_steps + self._progress.open_env_steps
+            self._rendezvous_client.cluster_env_steps = self._progress.cluster_env_steps + self._log.saved_new_steps
         self._setup.probe.working()
-        run = self._connection.record
+        run = self._connection.run_counts
         if run is not None and run.run_id != self._run_id:  # ``zpala stop RUN`` names it.
             self._run_id = run.run_id
             self._directory.record(run=run.run_id.hex())
 
     def _capture(self, reason: EndReason | None, complete: bool = True) -> CheckpointContent:
         facts = {"finish_reason": reason or "running", "drained": self._connection.drained or ""}
-        return content_of(self._state, self._progress, self._record, complete=complete, **facts)
+        return content_of(self._state, self._progress, self._manifest, complete=complete, **facts)
 
     def _capture_for_evaluation(self) -> CheckpointContent:
         """Copies the model without its optimiser, and warns if the user's code has been edited."""
-        if edited := self._record.edited_files():
+        if edited := self._manifest.edited_files():
             text = (
                 "%s changed during this run: this evaluation imports the current version, while "
                 "training continues with the earlier one"
@@ -503,9 +507,9 @@ class Node:
 
     def finish(self, reason: EndReason) -> None:
         """Writes the last metrics and the checkpoint, and waits for the last evaluation."""
-        ending = self._ending
+        shutdown = self._shutdown
         saver = self._saver
-        self._way.count(self._connection.view)
+        self._strategy.count(self._connection.view)
         self._rows.write_last()
         self._collector.release_episodes()
         for episode in self.report.take_episodes():
@@ -521,17 +525,17 @@ class Node:
         self._call_back(self._callbacks.call, "on_run_end", reason.value)
         self._setup.probe.finished()
         self._obey_stop_file()
-        if reason in FINISH_REASONS and ending.exit_code in FINISHED_CODES:
-            if self._attendance is not None and not saver.failed:
-                self._attendance.finish()
+        if reason in FINISH_REASONS and shutdown.exit_code in FINISHED_CODES:
+            if self._rendezvous_client is not None and not saver.failed:
+                self._rendezvous_client.finish()
             self._evaluations.finish(self._progress.cluster_env_steps, self._setup.interrupted)
             self._rows.write_last_evaluations()
-        if saver.failed and ending.exit_code in FINISHED_CODES:
+        if saver.failed and shutdown.exit_code in FINISHED_CODES:
             # Without the checkpoint, a script must not take the run for complete.
-            ending.exit_code = int(ExitCode.UNEXPECTED)
+            shutdown.exit_code = int(ExitCode.UNEXPECTED)
         self._directory.record(reason=reason, checkpoint=saver.last)
         self._console.result(self._name, self._evaluations.describe_result(), self._rows.newest)
-        self._console.summary(self._name, reason, saver.last, ending.exit_code, meets=self._hosts.is_meeting)
+        self._console.summary(self._name, reason, saver.last, shutdown.exit_code, meets=self._hosts.is_rendezvous)
         if self._callbacks.started:
             self._console.absent_peers(self._name, self._connection.protocol.hosts, self._connection.view)
 
@@ -545,7 +549,7 @@ class Node:
                 call(*arguments)
         except Error as error:
             log_error(error)
-            self._ending.exit_code = self._ending.exit_code or error.exit_code
+            self._shutdown.exit_code = self._shutdown.exit_code or error.exit_code
 
 
 def _gossip_settings(setup: Setup) -> GossipSettings:
@@ -555,7 +559,7 @@ def _gossip_settings(setup: Setup) -> GossipSettings:
     meeting, it can resume any node's checkpoint.
     """
     gossip = setup.config.gossip
-    if setup.peers.attendance is not None or setup.earlier or not all_checkpoints(setup.run):
+    if setup.peers.rendezvous_client is not None or setup.earlier or not all_checkpoints(setup.run):
         return gossip
     limit_s = gossip.start_timeout_s + setup.config.environment.start_limit_s
     return gossip.model_copy(update={"start_timeout_s": limit_s})

@@ -12,13 +12,13 @@ from zpala.errors import ConfigError, ExitCode
 from zpala.node.setup.rendezvous_client import RunIsFinished, ThreadedRendezvousClient
 from zpala.runs.directory import ResumeMode
 from zpala.runs.log_file import FOLLOWED_VARIABLE
-from zpala.runs.manifest import digest, newest_record
+from zpala.runs.manifest import digest, newest_manifest
 from zpala.runs.rendezvous import written_by_owner
 from zpala.system.child_process import start_fork_server
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import print_result
 from zpala.system.user_code.files import FROZEN_VARIABLE
-from zpala.transport.discovery import meeting_place, read_hosts
+from zpala.transport.discovery import read_hosts, rendezvous_folder
 from zpala.transport.topology_files import load_topology
 
 
@@ -32,10 +32,10 @@ def start_node(
     end_on_signals()
     check_wandb(config)
     learning = {name: value for name, value in config.values().items() if name[:5] != "node."}
-    run = meeting_place(peers, config.run.directory, digest(learning)[:6], environ)
+    run = rendezvous_folder(peers, config.run.directory, digest(learning)[:6], environ)
     if run is not None:
         with written_by_owner():
-            return _attend(config, run, resume, environ)
+            return _heartbeat_loop(config, run, resume, environ)
     if resume is ResumeMode.AUTO and config.run.directory is None:
         raise ConfigError(
             f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found."
@@ -50,7 +50,7 @@ def start_node(
     return run_node(config, InitialPeers(hosts, text, peers, peers.absolute()), resume)
 
 
-def _attend(config: Config, run: Path, resume: ResumeMode, environ: Mapping[str, str]) -> int:
+def _heartbeat_loop(config: Config, run: Path, resume: ResumeMode, environ: Mapping[str, str]) -> int:
     """Runs a node that meets the others in the directory ``run``, and returns its exit status."""
     if resume is ResumeMode.NEVER:
         raise ConfigError(
@@ -59,7 +59,7 @@ def _attend(config: Config, run: Path, resume: ResumeMode, environ: Mapping[str,
         )
     _refuse_other_seed(config, run)
     try:
-        attendance = ThreadedRendezvousClient(run, config, environ)
+        rendezvous_client = ThreadedRendezvousClient(run, config, environ)
     except RunIsFinished:
         print_result(f"{run}: this run has finished. A larger --total-env-steps trains it further.")
         return ExitCode.FINISHED
@@ -69,16 +69,16 @@ def _attend(config: Config, run: Path, resume: ResumeMode, environ: Mapping[str,
         from zpala.node.node import run_node
         from zpala.node.setup.preparation import InitialPeers
 
-        peers = InitialPeers(attendance.hosts(), "", run, attendance=attendance)
+        peers = InitialPeers(rendezvous_client.hosts(), "", run, rendezvous_client=rendezvous_client)
         exit_code = run_node(config.with_run(directory=run), peers, ResumeMode.AUTO)
     finally:
-        attendance.close(exit_code)
+        rendezvous_client.close(exit_code)
     return exit_code
 
 
 def _refuse_other_seed(config: Config, run: Path) -> None:
-    for record in filter(None, map(newest_record, sorted(run.glob("nodes/*/"))[:1])):
-        if (seed := record.settings["run.seed"]) != config.run.seed:
+    for manifest in filter(None, map(newest_manifest, sorted(run.glob("nodes/*/"))[:1])):
+        if (seed := manifest.settings["run.seed"]) != config.run.seed:
             raise ConfigError(
                 f"{run}: this run has the seed {seed}, not {config.run.seed}. Give each seed a directory of its own."
             )
@@ -88,8 +88,8 @@ def _preload_workers(config: Config) -> None:
     """Lets the fork server import PyTorch for the trial while this process imports it, too."""
     is_user_code = ":" in config.environment.id
     # A launcher has made the trial, unless the node runs frozen code.
-    has_trial = FOLLOWED_VARIABLE in os.environ and FROZEN_VARIABLE not in os.environ
-    if is_user_code and config.environment.workers != 0 and not has_trial:
+    has_preflight = FOLLOWED_VARIABLE in os.environ and FROZEN_VARIABLE not in os.environ
+    if is_user_code and config.environment.workers != 0 and not has_preflight:
         start_fork_server("zpala.environments.stepping.worker")
 
 

@@ -25,7 +25,7 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
 from zpala.rl.registry import build_algorithm, find_algorithm
 from zpala.rl.spec import EnvironmentSpec
-from zpala.runs.manifest import Manifest, check_observation_parts, make_record, warn_of_changes
+from zpala.runs.manifest import Manifest, check_observation_parts, make_manifest, warn_of_changes
 from zpala.runs.trained_models import Parameters
 from zpala.system.global_state import network_lock, preserved_random_states
 
@@ -56,8 +56,10 @@ def playing_pool(
     ):
         pool.start()
         # A simulator that joined late would make the results depend on timing.
-        lives = [life for group in pool.groups for life in group.lives]
-        while not all(life.is_up or life.failures or life.attempts > 1 for life in lives):
+        retry_states = [retry_state for group in pool.groups for retry_state in group.retry_states]
+        while not all(
+            retry_state.is_up or retry_state.failures or retry_state.attempts > 1 for retry_state in retry_states
+        ):
             pool.recv()
         yield pool
 
@@ -99,16 +101,16 @@ def controller_turns(pool: Pool) -> Iterator[PolicyStep]:
         ended = pool.step(actions)
 
 
-def compare_with_training(config: Config, spec: EnvironmentSpec, record: Manifest) -> None:
-    """Warns of changes since the training of ``record``, and raises if the model can't work."""
-    current_record = make_record(config, spec)
-    check_observation_parts(record, current_record, "the model")
-    warn_of_changes(record, current_record, "the model")
+def compare_with_training(config: Config, spec: EnvironmentSpec, manifest: Manifest) -> None:
+    """Warns of changes since the training of ``manifest``, and raises if the model can't work."""
+    current_manifest = make_manifest(config, spec)
+    check_observation_parts(manifest, current_manifest, "the model")
+    warn_of_changes(manifest, current_manifest, "the model")
 
 
 def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device) -> Algorithm:
     """Builds the run's algorithm with ``parameters``, only to choose actions, not to train."""
-    heads = find_algorithm(config.algorithm.name).NEEDS.heads
+    heads = find_algorithm(config.algorithm.name).CAPABILITIES.heads
     try:
         with network_lock:
             network = build_network(spec, config.network, heads, seed=config.run.seed)

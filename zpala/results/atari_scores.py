@@ -40,9 +40,9 @@ def protocol_of(settings: EnvironmentConfig) -> str:
     return atari_protocol(settings) if is_atari(settings.id) else ""
 
 
-def recorded_environment(record: Manifest) -> EnvironmentConfig:
+def recorded_environment(manifest: Manifest) -> EnvironmentConfig:
     """Returns the settings for ``game_name`` and ``protocol_of``, without loading code that the record names."""
-    settings = record.settings
+    settings = manifest.settings
     return EnvironmentConfig.model_construct(
         id=str(settings.get("environment.id")),
         args=settings.get("environment.args") or {},
@@ -51,13 +51,13 @@ def recorded_environment(record: Manifest) -> EnvironmentConfig:
     )
 
 
-def experiment_of(record: Manifest) -> dict[str, object]:
+def experiment_of(manifest: Manifest) -> dict[str, object]:
     """Returns the settings that make an experiment. In place of an Atari game's id and spaces, it has the protocol."""
-    settings = {name: value for name, value in record.learning().items() if name not in _REPETITION_SETTINGS}
-    protocol = protocol_of(recorded_environment(record))
+    settings = {name: value for name, value in manifest.learning().items() if name not in _REPETITION_SETTINGS}
+    protocol = protocol_of(recorded_environment(manifest))
     if not protocol:
         return settings
-    shared = {name: value for name, value in settings.items() if name not in (*record.spaces, "environment.args")}
+    shared = {name: value for name, value in settings.items() if name not in (*manifest.spaces, "environment.args")}
     return shared | {"environment.id": protocol}
 
 

@@ -157,16 +157,16 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
             f"{run}: no node of this run has logged a step yet. Wait for the first row of metrics.jsonl."
         )
     name = str(run) if whole_path else run.resolve().name
-    records = [record for node in nodes for record in read_revisions(node)]
-    if not records:  # only the metrics were copied
+    manifests = [manifest for node in nodes for manifest in read_revisions(node)]
+    if not manifests:  # only the metrics were copied
         return RunCurves(name, name, curves)
     hosts = (run / "hosts.txt").read_text(encoding="utf-8") if (run / "hosts.txt").exists() else ""
     host_lines = [line for line in hosts.splitlines() if line.partition("#")[0].strip()]
-    settings = _learning_settings(records)
+    settings = _learning_settings(manifests)
     settings["nodes"] = len(host_lines) or read_facts(run).nodes or len(curves)
-    newest = records[-1].settings
+    newest = manifests[-1].settings
     hosts_text = hosts if host_lines else ""
-    environments = [recorded_environment(record) for record in records]
+    environments = [recorded_environment(manifest) for manifest in manifests]
     return RunCurves(
         label=name,
         name=name,
@@ -203,9 +203,9 @@ def _training_rows(node: Path) -> list[Row]:
     return [row for row in kept if row["env_steps"] > 0]
 
 
-def _learning_settings(records: Sequence[Manifest]) -> dict[str, Any]:
+def _learning_settings(manifests: Sequence[Manifest]) -> dict[str, Any]:
     """Returns a run's settings as strings, with all variants of its nodes and resumes."""
-    revisions = [experiment_of(record) for record in records]
+    revisions = [experiment_of(manifest) for manifest in manifests]
     names = dict.fromkeys(name for revision in revisions for name in revision)
     return {name: " and ".join(dict.fromkeys(str(revision.get(name)) for revision in revisions)) for name in names}
 

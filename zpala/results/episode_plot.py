@@ -77,7 +77,9 @@ def draw_episode(
     trained = load_trained(run, overrides=overrides, trust=trust)
     limit = cut_off_steps(load_agents([run])[0])
     settings = trained.config.environment
-    configs = zip((AGENT, CONTROLLER), settings_for_comparing(trained.record, run, overrides, trust=trust), strict=True)
+    configs = zip(
+        (AGENT, CONTROLLER), settings_for_comparing(trained.manifest, run, overrides, trust=trust), strict=True
+    )
     with progress(f"playing {settings.label}"):
         traces = {
             player: _play(trained._replace(config=config), player, seed, limit) for player, config in configs if config
@@ -114,7 +116,7 @@ def draw_episode(
 
 def _play(trained: TrainedModel, player: str, seed: int, limit: float) -> EpisodeTrace:
     """Plays the episode whose reset gets ``seed``, with the agent or the controller."""
-    config, parameters, wrapper_states, record = trained
+    config, parameters, wrapper_states, manifest = trained
     settings = config.environment
     options = PoolOptions(states=wrapper_states, reseeds=True)
     with recording_pool(settings, seed, options) as pool:
@@ -122,7 +124,7 @@ def _play(trained: TrainedModel, player: str, seed: int, limit: float) -> Episod
             limit = math.inf
         if player == CONTROLLER:
             return _record(controller_turns(pool), pool, limit)
-        compare_with_training(config, pool.format.spec, record)
+        compare_with_training(config, pool.format.spec, manifest)
         agent = load_agent(config, pool.format.spec, parameters, torch.device("cpu"))
         return _record(turns(agent, pool, None), pool, limit)
 

@@ -46,8 +46,8 @@ from zpala.runs.trained_models import (
     are_separate_runs,
     load_agents,
     load_seeds,
+    manifest_of,
     mean_parameters,
-    record_of,
     wrapper_states_of,
 )
 from zpala.runs.trust import settings_for_comparing
@@ -273,8 +273,8 @@ def evaluate_runs(
         agents = [EvaluatedAgent(saved.node, saved.model, saved.wrapper_states) for saved in checkpoints]
         if len(agents) > 1:
             agents.append(_average(MEAN, checkpoints))
-    record = record_of(*checkpoints)
-    config, baseline = settings_for_comparing(record, runs[0], overrides, trust=trust)
+    manifest = manifest_of(*checkpoints)
+    config, baseline = settings_for_comparing(manifest, runs[0], overrides, trust=trust)
     has_controller = baseline is not None and players != "agents"
     if has_controller:
         agents = [agents[-1]._replace(name=CONTROLLER, is_controller=True), *(agents if players == "all" else ())]
@@ -298,7 +298,7 @@ def evaluate_runs(
             has_worked = options.has_worked or bool(scores)
             watched = replace(options, has_worked=has_worked, watch=show_progress)
             settings = baseline if baseline and agent.is_controller else config
-            played = play(settings, agent, watched, limit, record if agent is agents[-1] else None)
+            played = play(settings, agent, watched, limit, manifest if agent is agents[-1] else None)
             distance = 0.0
             if not are_seeds:
                 distance = relative_distance(agent.parameters, agents[-1].parameters)
@@ -321,13 +321,13 @@ def evaluate_runs(
             "Give the environment a time limit, for example with environment.max_episode_steps."
         )
     greedy = not options.stochastic
-    protocol = _describe_protocol(config.environment, record)
+    protocol = _describe_protocol(config.environment, manifest)
     return Evaluation(config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol)
 
 
-def _describe_protocol(settings: EnvironmentConfig, record: Manifest) -> str:
+def _describe_protocol(settings: EnvironmentConfig, manifest: Manifest) -> str:
     played = protocol_of(settings)
-    trained = protocol_of(recorded_environment(record))
+    trained = protocol_of(recorded_environment(manifest))
     if played and trained and played != trained:
         return f"{played}; trained with {trained}"
     return played
@@ -388,9 +388,9 @@ def play(
     agent: EvaluatedAgent,
     options: PlayOptions,
     limit: float = CUT_OFF_STEPS,
-    record: Manifest | None = None,
+    manifest: Manifest | None = None,
 ) -> PlayedEpisodes:
-    """Plays exactly ``options.episodes`` episodes, and warns of changes since ``record``.
+    """Plays exactly ``options.episodes`` episodes, and warns of changes since ``manifest``.
 
     An episode without a declared end is cut off after ``limit`` env_steps.
     """
@@ -419,8 +419,8 @@ def play(
             sampler = torch.Generator().manual_seed(sampler_seed) if options.stochastic else None
             with playing_pool(settings, used, seeds, pool_options) as pool:
                 spec = pool.format.spec
-                if record is not None and not played.episodes:
-                    compare_with_training(config, spec, record)
+                if manifest is not None and not played.episodes:
+                    compare_with_training(config, spec, manifest)
                 if has_declared_end(settings, pool):
                     limit = math.inf
                 # Small networks gain nothing from a second thread, and would wait for it.

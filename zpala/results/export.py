@@ -53,10 +53,10 @@ class OnnxPolicy(nn.Module):
         self._network: Any = agent.network
         self._network.inputs.masked = None  # The file takes masks as a separate input.
         self._controller = _controller_leaf(format)
-        self._takes_parts = bool(format.packing.parts or self._controller)
-        if format.packing.parts or self._controller is None:
+        self._takes_parts = bool(format.encoder.parts or self._controller)
+        if format.encoder.parts or self._controller is None:
             self._network.inputs.bare_part = None
-        self._packing = format.packing
+        self._packing = format.encoder
         self._space = format.action_space
         self._masked = format.spec.masked is not None
         self._memory = format.memory
@@ -212,7 +212,7 @@ def _samples(policy: Policy) -> Iterator[OnnxTestCase]:
             policy.reset()
         observation = _random_observation(format.observation_space, generator)
         inputs = {}
-        for leaf in format.packing.leaves:
+        for leaf in format.encoder.leaves:
             name = f"observation.{leaf.name}" if leaf.name else "observation"
             inputs[name] = leaf.read(observation, 1).astype(leaf.space_dtype)
         mask = None

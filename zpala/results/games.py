@@ -21,7 +21,7 @@ from zpala.results.atari_scores import (
 from zpala.results.evaluate import Evaluation, PlayOptions, evaluate_runs
 from zpala.runs.checkpoints import refers_to_best
 from zpala.runs.manifest import Manifest
-from zpala.runs.trained_models import are_separate_runs, load_agents, load_seeds, record_of
+from zpala.runs.trained_models import are_separate_runs, load_agents, load_seeds, manifest_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,24 +76,24 @@ def evaluate_games(
     if len(runs) == 1:
         return evaluate(runs)
     by_game: dict[str, list[Path]] = {}
-    records: dict[str, Manifest] = {}
+    manifests: dict[str, Manifest] = {}
     warnings = []
     for run in runs:
         try:
             # Of the directories of one run on several machines, only one has the best model.
-            record = record_of(*load_agents([run.parent if refers_to_best(run) else run])[0])
+            manifest = manifest_of(*load_agents([run.parent if refers_to_best(run) else run])[0])
         except RunDirectoryError as error:
             warnings.append(f"{run} is left out: {error}")
             continue
-        game = game_name(recorded_environment(record))
+        game = game_name(recorded_environment(manifest))
         by_game.setdefault(game, []).append(run)
-        records[game] = record
+        manifests[game] = manifest
     if len(by_game) < 2:
         return evaluate(runs)
     # Loading raises for runs that don't belong together. That must not happen after an hour of playing.
     seeds = {game: _count_seeds(paths, node, checkpoint) for game, paths in by_game.items()}
     evaluations = {game: evaluate(by_game[game]) for game in sorted(by_game)}
-    return GameEvaluations(evaluations, seeds, [*warnings, *_differences(records)])
+    return GameEvaluations(evaluations, seeds, [*warnings, *_differences(manifests)])
 
 
 def _count_seeds(runs: Sequence[Path], node: str | None, checkpoint: str | None) -> int:
@@ -103,9 +103,9 @@ def _count_seeds(runs: Sequence[Path], node: str | None, checkpoint: str | None)
     return 1
 
 
-def _differences(records: Mapping[str, Manifest]) -> list[str]:
+def _differences(manifests: Mapping[str, Manifest]) -> list[str]:
     """Returns a warning for each setting that differs between the summarised games."""
-    experiments = {game: experiment_of(record) for game, record in records.items() if game in reference_scores()}
+    experiments = {game: experiment_of(manifest) for game, manifest in manifests.items() if game in reference_scores()}
     warnings = []
     for name in sorted({name for settings in experiments.values() for name in settings}):
         games_by_value: dict[str, list[str]] = {}

@@ -59,7 +59,7 @@ class Policy:
     """
 
     def __init__(self, agent: TrainedModel, *, stochastic: bool = False, seed: int = 0) -> None:
-        config, parameters, wrapper_states, record = agent
+        config, parameters, wrapper_states, manifest = agent
         self._wrapper_states = wrapper_states
         self.statistics = [
             name
@@ -69,9 +69,9 @@ class Policy:
         self._restored = not self.statistics
         self.format = find_format(isolated(config.environment), evaluation=True)
         # Each PettingZoo agent has a column (an index in the batch). Gymnasium leaves this empty.
-        self._columns = {name: column for column, name in enumerate(self.format.agents)}
+        self._slots = {name: slot for slot, name in enumerate(self.format.agents)}
         spec = self.spec = self.format.spec
-        compare_with_training(config, spec, record)
+        compare_with_training(config, spec, manifest)
         self._agent = load_agent(config, spec, parameters, torch.device("cpu"))
         self.module: torch.nn.Module = self._agent.network
         self._observations = np.zeros((spec.agents, *spec.observation_shape), spec.observation_dtype)
@@ -125,7 +125,7 @@ class Policy:
                 stacklevel=3,  # torch.no_grad adds one level
             )
             self._restored = True
-        if self._columns:
+        if self._slots:
             return self._act_for_agents(observation, action_mask, controller_action)
         self._store(0, observation, action_mask)
         self._control({0: observation}, {} if controller_action is None else {0: controller_action})
@@ -134,18 +134,18 @@ class Policy:
     def _act_for_agents(self, observations: Any, masks: Any, controller_actions: Any) -> dict[Hashable, Any]:
         masks = {} if masks is None else masks
         for argument in (observations, masks):
-            if not isinstance(argument, Mapping) or not argument.keys() <= self._columns.keys():
+            if not isinstance(argument, Mapping) or not argument.keys() <= self._slots.keys():
                 raise UnsupportedEnvironment(
-                    f"the policy takes dictionaries whose keys are among {list(self._columns)}, not {argument!r}"
+                    f"the policy takes dictionaries whose keys are among {list(self._slots)}, not {argument!r}"
                 )
         for name, observation in observations.items():
-            self._store(self._columns[name], observation, masks.get(name))
-        self._control(self._by_column(observations), self._by_column(controller_actions or {}))
-        actions = self._choose([self._columns[name] for name in observations])
-        return {name: actions[self._columns[name]] for name in observations}
+            self._store(self._slots[name], observation, masks.get(name))
+        self._control(self._by_slot(observations), self._by_slot(controller_actions or {}))
+        actions = self._choose([self._slots[name] for name in observations])
+        return {name: actions[self._slots[name]] for name in observations}
 
-    def _by_column(self, values: Mapping[Hashable, Any]) -> dict[int, Any]:
-        return {self._columns[name]: value for name, value in values.items()}
+    def _by_slot(self, values: Mapping[Hashable, Any]) -> dict[int, Any]:
+        return {self._slots[name]: value for name, value in values.items()}
 
     def _control(self, observations: Mapping[int, Any], given: Mapping[int, Any]) -> None:
         if self._controller is None:
@@ -157,20 +157,20 @@ class Policy:
             )
         self._controller.propose(observations, self._observations, self._episode_starts.numpy(), given)
 
-    def _store(self, column: int, observation: Any, mask: Any) -> None:
-        self.format.pack(observation, self._observations[column : column + 1])
+    def _store(self, slot: int, observation: Any, mask: Any) -> None:
+        self.format.pack(observation, self._observations[slot : slot + 1])
         if mask is None:
             mask = mask_of(observation, None)
-        self.format.pack_mask(self._observations[column], mask)
+        self.format.pack_mask(self._observations[slot], mask)
 
-    def _choose(self, active_columns: list[int]) -> NDArray[Any]:
+    def _choose(self, active_slots: list[int]) -> NDArray[Any]:
         """Returns an action for each row. Rows without a new observation lose their memory."""
         memory = self.format.memory
         if memory is not None:
             self.format.past_actions(self._observations)[self._episode_starts.numpy()] = 0.0
         actions = self._agent.choose(torch.from_numpy(self._observations), self._episode_starts, self._sampler)
         self._episode_starts = torch.ones(len(self._observations), dtype=torch.bool)
-        self._episode_starts[active_columns] = False
+        self._episode_starts[active_slots] = False
         chosen = self.format.for_simulator(actions.numpy())
         if memory is not None:
             averages = self.format.past_actions(self._observations)

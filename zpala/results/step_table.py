@@ -20,7 +20,7 @@ from zpala.environments.spaces.formats import StorageFormat
 from zpala.environments.spaces.observations import BoxEncoder, leaves
 from zpala.errors import RunDirectoryError
 from zpala.experience.files import ArrayLayout, LogFilePart, SpaceLayout, read_files
-from zpala.experience.steps import COLUMN, EPISODE, NEXT, RESTART, STEP, Steps
+from zpala.experience.steps import EPISODE, NEXT, RESTART, SLOT, STEP, Steps
 from zpala.gossip.messages import LogId
 from zpala.runs.directory import check_run_format, node_directories
 from zpala.runs.process_status import ProcessFacts, read_process_facts
@@ -33,10 +33,10 @@ _log = logging.getLogger(__name__)
 
 def units_of(environment: StorageFormat) -> SpaceLayout:
     """Describes how stored observations and actions turn into those of the environment (``environments/spaces/``)."""
-    packing = environment.packing
-    offsets = [part.offset for part in packing.parts[: len(packing.leaves)]] or [0]
+    encoder = environment.encoder
+    offsets = [part.offset for part in encoder.parts[: len(encoder.leaves)]] or [0]
     observations = []
-    for leaf, offset, (_, space) in zip(packing.leaves, offsets, leaves(environment.observation_space), strict=True):
+    for leaf, offset, (_, space) in zip(encoder.leaves, offsets, leaves(environment.observation_space), strict=True):
         dtype = leaf.dtype if leaf.space_dtype.kind == "f" else leaf.space_dtype
         array = ArrayLayout(name=leaf.name, offset=offset, shape=leaf.space_shape, dtype=dtype.str)
         if isinstance(leaf, BoxEncoder):
@@ -98,7 +98,7 @@ def _tables(nodes: list[Path]) -> Iterator[Columns]:
     """Yields the columns of each file, oldest first, without the steps that an earlier file has."""
     lengths: Counter[LogId] = Counter()
     for file in read_files(nodes):
-        log, first, data = file.piece
+        log, first, data = file.chunk
         steps = np.frombuffer(data, file.header.dtype)[max(0, lengths[log] - first) :]
         try:
             if len(steps):
@@ -115,7 +115,7 @@ def _columns(file: LogFilePart, steps: Steps) -> Columns:
     def field(name: str, dtype: type) -> NDArray[Any]:
         return steps[name].reshape(count).astype(dtype)
 
-    environments, agents = np.divmod(field(COLUMN, np.int64), len(units.agents))
+    environments, agents = np.divmod(field(SLOT, np.int64), len(units.agents))
     keys, simulators = np.unique(environments << 32 | field(RESTART, np.int64), return_inverse=True)
     log = file.header.log
     names = [f"{log.rank}-{log.number}-{key >> 32}-{key % 2**32}" for key in keys.tolist()]

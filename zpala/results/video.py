@@ -66,7 +66,7 @@ def record_video(
         raise ConfigError(
             f"zpala video needs imageio-ffmpeg and Pillow ({error}). Install them: pip install 'zpala[video]'."
         ) from None
-    config, parameters, wrapper_states, record = load_trained(
+    config, parameters, wrapper_states, manifest = load_trained(
         run, checkpoint=checkpoint, overrides=overrides, trust=trust
     )
     settings = _with_render_mode(config.environment)
@@ -75,7 +75,7 @@ def record_video(
         recording_pool(settings, seed % 2**31, PoolOptions(states=wrapper_states)) as pool,
     ):
         spec = pool.format.spec
-        compare_with_training(config, spec, record)
+        compare_with_training(config, spec, manifest)
         render, fps = _renderer(settings, pool)
         is_gif = out.suffix.lower() == ".gif"
         if is_gif:

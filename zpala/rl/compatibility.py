@@ -14,8 +14,8 @@ def refuse_combinations(
     name: str, algorithm_class: type[Algorithm], spec: EnvironmentSpec, network: NetworkConfig
 ) -> None:
     """Raises ConfigError if the algorithm ``name`` doesn't support the actions or the network."""
-    learns_action_values = algorithm_class.NEEDS.heads == "action_values"
-    has_twin_critics = algorithm_class.NEEDS.heads == "twin_critics"
+    learns_action_values = algorithm_class.CAPABILITIES.heads == "action_values"
+    has_twin_critics = algorithm_class.CAPABILITIES.heads == "twin_critics"
     has_lstm = network.lstm_size > 0
     actions = spec.actions.describe()
     has_finite_bounds = isinstance(spec.actions, Box) and spec.actions.is_bounded
@@ -38,10 +38,10 @@ def refuse_combinations(
             f"Set it to 0, or use {policy_algorithms}.",
         ),
         (
-            not algorithm_class.NEEDS.lstm and has_lstm,
+            not algorithm_class.CAPABILITIES.lstm and has_lstm,
             f"network.lstm_size: {name} doesn't use an LSTM. Set it to 0. "
             "If the algorithm passes the LSTM's state to network.step and network.unroll, "
-            "declare lstm=True in its NEEDS.",
+            "declare lstm=True in its CAPABILITIES.",
         ),
         (
             learns_action_values and network.separate_critic is True,
@@ -65,10 +65,10 @@ def refuse_combinations(
             f"network.squash_actions: it needs Box actions, but those of {spec.id} are {actions}. Set it to false.",
         ),
         (
-            network.squash_actions and not algorithm_class.NEEDS.squashing,
+            network.squash_actions and not algorithm_class.CAPABILITIES.squashing,
             f"network.squash_actions: {name} doesn't squash its actions. Set it to false. "
             "If the algorithm acts with distribution.actions(draws) and learns from the draws, "
-            "declare squashing=True in its NEEDS.",
+            "declare squashing=True in its CAPABILITIES.",
         ),
     )
     for is_broken, message in rules:
@@ -78,5 +78,5 @@ def refuse_combinations(
 
 def _algorithms_with(heads: str) -> str:
     """Returns the shipped algorithms with these ``Capabilities.heads``, such as "a2c or ppo"."""
-    *others, last = [name for name, algorithm in ALGORITHMS.items() if heads == algorithm.NEEDS.heads]
+    *others, last = [name for name, algorithm in ALGORITHMS.items() if heads == algorithm.CAPABILITIES.heads]
     return f"{', '.join(others)} or {last}"

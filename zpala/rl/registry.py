@@ -73,14 +73,15 @@ def find_algorithm(name: str) -> type[Algorithm]:
     settings_class: object = algorithm_class.Settings
     if not (inspect.isclass(settings_class) and issubclass(settings_class, AlgorithmSettings)):
         raise ConfigError(f"{name}: {attribute}.Settings must be a subclass of zpala.AlgorithmSettings")
-    needs: object = algorithm_class.NEEDS
-    if not isinstance(needs, Capabilities):
-        raise ConfigError(f"{name}: {attribute}.NEEDS must be an instance of zpala.Capabilities")
+    capabilities: object = algorithm_class.CAPABILITIES
+    if not isinstance(capabilities, Capabilities):
+        raise ConfigError(f"{name}: {attribute}.CAPABILITIES must be an instance of zpala.Capabilities")
     for base in ALGORITHMS.values():
-        if issubclass(algorithm_class, base) and needs.heads != base.NEEDS.heads:
+        if issubclass(algorithm_class, base) and capabilities.heads != base.CAPABILITIES.heads:
             raise ConfigError(
-                f"{name}: {attribute}.NEEDS lacks heads={base.NEEDS.heads!r}, which {base.__name__} needs. "
-                f"To keep all that it declares, write NEEDS = {base.__name__}.NEEDS"
+                f"{name}: {attribute}.CAPABILITIES lacks heads={base.CAPABILITIES.heads!r}, which {base.__name__} "
+                f"needs. "
+                f"To keep all that it declares, write CAPABILITIES = {base.__name__}.CAPABILITIES"
             )
     return algorithm_class
 

@@ -55,7 +55,7 @@ class EnvironmentSpec:
     parallel: bool = False  # whether it is a ``pettingzoo.ParallelEnv``, perhaps with one agent
     action_memory: bool = False  # whether the last of the ``parts`` has averages of the past actions
 
-    def columns(self, num_envs: int) -> int:
+    def num_slots(self, num_envs: int) -> int:
         """Returns the batch size for ``num_envs`` environments: ``num_envs`` times their agents."""
         return num_envs * self.agents
 
@@ -129,6 +129,6 @@ class EnvironmentSpec:
         parts = ", ".join(part.describe() for part in self.parts)
         return parts or describe_array(self.observation_shape, self.observation_dtype, self.divisor)
 
-    def agreement(self) -> dict[str, str]:
+    def config_fingerprint(self) -> dict[str, str]:
         """Returns the strings that nodes compare to check that they run the same environment."""
         return {"observation": self.observation(), "action": self.actions.describe(), "environment": self.protocol}

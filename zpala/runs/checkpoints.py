@@ -14,7 +14,7 @@ Each of these folders holds:
 
     manifest.json           the format's version, and the xxh3 digests of the next six files
     state.json              counters and episode statistics
-    record.toml             the settings and code that the model was trained with, see ``record``
+    record.toml             the settings and code that the model was trained with, see ``manifest``
     model.safetensors       the network's parameters by name
     learned.json            the state of wrappers such as NormalizeReward, if any has state
     optimizer.safetensors   the optimiser's state
@@ -68,7 +68,7 @@ ARCHIVED = rf"({FINAL}|{BEST})-[0-9]{{1,19}}(-[0-9]{{1,6}})?"  # the pattern of 
 _NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is rewritten
 _OWN_FOLDERS = rf"[0-9]+|{FINAL}|{BEST}|{_NEXT_BEST}|{ARCHIVED}"
 _UNFINISHED = "manifest.unfinished"  # the manifest's name while a checkpoint is written or removed
-_RECORD = "record.toml"
+_RUN_MANIFEST = "record.toml"
 _REPLAY_DIGEST = "replay.xxh3"
 _MANIFEST = "manifest.json"
 _STATE = "state.json"
@@ -76,7 +76,7 @@ _MODEL = "model.safetensors"
 _WRAPPER_STATES = "learned.json"
 _OPTIMIZER = "optimizer.safetensors"
 _LOCAL = "local.safetensors"
-_ESSENTIAL = (_STATE, _RECORD, _MODEL)  # Without these files, a checkpoint is useless.
+_ESSENTIAL = (_STATE, _RUN_MANIFEST, _MODEL)  # Without these files, a checkpoint is useless.
 # A manifest can list these files.
 _VERIFIED = (*_ESSENTIAL, _WRAPPER_STATES, _OPTIMIZER, _LOCAL)
 # Reading a damaged file can raise these errors.
@@ -129,7 +129,7 @@ class CheckpointContent:
     local: Tensors = field(default_factory=dict)
     replay: Tensors = field(default_factory=dict)  # Reading leaves it empty: ``verified_replay``.
     wrapper_states: Sequence[Any] = ()  # one per environment, serialisable as JSON
-    record: str = ""  # TOML
+    manifest: str = ""  # TOML
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +212,7 @@ class CheckpointFolder:
         _move(path, next_best)
         _move(next_best, best)
 
-    def adopt(self, copy: Path, name: str) -> None:
+    def install(self, copy: Path, name: str) -> None:
         """Makes the folder ``copy`` from another machine the checkpoint ``name``.
 
         It raises RunDirectoryError if the copy is incomplete or damaged.
@@ -468,7 +468,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         state=parts[_STATE],
         local=parts.get(_LOCAL, {}),
         wrapper_states=parts.get(_WRAPPER_STATES, ()),
-        record=parts[_RECORD],
+        manifest=parts[_RUN_MANIFEST],
         path=path,
         summary=summary,
     )
@@ -602,7 +602,7 @@ def _write_files(folder: Path, content: CheckpointContent, node: str, *, allow_p
     lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(value, allow_nan=False)}" for name, value in document.items())
     files = {
         _STATE: f"{{\n{lines}\n}}\n".encode(),
-        _RECORD: content.record.encode(),
+        _RUN_MANIFEST: content.manifest.encode(),
         _MODEL: save(_contiguous(content.model)),
     }
     if content.wrapper_states:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from zpala.errors import RunDirectoryError
 from zpala.runs.directory import LAUNCH_FILE
-from zpala.runs.manifest import Manifest, newest_record
+from zpala.runs.manifest import Manifest, newest_manifest
 from zpala.runs.rendezvous import refuse_foreign
 from zpala.system.user_code.files import FROZEN_VARIABLE, SHIPPED_VARIABLE
 from zpala.system.user_code.objects import add_pickles
@@ -22,14 +22,14 @@ from zpala.system.user_code.objects import add_pickles
 FOLDER = "code"
 
 
-def freeze(run: Path, record: Manifest) -> None:
-    """Replaces the frozen code of ``run`` with the source files and the topology of ``record``. Raises OSError."""
+def freeze(run: Path, manifest: Manifest) -> None:
+    """Replaces the frozen code of ``run`` with the source files and the topology of ``manifest``. Raises OSError."""
     if (run / FOLDER).is_symlink():
         (run / FOLDER).unlink()
     shutil.rmtree(run / FOLDER, ignore_errors=True)
     (run / FOLDER).mkdir(0o755)
-    contents = {Path(source.path): source.content() for source in record.sources.values()}
-    topology = Path(record.settings["gossip.topology"])
+    contents = {Path(source.path): source.content() for source in manifest.sources.values()}
+    topology = Path(manifest.settings["gossip.topology"])
     if topology.is_absolute() and topology not in contents:
         contents[topology] = topology.read_bytes()
     for path, content in contents.items():
@@ -50,11 +50,11 @@ def frozen_variables(run: Path) -> dict[str, str]:
     It raises SecurityError if another user could have written the code or the settings, and OSError
     if a file is missing.
     """
-    record = _checked_record(run)
+    manifest = _checked_manifest(run)
     root = str(run / FOLDER)
     variables = {FROZEN_VARIABLE: root}
-    gone = [source.path for source in record.sources.values() if not os.path.exists(source.path)]
-    if any(f"{path}:" in str(record.settings) for path in gone):
+    gone = [source.path for source in manifest.sources.values() if not os.path.exists(source.path)]
+    if any(f"{path}:" in str(manifest.settings) for path in gone):
         variables[SHIPPED_VARIABLE] = root
     return variables
 
@@ -62,16 +62,16 @@ def frozen_variables(run: Path) -> dict[str, str]:
 def load_frozen_objects() -> None:
     """Makes the run's stored objects, such as lambdas, loadable if this node runs frozen code."""
     if root := os.environ.get(FROZEN_VARIABLE):
-        record = _checked_record(Path(root).parent)
-        add_pickles(record.pickles())
+        manifest = _checked_manifest(Path(root).parent)
+        add_pickles(manifest.pickles())
 
 
-def _checked_record(run: Path) -> Manifest:
+def _checked_manifest(run: Path) -> Manifest:
     for path in _deciding_paths(run):
         refuse_foreign(path, path.stat())
-    if (record := newest_record(run)) is None:
+    if (manifest := newest_manifest(run)) is None:
         raise RunDirectoryError(f"{run}: the record of the run is missing. Repeat the command.")
-    return record
+    return manifest
 
 
 def _deciding_paths(run: Path) -> list[Path]:

@@ -149,7 +149,7 @@ class Manifest(BaseModel, frozen=True):
         return toml_document(self.model_dump(), multiline_strings=True)
 
 
-def make_record(config: Config, spec: EnvironmentSpec | None) -> Manifest:
+def make_manifest(config: Config, spec: EnvironmentSpec | None) -> Manifest:
     """Describes a run whose code has been imported. On any machine, it has the launcher's paths.
 
     The record of a launcher that has not tried the environment has no spaces.
@@ -168,7 +168,7 @@ def make_record(config: Config, spec: EnvironmentSpec | None) -> Manifest:
     )
 
 
-def parse_record(text: str, place: Path) -> Manifest:
+def parse_manifest(text: str, place: Path) -> Manifest:
     """Parses the TOML of a record, or raises a RunDirectoryError that names ``place``."""
     try:
         tables: Any = toml_tables(text)
@@ -187,20 +187,20 @@ def read_revisions(node: Path) -> list[Manifest]:
     return [_read(file) for file in sorted(node.glob(_REVISIONS))]
 
 
-def newest_record(node: Path) -> Manifest | None:
+def newest_manifest(node: Path) -> Manifest | None:
     """Returns the last record in a node's directory, if any. May raise RunDirectoryError."""
     files = sorted(node.glob(_REVISIONS))
     return _read(files[-1]) if files else None
 
 
-def add_revision(node: Path, record: Manifest) -> Manifest:
-    """Saves ``record`` in a node's directory if it has changed, and returns it with its number."""
-    newest = newest_record(node)
+def add_revision(node: Path, manifest: Manifest) -> Manifest:
+    """Saves ``manifest`` in a node's directory if it has changed, and returns it with its number."""
+    newest = newest_manifest(node)
     number = 0 if newest is None else newest.revision
-    renumbered = record.model_copy(update={"revision": number})
+    renumbered = manifest.model_copy(update={"revision": number})
     if newest is not None and newest.to_toml() == renumbered.to_toml():
         return newest
-    added = record.model_copy(update={"revision": number + 1})
+    added = manifest.model_copy(update={"revision": number + 1})
     file = node / _RECORDS / f"{added.revision:06d}.toml"
     with writing(file):
         file.parent.mkdir(exist_ok=True)
@@ -289,6 +289,6 @@ def _differences(before: Mapping[str, object], now: Mapping[str, object]) -> Dif
 
 def _read(file: Path) -> Manifest:
     try:
-        return parse_record(file.read_text(encoding="utf-8", errors="replace"), file)
+        return parse_manifest(file.read_text(encoding="utf-8", errors="replace"), file)
     except OSError as error:
         raise RunDirectoryError(f"{file}: can't read the record ({error.strerror}).") from None

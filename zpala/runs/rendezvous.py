@@ -166,7 +166,7 @@ def facts_of(run: Path) -> RunFacts | None:
     return facts if facts.launcher in (Launcher.DIRECTORY, Launcher.SLURM) else None
 
 
-def open_meeting(run: Path) -> RunFacts:
+def open_rendezvous(run: Path) -> RunFacts:
     """Creates the directory ``run`` and its folder unless they exist, and returns its facts.
 
     Its hosts.txt is empty. It raises SecurityError if another user could write the folder.

@@ -27,7 +27,7 @@ from zpala.runs.checkpoints import (
     refers_to_best,
 )
 from zpala.runs.directory import directory_name, node_directories
-from zpala.runs.manifest import Manifest, describe_differences, parse_record
+from zpala.runs.manifest import Manifest, describe_differences, parse_manifest
 from zpala.runs.rendezvous import facts_of, started_runs
 from zpala.runs.trust import settings_of_agent
 from zpala.transport.discovery import read_hosts
@@ -44,7 +44,7 @@ class TrainedModel(NamedTuple):
     config: Config
     parameters: Parameters
     wrapper_states: Sequence[WrapperState]  # one for each environment of the training
-    record: Manifest
+    manifest: Manifest
 
 
 def load_trained(
@@ -57,9 +57,9 @@ def load_trained(
 ) -> TrainedModel:
     """Loads the mean of the models that ``load_agents`` selects, with the settings to run it."""
     checkpoints = load_with_warnings(run, node, checkpoint)
-    record = record_of(*checkpoints)
-    config = settings_of_agent(record, run, overrides, trust=trust)
-    return TrainedModel(config, mean_parameters(checkpoints), wrapper_states_of(checkpoints), record)
+    manifest = manifest_of(*checkpoints)
+    config = settings_of_agent(manifest, run, overrides, trust=trust)
+    return TrainedModel(config, mean_parameters(checkpoints), wrapper_states_of(checkpoints), manifest)
 
 
 def load_with_warnings(run: Path, node: str | None = None, checkpoint: str | None = None) -> list[Checkpoint]:
@@ -124,16 +124,16 @@ def load_seeds(
     first: Manifest | None = None
     for run in runs:
         checkpoints, absent = load_agents([run], node, checkpoint)
-        record = record_of(*checkpoints)
-        first = first or record
-        differences = first.differences(record)
+        manifest = manifest_of(*checkpoints)
+        first = first or manifest
+        differences = first.differences(manifest)
         differences.pop("run.seed", None)
         if differences:
             raise RunDirectoryError(
                 f"{runs[0]} and {run} differ in more than their seeds: "
                 f"{describe_differences(differences)}. Evaluate one after the other."
             )
-        seed = record.settings["run.seed"]
+        seed = manifest.settings["run.seed"]
         if seed in by_seed:
             missing.append(f"{run} repeats the settings and the seed ({seed}) of another run.")
         else:
@@ -142,10 +142,10 @@ def load_seeds(
     return dict(sorted(by_seed.items())), missing
 
 
-def record_of(*checkpoints: Checkpoint) -> Manifest:
+def manifest_of(*checkpoints: Checkpoint) -> Manifest:
     """Returns the record of the checkpoint with the most env_steps."""
     newest = max(checkpoints, key=_cluster_env_steps)
-    return parse_record(newest.record, newest.path)
+    return parse_manifest(newest.manifest, newest.path)
 
 
 def mean_parameters(checkpoints: Sequence[Checkpoint]) -> Parameters:
@@ -264,7 +264,7 @@ def _load_current(folders: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]
     # A removed node may have the most env_steps, if the others have only just resumed.
     listed = [saved for saved in checkpoints if _is_listed(saved, saved)]
     newest = max(listed or checkpoints, key=_cluster_env_steps)
-    interval_s = record_of(newest).settings.get("run.checkpoint_interval_s")
+    interval_s = manifest_of(newest).settings.get("run.checkpoint_interval_s")
     if not isinstance(interval_s, float):
         interval_s = RunConfig().checkpoint_interval_s
     trained_s = max(saved.summary.report.time_s for saved in checkpoints)

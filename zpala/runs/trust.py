@@ -28,7 +28,7 @@ from zpala.environments.adapters.instances import EVALUATION_MAX
 from zpala.errors import RunDirectoryError
 from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.runs.directory import check_run_format
-from zpala.runs.manifest import Manifest, digest, newest_record
+from zpala.runs.manifest import Manifest, digest, newest_manifest
 from zpala.system.paths import state_folder
 from zpala.system.user_code.files import SHIPPED_VARIABLE, absolute_file, import_root, shipped_path
 from zpala.system.user_code.objects import add_pickles
@@ -47,12 +47,12 @@ _noted: set[str] = set()
 _log = logging.getLogger(__name__)
 
 
-def note_as_trusted(record: Manifest) -> None:
-    """Remembers that this user trains with the settings and code in ``record``. Never raises."""
-    if not _needing_trust(record.settings):
+def note_as_trusted(manifest: Manifest) -> None:
+    """Remembers that this user trains with the settings and code in ``manifest``. Never raises."""
+    if not _needing_trust(manifest.settings):
         return
-    checksums = {_settings_checksum(record.settings), *_object_checksums(record), *_source_checksums(record)}
-    folders = [import_root(Path(file.path)) for file in record.sources.values()]
+    checksums = {_settings_checksum(manifest.settings), *_object_checksums(manifest), *_source_checksums(manifest)}
+    folders = [import_root(Path(file.path)) for file in manifest.sources.values()]
     checksums.update(map(_folder_checksum, [Path.cwd(), *folders]))
     _noted.update(checksums)
     try:
@@ -68,36 +68,36 @@ def note_as_trusted(record: Manifest) -> None:
         )
 
 
-def settings_for_playing(record: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
-    """Returns the settings of ``record`` that a trained model needs, with ``overrides``.
+def settings_for_playing(manifest: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
+    """Returns the settings of ``manifest`` that a trained model needs, with ``overrides``.
 
     ``place`` names the run in messages. If ``environment.workers`` is "auto", worker processes are
     used only if training used them.
     """
-    settings = _admitted(record.settings, record, overrides, place, trust, _PLAYING_SETTINGS)
+    settings = _admitted(manifest.settings, manifest, overrides, place, trust, _PLAYING_SETTINGS)
     config = load_config(SettingsSource(f"the record of {place}", settings, {}), overrides)
     if config.environment.workers == "auto":
-        return config.with_workers(EVALUATION_MAX if record.workers else 0)
+        return config.with_workers(EVALUATION_MAX if manifest.workers else 0)
     return config
 
 
-def settings_of_agent(record: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
+def settings_of_agent(manifest: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
     """Returns ``settings_for_playing`` with the controller that the policy corrects, whatever ``overrides`` says.
 
     A policy that acts alone gets none, so a baseline's code needs no trust.
     """
     overrides = {name: value for name, value in overrides.items() if name != "environment.controller"}
-    if not record.controller:
+    if not manifest.controller:
         overrides["environment.controller"] = None
-    return settings_for_playing(record, place, overrides, trust=trust)
+    return settings_for_playing(manifest, place, overrides, trust=trust)
 
 
 def settings_for_comparing(
-    record: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool
+    manifest: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool
 ) -> tuple[Config, Config | None]:
     """Returns the settings with which the agent plays, and those of the controller that it is compared with, if any."""
-    config = settings_for_playing(record, place, {**overrides, "environment.compare_only": True}, trust=trust)
-    agent = settings_of_agent(record, place, overrides, trust=trust) if record.controller else config
+    config = settings_for_playing(manifest, place, {**overrides, "environment.compare_only": True}, trust=trust)
+    agent = settings_of_agent(manifest, place, overrides, trust=trust) if manifest.controller else config
     if config.environment.controller is None:
         return agent, None
     return agent, config.model_copy(update={"environment": config.environment.with_controller_in_loop()})
@@ -110,14 +110,14 @@ def settings_for_resuming(run: Path, overrides: Mapping[str, object], *, trust: 
     # zpala launch --peers keeps a record in the run directory itself. Otherwise any node's record
     # will do, because all nodes have the same code.
     directories = [run, *sorted(run.glob("nodes/*"))]
-    record = next(filter(None, map(newest_record, directories)), None)
-    settings = _admitted(source.values, record, overrides, run, trust)
+    manifest = next(filter(None, map(newest_manifest, directories)), None)
+    settings = _admitted(source.values, manifest, overrides, run, trust)
     return load_config(SettingsSource(source.name, settings, source.places), overrides)
 
 
 def _admitted(
     stored: Mapping[str, Any],
-    record: Manifest | None,
+    manifest: Manifest | None,
     given: Mapping[str, object],
     place: Path,
     trust: bool,
@@ -129,10 +129,10 @@ def _admitted(
     RunDirectoryError if the others could execute code that this user has not trained with here.
     """
     settings = {name: value for name, value in stored.items() if name.startswith(prefixes)}
-    if not trust and not _was_trained_here(stored, record):
+    if not trust and not _was_trained_here(stored, manifest):
         settings = _without_code(settings, given, place)
-    elif record is not None:
-        settings = _with_recorded_code(settings, record, place, trust=trust)
+    elif manifest is not None:
+        settings = _with_recorded_code(settings, manifest, place, trust=trust)
     if not trust:
         _refuse_unknown_files(settings, given, place)
     return settings
@@ -240,8 +240,8 @@ def _has_only_numbers(value: object) -> bool:
     return value is None or isinstance(value, int | float)
 
 
-def _was_trained_here(settings: Mapping[str, Any], record: Manifest | None) -> bool:
-    pickles = [] if record is None else _object_checksums(record)
+def _was_trained_here(settings: Mapping[str, Any], manifest: Manifest | None) -> bool:
+    pickles = [] if manifest is None else _object_checksums(manifest)
     return all(map(_is_trusted, [_settings_checksum(settings), *pickles]))
 
 
@@ -265,12 +265,12 @@ def _settings_checksum(settings: Mapping[str, Any]) -> str:
     return digest(_needing_trust(settings))
 
 
-def _object_checksums(record: Manifest) -> list[str]:
-    return [digest(["object", name, pickle]) for name, pickle in record.objects.items()]
+def _object_checksums(manifest: Manifest) -> list[str]:
+    return [digest(["object", name, pickle]) for name, pickle in manifest.objects.items()]
 
 
-def _source_checksums(record: Manifest) -> list[str]:
-    return [_source_checksum(name, file.text) for name, file in record.sources.items()]
+def _source_checksums(manifest: Manifest) -> list[str]:
+    return [_source_checksum(name, file.text) for name, file in manifest.sources.items()]
 
 
 def _source_checksum(name: str, text: str) -> str:
@@ -282,27 +282,27 @@ def _folder_checksum(folder: Path) -> str:
     return digest(["folder", str(folder)])
 
 
-def _with_recorded_code(settings: Mapping[str, Any], record: Manifest, place: Path, *, trust: bool) -> dict[str, Any]:
+def _with_recorded_code(settings: Mapping[str, Any], manifest: Manifest, place: Path, *, trust: bool) -> dict[str, Any]:
     """Registers a run's pickled objects, and points the settings at copies of missing files."""
-    add_pickles(record.pickles())
-    if all(os.path.exists(shipped_path(file.path)) for file in record.sources.values()):
+    add_pickles(manifest.pickles())
+    if all(os.path.exists(shipped_path(file.path)) for file in manifest.sources.values()):
         return dict(settings)
-    if not trust and not all(map(_is_trusted, _source_checksums(record))):
+    if not trust and not all(map(_is_trusted, _source_checksums(manifest))):
         raise RunDirectoryError(
             f"{place}: files of this run are missing, "
             f"and you have not trained with their recorded copies on this machine. {_ADVICE}"
         )
-    copies = _write_copies(record, place)
+    copies = _write_copies(manifest, place)
     return {name: _with_copies(value, copies) for name, value in settings.items()}
 
 
-def _write_copies(record: Manifest, place: Path) -> dict[str, Path]:
+def _write_copies(manifest: Manifest, place: Path) -> dict[str, Path]:
     """Writes the recorded files to a new folder on ``sys.path``. The keys are the originals."""
     copies = {}
     try:
         folder = Path(tempfile.mkdtemp(prefix="zpala-sources-")).resolve()
         atexit.register(shutil.rmtree, folder, ignore_errors=True)
-        for name, file in record.sources.items():
+        for name, file in manifest.sources.items():
             copy = (folder / name).resolve()
             if not copy.is_relative_to(folder):
                 raise RunDirectoryError(

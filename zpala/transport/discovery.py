@@ -30,7 +30,7 @@ def read_hosts(path: Path) -> tuple[str, HostList]:
     raise ConfigError(f"{path}: cannot read hosts.txt ({reason}). It must be a file of host:port lines.")
 
 
-def meeting_place(peers: Path, run: Path | None, settings: str, environ: Mapping[str, str]) -> Path | None:
+def rendezvous_folder(peers: Path, run: Path | None, settings: str, environ: Mapping[str, str]) -> Path | None:
     """Returns the run directory if ``--peers`` says that the nodes meet there, and otherwise None.
 
     That is the PATH of ``dir:PATH``. For ``slurm:``, it is the setting ``run``, or else a directory

@@ -66,8 +66,8 @@ class Proxy:
         terminate: Callable[[], None] = lambda: None,
     ) -> None:
         self.events: SimpleQueue[events.ToLearnerEvent] = SimpleQueue()
-        self.rejections = HandshakeFailures(are_normal=hosts.is_meeting)
-        self._news: CachedStatus | None = None
+        self.rejections = HandshakeFailures(are_normal=hosts.is_rendezvous)
+        self._cached_status: CachedStatus | None = None
         self._protocol = protocol
         self._hosts = hosts
         self._claim = claim
@@ -116,13 +116,13 @@ class Proxy:
         """Queues the returns for the node's status. Any thread may call this, also after ``stop``."""
         self._calls.append((self._protocol.on_returns, (returns,)))
 
-    def news(self) -> CachedStatus | None:
+    def cached_status(self) -> CachedStatus | None:
         """Returns the node's state at the last call, or None at first. Any thread may call it."""
-        self._calls.append((self._renew_news, ()))
-        return self._news
+        self._calls.append((self._refresh_status, ()))
+        return self._cached_status
 
-    def _renew_news(self, now: float) -> list[events.Action]:
-        self._news = CachedStatus(self._protocol.status(now), self._protocol.has_peer)
+    def _refresh_status(self, now: float) -> list[events.Action]:
+        self._cached_status = CachedStatus(self._protocol.status(now), self._protocol.has_peer)
         return []
 
     def _on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[events.Action]:

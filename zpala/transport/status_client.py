@@ -134,8 +134,8 @@ def _converse(
                 other_version = StatusReply(host, problem=NoReplyReason.OTHER_VERSION, advice=error.detail)
                 return _probe(host, address, answer_s) or other_version
             if isinstance(message, Status):
-                if message.condition.phase not in set(Phase):
-                    advice = f"its phase {message.condition.phase!r} is unknown here"
+                if message.reported_state.phase not in set(Phase):
+                    advice = f"its phase {message.reported_state.phase!r} is unknown here"
                     return StatusReply(host, problem=NoReplyReason.OTHER_VERSION, advice=advice)
                 return StatusReply(host, message, time.monotonic() - (asked_at or now))
             if isinstance(message, Reject):

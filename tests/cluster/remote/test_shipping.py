@@ -72,7 +72,7 @@ def test_the_settings_find_the_shipped_copies_of_the_recorded_code(
         "mine.py": SourceFile(path=str(own), checksum="", text="recorded"),
         "sim/core.py": SourceFile(path=str(library), checksum="", text=""),
     }
-    record = Manifest(
+    manifest = Manifest(
         task="",
         settings=config.values(),
         spaces={},
@@ -84,7 +84,7 @@ def test_the_settings_find_the_shipped_copies_of_the_recorded_code(
     plan = new_plan(tmp_path, remote=True)
     plan.set_hosts(parse_hosts("a:1\nb:1", "").hosts)
     plan.config = config.to_toml()
-    plan.record = record.to_toml()
+    plan.manifest = manifest.to_toml()
     plan.variables = {"PYTHONPATH": "/exported"}
 
     there = tmp_path / "there"

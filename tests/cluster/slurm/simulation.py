@@ -26,7 +26,7 @@ from unittest.mock import patch
 
 from tests.cluster.simulation import require
 from zpala.cluster import reconciler
-from zpala.cluster.action_executor import sight
+from zpala.cluster.action_executor import try_observe
 from zpala.cluster.reconciler import DesiredState, DisplayState, Goal, LauncherAction, ObservedState
 from zpala.cluster.slurm import backends, commands, submission
 from zpala.cluster.slurm.commands import CLUSTER_FILE, LIMIT_S, SlurmClient, job_file
@@ -169,23 +169,23 @@ class World:
     def _advance(self, job: SimulatedJob) -> None:
         if job.is_held or not (job.lives or job.state == "COMPLETING"):
             return
-        meeting = Rendezvous(job.run)
+        rendezvous = Rendezvous(job.run)
         if job.state == "COMPLETING" and self.now >= job.changes_at:
             job.state = job.next_state
             job.changes_at = self.now + (120.0 if job.lives else 0.0)
         elif job.state == "PENDING" and self.now >= job.changes_at:
             job.state = "RUNNING"
             job.changes_at = self.now + self.random.choice((100, 3000))
-            start = meeting.listing().starts.get(job.rank, 0) + 1
+            start = rendezvous.listing().starts.get(job.rank, 0) + 1
             facts: Any = {"key": 64 * "0", "addresses": ["10.0.0.1"], "port": 1, "machine": "machine", "job": job.id}
             job.entry = RendezvousEntry(rank=job.rank, start=start, arrival=0, **facts)
-            meeting.create(job.entry)
+            rendezvous.create(job.entry)
             job_file(job.run, job.rank, ".json").write_text(JobHistory(job=job.id).model_dump_json())
         elif job.state == "RUNNING" and job.entry is not None and self.now >= job.beat_at:
             job.beat_at = self.now + BEAT_S
             job.entry = job.entry.model_copy(update={"beat": job.entry.beat + 1})
-            meeting.write(job.entry)
-            if meeting.listing().must_stop(job.entry):
+            rendezvous.write(job.entry)
+            if rendezvous.listing().must_stop(job.entry):
                 self.counts["stop without Slurm"] += 1
                 self._leave(job, "FAILED")
             elif self.now >= job.changes_at:  # It has met its time limit.
@@ -198,8 +198,8 @@ class World:
         job.changes_at = self.now + 2.0
         Rendezvous(job.run).write(job.entry.model_copy(update={"exit_code": ExitCode.STOPPED}))
         if not job.lives:
-            note = JobHistory(job=job.id, exit_code=ExitCode.STOPPED)
-            job_file(job.run, job.rank, ".json").write_text(note.model_dump_json())
+            history = JobHistory(job=job.id, exit_code=ExitCode.STOPPED)
+            job_file(job.run, job.rank, ".json").write_text(history.model_dump_json())
 
 
 class SimulatedSlurm(SlurmClient):
@@ -254,7 +254,7 @@ class User:
     def status(self, cluster: str) -> None:
         for run in self._runs:
             for backend in self._backends(run, cluster):
-                state = sight(backend).state
+                state = try_observe(backend).state
                 self._world.counts[f"state {state}"] += 1
                 if state in (DisplayState.STOPPED, DisplayState.FAILED, DisplayState.NOT_STARTED):
                     self._require_no_job(run, backend.host.rank)
@@ -264,9 +264,9 @@ class User:
         world = self._world
         for run in self._runs:
             backends = self._backends(run, cluster)
-            nodes = [reconciler.first_seen(backend.host.rank, sight(backend), world.now) for backend in backends]
-            wanted = DesiredState(Goal.STOP, world.now, 60.0, kills=False)
-            while (actions := reconciler.reconcile(wanted, ObservedState(world.now, nodes, True))) != [
+            nodes = [reconciler.track_node(backend.host.rank, try_observe(backend), world.now) for backend in backends]
+            desired = DesiredState(Goal.STOP, world.now, 60.0, kills=False)
+            while (actions := reconciler.reconcile(desired, ObservedState(world.now, nodes, True))) != [
                 LauncherAction.FINISH
             ]:
                 for action in actions:
@@ -278,7 +278,7 @@ class User:
                         error = raised
                     nodes[action.rank] = reconciler.after_action(nodes[action.rank], action, error, world.now)
                 world.sleep(3.0)
-                nodes = [reconciler.after_sighting(seen, sight(backends[seen.rank]), world.now) for seen in nodes]
+                nodes = [reconciler.after_status(seen, try_observe(backends[seen.rank]), world.now) for seen in nodes]
             for seen in nodes:
                 if _outcome(seen, had_finished=False)[1]:
                     self._require_no_job(run, seen.rank)

@@ -13,7 +13,7 @@ import pytest
 from tests.node.test_rendezvous_client import entry
 from zpala.cluster.slurm import job
 from zpala.cluster.slurm.commands import SlurmClient
-from zpala.cluster.slurm.job import JobSupervisor, read_note
+from zpala.cluster.slurm.job import JobSupervisor, read_history
 from zpala.errors import ExitCode
 from zpala.runs.rendezvous import Rendezvous
 
@@ -50,12 +50,12 @@ class Scenario:
         self.now += seconds
 
     def run_node(self, variables: dict[str, str]) -> int:
-        meeting = Rendezvous(self.run)
+        rendezvous = Rendezvous(self.run)
         self.starts += 1
         counts = {"env_steps": self.env_steps, "cluster_env_steps": 500 + self.growth * self.starts}
-        meeting.create(entry(0, start=self.starts, machine=os.uname().nodename, **counts))
+        rendezvous.create(entry(0, start=self.starts, machine=os.uname().nodename, **counts))
         if self.starts == STARTS_MAX:
-            meeting.finish("budget")
+            rendezvous.finish("budget")
             return ExitCode.FINISHED
         if self.crashes_after_s == math.inf:
             raise MachineLost
@@ -86,8 +86,8 @@ def test_a_node_is_restarted_only_while_it_makes_progress_itself(
     monkeypatch.setattr(job, "ending_signals", tuple)
     monkeypatch.setattr(job, "frozen_variables", lambda run: {})
     monkeypatch.setattr(JobSupervisor, "_run_node", scenario.run_node)
-    while read_note(tmp_path, 0).exit_code is None:
+    while read_history(tmp_path, 0).exit_code is None:
         with suppress(MachineLost):  # Slurm requeues the job.
             JobSupervisor(tmp_path, 0, 60.0, Controller()).run()
     expected = ExitCode.FINISHED if starts == STARTS_MAX else ExitCode.UNEXPECTED
-    assert (scenario.starts, read_note(tmp_path, 0).exit_code) == (starts, expected)
+    assert (scenario.starts, read_history(tmp_path, 0).exit_code) == (starts, expected)

@@ -258,7 +258,7 @@ def test_refusals_leave_nothing_behind_and_failures_are_not_requeued_forever(clu
 
 
 def test_a_set_up_that_fails_in_the_job_is_quoted_and_can_be_replaced_by_a_wrapper(cluster: SlurmCluster) -> None:
-    launch = f"zpala launch {SMALL} -n 1 --run-dir runs/a --no-trial --slurm ''"
+    launch = f"zpala launch {SMALL} -n 1 --run-dir runs/a --no-preflight --slurm ''"
     output = cluster.run(f"{launch} --setup '. ./missing.sh'", status=ExitCode.USAGE)
     assert re.search("ended before it started the node.*missing.sh: No such file", output)
     assert "prepares its Python" not in output
@@ -276,7 +276,7 @@ def test_a_set_up_that_fails_in_the_job_is_quoted_and_can_be_replaced_by_a_wrapp
 def test_a_job_whose_python_dies_of_slurms_signal_comes_back_unless_it_is_cancelled(cluster: SlurmCluster) -> None:
     (cluster.home / "container.sh").write_text(LOSES_ITS_IMAGE)
     (cluster.home / "strict.sh").write_text("set -euo posix; trap 'exit 1' ERR; export SLURM_TIME_FORMAT=relative")
-    options = "--python 'bash container.sh' --setup '. ./strict.sh' --no-trial --slurm '-p spare -w node1 -c 4'"
+    options = "--python 'bash container.sh' --setup '. ./strict.sh' --no-preflight --slurm '-p spare -w node1 -c 4'"
     cluster.run(f"zpala launch {SMALL} -n 1 --run-dir runs/a {options} --detach")
     output = cluster.home / "runs/a/slurm/n0.out"
     wait_for_line(output, "starts the node")
@@ -304,8 +304,8 @@ def test_a_job_whose_port_is_taken_moves_although_the_login_machine_cannot_run_t
         "import os\ndef start_solver():\n    assert os.uname().nodename != 'login'\n"
     )
     launch = f"zpala launch {SMALL} -n 2 --run-dir runs/a --listen '*:5670' --slurm '-x node[3-4]' --detach"
-    assert "add --no-trial" in cluster.run(launch, status=ExitCode.USAGE)
-    cluster.run(f"{launch} --no-trial")
+    assert "add --no-preflight" in cluster.run(launch, status=ExitCode.USAGE)
+    cluster.run(f"{launch} --no-preflight")
     wait_for_line(cluster.home / "runs/a/nodes/n0/metrics.jsonl", '"gossip/averaged": ?1')
     assert sorted(machine for _, _, machine in cluster.jobs().values()) == ["node1", "node2"]
     assert "already in use" in cluster.run("cat runs/a/slurm/*.out")

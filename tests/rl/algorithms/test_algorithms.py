@@ -59,7 +59,7 @@ def environments_for(name: str, game: str, count: int) -> Pool:
 def build(name: str, environments: Pool, normalize: bool = False, /, **overrides: object) -> Algorithm:
     values: dict[str, object] = {"algorithm.name": name, **OVERRIDES.get(name, {}), **overrides}
     config: Config = load_config(None, values)
-    heads = ALGORITHMS[name].NEEDS.heads
+    heads = ALGORITHMS[name].CAPABILITIES.heads
     network = network_of(environments.format.spec, heads, hidden_sizes=(32,), normalize_observations=normalize)
     flat = FlatParameters(network)
     return build_algorithm(Context(network, flat, optimizer_of(flat, "adam"), config.algorithm, seed=5))

@@ -48,8 +48,8 @@ class Mine(Algorithm):
         ...
 """
 NO_SETTINGS = ABSTRACT + "    def update(self, *a): ...\n    def choose(self, *a): ...\n    class Settings: ...\n"
-NO_HEADS = "from zpala import DQN, Capabilities\nclass Mine(DQN):\n    NEEDS = Capabilities(uneven_steps=True)\n"
-NEEDS = """
+NO_HEADS = "from zpala import DQN, Capabilities\nclass Mine(DQN):\n    CAPABILITIES = Capabilities(uneven_steps=True)\n"
+CAPABILITIES = """
 from pydantic import model_validator
 from zpala import Algorithm, AlgorithmSettings
 
@@ -129,7 +129,7 @@ def test_an_unknown_name_is_answered_with_the_list_and_the_closest() -> None:
         (GOOD, "mine.py:NoAlgorithm", ("not a subclass of Algorithm", "class NoAlgorithm(Algorithm)")),
         (GOOD, "mine.py:number", ("a int, not a class",)),
         (ABSTRACT, "mine.py:Mine", ("does not define choose, update", "zpala/rl/learning/algorithm.py")),
-        (NO_HEADS, "mine.py:Mine", ("heads='action_values'", "NEEDS = DQN.NEEDS")),
+        (NO_HEADS, "mine.py:Mine", ("heads='action_values'", "CAPABILITIES = DQN.CAPABILITIES")),
         (NO_SETTINGS, "mine.py:Mine", ("Mine.Settings", "subclass of zpala.AlgorithmSettings")),
         ("import os\n\nraise OSError('the arm is gone')\n", "mine.py:Mine", ("OSError: the arm is gone", "mine.py:3)")),
         ("import no_such_package\n", "mine.py:Mine", ("No module named 'no_such_package'", "mine.py:1)")),
@@ -204,9 +204,9 @@ def test_a_subclass_inherits_settings_and_may_change_and_add_some(tmp_path: Path
 def test_settings_that_are_unknown_missing_or_wrong_are_rejected(
     values: dict[str, object], words: str, tmp_path: Path
 ) -> None:
-    assert fill(tmp_path, NEEDS, depth=2).num_steps == 7
+    assert fill(tmp_path, CAPABILITIES, depth=2).num_steps == 7
     with pytest.raises(ConfigError) as caught:
-        fill(tmp_path, NEEDS, **values)
+        fill(tmp_path, CAPABILITIES, **values)
     assert words in str(caught.value)
 
 
@@ -245,7 +245,9 @@ def test_a_type_that_cannot_be_written_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"algorithm\.name: .* for <class 'torch\.device'>"):
         fill(
             tmp_path,
-            NEEDS.replace("depth: int", "depth: torch.device").replace("from pydantic", "import torch\nfrom pydantic"),
+            CAPABILITIES.replace("depth: int", "depth: torch.device").replace(
+                "from pydantic", "import torch\nfrom pydantic"
+            ),
         )
 
 

@@ -27,12 +27,12 @@ def test_promises_about_acting_lapse_until_they_are_declared_again(
 ) -> None:
     override = {method: lambda *arguments: None}
     acting = subclass(base, **override)
-    declaring = subclass(base, NEEDS=base.NEEDS, **override)
+    declaring = subclass(base, CAPABILITIES=base.CAPABILITIES, **override)
     for unchanged in (subclass(base, update=lambda *arguments: None), declaring, subclass(declaring)):
-        assert unchanged.NEEDS == base.NEEDS != lapsed
+        assert unchanged.CAPABILITIES == base.CAPABILITIES != lapsed
     with_mixins = [subclass(subclass(parent, **override), base) for parent in (object, Algorithm)]
     for changed in (acting, subclass(acting), subclass(declaring, **{method: lambda *arguments: None}), *with_mixins):
-        assert lapsed == changed.NEEDS
+        assert lapsed == changed.CAPABILITIES
 
 
 class Contrary(DQN):

@@ -64,9 +64,9 @@ def test_a_late_node_gets_the_attributes_of_the_run(
     with install(monkeypatch):
         model = NodeModel(TrainingState(trained_agent(sender)))
         vectors = {name: torch.zeros(size) for name, size in model.state_sizes.items()}
-        notes = model.capture(vectors)
+        extra_state = model.capture(vectors)
         agent = new_agent(receiver)
-        NodeModel(TrainingState(agent)).adopt(vectors, notes)
+        NodeModel(TrainingState(agent)).load_peer_state(vectors, extra_state)
         assert_trained(agent)
         assert agent.visits == 0
 

@@ -54,10 +54,10 @@ def test_it_gets_the_shape_and_numbers_of_around_one(masked: bool) -> None:
 
 def test_it_gets_the_parts_of_a_dict_by_name() -> None:
     space = spaces.Dict(eye=spaces.Box(0, 255, (2, 9, 9), np.uint8), ear=spaces.Dict(tone=spaces.Discrete(3)))
-    packing = ObservationEncoder(space)
-    row = np.zeros((1, *packing.shape), packing.dtype)
-    packing.pack({"eye": np.full((2, 9, 9), 255, np.uint8), "ear": {"tone": 2}}, row)
-    network = own(replace(spec(packing.shape, "uint8"), parts=packing.parts))
+    encoder = ObservationEncoder(space)
+    row = np.zeros((1, *encoder.shape), encoder.dtype)
+    encoder.pack({"eye": np.full((2, 9, 9), 255, np.uint8), "ear": {"tone": 2}}, row)
+    network = own(replace(spec(encoder.shape, "uint8"), parts=encoder.parts))
     network(torch.from_numpy(row))
     assert SEEN[0] == {"eye": (2, 9, 9), "ear.tone": (3,)}
     assert SEEN[1]["ear.tone"].tolist() == [[0.0, 0.0, 1.0]]
@@ -65,17 +65,17 @@ def test_it_gets_the_parts_of_a_dict_by_name() -> None:
 
 
 def test_the_critics_of_sac_have_one_each_and_get_the_action_beside_its_features() -> None:
-    packing = ObservationEncoder(
+    encoder = ObservationEncoder(
         spaces.Dict(camera=spaces.Box(0, 255, (1, 9, 9), np.uint8), joints=spaces.Box(-1, 1, (2,), np.float32))
     )
-    given = replace(spec(packing.shape, "uint8"), parts=packing.parts, actions=Box((-1.0, -1.0), (1.0, 1.0)))
+    given = replace(spec(encoder.shape, "uint8"), parts=encoder.parts, actions=Box((-1.0, -1.0), (1.0, 1.0)))
     network = own(given, heads="twin_critics")
     assert isinstance(network, TwinCritics)
     assert network.describe().endswith("test_user_network:Wide() 5, policy squashed gaussian 2, 2 critics 5, 7-64 tanh")
     first, second, policy = (module.layer.weight for module in network.modules() if isinstance(module, Wide))
     assert not torch.equal(first, second)
     assert not torch.equal(second, policy)
-    rows = torch.zeros((3, *packing.shape), dtype=torch.uint8)
+    rows = torch.zeros((3, *encoder.shape), dtype=torch.uint8)
     values = [network(rows, torch.full((3, 2), action)) for action in (0.0, 1.0)]
     assert values[0].shape == (2, 3)
     assert (values[0] != values[1]).all()

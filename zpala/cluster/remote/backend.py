@@ -90,12 +90,12 @@ class SshBackend:
     def observe(self) -> ObservedStatus:
         with self._errors():
             view = self._view()
-            sighting = ObservedStatus(view.stage, failure=self._failure, listens=view.listens)
+            observed_status = ObservedStatus(view.stage, failure=self._failure, listens=view.listens)
             if view.stage is ProcessStage.ENDED:
-                sighting = ended(view.exit_code, has_reason=view.has_reason)
+                observed_status = ended(view.exit_code, has_reason=view.has_reason)
             elif view.stage is ProcessStage.TRAINING and self._answer_s:
-                sighting = self._ask()
-            return replace(sighting, fetched=not self._fetches or self._mirror.is_complete(view))
+                observed_status = self._ask()
+            return replace(observed_status, fetched=not self._fetches or self._mirror.is_complete(view))
 
     def perform(self, action: NodeAction) -> None:
         with self._errors():
@@ -309,9 +309,9 @@ class _RemoteFolder:
             raise Unreachable("it has sent other files than it was asked for.")
         return contents
 
-    def write(self, pieces: Sequence[FileChunk]) -> str | None:
-        extra_s = TRANSFER_S + sum(entry.size for _, entry, _, _ in pieces) / DIGEST_BYTES_PER_S
-        return self._call(str | None, "write", extra_s, pieces)  # type: ignore[arg-type]
+    def write(self, chunks: Sequence[FileChunk]) -> str | None:
+        extra_s = TRANSFER_S + sum(entry.size for _, entry, _, _ in chunks) / DIGEST_BYTES_PER_S
+        return self._call(str | None, "write", extra_s, chunks)  # type: ignore[arg-type]
 
     def _call(self, result: type[T], operation: str, extra_s: float, *arguments: object) -> T:
         return self._node.call(result, "files", extra_s, folder=self._path, operation=operation, arguments=arguments)

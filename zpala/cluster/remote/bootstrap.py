@@ -19,7 +19,7 @@ from zpala.cluster.remote import messages
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error
 from zpala.runs.directory import ResumeMode
-from zpala.runs.manifest import Manifest, make_record, parse_record
+from zpala.runs.manifest import Manifest, make_manifest, parse_manifest
 from zpala.system.child_process import end_programs_with_this_process, start_fork_server
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import STDERR, STDOUT, end_process, print_error
@@ -30,8 +30,8 @@ from zpala.transport.discovery import read_hosts
 
 def check(folder: Path, name: str) -> None:
     """Raises the errors that the node ``name`` would raise, with its files in ``folder``."""
-    file = folder / messages.RECORD
-    shipped = parse_record(file.read_text(encoding="utf-8"), file)
+    file = folder / messages.MANIFEST
+    shipped = parse_manifest(file.read_text(encoding="utf-8"), file)
     if ":" in shipped.settings["environment.id"] and shipped.settings["environment.workers"] != 0:
         start_fork_server("zpala.environments.stepping.worker")  # it imports PyTorch while this process does
     from zpala.node.callbacks import find_callback
@@ -44,12 +44,12 @@ def check(folder: Path, name: str) -> None:
     check_wandb(config)
     _, hosts = read_hosts(folder / messages.HOSTS)
     host = next(host for host in hosts if host.name == name)
-    trial = check_environment(config, host.rank, ResumeMode.AUTO, num_envs=host.num_envs, keep=True)
-    check_parts(config, trial.spec)
+    preflight = check_environment(config, host.rank, ResumeMode.AUTO, num_envs=host.num_envs, keep=True)
+    check_parts(config, preflight.spec)
     for callback in config.run.callbacks:
         find_callback(callback)
-    _refuse_other_code(shipped, make_record(config, trial.spec))
-    inherited_trials.append(trial)
+    _refuse_other_code(shipped, make_manifest(config, preflight.spec))
+    inherited_trials.append(preflight)
 
 
 def _refuse_other_code(shipped: Manifest, here: Manifest) -> None:

@@ -59,7 +59,7 @@ class FileStore(Protocol):
 
     def read(self, ranges: Sequence[Range]) -> list[bytes]: ...
 
-    def write(self, pieces: Sequence[FileChunk]) -> str | None: ...
+    def write(self, chunks: Sequence[FileChunk]) -> str | None: ...
 
 
 def copy(source: FileStore, target: FileStore, files: Listing) -> None:
@@ -78,12 +78,12 @@ def copy(source: FileStore, target: FileStore, files: Listing) -> None:
             f"{(needed + RESERVE_BYTES) / 1e6:,.0f} MB. Free some space, or use another disk."
         )
     for ranges in _batches(files, offsets):
-        pieces = []
+        chunks = []
         for (name, offset, size), data in zip(ranges, source.read(ranges), strict=True):
             if len(data) != size:
                 raise FileChanged(name)
-            pieces.append((name, files[name], offset, data))
-        if (changed := target.write(pieces)) is not None:
+            chunks.append((name, files[name], offset, data))
+        if (changed := target.write(chunks)) is not None:
             raise FileChanged(changed)
 
 
@@ -147,11 +147,11 @@ class LocalFolder:
 
     def read(self, ranges: Sequence[Range]) -> list[bytes]:
         """Returns the bytes of each range. They are fewer if the file has shrunk or is gone."""
-        return [self._read(*piece) for piece in ranges]
+        return [self._read(*chunk) for chunk in ranges]
 
-    def write(self, pieces: Sequence[FileChunk]) -> str | None:
-        """Writes the ``pieces``. If a file gets another digest than listed, it returns its name."""
-        for name, (size, digest, executable), offset, data in pieces:
+    def write(self, chunks: Sequence[FileChunk]) -> str | None:
+        """Writes the ``chunks``. If a file gets another digest than listed, it returns its name."""
+        for name, (size, digest, executable), offset, data in chunks:
             path = self._root / name
             path.parent.mkdir(parents=True, exist_ok=True)
             written = self._root / f"{PARTIAL}{os.getpid()}" if digest else path

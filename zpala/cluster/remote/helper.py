@@ -65,7 +65,7 @@ _HELPER_FILES = (
     _START,
     messages.HOSTS,
     messages.CONFIG,
-    messages.RECORD,
+    messages.MANIFEST,
     messages.KEY,
 )
 _RUN_FILES = ("config.toml", "hosts.txt", "run.json", STOP_REQUEST)
@@ -241,11 +241,11 @@ class Helper:
         host = next(host for host in hosts if host.name == self._name)
         key = read_key(self._folder / messages.KEY)
         try:
-            sighting = PortBackend(host, self._directory, key, answer_s, launched=True).observe()
+            observed_status = PortBackend(host, self._directory, key, answer_s, launched=True).observe()
         except Error as error:
             return RelayedStatus(problem=str(error))
-        status = None if sighting.status is None else codec.encode(sighting.status)
-        return RelayedStatus(phase=sighting.phase, status=status, round_trip_s=sighting.round_trip_s)
+        status = None if observed_status.status is None else codec.encode(observed_status.status)
+        return RelayedStatus(phase=observed_status.phase, status=status, round_trip_s=observed_status.round_trip_s)
 
     def tidy(self, fetched: Mapping[str, Sequence[object]]) -> bool:
         """Deletes what was shipped or ``fetched``, and zpala's own notes. Returns whether other files remain.

@@ -127,7 +127,7 @@ class Mirror:
         try:
             copy(source(f"checkpoints/{name}"), LocalFolder(hidden), files)
             try:
-                self._folder.adopt(hidden, name)
+                self._folder.install(hidden, name)
             except RunDirectoryError as error:
                 self.damaged.append(files)
                 return [f"its checkpoint {name} is not fetched: {error}"]

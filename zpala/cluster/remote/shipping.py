@@ -23,7 +23,7 @@ from zpala.errors import ConfigError, list_names
 from zpala.gossip.hosts import Host
 from zpala.runs.directory import RUNS
 from zpala.runs.log_file import FOLLOWED_VARIABLE
-from zpala.runs.manifest import DataFile, Manifest, parse_record
+from zpala.runs.manifest import DataFile, Manifest, parse_manifest
 from zpala.system.user_code.files import SHIPPED_VARIABLE, import_root
 from zpala.system.user_code.references import CodeReference
 
@@ -40,7 +40,7 @@ class UploadBundle:
         self._host = host
         self._folder = folder
         self._root = f"{folder}/{messages.FILES}"
-        self._record = parse_record(plan.record, plan.run)
+        self._manifest = parse_manifest(plan.manifest, plan.run)
         # These files may be gone when a node joins late. It gets the weights and steps from its peers then.
         self._init_files = plan.init_files if all(map(os.path.exists, plan.init_files)) else []
         self._step_files = plan.step_files if all(map(os.path.exists, plan.step_files)) else []
@@ -52,18 +52,18 @@ class UploadBundle:
         Raises the errors of ``copy``. Data must still have the digests in the run's record.
         """
         plan = self._plan
-        record = self._record
-        topology = Path(record.settings["gossip.topology"])
+        manifest = self._manifest
+        topology = Path(manifest.settings["gossip.topology"])
         files = [*self._init_files, *self._step_files, *([topology] if topology.is_absolute() else [])]
         contents: dict[str, Path | bytes] = {f"{messages.FILES}{file}": file for file in files}
-        for source in record.sources.values():
+        for source in manifest.sources.values():
             contents[f"{messages.FILES}{source.path}"] = source.content()
-        contents[messages.RECORD] = plan.record.encode()
+        contents[messages.MANIFEST] = plan.manifest.encode()
         contents[messages.CONFIG] = self._config().encode()
         contents[messages.HOSTS] = plan.hosts_text.encode()
         contents[messages.KEY] = plan.key_file(self._host)
         listing = {name: _entry(content) for name, content in contents.items()}
-        for file in record.data.values():
+        for file in manifest.data.values():
             name = f"{messages.FILES}{file.path}"
             contents.setdefault(name, Path(file.path))
             listing.setdefault(name, FileInfo(file.size, file.checksum, os.access(file.path, os.X_OK)))
@@ -73,7 +73,7 @@ class UploadBundle:
     def variables(self) -> dict[str, str]:
         """Returns the user's environment variables, and those by which the node finds its files."""
         variables = {**self._plan.variables, SHIPPED_VARIABLE: self._root, FOLLOWED_VARIABLE: "1"}
-        folders = [f"{self._root}{path}" for path in _search_folders(self._record, self._plan.cwd)]
+        folders = [f"{self._root}{path}" for path in _search_folders(self._manifest, self._plan.cwd)]
         if folders:
             exported = variables.get("PYTHONPATH")
             variables["PYTHONPATH"] = os.pathsep.join([*folders, exported] if exported else folders)
@@ -171,17 +171,17 @@ def _entry(content: Path | bytes) -> FileInfo:
     return FileInfo(content.stat().st_size, digest_of(content), os.access(content, os.X_OK))
 
 
-def _search_folders(record: Manifest, cwd: Path) -> list[Path]:
+def _search_folders(manifest: Manifest, cwd: Path) -> list[Path]:
     """Returns the folders to add to a remote node's PYTHONPATH, so it can import the user's code.
 
-    These are the import roots of the source files in ``record``, such as editable installs. Left
+    These are the import roots of the source files in ``manifest``, such as editable installs. Left
     out are ``cwd`` and the folders of files that the settings name, which zpala searches anyway.
     """
     searched = {cwd}
-    for value in record.settings.values():
+    for value in manifest.settings.values():
         for entry in value if isinstance(value, list) else [value]:
             reference = CodeReference.parse(str(entry))
             if reference.is_file:
                 path = Path(reference.place)
                 searched |= {path.parent, import_root(path)}
-    return [folder for folder in record.import_roots() if folder not in searched]
+    return [folder for folder in manifest.import_roots() if folder not in searched]

@@ -17,7 +17,7 @@ from pathlib import Path
 from zpala.cluster.plan import find_plan
 from zpala.cluster.reconciler import NodeAction, ObservedStatus, ProcessStage, SignalNode
 from zpala.cluster.slurm.commands import Job, Queue, SlurmClient, job_file
-from zpala.cluster.slurm.job import FINAL_CODES, STARTS, JobHistory, memory_advice, read_note, write_note
+from zpala.cluster.slurm.job import FINAL_CODES, STARTS, JobHistory, memory_advice, read_history, write_history
 from zpala.cluster.slurm.script import PREPARES
 from zpala.errors import (
     FINISHED_CODES,
@@ -65,7 +65,7 @@ class RendezvousBackend:
     def __init__(self, run: Path, host: Host) -> None:
         self.host = host
         self._run = run
-        self._meeting = Rendezvous(run)
+        self._rendezvous = Rendezvous(run)
         self._beat: tuple[int, int] | None = None  # the last start and sign of life that was read
         self._beat_at = 0.0
 
@@ -91,10 +91,10 @@ class RendezvousBackend:
         """Asks the node to stop, which is the only action that its files allow."""
         try:
             if (entry := self._entry()) is not None:
-                self._meeting.request_stop(entry)
+                self._rendezvous.request_stop(entry)
         except OSError as error:
             raise RunDirectoryError(
-                f"can't write into {self._meeting.path} ({error.strerror}). Stopping a run needs a new file there."
+                f"can't write into {self._rendezvous.path} ({error.strerror}). Stopping a run needs a new file there."
             ) from None
 
     def close(self) -> None:
@@ -102,9 +102,9 @@ class RendezvousBackend:
 
     def _entry(self) -> RendezvousEntry | None:
         try:
-            entry = self._meeting.newest(self.host.rank)
+            entry = self._rendezvous.newest(self.host.rank)
         except OSError as error:
-            raise NetworkError(f"can't read {self._meeting.path} ({error.strerror})") from None
+            raise NetworkError(f"can't read {self._rendezvous.path} ({error.strerror})") from None
         if entry is not None and (entry.start, entry.beat) != self._beat:
             self._beat = (entry.start, entry.beat)
             self._beat_at = time.monotonic()
@@ -124,35 +124,35 @@ class SlurmBackend(RendezvousBackend):
         self.output: deque[str] = deque(maxlen=1000)  # lines that nobody has taken yet
         self._queue = queue
         self._output_file = GrowingFile(job_file(run, host.rank, ".out"))
-        self._note = JobHistory()
+        self._history = JobHistory()
 
     def observe(self) -> ObservedStatus:
         job, doubt = self._job()
-        note = read_note(self._run, self.host.rank)
-        if note != self._note:
-            self._note = note
+        history = read_history(self._run, self.host.rank)
+        if history != self._history:
+            self._history = history
             self._queue.expect_change()
         self.output.extend(self._output_file.take_lines())
         if job is not None and not job.has_ended:
             return self._in_queue(job)
-        if job is None or note.job not in ("", job.id):
+        if job is None or history.job not in ("", job.id):
             by_files = super().observe()
             if by_files.stage is ProcessStage.TRAINING and by_files.failure is None:  # Its sign of life changes.
-                return replace(by_files, job=printable(note.job))
+                return replace(by_files, job=printable(history.job))
         is_finished = False
         with suppress(OSError):
-            is_finished = self._meeting.listing().is_finished()
-        if doubt and not is_finished and (note.exit_code is None or isinstance(doubt, SlurmUnanswered)):
+            is_finished = self._rendezvous.listing().is_finished()
+        if doubt and not is_finished and (history.exit_code is None or isinstance(doubt, SlurmUnanswered)):
             raise doubt
-        if job is not None and note.job not in ("", job.id):
-            note = JobHistory()
-        sighting = self._ended(job, note)
-        if is_finished and sighting.exit_code == ExitCode.STOPPED:  # It was waiting at the end.
+        if job is not None and history.job not in ("", job.id):
+            history = JobHistory()
+        observed_status = self._ended(job, history)
+        if is_finished and observed_status.exit_code == ExitCode.STOPPED:  # It was waiting at the end.
             return ObservedStatus(ProcessStage.ENDED, ExitCode.FINISHED)
-        if sighting.exit_code not in FINISHED_CODES and self._lacked_memory(job, note):
-            failure = Error(f"its job has needed more memory than Slurm had given it. {memory_advice(note)}")
-            return replace(sighting, exit_code=ExitCode.UNEXPECTED, failure=failure)
-        return sighting
+        if observed_status.exit_code not in FINISHED_CODES and self._lacked_memory(job, history):
+            failure = Error(f"its job has needed more memory than Slurm had given it. {memory_advice(history)}")
+            return replace(observed_status, exit_code=ExitCode.UNEXPECTED, failure=failure)
+        return observed_status
 
     def perform(self, action: NodeAction) -> None:
         job, _ = self._job()
@@ -167,7 +167,7 @@ class SlurmBackend(RendezvousBackend):
             if action.number == signal.SIGKILL:
                 slurm.call("scancel", job.id)
             else:
-                slurm.stop_job(job, self._meeting, self._entry())
+                slurm.stop_job(job, self._rendezvous, self._entry())
         except NetworkError as error:
             if "permission denied" in str(error):
                 raise Error(f"refused: {error}") from None
@@ -176,8 +176,8 @@ class SlurmBackend(RendezvousBackend):
             self._queue.forget()
         if not job.is_running:  # It can't write its own note, and Slurm will soon forget it.
             with suppress(OSError):
-                note = JobHistory(job=job.id, exit_code=ExitCode.STOPPED, is_stopped=True)
-                write_note(self._run, self.host.rank, note)
+                history = JobHistory(job=job.id, exit_code=ExitCode.STOPPED, is_stopped=True)
+                write_history(self._run, self.host.rank, history)
 
     def _job(self) -> tuple[Job | None, SlurmStateUnknown | None]:
         """Returns the node's job, or else the reason why it may have one that squeue doesn't list."""
@@ -189,14 +189,14 @@ class SlurmBackend(RendezvousBackend):
             return None, SlurmStateUnknown(f"another cluster of the federation has taken its job {job.id}.")
         return job, None
 
-    def _lacked_memory(self, job: Job | None, note: JobHistory) -> bool:
+    def _lacked_memory(self, job: Job | None, history: JobHistory) -> bool:
         """Returns whether Slurm has ended the job for its memory. The output says so even after Slurm forgets it."""
-        if note.is_stopped or note.exit_code in FINAL_CODES:  # The job has outlived any kill.
+        if history.is_stopped or history.exit_code in FINAL_CODES:  # The job has outlived any kill.
             return False
         if job is not None and job.state == "OUT_OF_MEMORY":
             return True
         output = self._last_output().rpartition(PREPARES)[2]
-        return bool(note.job and _OUT_OF_MEMORY.search(output.rpartition(STARTS)[2]))
+        return bool(history.job and _OUT_OF_MEMORY.search(output.rpartition(STARTS)[2]))
 
     def _last_output(self) -> str:
         return "\n".join(last_lines(job_file(self._run, self.host.rank, ".out")))
@@ -215,10 +215,10 @@ class SlurmBackend(RendezvousBackend):
     def _in_queue(self, job: Job) -> ObservedStatus:
         if job.is_running or job.is_ending:
             entry = self._entry()
-            sighting = ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING if job.is_ending else "")
+            observed_status = ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING if job.is_ending else "")
             if entry and entry.job == job.id and entry.exit_code is None and job.is_running:
-                sighting = _training(entry)
-            return replace(sighting, job=job.id, machine=job.machine)
+                observed_status = _training(entry)
+            return replace(observed_status, job=job.id, machine=job.machine)
         failure = None
         if any(word in job.reason for word in _BLOCKED):
             failure = ConfigError(
@@ -227,32 +227,34 @@ class SlurmBackend(RendezvousBackend):
             )
         return ObservedStatus(ProcessStage.QUEUED, failure=failure, job=job.id, reason=job.reason or job.state)
 
-    def _ended(self, job: Job | None, note: JobHistory) -> ObservedStatus:
+    def _ended(self, job: Job | None, history: JobHistory) -> ObservedStatus:
         """Returns how the job has ended. Slurm forgets a job some minutes after its end."""
-        if note.exit_code is not None:
-            failure = Error(printable(note.problem)) if note.problem else None
-            return ObservedStatus(ProcessStage.ENDED, note.exit_code, failure, job=printable(note.job))
+        if history.exit_code is not None:
+            failure = Error(printable(history.problem)) if history.problem else None
+            return ObservedStatus(ProcessStage.ENDED, history.exit_code, failure, job=printable(history.job))
         may_have_failed = job is None or (job.state in ("FAILED", "TIMEOUT") and job.exit_code not in _REPORTED)
         if may_have_failed and (failure := self._failure_in_output()):
             return ObservedStatus(ProcessStage.ENDED, failure.exit_code, failure, job=job.id if job else "")
         if job is None:
             return (
-                ObservedStatus(ProcessStage.ENDED, ExitCode.STOPPED) if note.job else ObservedStatus(ProcessStage.IDLE)
+                ObservedStatus(ProcessStage.ENDED, ExitCode.STOPPED)
+                if history.job
+                else ObservedStatus(ProcessStage.IDLE)
             )
-        sighting = ObservedStatus(ProcessStage.ENDED, job.exit_code or None, job=job.id, machine=job.machine)
+        observed_status = ObservedStatus(ProcessStage.ENDED, job.exit_code or None, job=job.id, machine=job.machine)
         if job.state == "COMPLETED":  # Its note may be late.
-            return replace(sighting, exit_code=ExitCode.FINISHED)
+            return replace(observed_status, exit_code=ExitCode.FINISHED)
         if not job.has_failed:
-            return replace(sighting, exit_code=ExitCode.STOPPED)
-        if note.job or job.state != "FAILED" or job.exit_code in _REPORTED:
-            return sighting
+            return replace(observed_status, exit_code=ExitCode.STOPPED)
+        if history.job or job.state != "FAILED" or job.exit_code in _REPORTED:
+            return observed_status
         output = job_file(self._run, self.host.rank, ".out")
         failure = RunDirectoryError(
             f"its job has failed before it wrote into the run directory ({job.reason}). All "
             "machines must share that directory and this Python, and the quota must have room. "
             f"Any output is in {output.parent}."
         )
-        return replace(sighting, exit_code=ExitCode.USAGE, failure=failure)
+        return replace(observed_status, exit_code=ExitCode.USAGE, failure=failure)
 
 
 def _training(entry: RendezvousEntry) -> ObservedStatus:
@@ -267,7 +269,7 @@ def _training(entry: RendezvousEntry) -> ObservedStatus:
     # Nodes come and go here, so only the live ones count as peers.
     live = tuple(peer for peer in status.peers if peer.liveness == Liveness.ALIVE)
     status = replace(status, peers=live)
-    return ObservedStatus(ProcessStage.TRAINING, phase=status.condition.phase, status=status, machine=machine)
+    return ObservedStatus(ProcessStage.TRAINING, phase=status.reported_state.phase, status=status, machine=machine)
 
 
 def queue_of(run: Path) -> Queue:

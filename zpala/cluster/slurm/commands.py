@@ -138,13 +138,13 @@ class SlurmClient:
         machines = [*before.splitlines()[-1:], machine]
         self.call("scontrol", "update", f"JobId={job}", f"ExcNodeList={','.join(filter(None, machines))}")
 
-    def stop_job(self, job: Job, meeting: Rendezvous, entry: RendezvousEntry | None) -> None:
+    def stop_job(self, job: Job, rendezvous: Rendezvous, entry: RendezvousEntry | None) -> None:
         """Ends a job, with a checkpoint if its node's ``entry`` says that it runs."""
         if job.is_running and entry is not None and (entry.job, entry.exit_code) == (job.id, None):
             # A job that is cancelled has only Slurm's KillWait, which is too short for a replay buffer.
             self.call("scancel", "--batch", "--state=RUNNING", "--signal=INT", job.id)
             with suppress(OSError):  # A wrapper in --python may not pass the signal on.
-                meeting.request_stop(entry)
+                rendezvous.request_stop(entry)
         else:
             self.call("scancel", job.id)
 

@@ -68,25 +68,25 @@ class JobHistory(BaseModel):
     problem: str = ""  # the reason why it has ended before the run, with advice
 
 
-def read_note(run: Path, rank: int) -> JobHistory:
+def read_history(run: Path, rank: int) -> JobHistory:
     """Returns the note of a node's job, or an empty one if it has not written any."""
     with suppress(OSError, ValidationError):
         return JobHistory.model_validate_json(job_file(run, rank, ".json").read_bytes())
     return JobHistory()
 
 
-def write_note(run: Path, rank: int, note: JobHistory) -> None:
-    write_atomically(job_file(run, rank, ".json"), note.model_dump_json())
+def write_history(run: Path, rank: int, history: JobHistory) -> None:
+    write_atomically(job_file(run, rank, ".json"), history.model_dump_json())
 
 
-def memory_advice(note: JobHistory) -> str:
-    amount = f"--mem={2 * note.memory_mb}M, twice as much as now," if note.memory_mb else "a larger --mem"
+def memory_advice(history: JobHistory) -> str:
+    amount = f"--mem={2 * history.memory_mb}M, twice as much as now," if history.memory_mb else "a larger --mem"
     return f"Repeat the command with {amount} in --slurm, or with fewer simulators."
 
 
-def _describe_failures(note: JobHistory) -> str:
-    end = note.last_end or "has lost its machine"
-    advice = f" {memory_advice(note)}" if "out of memory" in end or "memory limit" in end else ""
+def _describe_failures(history: JobHistory) -> str:
+    end = history.last_end or "has lost its machine"
+    advice = f" {memory_advice(history)}" if "out of memory" in end or "memory limit" in end else ""
     return (
         f"{RESTARTS_MAX + 1} starts in a row have added no env_steps, or crashed within "
         f"{STABLE_S / 60:g} minutes. The last one {end}.{advice}"
@@ -125,8 +125,8 @@ class JobSupervisor:
         self._id = os.environ["SLURM_JOB_ID"]
         self._restarts = int(os.environ.get("SLURM_RESTART_COUNT", "0"))
         self._machine = os.environ.get("SLURMD_NODENAME", "")
-        self._meeting = Rendezvous(run)
-        self._note = read_note(run, rank)
+        self._rendezvous = Rendezvous(run)
+        self._history = read_history(run, rank)
         self._signals: list[int] = []
         self._ask_at = 0.0
         self._leave_at = math.inf
@@ -154,28 +154,30 @@ class JobSupervisor:
                 return self._end(error.exit_code, str(error))
 
     def _supervise(self) -> int:
-        note = self._note
-        note.job = self._id
-        note.exit_code = None
-        note.memory_mb = (allocated_bytes() or 0) // 2**20
+        history = self._history
+        history.job = self._id
+        history.exit_code = None
+        history.memory_mb = (allocated_bytes() or 0) // 2**20
         while self._comes_back:
-            entry = self._meeting.newest(self._rank)
-            furthest = max(note.furthest, entry.cluster_env_steps if entry else 0)
+            entry = self._rendezvous.newest(self._rank)
+            furthest = max(history.furthest, entry.cluster_env_steps if entry else 0)
             # A start that only repeats lost env_steps doesn't raise the cluster's count.
-            made_progress = entry is not None and entry.env_steps > 0 and furthest > note.furthest
-            restart = plan_restart(note.attempts, made_progress=made_progress, crashed_after_s=note.crashed_after_s)
+            made_progress = entry is not None and entry.env_steps > 0 and furthest > history.furthest
+            restart = plan_restart(
+                history.attempts, made_progress=made_progress, crashed_after_s=history.crashed_after_s
+            )
             if restart is None:
-                return self._give_up(ExitCode.UNEXPECTED, _describe_failures(note))
-            if note.attempts and not restart.failures:
-                note.moves = 0
+                return self._give_up(ExitCode.UNEXPECTED, _describe_failures(history))
+            if history.attempts and not restart.failures:
+                history.moves = 0
             self._pause(restart.pause_s)
             if self._is_leaving:
                 break
             variables = {**os.environ, **frozen_variables(self._run), FOLLOWED_VARIABLE: "1"}
-            note.attempts = restart.failures + 1
-            note.furthest = furthest
-            note.crashed_after_s = None
-            note.last_end = ""
+            history.attempts = restart.failures + 1
+            history.furthest = furthest
+            history.crashed_after_s = None
+            history.last_end = ""
             self._save()
             logs = [GrowingFile(job_file(self._run, self._rank, ".out")), GrowingFile(self._node / "log.txt")]
             started_at = time.monotonic()
@@ -183,15 +185,15 @@ class JobSupervisor:
             if exit_code == ExitCode.DUPLICATE:  # The files belong to a newer job now.
                 return exit_code
             end = self._describe_end(exit_code, logs)
-            listing = self._meeting.listing()
+            listing = self._rendezvous.listing()
             if listing.is_finished() and exit_code not in FINAL_CODES:
                 return self._finish(exit_code if exit_code in FINISHED_CODES else ExitCode.FINISHED)
             if exit_code == ExitCode.NETWORK and os.strerror(errno.EADDRINUSE) in end:
-                if note.moves < MOVES_MAX:
+                if history.moves < MOVES_MAX:
                     return self._move(f"The node {end}.")
                 return self._end(exit_code, f"{end}. With --exclusive in --slurm, each job has its own machine.")
-            if (entry := self._meeting.newest(self._rank)) and self._is_own(entry) and listing.must_stop(entry):
-                note.is_stopped = True  # ``zpala stop`` couldn't reach the job through Slurm.
+            if (entry := self._rendezvous.newest(self._rank)) and self._is_own(entry) and listing.must_stop(entry):
+                history.is_stopped = True  # ``zpala stop`` couldn't reach the job through Slurm.
                 return self._end(ExitCode.STOPPED, self._problem)
             if exit_code in FINAL_CODES:
                 return self._end(exit_code, f"{end}.")
@@ -202,16 +204,16 @@ class JobSupervisor:
 
     def _give_up(self, exit_code: int, problem: str) -> int:
         """Ends the job, unless the cause may be its machine, which would spoil job after job."""
-        starts = self._meeting.listing().starts
-        entries = [self._meeting.read(rank, start) for rank, start in starts.items()]
-        if self._note.moves or not any(map(_works_elsewhere, filter(None, entries))):
+        starts = self._rendezvous.listing().starts
+        entries = [self._rendezvous.read(rank, start) for rank, start in starts.items()]
+        if self._history.moves or not any(map(_works_elsewhere, filter(None, entries))):
             return self._end(exit_code, problem)
         return self._move(problem)
 
     def _move(self, problem: str) -> int:
         self._say(f"{problem} The job leaves {self._machine} for another machine", logging.WARNING)
-        self._note.moves += 1
-        self._note.attempts = 0
+        self._history.moves += 1
+        self._history.attempts = 0
         status = self._requeue(problem)
         with suppress(Error):
             self._slurm.exclude_machine(self._id, self._machine)
@@ -229,17 +231,17 @@ class JobSupervisor:
         with subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as node:
             kill_at = None
             while node.poll() is None:
-                self._attend()
+                self._heartbeat_loop()
                 if self._is_leaving and kill_at is None:
                     node.terminate()
                     kill_at = time.monotonic() + self._checkpoint_s
                 if kill_at is not None and time.monotonic() > kill_at:
                     node.kill()
         exit_code = node.returncode if node.returncode >= 0 else 128 - node.returncode
-        entry = self._meeting.newest(self._rank)
+        entry = self._rendezvous.newest(self._rank)
         if entry is not None and self._is_own(entry) and entry.exit_code is None:
             # The other nodes needn't wait for it.
-            self._meeting.write(entry.model_copy(update={"answers": False, "exit_code": exit_code}))
+            self._rendezvous.write(entry.model_copy(update={"answers": False, "exit_code": exit_code}))
         return exit_code
 
     def _describe_end(self, exit_code: int, logs: Sequence[GrowingFile]) -> str:
@@ -257,23 +259,23 @@ class JobSupervisor:
         """Records the node's end as a crash, unless Slurm turns out to have caused it."""
         self._pause(RESTART_S)
         if not self._is_leaving:
-            self._note.last_end = end
-            self._note.crashed_after_s = lifetime_s
+            self._history.last_end = end
+            self._history.crashed_after_s = lifetime_s
             self._say(f"the node {end}", logging.WARNING)
 
     def _pause(self, seconds: float) -> None:
         until = time.monotonic() + seconds
         while time.monotonic() < until and not self._is_leaving:
-            self._attend()
+            self._heartbeat_loop()
 
-    def _attend(self) -> None:
+    def _heartbeat_loop(self) -> None:
         """Waits briefly, and then acts on signals and on the time limit."""
         time.sleep(0.2)
         if self._signals:
             is_stopped = self._signals.pop(0) == signal.SIGINT
             if self._is_requeued and not is_stopped:  # Slurm's signal arrives again through the script.
                 return
-            self._note.is_stopped |= is_stopped
+            self._history.is_stopped |= is_stopped
             job = None if is_stopped else self._job() or self._job()
             if job is None and not is_stopped:
                 self._problem = "Slurm has not said why it ended the job. Repeat the command."
@@ -302,7 +304,7 @@ class JobSupervisor:
     def _leave(self, reason: str) -> None:
         if not self._is_leaving:
             self._is_leaving = True
-            self._note.last_end = reason
+            self._history.last_end = reason
 
     def _job(self) -> Job | None:
         try:
@@ -352,9 +354,9 @@ class JobSupervisor:
         return self._end(exit_code)
 
     def _end(self, exit_code: int, problem: str = "") -> int:
-        self._note.job = self._id
-        self._note.exit_code = int(exit_code)
-        self._note.problem = problem
+        self._history.job = self._id
+        self._history.exit_code = int(exit_code)
+        self._history.problem = problem
         try:
             self._save()
             level = logging.INFO  # A launcher shows the problem in the note.
@@ -364,7 +366,7 @@ class JobSupervisor:
         return exit_code
 
     def _save(self) -> None:
-        write_note(self._run, self._rank, self._note)
+        write_history(self._run, self._rank, self._history)
 
     def _say(self, text: str, level: int = logging.INFO) -> None:
         """Prints a line into the job's output, in the format of log.txt."""
@@ -380,7 +382,7 @@ def main(run: str, rank: str, checkpoint_s: str, *exported: str) -> int:
     except Error as error:
         slurm = SlurmClient.of_this_shell()  # Outside a container, the job can call Slurm itself.
         if "SLURM_JOB_ID" not in os.environ or not shutil.which("scontrol"):
-            write_note(Path(run), int(rank), JobHistory(exit_code=error.exit_code, problem=str(error)))
+            write_history(Path(run), int(rank), JobHistory(exit_code=error.exit_code, problem=str(error)))
             return error.exit_code
     return JobSupervisor(Path(run), int(rank), float(checkpoint_s), slurm).run()
 

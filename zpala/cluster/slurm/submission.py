@@ -17,7 +17,7 @@ from typing import NamedTuple, TypeVar
 
 from zpala.cluster.plan import has_submitted
 from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, SlurmClient, call_patiently
-from zpala.cluster.slurm.job import read_note
+from zpala.cluster.slurm.job import read_history
 from zpala.errors import ConfigError, Error, NetworkError, RunDirectoryError, SlurmStateUnknown, SlurmUnanswered
 from zpala.runs.rendezvous import BEAT_S, Rendezvous, RendezvousEntry, node_name
 
@@ -123,7 +123,7 @@ class Submission:
                 time.sleep(1.0)
                 jobs = self.patiently(self._living_jobs)
         except SlurmStateUnknown as error:
-            may_have_jobs = any(read_note(self.run, rank).exit_code is None for rank in range(earlier_nodes))
+            may_have_jobs = any(read_history(self.run, rank).exit_code is None for rank in range(earlier_nodes))
             if isinstance(error, SlurmUnanswered) or may_have_jobs:
                 raise
             jobs = []
@@ -225,16 +225,18 @@ class Submission:
 
     def _unlisted_node(self, nodes: int) -> RendezvousEntry | None:
         """Returns the entry of a node that has no job, but whose sign of life changes."""
-        meeting = Rendezvous(self.run)
+        rendezvous = Rendezvous(self.run)
         entries = [
-            meeting.newest(rank) for rank in meeting.listing().starts.keys() - self.existing.keys() if rank < nodes
+            rendezvous.newest(rank)
+            for rank in rendezvous.listing().starts.keys() - self.existing.keys()
+            if rank < nodes
         ]
         unended = [entry for entry in entries if entry is not None and entry.exit_code is None]
         deadline = time.monotonic() + 2 * BEAT_S
         while unended and time.monotonic() < deadline:
             time.sleep(1.0)
             for entry in unended:
-                if meeting.newest(entry.rank) != entry:
+                if rendezvous.newest(entry.rank) != entry:
                     return entry
         return None
 

@@ -44,7 +44,7 @@ class PettingZooAdapter(EnvAdapter):
         observation_space = _shared_space(env, "observation_space")
         super().__init__(env, observation_space, _shared_space(env, "action_space"))
         self._max_episode_steps = max_episode_steps
-        self._columns = {agent: column for column, agent in enumerate(self.agents)}
+        self._slots = {agent: slot for slot, agent in enumerate(self.agents)}
         self._inner_rewards = inner
         if inner is not None:
             own_spaces = [inner.action_space(agent) for agent in inner.possible_agents]
@@ -93,7 +93,7 @@ class PettingZooAdapter(EnvAdapter):
         self._store_agents(self._active, observations, infos, {}, rows)
 
     def step(self, actions: NDArray[Any], row: StepRow) -> StepResult:
-        returned = self.env.step({agent: actions[self._columns[agent]] for agent in self._listed_agents()})
+        returned = self.env.step({agent: actions[self._slots[agent]] for agent in self._listed_agents()})
         observations, rewards, terminations, truncations, infos = _checked_dictionaries("step", returned)
         self._step_infos = infos
         self._steps += 1
@@ -112,12 +112,12 @@ class PettingZooAdapter(EnvAdapter):
         row.reward[...] = 0.0
         row.valid[...] = row.terminated[...] = row.truncated[...] = False
         for agent in acted:
-            column = self._columns[agent]
-            row.valid[column] = True
-            row.reward[column] = _reward_of(agent, rewards)
+            slot = self._slots[agent]
+            row.valid[slot] = True
+            row.reward[slot] = _reward_of(agent, rewards)
             if agent not in staying:
-                row.terminated[column] = bool(terminations.get(agent))
-                row.truncated[column] = not terminations.get(agent)
+                row.terminated[slot] = bool(terminations.get(agent))
+                row.truncated[slot] = not terminations.get(agent)
                 info = infos.get(agent)  # It is copied, because an environment may reuse it.
                 self._last_infos[agent] = dict(info) if isinstance(info, Mapping) else {}
             elif agent not in observations:
@@ -131,7 +131,7 @@ class PettingZooAdapter(EnvAdapter):
         return_change = self._add_to_return(rewards, row.raw_reward)
         if self._active:
             return StepResult(return_change, True, {})
-        shared_info = {name: value for name, value in infos.items() if name not in self._columns}
+        shared_info = {name: value for name, value in infos.items() if name not in self._slots}
         metrics = metrics_of(mean_info(self._last_infos.values()) | shared_info)
         return StepResult(return_change, True, {0: metrics})
 
@@ -139,17 +139,17 @@ class PettingZooAdapter(EnvAdapter):
         observations = self._observations if self._inner_rewards is None else self._inner_rewards.own_observations
         dead = set() if self._has_new_lives else self._just_ended
         living = [agent for agent in self._active if agent in observations and agent not in dead]
-        return {self._columns[agent]: observations[agent] for agent in living}
+        return {self._slots[agent]: observations[agent] for agent in living}
 
     def step_info(self) -> Any:
         """Returns the means of the agents' numbers, and the entries that belong to no agent."""
-        infos = [info for agent, info in self._step_infos.items() if agent in self._columns and info]
-        return mean_info(infos) | {name: value for name, value in self._step_infos.items() if name not in self._columns}
+        infos = [info for agent, info in self._step_infos.items() if agent in self._slots and info]
+        return mean_info(infos) | {name: value for name, value in self._step_infos.items() if name not in self._slots}
 
     def _listed_agents(self) -> list[Hashable]:
         agents = list(self.env.agents)
         for agent in agents:
-            if agent not in self._columns:
+            if agent not in self._slots:
                 raise UnsupportedEnvironment(
                     f"the agent {agent!r} is not in possible_agents. List all agents that can ever appear there"
                 )
@@ -162,7 +162,7 @@ class PettingZooAdapter(EnvAdapter):
         for agent in self._active:
             self._returns.setdefault(agent, 0.0)
         for agent in self._returns:
-            raw_rewards[self._columns[agent]] = reward = _reward_of(agent, rewards)
+            raw_rewards[self._slots[agent]] = reward = _reward_of(agent, rewards)
             self._returns[agent] += reward
         before = self._return
         self._return = sum(self._returns.values()) / len(self._returns)
@@ -179,18 +179,18 @@ class PettingZooAdapter(EnvAdapter):
         """Keeps the observations of ``agents``, and writes those of the active ones to ``rows``."""
         self._observations = observations
         acting = self.acting = np.zeros(len(self.agents), np.bool_)
-        acting[[self._columns[agent] for agent in self._active]] = True
+        acting[[self._slots[agent] for agent in self._active]] = True
         for agent in agents:
             if observations.get(agent) is None:  # An agent that has left may have none.
                 continue
-            column = self._columns[agent]
+            slot = self._slots[agent]
             mask = mask_of(observations[agent], infos.get(agent))
-            has_left = not acting[column]
+            has_left = not acting[slot]
             if has_left and mask is None and self.format.spec.masked is not None:
                 mask = np.ones(self.format.spec.masked.mask.shape)
             is_terminal = has_left and bool(terminations.get(agent))
             try:
-                self.store(observations[agent], mask, self._latest[column : column + 1], is_terminal)
+                self.store(observations[agent], mask, self._latest[slot : slot + 1], is_terminal)
             except (UnsupportedEnvironment, NotFinite) as error:
                 raise type(error)(f"agent {agent!r}: {error}") from None
         rows[...] = self._latest

@@ -43,7 +43,7 @@ class StorageFormat:
         self.action_space = action_space
         self.agents = agents
         self.memory = ActionMemory(action_space) if spec.action_memory else None
-        self.packing = ObservationEncoder(observation_space, self.memory.size if self.memory else 0)
+        self.encoder = ObservationEncoder(observation_space, self.memory.size if self.memory else 0)
         self.for_simulator = for_simulator(action_space)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -52,7 +52,7 @@ class StorageFormat:
         return StorageFormat, (self.spec, *plain_spaces, self.agents)
 
     def empty_row(self, num_envs: int) -> StepRow:
-        columns = self.spec.columns(num_envs)
+        columns = self.spec.num_slots(num_envs)
         return Rollout(self.spec, 1, columns).row(0, 0, columns)
 
     def bare(self, rows: NDArray[Any]) -> NDArray[Any]:
@@ -66,10 +66,10 @@ class StorageFormat:
 
     def pack(self, observations: Any, rows: NDArray[Any]) -> None:
         """Writes N observations into ``rows`` [N, ...], whose action masks stay unchanged."""
-        self.packing.pack(observations, self.bare(rows))
+        self.encoder.pack(observations, self.bare(rows))
 
     def not_finite(self, rows: NDArray[Any]) -> str:
-        return self.packing.not_finite(self.bare(rows))
+        return self.encoder.not_finite(self.bare(rows))
 
     def pack_mask(self, row: NDArray[Any], mask: Any, terminated: bool = False) -> None:
         """Writes an action ``mask`` into ``row``, the bytes that store one observation and mask.
@@ -118,7 +118,7 @@ def spec_of(
     """Describes Gymnasium's spaces as tensors. Raises UnsupportedEnvironment with advice."""
     actions = action_space(action)
     try:
-        packing = ObservationEncoder(observation, ActionMemory(action).size if action_memory and actions else 0)
+        encoder = ObservationEncoder(observation, ActionMemory(action).size if action_memory and actions else 0)
     except ValueError as error:
         options = " or ".join(f'--wrapper "{name}"' for name in _helpful_wrappers(observation))
         advice = "Write a gymnasium.ObservationWrapper and name it: --wrapper path/to/file.py:Class"
@@ -135,14 +135,14 @@ def spec_of(
         )
     return EnvironmentSpec(
         id=env_id,
-        observation_shape=packing.shape,
-        observation_dtype=packing.dtype,
+        observation_shape=encoder.shape,
+        observation_dtype=encoder.dtype,
         actions=actions,
         frame_skip=1,
         atari=False,
         protocol=env_id,
-        parts=packing.parts,
-        divisor=packing.divisor,
+        parts=encoder.parts,
+        divisor=encoder.divisor,
         action_memory=action_memory,
     )
 

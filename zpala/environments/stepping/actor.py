@@ -41,10 +41,10 @@ class Actor:
     """A thread that carries out the pool's requests, one at a time."""
 
     def __init__(self, job: RunnerSpec, in_worker: bool, limits: CallTimeouts) -> None:
-        self.calling: ActiveCall | None = None  # Only the actor's thread writes it.
+        self.active_call: ActiveCall | None = None  # Only the actor's thread writes it.
         self.limits = limits
         self._job = job
-        self._host = None if in_worker else EnvRunner(job, self._announce)
+        self._runner = None if in_worker else EnvRunner(job, self._announce)
         self._worker: WorkerProcess | None = None
         self._needs_new_worker = False
         self._work: tuple[RunnerRequest, StepRow | None]
@@ -84,9 +84,9 @@ class Actor:
             raise self._result
         return self._result
 
-    def abandon(self, calling: ActiveCall, problem: str) -> None:
+    def abandon(self, active_call: ActiveCall, problem: str) -> None:
         """Gives up a worker's call, which the reply then reports as a crash with ``problem``."""
-        self._abandoned = (calling, problem)
+        self._abandoned = (active_call, problem)
 
     def stop(self) -> None:
         """Tells the thread to close its simulators and to end. A worker's call is interrupted."""
@@ -110,8 +110,8 @@ class Actor:
                     pool.recv()
                     self._serve()
                     pool.send(b"", zmq.DONTWAIT)
-        if self._host is not None:
-            self._host.close()
+        if self._runner is not None:
+            self._runner.close()
         self._close_worker()
 
     def _serve(self) -> None:
@@ -119,11 +119,11 @@ class Actor:
             return
         request, row = self._work
         try:
-            if self._host is None:
+            if self._runner is None:
                 self._result = self._serve_in_worker(request, row)
             else:
                 self._result = RunnerReply.empty(self._job)
-                self._host.serve(request, row, self._result)
+                self._runner.serve(request, row, self._result)
         except BaseException as error:  # It is not the simulator's, so the pool raises it.
             self._result = error
         self._end_call()
@@ -156,38 +156,38 @@ class Actor:
 
     def _loss(self, problem: str) -> Crash:
         """Ends the current call, whose worker is gone, and returns its crash."""
-        calling = self.calling
-        assert calling is not None  # noqa: S101
-        self.calling = None  # The limits learn nothing from it.
-        crash = Crash(calling.simulator, calling.call, problem, ended_worker=True)
-        if self._abandoned is not None and self._abandoned[0] is calling:
+        active_call = self.active_call
+        assert active_call is not None  # noqa: S101
+        self.active_call = None  # The limits learn nothing from it.
+        crash = Crash(active_call.simulator, active_call.call, problem, ended_worker=True)
+        if self._abandoned is not None and self._abandoned[0] is active_call:
             return replace(crash, problem=self._abandoned[1], is_timeout=True)
         return crash
 
     def _close_worker(self) -> None:
         if self._worker is not None:
-            self.calling = ActiveCall(0, CallKind.CLOSE, time.monotonic())
+            self.active_call = ActiveCall(0, CallKind.CLOSE, time.monotonic())
             self._worker.close()
-            self._worker = self.calling = None
+            self._worker = self.active_call = None
             self._needs_new_worker = False
 
     def _is_abandoned(self) -> bool:
-        calling = self.calling
-        if self._is_stopping and calling is not None and calling.call is not CallKind.CLOSE:
+        active_call = self.active_call
+        if self._is_stopping and active_call is not None and active_call.call is not CallKind.CLOSE:
             return True
-        return self._abandoned is not None and self._abandoned[0] is calling
+        return self._abandoned is not None and self._abandoned[0] is active_call
 
     def _announce(self, simulator: int, call: CallKind) -> None:
         now = self._end_call()
         if self._is_stopping and call is not CallKind.CLOSE:
             raise KeyboardInterrupt  # A host lets it pass, so the remaining calls are skipped.
-        self.calling = ActiveCall(simulator, call, now)
+        self.active_call = ActiveCall(simulator, call, now)
 
     def _end_call(self) -> float:
         now = time.monotonic()
-        if self.calling is not None:
-            self.limits.returned(self.calling.call, now - self.calling.since)
-            self.calling = None
+        if self.active_call is not None:
+            self.limits.returned(self.active_call.call, now - self.active_call.since)
+            self.active_call = None
         return now
 
 

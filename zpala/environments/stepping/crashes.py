@@ -111,7 +111,7 @@ class CrashMonitor:
         self._crashed_episodes += 1
         self._shortest_crashed = min(self._shortest_crashed, length)
 
-    def judge(self, crash: Crash, where: str, lives: Sequence[RetryState], longest: int, now: float) -> None:
+    def judge(self, crash: Crash, where: str, retry_states: Sequence[RetryState], longest: int, now: float) -> None:
         """Logs a crash, or raises the error that ends the command.
 
         ``where`` begins the message. ``longest`` is the length of the longest episode so far,
@@ -129,10 +129,10 @@ class CrashMonitor:
             self._fail(crash, where)
         is_proven = not self._strict and (self.has_stepped or (is_start and self.has_started))
         # Simulators that start together may compete for a port, so each gets a second attempt.
-        have_all_failed = self._strict or all(life.failures >= 2 for life in lives)
+        have_all_failed = self._strict or all(retry_state.failures >= 2 for retry_state in retry_states)
         if have_all_failed and not is_proven and (crash.is_typo or not self._has_worked()):
             self._fail(crash, where)
-        if (failing_s := outage_s(lives, now)) > self._settings.outage_limit_s:
+        if (failing_s := outage_s(retry_states, now)) > self._settings.outage_limit_s:
             reason = f". No simulator has worked for {failing_s:,.0f} s. To wait longer, increase environment.timeout_s"
             self._fail(crash, where, reason)
         if not is_start and self._is_stuck(crash, longest):

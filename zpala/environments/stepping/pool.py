@@ -68,7 +68,7 @@ class PoolOptions:
     reseeds: bool = False
     deterministic: bool = False  # Wait for every start, and copy the states after every step.
     strict: bool = False  # A crash raises its error.
-    is_trial: bool = False  # see ``RunnerRequest``
+    is_preflight: bool = False  # see ``RunnerRequest``
     avoids_main_thread: bool = False  # see ``RunnerSpec``
     has_worked: Callable[[], bool] = lambda: False  # see ``CrashMonitor``
     has_finished: bool = False  # whether an episode has ended without a crash before a resume
@@ -81,7 +81,7 @@ class ActorGroup:
 
     actor: Actor
     simulators: range  # their indices in the pool
-    lives: list[RetryState]
+    retry_states: list[RetryState]
     columns: slice = field(init=False)  # in the rollout
     row: StepRow = field(init=False)  # these columns of their last step
     request: RunnerRequest | None = None  # The actor is working on it.
@@ -93,7 +93,7 @@ class ActorGroup:
 
     @property
     def is_up(self) -> bool:
-        return any(life.is_up for life in self.lives)
+        return any(retry_state.is_up for retry_state in self.retry_states)
 
     @property
     def is_ready(self) -> bool:
@@ -149,7 +149,7 @@ class Pool:
         count = self.num_envs // self._size
         self._lives = [RetryState() for _ in range(count)]
         self._states = list(islice(cycle(options.states or [{}]), count))
-        self._accounts = EpisodeTracker(self.num_envs)
+        self._episode_tracker = EpisodeTracker(self.num_envs)
         self._limits = CallTimeouts(settings) if options.kept is None else options.kept.limits
         self._monitor = CrashMonitor(settings, self.num_envs, options.strict, options.has_worked)
         self._monitor.has_started = options.format is not None
@@ -216,13 +216,13 @@ class Pool:
         """
         for group in groups:
             group.row = row.part(group.columns)
-            steps = [number for number, life in enumerate(group.lives) if life.is_up]
+            steps = [number for number, retry_state in enumerate(group.retry_states) if retry_state.is_up]
             if not steps or group.request is not None:
-                self._leave_out(group, range(len(group.lives)))
+                self._leave_out(group, range(len(group.retry_states)))
                 continue
             group.is_stepping = True
             group.sent_at = self._threads.now()
-            seeds = [self._accounts.next_seed(index) for index in group.simulators] if self._reseeds else []
+            seeds = [self._episode_tracker.next_seed(index) for index in group.simulators] if self._reseeds else []
             self._request(group, steps=steps, actions=actions[group.columns], next_seeds=seeds, state=group.state)
             group.state = {}
 
@@ -262,7 +262,7 @@ class Pool:
         for actor in self._threads.answered(list(stepping), 0.0):
             with suppress(Exception, KeyboardInterrupt):  # The signal that ends the node may have hit the simulator.
                 reply = actor.take_reply()
-                if not reply.crashes and len(reply.finished) == len(stepping[actor].lives):
+                if not reply.crashes and len(reply.finished) == len(stepping[actor].retry_states):
                     finished.append(stepping[actor])
         return finished
 
@@ -276,18 +276,18 @@ class Pool:
         for group in groups:
             while not group.actor.has_ended(POLL_INTERVAL_S):
                 now = self._threads.now()
-                calling = group.actor.calling
-                if calling is None:
+                active_call = group.actor.active_call
+                if active_call is None:
                     continue
-                is_closing = calling.call is CallKind.CLOSE
-                waited_s = now - max(began, calling.since) if is_closing else now - began
+                is_closing = active_call.call is CallKind.CLOSE
+                waited_s = now - max(began, active_call.since) if is_closing else now - began
                 if waited_s > (self._limits.limit_s(CallKind.CLOSE) if is_closing else INTERRUPT_S):
                     if not self.uses_workers:
                         have_all_ended = False
                         break
-                    group.actor.abandon(calling, "")
+                    group.actor.abandon(active_call, "")
                 if self._notices.is_due(now - began, now):
-                    self._notices.tell(self._describe(group, calling, now), now)
+                    self._notices.tell(self._describe(group, active_call, now), now)
         return have_all_ended
 
     def release(self) -> Actor:
@@ -303,19 +303,19 @@ class Pool:
 
     def running(self, environment: int) -> Episode:
         """Returns the unfinished episode of ``environment``, with its return and length so far."""
-        return self._accounts.running(environment)
+        return self._episode_tracker.running(environment)
 
     @property
     def positions(self) -> NDArray[np.int64]:
         """A view i64[n, 3] of each environment's numbers of restarts, of episodes, and of steps in its episode."""
-        return self._accounts.positions
+        return self._episode_tracker.positions
 
     def down(self) -> list[int]:
         """Returns the environments that are in no episode, because their simulator is not up."""
         return [
             environment
-            for simulator, life in enumerate(self._lives)
-            if not life.is_up
+            for simulator, retry_state in enumerate(self._lives)
+            if not retry_state.is_up
             for environment in self._environments(simulator)
         ]
 
@@ -359,20 +359,20 @@ class Pool:
     def _request(self, group: ActorGroup, **work: Any) -> None:
         options = self._options
         group.request = RunnerRequest(
-            self._args, copies_states=options.deterministic, is_trial=options.is_trial, **work
+            self._args, copies_states=options.deterministic, is_preflight=options.is_preflight, **work
         )
         group.actor.send(group.request, group.row if "steps" in work else None)
 
     def _start_due(self, group: ActorGroup, now: float) -> None:
         """Asks an idle actor to start those of its simulators whose pause is over."""
         starts = []
-        for number, (simulator, life) in enumerate(zip(group.simulators, group.lives, strict=True)):
-            if life.is_due(now):
+        for number, (simulator, retry_state) in enumerate(zip(group.simulators, group.retry_states, strict=True)):
+            if retry_state.is_due(now):
                 environments = self._environments(simulator)
-                if life.attempts:  # With the same seed, it might crash in the same way.
+                if retry_state.attempts:  # With the same seed, it might crash in the same way.
                     for environment in environments:
                         self._seeds[environment] = next_seed(self._seeds[environment])
-                life.attempts += 1
+                retry_state.attempts += 1
                 seeds = [self._seeds[environment] for environment in environments]
                 instance = self._instances[environments.start]
                 known_format = self._options.format if self._placeholder is None else self.format
@@ -436,7 +436,7 @@ class Pool:
         for crash in reply.crashes:
             self._take_crash(group, crash, request.args, now)
         # A group that is up must be ready in time for the next step, so it makes one attempt.
-        if request.steps and (reply.crashes or len(request.steps) < len(group.lives)):
+        if request.steps and (reply.crashes or len(request.steps) < len(group.retry_states)):
             self._start_due(group, now)
 
     def _take_start(self, group: ActorGroup, started: StartResult, args: Arguments) -> None:
@@ -454,7 +454,9 @@ class Pool:
         self._changeable |= started.changeable
         self._monitor.has_started = True
         for environment in self._environments(simulator):
-            self._accounts.started(environment, _values(args), self._seeds[environment] if self._reseeds else None)
+            self._episode_tracker.started(
+                environment, _values(args), self._seeds[environment] if self._reseeds else None
+            )
 
     def _allocate(self, started: StartResult) -> None:
         """Creates ``row`` and assigns the columns, when the first simulator has started."""
@@ -462,27 +464,27 @@ class Pool:
         self._placeholder = started.observations[0]
         self.row = self.format.empty_row(self.num_envs)
         self.row.next_observation[...] = self._placeholder
-        width = self.format.spec.columns(self._size)
+        width = self.format.spec.num_slots(self._size)
         for group in self.groups:
             group.columns = slice(width * group.simulators.start, width * group.simulators.stop)
             group.row = self.row.part(group.columns)
 
     def _take_steps(self, group: ActorGroup, reply: RunnerReply, args: Arguments, now: float) -> None:
         first = self._size * group.simulators.start
-        self._accounts.add(slice(first, first + len(reply.stepped)), reply.rewards, reply.stepped)
+        self._episode_tracker.add(slice(first, first + len(reply.stepped)), reply.rewards, reply.stepped)
         for index, metrics in reply.ended.items():
-            episode = self._accounts.end(first + index, _values(args))
+            episode = self._episode_tracker.end(first + index, _values(args))
             self._episodes.append(episode._replace(metrics=metrics))
             self._monitor.has_finished = True
         for number in reply.finished:
-            if group.lives[number].failures > 1:
+            if group.retry_states[number].failures > 1:
                 _log.info("%s works again", self._name(group.simulators[number]))
-            group.lives[number].failures = 0
+            group.retry_states[number].failures = 0
         if reply.finished:
             self._monitor.has_stepped = True
             self._idle_s = 0.0
-        if len(reply.finished) < len(group.lives):
-            self._leave_out(group, set(range(len(group.lives))).difference(reply.finished))
+        if len(reply.finished) < len(group.retry_states):
+            self._leave_out(group, set(range(len(group.retry_states))).difference(reply.finished))
         weight = _SMOOTHING if group.step_s else 1.0
         group.step_s += weight * (now - group.sent_at - group.step_s)
 
@@ -499,17 +501,17 @@ class Pool:
     def _take_crash(self, group: ActorGroup, crash: Crash, args: Arguments, now: float) -> None:
         """Ends the episodes that a crash has cut off, and lets its simulators wait."""
         simulator = group.simulators[crash.simulator]
-        life = self._lives[simulator]
+        retry_state = self._lives[simulator]
         where = self._place(simulator, crash)
-        if crash.call is CallKind.STEP and life.is_up and self._settings.crash_penalty is not None:
+        if crash.call is CallKind.STEP and retry_state.is_up and self._settings.crash_penalty is not None:
             self._penalise(group, crash, self._settings.crash_penalty)
-        lost = range(len(group.lives)) if crash.ended_worker else [crash.simulator]
+        lost = range(len(group.retry_states)) if crash.ended_worker else [crash.simulator]
         for number in lost:
-            if group.lives[number].is_up:
+            if group.retry_states[number].is_up:
                 self._cut_off(group, number, args)
-            group.lives[number].is_up = False
-        life.failed(now)
-        longest = max(self._accounts.longest, int(self._accounts.lengths.max()))
+            group.retry_states[number].is_up = False
+        retry_state.failed(now)
+        longest = max(self._episode_tracker.longest, int(self._episode_tracker.lengths.max()))
         self._monitor.judge(crash, where, self._lives, longest, now)
 
     def _penalise(self, group: ActorGroup, crash: Crash, penalty: float) -> None:
@@ -523,7 +525,7 @@ class Pool:
             row.truncated[...] = False
             row.reward[...] = row.raw_reward[...] = np.where(acting, -penalty, 0.0)
             row.final_observation[...] = self._placeholder
-            self._accounts.add(self._environments(simulator)[index], -penalty, True)
+            self._episode_tracker.add(self._environments(simulator)[index], -penalty, True)
             self._lives[simulator].failures = 0
 
     def _cut_off(self, group: ActorGroup, number: int, args: Arguments) -> None:
@@ -537,7 +539,7 @@ class Pool:
             row.final_observation[continuing] = row.next_observation[continuing]
             row.next_observation[...] = row.final_observation[~row.valid] = self._placeholder
         for environment in self._environments(group.simulators[number]):
-            episode = self._accounts.end(environment, _values(args))
+            episode = self._episode_tracker.end(environment, _values(args))
             if episode.length:
                 self._episodes.append(episode._replace(crashed=True))
                 self._monitor.episode_crashed(episode.length)
@@ -549,21 +551,21 @@ class Pool:
         self._checked_at = now
         self._idle_s += elapsed_s
         for group in self.groups:
-            calling = group.actor.calling
-            waited_s = group.watched[1] + elapsed_s if calling is group.watched[0] else 0.0
-            group.watched = (calling, waited_s)
-            if calling is None or waited_s <= (limit_s := self._limits.limit_s(calling.call)):
+            active_call = group.actor.active_call
+            waited_s = group.watched[1] + elapsed_s if active_call is group.watched[0] else 0.0
+            group.watched = (active_call, waited_s)
+            if active_call is None or waited_s <= (limit_s := self._limits.limit_s(active_call.call)):
                 continue
             problem = (
                 f"it has not returned from a call for {limit_s:,.4g} s. If it is just slow, "
                 "increase environment.timeout_s"
             )
             if not self.uses_workers:
-                name = self._name(group.simulators[calling.simulator])
-                if calling.call is CallKind.CONTROL:
+                name = self._name(group.simulators[active_call.simulator])
+                if active_call.call is CallKind.CONTROL:
                     raise controller_error(self._settings, problem, name)
                 raise EnvironmentFailed(f"{name}: {problem}. With --workers, a simulator that hangs is replaced.")
-            group.actor.abandon(calling, problem)
+            group.actor.abandon(active_call, problem)
         # Steps of the usual duration need no notice, however slow they are.
         is_paused = all(group.is_ready for group in self.groups)  # The caller hasn't asked for a step.
         is_unusual = self._idle_s > 2 * self._limits.longest_step_s and not is_paused
@@ -576,7 +578,7 @@ class Pool:
         return range(simulator * self._size, (simulator + 1) * self._size)
 
     def _row_of(self, group: ActorGroup, number: int) -> StepRow:
-        width = self.format.spec.columns(self._size)
+        width = self.format.spec.num_slots(self._size)
         return group.row.part(slice(number * width, (number + 1) * width))
 
     def _name(self, simulator: int) -> str:
@@ -593,7 +595,7 @@ class Pool:
         if crash.call not in (CallKind.STEP, CallKind.RESET, CallKind.CONTROL):
             return name
         environment = self._environments(simulator)[min(crash.culprits, default=0)]
-        steps = self._accounts.steps_since_start(environment)
+        steps = self._episode_tracker.steps_since_start(environment)
         if crash.call is CallKind.RESET:
             return f"{name}, the reset after env_step {steps:,}"
         return f"{name}, env_step {steps + 1:,}"
@@ -605,17 +607,17 @@ class Pool:
                 f"{self._settings.outage_limit_s:,.0f} s)"
             )
         for group in sorted(self.groups, key=lambda group: group.watched[1], reverse=True):
-            if (calling := group.watched[0]) is not None:
-                return self._describe(group, calling, now)
+            if (active_call := group.watched[0]) is not None:
+                return self._describe(group, active_call, now)
         return "the simulators"
 
-    def _describe(self, group: ActorGroup, calling: ActiveCall, now: float) -> str:
-        name = self._name(group.simulators[calling.simulator])
-        limit_s = self._limits.limit_s(calling.call)
-        waited_s = now - calling.since
+    def _describe(self, group: ActorGroup, active_call: ActiveCall, now: float) -> str:
+        name = self._name(group.simulators[active_call.simulator])
+        limit_s = self._limits.limit_s(active_call.call)
+        waited_s = now - active_call.since
         if waited_s < 1.0:  # The wait was for earlier calls, such as those of other simulators in its thread.
             return "the simulators"
-        return f"{name} {calling.call.value} ({waited_s:,.0f} s; the limit is {limit_s:,.0f} s)"
+        return f"{name} {active_call.call.value} ({waited_s:,.0f} s; the limit is {limit_s:,.0f} s)"
 
 
 def _values(args: Arguments) -> Mapping[str, Any]:

@@ -78,7 +78,7 @@ class PreflightResult:
 
 
 @contextmanager
-def trial_pool(
+def preflight_pool(
     settings: EnvironmentConfig,
     num_envs: int,
     options: PoolOptions,
@@ -89,7 +89,7 @@ def trial_pool(
     seeds = [FIRST_SEED + environment for environment in range(num_envs)]
     with (
         temporary_instances(num_envs, first_index, evaluation=evaluation) as instances,
-        Pool(settings, instances, seeds, replace(options, strict=True, is_trial=True)) as pool,
+        Pool(settings, instances, seeds, replace(options, strict=True, is_preflight=True)) as pool,
     ):
         pool.start()
         yield pool
@@ -150,34 +150,34 @@ def try_environment(
             f"training. Use at most {TRAINING_MAX}, and more nodes."
         )
     with _smallest_pool(settings, first_index, PoolOptions(has_worked=has_worked)) as pool:
-        trial = PreflightResult(pool.format, settings.worker_count, "the settings say so", start_s=pool.busy_s)
+        preflight = PreflightResult(pool.format, settings.worker_count, "the settings say so", start_s=pool.busy_s)
         fitting = min(WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes() // nodes // WORKER_BYTES))
         alone: list[NDArray[np.float32]] = []
         is_decided = True
         if settings.workers == "auto" and is_vector(settings):
-            trial.reason = "a vector environment steps all its environments itself"
+            preflight.reason = "a vector environment steps all its environments itself"
         elif settings.workers == "auto":
             try:
-                trial.reason = _need_for_workers(settings, pool, deterministic, alone)
+                preflight.reason = _need_for_workers(settings, pool, deterministic, alone)
             except EnvironmentFailed as error:
-                trial.failure = str(error)
-                trial.reason = f"it crashed in the trial: {error}"
-            trial.workers = settings.num_envs if trial.reason else 0
-            is_decided = 0 < trial.workers <= fitting
-        if settings.is_corrected and not (alone or trial.failure):
+                preflight.failure = str(error)
+                preflight.reason = f"it crashed in the trial: {error}"
+            preflight.workers = settings.num_envs if preflight.reason else 0
+            is_decided = 0 < preflight.workers <= fitting
+        if settings.is_corrected and not (alone or preflight.failure):
             try:
                 for _ in range(CONTROLLER_STEPS):
                     pool.step(pool.format.spec.controller_actions(pool.row.next_observation))
             except EnvironmentFailed as error:
-                trial.failure = str(error)
-        if not trial.failure:
-            trial.time_limit = settings.max_episode_steps or pool.inspect(time_limit_of)
+                preflight.failure = str(error)
+        if not preflight.failure:
+            preflight.time_limit = settings.max_episode_steps or pool.inspect(time_limit_of)
         if is_decided:
             # A simulator with an instance has a temporary folder, and steps would change a result.
-            is_reusable = pool.uses_workers and not (trial.failure or is_numbered or deterministic)
-            if keep and is_reusable and trial.workers >= settings.num_envs:
-                trial.kept = pool.release()
-            return trial
+            is_reusable = pool.uses_workers and not (preflight.failure or is_numbered or deterministic)
+            if keep and is_reusable and preflight.workers >= settings.num_envs:
+                preflight.kept = pool.release()
+            return preflight
 
     # Several simulators would share a process, because they are fast or memory is short.
     if not is_shipped(settings) and (obstacle := _obstacle_to_sharing(settings, first_index, alone)):
@@ -186,12 +186,12 @@ def try_environment(
                 f"environment.num_envs: each environment needs a worker, because {obstacle}. Use "
                 f"at most {WORKERS_MAX}, and more nodes."
             )
-        return replace(trial, workers=settings.num_envs, reason=obstacle)
-    if trial.workers:
-        return replace(trial, workers=fitting)
+        return replace(preflight, workers=settings.num_envs, reason=obstacle)
+    if preflight.workers:
+        return replace(preflight, workers=fitting)
     if deterministic:
-        return replace(trial, reason="a deterministic run doesn't depend on a measured speed")
-    return replace(trial, reason=f"a step takes less than {1000 * SLOW_STEP_S:g} ms")
+        return replace(preflight, reason="a deterministic run doesn't depend on a measured speed")
+    return replace(preflight, reason=f"a step takes less than {1000 * SLOW_STEP_S:g} ms")
 
 
 def _need_for_workers(
@@ -258,7 +258,7 @@ def _obstacle_to_sharing(settings: EnvironmentConfig, first_index: int, alone: l
 
     def play(num_envs: int) -> NDArray[np.float32]:
         options = PoolOptions(workers=1, avoids_main_thread=True)
-        with trial_pool(settings, num_envs, options, first_index) as pool:
+        with preflight_pool(settings, num_envs, options, first_index) as pool:
             return np.array([first_results(pool) for _ in islice(random_steps(pool), steps)])
 
     try:
@@ -282,7 +282,7 @@ def _smallest_pool(
         workers = 1
     # The user's vector environment may be able to have only the run's size.
     num_envs = settings.num_envs if takes_num_envs(settings.id) else 1
-    return trial_pool(settings, num_envs, replace(options, workers=workers), first_index, evaluation)
+    return preflight_pool(settings, num_envs, replace(options, workers=workers), first_index, evaluation)
 
 
 def is_shipped(settings: EnvironmentConfig) -> bool:

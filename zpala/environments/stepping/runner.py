@@ -84,7 +84,7 @@ class RunnerRequest(NamedTuple):
     state: WrapperState | None = None  # The wrappers get it before the steps.
     inspect: Callable[[EnvAdapter], Any] | None = None  # It gets the first simulator.
     copies_states: bool = False  # The reply must have the states, however long that takes.
-    is_trial: bool = False
+    is_preflight: bool = False
 
 
 class StartResult(NamedTuple):
@@ -162,15 +162,15 @@ class EnvRunner:
         self._programs = SubprocessTracker(job.simulators)
         self._next_copy_at = 0.0
         self._call = CallKind.CREATE  # the latest call that was announced
-        self._trial_calls: list[int] | None = None  # each simulator's calls so far, in a trial
+        self._preflight_calls: list[int] | None = None  # each simulator's calls so far, in a trial
 
     def serve(self, request: RunnerRequest, row: StepRow | None, reply: RunnerReply) -> None:
         """Carries out ``request``. It writes steps into ``row``, and all else into ``reply``."""
-        if not request.is_trial:
-            self._trial_calls = None
+        if not request.is_preflight:
+            self._preflight_calls = None
             self._serve(request, row, reply)
             return
-        self._trial_calls = self._trial_calls or [0] * self._job.simulators
+        self._preflight_calls = self._preflight_calls or [0] * self._job.simulators
         with preserved_random_states:  # A trial seeds the generators, and may run in the user's program.
             waits = resource.getrusage(_THIS_THREAD).ru_nvcsw
             began = time.perf_counter()
@@ -181,7 +181,7 @@ class EnvRunner:
             reply.busy_s = time.perf_counter() - began if has_waited else time.thread_time() - cpu_began
 
     def close(self) -> None:
-        self._trial_calls = None
+        self._preflight_calls = None
         for number in list(self._simulators):
             with suppress(KeyboardInterrupt):  # Each solver may report the same Ctrl-C.
                 self._close(number)
@@ -311,9 +311,9 @@ class EnvRunner:
     def _begin_call(self, number: int, call: CallKind) -> None:
         self._call = call
         self._announce(number, call)
-        if self._trial_calls is not None:
-            self._trial_calls[number] += 1
-            seed = self._trial_calls[number] * 1000 + number
+        if self._preflight_calls is not None:
+            self._preflight_calls[number] += 1
+            seed = self._preflight_calls[number] * 1000 + number
             _seed_global_generators(seed)
 
     def _record_crash(self, number: int, error: BaseException, reply: RunnerReply) -> None:

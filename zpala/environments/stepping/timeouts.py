@@ -82,6 +82,6 @@ class RetryState:
             self.retry_at = now + min(FIRST_PAUSE_S * 2**doublings, LONGEST_PAUSE_S)
 
 
-def outage_s(lives: Iterable[RetryState], now: float) -> float:
+def outage_s(retry_states: Iterable[RetryState], now: float) -> float:
     """Returns the seconds for which all simulators have been failing, or 0 if any is not."""
-    return now - max(life.failing_since if life.failures else now for life in lives)
+    return now - max(retry_state.failing_since if retry_state.failures else now for retry_state in retry_states)

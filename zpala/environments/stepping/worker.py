@@ -159,7 +159,7 @@ class _Server:
     def __init__(self, actor: Connection, job: RunnerSpec) -> None:
         self._actor = actor
         self._job = job
-        self._host = EnvRunner(job, self._announce)
+        self._runner = EnvRunner(job, self._announce)
         self._reply = RunnerReply.empty(job)
         self._row: StepRow | None = None
         self._stepping: int | None = None  # the simulator whose step has not been sent yet
@@ -186,7 +186,7 @@ class _Server:
                     self._serve(request)
         finally:
             self._is_closing = True
-            self._host.close()
+            self._runner.close()
             self._actor.close()
 
     def interrupt(self, *_: object) -> None:
@@ -196,13 +196,13 @@ class _Server:
 
     def _serve(self, request: RunnerRequest) -> None:
         self._reply = RunnerReply.empty(self._job)
-        if self._host.format is None:
+        if self._runner.format is None:
             seed_process(request.starts[0].seeds[0])
             self.import_module()
         elif self._row is None:
-            self._row = self._host.format.empty_row(self._job.simulators * self._job.size)
+            self._row = self._runner.format.empty_row(self._job.simulators * self._job.size)
         self._expected = (request.steps[0], CallKind.STEP) if request.steps else None
-        self._host.serve(request, self._row, self._reply)
+        self._runner.serve(request, self._row, self._reply)
         self._send(None)
 
     def _announce(self, simulator: int, call: CallKind) -> None:

@@ -36,28 +36,28 @@ class OwnRollouts(Strategy):
 
     def __init__(
         self,
-        rules: RoundSettings,
+        settings: RoundSettings,
         log: LogId,
         progress: Progress,
         scaling: LearningRateScaling,
         *,
         averages_each_step: bool = False,
     ) -> None:
-        super().__init__(rules, log, rules.columns, progress)
+        super().__init__(settings, log, settings.slots, progress)
         self._scaling = scaling
         self._averages_each_step = averages_each_step
         if averages_each_step:  # Steps that wait for their segment would delay their optimiser steps.
-            self._cut_segments(rules.num_steps if rules.stores_frames else 1, shortest=0)
+            self._cut_segments(settings.num_steps if settings.stores_frames else 1, shortest=0)
 
     def begin_round(self, link: GossipLink) -> float:
         return self._scaling.begin(link)
 
-    def advance(self, work: Sampler, link: GossipLink) -> bool:
+    def advance(self, sampler: Sampler, link: GossipLink) -> bool:
         if self.is_full:
             return True
-        work.start_steps()
-        has_learned = work.learn(min(self.steps.waiting.total(), self.needed), work.time_left)
-        work.finish_steps(0.0 if has_learned else TURN_S)
+        sampler.start_steps()
+        has_learned = sampler.learn(min(self.steps.waiting.total(), self.needed), sampler.time_left)
+        sampler.finish_steps(0.0 if has_learned else TURN_S)
         return False
 
     def stepped(self, link: GossipLink) -> None:
@@ -71,8 +71,8 @@ class OwnRollouts(Strategy):
         self._scaling.end()
         link.updated(0)
 
-    def adopted(self) -> None:
+    def state_loaded(self) -> None:
         self._scaling.restart()
 
-    def run_columns(self, hosts: int) -> int:
-        return hosts * self._columns
+    def run_slots(self, hosts: int) -> int:
+        return hosts * self._slots

@@ -15,10 +15,10 @@ from pydantic import BaseModel
 
 from zpala.gossip.messages import Count, LogId
 
-ALL_COLUMNS = -1
+ALL_SLOTS = -1
 
 Stream = tuple[LogId, int]  # a log and a column, which is one environment or agent
-# For each log, the position of the first new step: of ``ALL_COLUMNS``, and of those that are further.
+# For each log, the position of the first new step: of ``ALL_SLOTS``, and of those that are further.
 Positions = list[tuple[LogId, dict[int, Count]]]
 
 
@@ -47,27 +47,27 @@ class PendingSteps:
         self.streams: Batch = {}
         self.lengths: Counter[LogId] = Counter()
         self.waiting: Counter[LogId] = Counter()  # the number of new steps in each log
-        self._marks: dict[LogId, dict[int, int]] = {}
+        self._offsets: dict[LogId, dict[int, int]] = {}
         self._on_used = on_used
 
     def add(self, log: LogId, length: int, steps: Iterable[tuple[int, LoggedStep]]) -> None:
         """Takes further ``steps`` of ``log`` with their columns, after which it has this ``length``."""
-        for column, step in steps:
-            if step.position >= self.first_new(log, column):
-                self.streams.setdefault((log, column), []).append(step)
+        for slot, step in steps:
+            if step.position >= self.first_pending(log, slot):
+                self.streams.setdefault((log, slot), []).append(step)
                 self.waiting[log] += 1
             else:
-                self._on_used((log, column), [step])
+                self._on_used((log, slot), [step])
         self.lengths[log] = length
 
-    def first_new(self, log: LogId, column: int = ALL_COLUMNS) -> int:
-        """Returns the position before which no step of ``column`` is new."""
-        positions = self._marks.get(log, {})
-        return max(positions.get(ALL_COLUMNS, 0), positions.get(column, 0))
+    def first_pending(self, log: LogId, slot: int = ALL_SLOTS) -> int:
+        """Returns the position before which no step of ``slot`` is new."""
+        positions = self._offsets.get(log, {})
+        return max(positions.get(ALL_SLOTS, 0), positions.get(slot, 0))
 
-    def mark(self, stream: Stream, position: int) -> None:
+    def consume(self, stream: Stream, position: int) -> None:
         """Makes the steps of ``stream`` before ``position`` no longer new."""
-        log, column = stream
+        log, slot = stream
         steps = self.streams.get(stream, [])
         if count := bisect_left(steps, (position,)):
             self._on_used(stream, steps[:count])
@@ -75,30 +75,30 @@ class PendingSteps:
             self.waiting -= Counter({log: count})  # This also removes the logs without new steps.
         if not steps:
             self.streams.pop(stream, None)
-        self._marks.setdefault(log, {})[column] = max(position, self.first_new(log, column))
+        self._offsets.setdefault(log, {})[slot] = max(position, self.first_pending(log, slot))
 
-    def mark_batch(self, batch: Batch) -> None:
+    def consume_batch(self, batch: Batch) -> None:
         for stream, steps in batch.items():
-            self.mark(stream, steps[-1].position + 1)
-        self._marks = dict(self.positions())
+            self.consume(stream, steps[-1].position + 1)
+        self._offsets = dict(self.positions())
 
-    def mark_log(self, log: LogId, length: int) -> None:
+    def consume_log(self, log: LogId, length: int) -> None:
         """Notes that ``log`` has this ``length``, and that none of its steps is new."""
         for stream in [stream for stream in self.streams if stream[0] == log]:
-            self.mark(stream, length)
+            self.consume(stream, length)
         self.lengths[log] = length
-        self._marks[log] = {ALL_COLUMNS: length}
+        self._offsets[log] = {ALL_SLOTS: length}
 
-    def adopt(self, positions: Positions, own: LogId) -> None:
+    def load_offsets(self, positions: Positions, own: LogId) -> None:
         """Takes the marks of another model. Steps that this process has used don't become new again."""
-        own_first = self.first_new(own)
-        self._marks = {log: dict(columns) for log, columns in positions}
+        own_first = self.first_pending(own)
+        self._offsets = {log: dict(slots) for log, slots in positions}
         # No model has learned from steps that this node has yet to make.
-        own_marks = self._marks.pop(own, {})
-        for column, position in (*own_marks.items(), (ALL_COLUMNS, own_first)):
-            self.mark((own, column), min(position, self.lengths[own]))
+        own_offsets = self._offsets.pop(own, {})
+        for slot, position in (*own_offsets.items(), (ALL_SLOTS, own_first)):
+            self.consume((own, slot), min(position, self.lengths[own]))
         for stream in list(self.streams):
-            self.mark(stream, self.first_new(*stream))
+            self.consume(stream, self.first_pending(*stream))
 
     def positions(self) -> Positions:
         """Returns the marks in their shortest form."""
@@ -106,8 +106,8 @@ class PendingSteps:
         for (log, _), steps in self.streams.items():
             firsts[log] = min(firsts[log], steps[0].position)
         logs = []
-        for log, positions in self._marks.items():
-            first = max(self.first_new(log), firsts.get(log, 0) if positions.keys() - {ALL_COLUMNS} else 0)
-            further = {column: position for column, position in positions.items() if position > first}
-            logs.append((log, {ALL_COLUMNS: first, **further}))
+        for log, positions in self._offsets.items():
+            first = max(self.first_pending(log), firsts.get(log, 0) if positions.keys() - {ALL_SLOTS} else 0)
+            further = {slot: position for slot, position in positions.items() if position > first}
+            logs.append((log, {ALL_SLOTS: first, **further}))
         return logs

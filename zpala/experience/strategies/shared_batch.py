@@ -35,22 +35,22 @@ class SharedBatch(SharingStrategy):
     NAME = "a shared batch"
 
     def __init__(
-        self, rules: RoundSettings, log: LogId, columns: int, progress: Progress, clock: Callable[[], float]
+        self, settings: RoundSettings, log: LogId, slots: int, progress: Progress, clock: Callable[[], float]
     ) -> None:
         self.age_max = 0  # A step is too old when the model has learned from this many env_steps since.
         self.too_old = 0  # the number of this node's steps that it has left out
-        self._reused_max = 2 * rules.shortest  # a bound on the reused steps in one piece
+        self._reused_max = 2 * settings.shortest  # a bound on the reused steps in one piece
         self._used: Batch = {}  # the last steps that are no longer new; the stream that got one last comes last
         self._closed = self._closed_at = 0
         self._skipped = 0  # the end of the last round whose update it has left to a neighbour
         self._has_told_of_memory = False
-        super().__init__(rules, log, columns, progress, clock)
+        super().__init__(settings, log, slots, progress, clock)
 
     def _resize(self) -> None:
-        columns = self.run_columns()
+        slots = self.run_slots()
         self.age_max = (math.ceil(self._span() / self.size) - 1 + POLICY_AGE_MAX) * self.size
-        self._cut_segments(max(1, self.size // columns), self.rules.shortest)
-        if columns * self._reused_max > 2 * self.rules.size_max and not self._has_told_of_memory:
+        self._cut_segments(max(1, self.size // slots), self.settings.shortest)
+        if slots * self._reused_max > 2 * self.settings.size_max and not self._has_told_of_memory:
             self._has_told_of_memory = True
             _log.warning("the pieces of so many simulators stay short for lack of memory. Increase run.experience_mb")
 
@@ -112,7 +112,7 @@ class SharedBatch(SharingStrategy):
             log, _ = stream
             if steps[0].version < (oldest := self._oldest_version(log)):
                 too_old = [step for step in steps if step.version < oldest]
-                self.steps.mark(stream, too_old[-1].position + 1)
+                self.steps.consume(stream, too_old[-1].position + 1)
                 self.too_old += len(too_old) if log == self.log else 0
         if self.too_old and not had_old_steps:
             _log.warning(
@@ -123,16 +123,16 @@ class SharedBatch(SharingStrategy):
 
     # ---- reusing steps ---------------------------------------------------------------------------
 
-    def first_needed(self, log: LogId, columns: int) -> int:
-        return super().first_needed(log, columns) - self._reused_max * columns
+    def first_needed(self, log: LogId, slots: int) -> int:
+        return super().first_needed(log, slots) - self._reused_max * slots
 
     def reused_steps(self, batch: Batch) -> Batch | None:
         """Lets a piece span whole rounds, so that every step is learned from equally often."""
-        columns = max(len(batch), self.run_columns())  # The batch may have steps of nodes that are gone.
-        rounds = math.ceil(self.rules.shortest * columns / self.size)
+        slots = max(len(batch), self.run_slots())  # The batch may have steps of nodes that are gone.
+        rounds = math.ceil(self.settings.shortest * slots / self.size)
         if rounds <= 1:
             return None
-        length = min(math.ceil(rounds * self.size / columns), self.rules.num_steps)
+        length = min(math.ceil(rounds * self.size / slots), self.settings.num_steps)
         oldest = self.progress.learned - self.age_max
         reused = {}
         for stream, steps in batch.items():
@@ -144,5 +144,5 @@ class SharedBatch(SharingStrategy):
         """Keeps ``steps`` for later pieces. At the limit of memory, it forgets the stream that has rested longest."""
         if self._reused_max:
             self._used[stream] = (self._used.pop(stream, []) + steps)[-self._reused_max :]
-        if len(self._used) * self._reused_max > 2 * self.rules.size_max:
+        if len(self._used) * self._reused_max > 2 * self.settings.size_max:
             del self._used[next(iter(self._used))]

@@ -25,16 +25,17 @@ class SharedReplay(SharingStrategy):
     NAME = "a shared replay buffer"
 
     def __init__(
-        self, rules: RoundSettings, log: LogId, columns: int, progress: Progress, clock: Callable[[], float]
+        self, settings: RoundSettings, log: LogId, slots: int, progress: Progress, clock: Callable[[], float]
     ) -> None:
-        super().__init__(rules, log, columns, progress, clock)
+        super().__init__(settings, log, slots, progress, clock)
         self._paid_steps = 0  # the env_steps of this round whose optimiser steps have been made
         self._skipped: Batch = {}
         # Its marks tell how far batches have filled the buffer.
         self._buffered = PendingSteps(lambda stream, steps: None)
 
     def join(self, link: GossipLink) -> None:
-        self._buffered.adopt(self.steps.positions(), self.log)  # A checkpoint's buffer may have the earlier steps.
+        # A checkpoint's buffer may have the earlier steps.
+        self._buffered.load_offsets(self.steps.positions(), self.log)
         super().join(link)
 
     def begin_round(self, link: GossipLink) -> float:
@@ -42,13 +43,13 @@ class SharedReplay(SharingStrategy):
         return super().begin_round(link)
 
     def commit(self, batch: Batch | int, link: GossipLink, learning_s: float) -> None:
-        if self.rules.keeps_skipped and not isinstance(batch, int):
+        if self.settings.keeps_skipped and not isinstance(batch, int):
             for stream, steps in batch.items():
-                self._buffered.mark(stream, steps[-1].position + 1)
+                self._buffered.consume(stream, steps[-1].position + 1)
         super().commit(batch, link, learning_s)
 
-    def first_needed(self, log: LogId, columns: int) -> int:
-        return self._buffered.first_new(log) if self.rules.keeps_skipped else super().first_needed(log, columns)
+    def first_needed(self, log: LogId, slots: int) -> int:
+        return self._buffered.first_pending(log) if self.settings.keeps_skipped else super().first_needed(log, slots)
 
     def take_skipped(self) -> Batch:
         skipped = dict(sorted(self._skipped.items()))
@@ -56,37 +57,37 @@ class SharedReplay(SharingStrategy):
         return skipped
 
     def _keep_for_reuse(self, stream: Stream, steps: list[LoggedStep]) -> None:
-        if self.rules.keeps_skipped:
-            first = self._buffered.first_new(*stream)
+        if self.settings.keeps_skipped:
+            first = self._buffered.first_pending(*stream)
             if skipped := [step for step in steps if step.position >= first]:
                 self._skipped.setdefault(stream, []).extend(skipped)
 
     def _resize(self) -> None:
         self.size = self._span()
-        expected = max(1, self.size // self.run_columns())
-        self._cut_segments(expected if self.rules.stores_frames else 1, shortest=0)
+        expected = max(1, self.size // self.run_slots())
+        self._cut_segments(expected if self.settings.stores_frames else 1, shortest=0)
 
     def _count_ready(self) -> int:
-        return super()._count_ready() if self.rules.stores_frames else self.steps.waiting.total()
+        return super()._count_ready() if self.settings.stores_frames else self.steps.waiting.total()
 
     def _owes_learning(self) -> bool:
         return self._paid_steps < self.needed
 
-    def _learn_meanwhile(self, work: Sampler, spare_s: float) -> float:
+    def _learn_meanwhile(self, sampler: Sampler, spare_s: float) -> float:
         """Makes one optimiser step that is due in any case. Further ones delay no simulator."""
         began = self._clock()
 
         def time_left() -> float:
-            return work.time_left() if self._clock() < began + spare_s else 0.0
+            return sampler.time_left() if self._clock() < began + spare_s else 0.0
 
         owed = min(self.ready(), self.needed)
         has_stepped = False
         while self._paid_steps < owed and (not has_stepped or time_left() > 0.0):
             self._paid_steps += 1
-            has_stepped |= work.learn(self._paid_steps, lambda: -math.inf)
+            has_stepped |= sampler.learn(self._paid_steps, lambda: -math.inf)
         self._spend(self._clock() - began)
         if self._paid_steps < owed:
             return 0.0
         if self.ready() <= self.needed:
-            work.learn(self._paid_steps, time_left)
+            sampler.learn(self._paid_steps, time_left)
         return 0.0 if self.is_full else max(0.0, began + spare_s - self._clock())

@@ -17,7 +17,7 @@ from zpala.experience.progress import Progress
 from zpala.experience.strategies.pending_steps import Batch, Stream
 from zpala.experience.strategies.strategy import TURN_S, GossipLink, RoundSettings, Sampler, Strategy
 from zpala.gossip.events import ClusterView
-from zpala.gossip.log_replication import NEWS_INTERVAL_S
+from zpala.gossip.log_replication import DIGEST_INTERVAL_S
 from zpala.gossip.messages import LogId, RoundStatus
 
 # Simulators pause when no model has learned from this many rounds of steps. A node that is as far
@@ -43,9 +43,9 @@ class SharingStrategy(Strategy):
     SHARES_STEPS = True
 
     def __init__(
-        self, rules: RoundSettings, log: LogId, columns: int, progress: Progress, clock: Callable[[], float]
+        self, settings: RoundSettings, log: LogId, slots: int, progress: Progress, clock: Callable[[], float]
     ) -> None:
-        super().__init__(rules, log, columns, progress)
+        super().__init__(settings, log, slots, progress)
         self._clock = clock
         self._view = ClusterView()
         self._peers: dict[LogId, RoundStatus] = {}  # the live nodes, by the logs that they write
@@ -77,35 +77,37 @@ class SharingStrategy(Strategy):
     def begin_round(self, link: GossipLink) -> float:
         return 1.0  # Every node makes the update of one machine.
 
-    def advance(self, work: Sampler, link: GossipLink) -> bool:
-        self.see(link.view)  # Peers may have come or gone during the last update.
+    def advance(self, sampler: Sampler, link: GossipLink) -> bool:
+        self.set_view(link.view)  # Peers may have come or gone during the last update.
         decision = self.decide()
         if decision is RoundAction.UPDATE and not self._owes_learning():
-            self.attend(link)  # The peers may wait for this node to close the round.
+            self.poll(link)  # The peers may wait for this node to close the round.
             link.keep_state()
             return True
         if may_step := self.may_step():
-            work.start_steps()
+            sampler.start_steps()
         wait_s = TURN_S if may_step else 0.0
         if not self.follows and decision is not RoundAction.COPY:
-            wait_s = self._learn_meanwhile(work, wait_s)
-        work.finish_steps(wait_s)
-        self.attend(link)
+            wait_s = self._learn_meanwhile(sampler, wait_s)
+        sampler.finish_steps(wait_s)
+        self.poll(link)
         if decision is RoundAction.COPY:
             self._ask_for_state(link)
         is_idle = not may_step and decision is not RoundAction.UPDATE
-        link.listen(NEWS_INTERVAL_S if is_idle else 0.0)
-        self.see(link.view)
+        link.listen(DIGEST_INTERVAL_S if is_idle else 0.0)
+        self.set_view(link.view)
         return False
 
     def stepped(self, link: GossipLink) -> None:
         self._has_stepped = True
 
-    def attend(self, link: GossipLink) -> None:
-        super().attend(link)
+    def poll(self, link: GossipLink) -> None:
+        super().poll(link)
         now = self._clock()
         is_overdue = now >= self._offer_at
-        if (is_overdue or link.view.live or link.view.joining) and (own_round := self.news(is_overdue)) is not None:
+        if (is_overdue or link.view.live or link.view.joining) and (
+            own_round := self.take_announcement(is_overdue)
+        ) is not None:
             link.offer(own_round)
             self._offer_at = now + OFFER_INTERVAL_S
 
@@ -120,17 +122,17 @@ class SharingStrategy(Strategy):
 
     def try_to_finish(self, link: GossipLink) -> bool:
         """Offers the last steps, and copies a model that is ahead, because this one would pull it back."""
-        self._finish_at = min(self._finish_at, self._clock() + self.rules.wait_s)
+        self._finish_at = min(self._finish_at, self._clock() + self.settings.wait_s)
         self._offer_at = -math.inf
-        self.attend(link)
-        self.see(link.view)
+        self.poll(link)
+        self.set_view(link.view)
         if not self._is_overtaken or self._clock() >= self._finish_at:
             return True
         self._ask_for_state(link)
-        link.listen(NEWS_INTERVAL_S)
+        link.listen(DIGEST_INTERVAL_S)
         return False
 
-    def adopted(self) -> None:
+    def state_loaded(self) -> None:
         now = self._clock()
         if 2 * self._learning_s > now - self._measured_since:  # Learning has taken most of the time.
             self.follows = True
@@ -145,17 +147,17 @@ class SharingStrategy(Strategy):
         super().count(view)
         self.progress.cluster_env_steps = max(self.progress.cluster_env_steps, self.progress.learned)
 
-    def run_columns(self, hosts: int = 0) -> int:
-        return self._columns + sum(peer.columns for peer in self._peers.values())
+    def run_slots(self, hosts: int = 0) -> int:
+        return self._slots + sum(peer.slots for peer in self._peers.values())
 
-    def agreement(self, agents: int) -> str:
+    def config_fingerprint(self, agents: int) -> str:
         return (
-            f"{self.rules.columns // agents} x {self.rules.num_steps} steps (num_envs x num_steps; "
+            f"{self.settings.slots // agents} x {self.settings.num_steps} steps (num_envs x num_steps; "
             "node.num_envs sets a node's own number of environments)"
         )
 
-    def first_needed(self, log: LogId, columns: int) -> int:
-        return self.steps.first_new(log)
+    def first_needed(self, log: LogId, slots: int) -> int:
+        return self.steps.first_pending(log)
 
     @property
     def needed(self) -> int:
@@ -164,7 +166,7 @@ class SharingStrategy(Strategy):
 
     # ---- decisions -------------------------------------------------------------------------------
 
-    def see(self, view: ClusterView) -> None:
+    def set_view(self, view: ClusterView) -> None:
         """Takes the protocol's newest view of the other nodes."""
         if view is not self._view:
             self._view = view
@@ -182,7 +184,7 @@ class SharingStrategy(Strategy):
         if not is_behind and (self.follows or not is_full):
             self._patient_until = math.inf
             return RoundAction.WAIT
-        self._patient_until = min(self._patient_until, now + self.rules.wait_s)
+        self._patient_until = min(self._patient_until, now + self.settings.wait_s)
         if is_full and now >= self._patient_until:
             self.follows = False
             return RoundAction.UPDATE
@@ -194,21 +196,21 @@ class SharingStrategy(Strategy):
         """Returns whether the simulators may make another step. Slow ones always may, unless learning is the limit."""
         now = self._clock()
         # A neighbour has learned from some of the new steps. They still take memory until its state arrives.
-        learned_elsewhere = min(max(0, self.lead), 2 * self.rules.size_max)
+        learned_elsewhere = min(max(0, self.lead), 2 * self.settings.size_max)
         if self.ready(at_least=self.size) - learned_elsewhere >= BACKLOG_ROUNDS * self.size:
             self._paused_at = min(self._paused_at, now)
             return False
         self._paused_at = math.inf
         length = self.steps.lengths[self.log]
         if now >= self._window_ends_at:
-            self._window_ends_at = now + 2 * self._view.round_trip_s + NEWS_INTERVAL_S
+            self._window_ends_at = now + 2 * self._view.round_trip_s + DIGEST_INTERVAL_S
             self._length_before_window = length
         # A node makes at most its share of half a batch before the others can have heard of it. A
         # joining peer counts: it could never catch up with a node that runs at full speed.
-        allowance = self.size * self._columns / (2 * self.run_columns())
+        allowance = self.size * self._slots / (2 * self.run_slots())
         return not (self._view.live or self._view.joining) or length - self._length_before_window < allowance
 
-    def news(self, is_overdue: bool = False) -> RoundStatus | None:
+    def take_announcement(self, is_overdue: bool = False) -> RoundStatus | None:
         """Returns this node's round if the peers need that or its new steps now, and notes that they have both.
 
         Together, the nodes keep less than half of the missing steps to themselves. So there are few
@@ -241,11 +243,11 @@ class SharingStrategy(Strategy):
         return (self.progress.learned + self.size // 2) // self.size * self.size + self.size
 
     def _span(self) -> int:
-        """Returns the env_steps of a batch, or more if only then every simulator has made ``rules.shortest``."""
-        rules = self.rules
-        batch = rules.num_steps * rules.columns
-        columns = self.run_columns()
-        return max(batch, min(rules.shortest * columns, rules.size_max)) if columns > rules.columns else batch
+        """Returns the env_steps of a batch, or more if only then every simulator has made ``settings.shortest``."""
+        settings = self.settings
+        batch = settings.num_steps * settings.slots
+        slots = self.run_slots()
+        return max(batch, min(settings.shortest * slots, settings.size_max)) if slots > settings.slots else batch
 
     def _may_wait(self, stream: Stream) -> bool:
         log, _ = stream
@@ -255,7 +257,7 @@ class SharingStrategy(Strategy):
 
     def _ask_for_state(self, link: GossipLink) -> None:
         if (now := self._clock()) >= self._copy_at:
-            self._copy_at = now + NEWS_INTERVAL_S
+            self._copy_at = now + DIGEST_INTERVAL_S
             link.copy_leader()
 
     def _spend(self, learning_s: float) -> None:
@@ -281,7 +283,7 @@ class SharingStrategy(Strategy):
         """Adapts the rounds and the segments to the live nodes."""
 
     def _own_round(self) -> RoundStatus:
-        return RoundStatus(self.log.number, self._columns, self.progress.learned, self.size)
+        return RoundStatus(self.log.number, self._slots, self.progress.learned, self.size)
 
     def _is_behind(self) -> bool:
         return self.lead >= BACKLOG_ROUNDS * self.size or (self._is_overtaken and self.follows)
@@ -294,6 +296,6 @@ class SharingStrategy(Strategy):
         """Returns whether ``_learn_meanwhile`` has more to do before this round ends."""
         return False
 
-    def _learn_meanwhile(self, work: Sampler, spare_s: float) -> float:
+    def _learn_meanwhile(self, sampler: Sampler, spare_s: float) -> float:
         """Lets the algorithm use up to ``spare_s`` seconds, and returns the rest of them."""
         return spare_s

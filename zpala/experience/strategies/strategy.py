@@ -2,13 +2,13 @@
 
 A *round* is the time in which the steps of one update come together. The training loop calls a way like this:
 
-    way.join(link)
+    strategy.join(link)
     while the run goes on:
-        factor = way.begin_round(link)
-        while not way.advance(work, link): ...    # In lock step, the collector fills a rollout by itself.
-        learn from way.batch(), with ``factor`` times the learning rate; after each optimiser step, way.stepped(link)
-        way.commit(batch, link, learning_s)
-    while not way.try_to_finish(link): ...
+        factor = strategy.begin_round(link)
+        while not strategy.advance(sampler, link): ...    # In lock step, the collector fills a rollout by itself.
+        learn from strategy.batch(), with ``factor`` times the learning rate; after each optimiser step,
+        strategy.stepped(link) strategy.commit(batch, link, learning_s)
+    while not strategy.try_to_finish(link): ...
 
 A simulator's steps enter a batch in *segments* of a fixed length. A batch that took all finished
 steps would mostly end while an environment is in a slow step. The rewards of slow steps would then be
@@ -42,7 +42,7 @@ class RoundSettings:
     """The settings from which a way derives its rounds."""
 
     num_steps: int  # the rows of a batch
-    columns: int  # its columns: the run's if the nodes share their steps, and otherwise this node's
+    slots: int  # its columns: the run's if the nodes share their steps, and otherwise this node's
     shortest: int = 0  # the fewest consecutive steps of a simulator in a batch; see ``Algorithm.shortest_rollout``
     stores_frames: bool = False  # Such a replay buffer needs consecutive steps, to store their shared frames once.
     keeps_skipped: bool = False  # Such a replay buffer also takes the steps of ``Strategy.take_skipped``.
@@ -99,22 +99,22 @@ class GossipLink(Protocol):
 
 
 class Strategy(ABC):
-    """Decides when the node that writes ``log`` with ``columns`` updates, and from which steps."""
+    """Decides when the node that writes ``log`` with ``slots`` updates, and from which steps."""
 
     NAME: ClassVar[str]
     SHARES_STEPS: ClassVar[bool] = False
 
-    def __init__(self, rules: RoundSettings, log: LogId, columns: int, progress: Progress) -> None:
-        self.rules = rules
+    def __init__(self, settings: RoundSettings, log: LogId, slots: int, progress: Progress) -> None:
+        self.settings = settings
         self.log = log
         self.progress = progress
         self.steps = PendingSteps(self._keep_for_reuse)
-        self.size = rules.num_steps * rules.columns  # the env_steps of a round
+        self.size = settings.num_steps * settings.slots  # the env_steps of a round
         self.follows = False  # whether this node learns too slowly, and so only copies the models of peers
-        self._columns = columns
+        self._slots = slots
         self._resting: set[int] = set()  # this node's columns that made no step when they last could
         self._ready: int | None = None  # ``ready`` keeps its result until something changes.
-        self._cut_segments(rules.num_steps, rules.shortest)
+        self._cut_segments(settings.num_steps, settings.shortest)
 
     # ---- for the training loop -------------------------------------------------------------------
 
@@ -126,23 +126,23 @@ class Strategy(ABC):
         """Returns the factor on this round's learning rate."""
 
     @abstractmethod
-    def advance(self, work: Sampler, link: GossipLink) -> bool:
+    def advance(self, sampler: Sampler, link: GossipLink) -> bool:
         """Returns True if it is time to learn from ``batch()``, and otherwise works towards that for a moment."""
 
     def stepped(self, link: GossipLink) -> None:  # noqa: B027 - optional
         """Follows an optimiser step."""
 
-    def attend(self, link: GossipLink) -> None:
+    def poll(self, link: GossipLink) -> None:
         """Counts the progress of all nodes, and tells the peers what they need now. Call it often."""
         self.count(link.view)
 
     def commit(self, batch: Batch | int, link: GossipLink, learning_s: float) -> None:
         """Records an update from ``batch``, or from this number of env_steps of a rollout in lock step."""
         if isinstance(batch, int):
-            self.steps.mark_log(self.log, self.steps.first_new(self.log) + batch)
+            self.steps.consume_log(self.log, self.steps.first_pending(self.log) + batch)
             self.progress.learned += batch
         else:
-            self.steps.mark_batch(batch)
+            self.steps.consume_batch(batch)
             self.progress.learned += sum(map(len, batch.values()))
         self.progress.updates += 1
         self._count_own_steps()
@@ -154,36 +154,36 @@ class Strategy(ABC):
 
     # ---- the state -------------------------------------------------------------------------------
 
-    def marks(self) -> dict[str, Any]:
+    def offsets(self) -> dict[str, Any]:
         """Returns the ``ConsumerOffsets`` as JSON."""
         return {"learned": self.progress.learned, "logs": self.steps.positions()}
 
-    def load_marks(self, saved: object) -> None:
-        marks = ConsumerOffsets.model_validate(saved)
+    def load_offsets(self, saved: object) -> None:
+        offsets = ConsumerOffsets.model_validate(saved)
         # Once this process has begun, the peers rely on a version that never falls.
-        self.progress.learned = max(self.progress.learned if self.steps.lengths else 0, min(marks.learned, STEPS_MAX))
-        self.steps.adopt(marks.logs, self.log)
+        self.progress.learned = max(self.progress.learned if self.steps.lengths else 0, min(offsets.learned, STEPS_MAX))
+        self.steps.load_offsets(offsets.logs, self.log)
         self._count_own_steps()
 
     @abstractmethod
-    def adopted(self) -> None:
+    def state_loaded(self) -> None:
         """Forgets the measurements of a model that another one has replaced."""
 
     def count(self, view: ClusterView) -> None:
         self.progress.cluster_env_steps = view.other_env_steps + self.progress.env_steps
 
     @abstractmethod
-    def run_columns(self, hosts: int) -> int:
+    def run_slots(self, hosts: int) -> int:
         """Estimates the columns of all nodes, of which ``hosts`` are listed."""
 
-    def agreement(self, agents: int) -> str:
+    def config_fingerprint(self, agents: int) -> str:
         """Describes the rounds as far as all nodes must agree on them. An environment has ``agents`` columns."""
         return self.NAME
 
     # ---- steps and batches -----------------------------------------------------------------------
 
-    def first_needed(self, log: LogId, columns: int) -> int:
-        """Returns the position from which ``add`` needs the steps of another process, which has ``columns``."""
+    def first_needed(self, log: LogId, slots: int) -> int:
+        """Returns the position from which ``add`` needs the steps of another process, which has ``slots``."""
         return STEPS_MAX
 
     def add(self, log: LogId, length: int, steps: Iterable[tuple[int, LoggedStep]] = ()) -> None:
@@ -198,7 +198,7 @@ class Strategy(ABC):
 
     def skip_own(self) -> None:
         """Leaves this node's new steps out of all rounds, before it returns to lock step."""
-        self.steps.mark_log(self.log, self.steps.lengths[self.log])
+        self.steps.consume_log(self.log, self.steps.lengths[self.log])
         self._count_own_steps()
 
     @property
@@ -223,15 +223,15 @@ class Strategy(ABC):
         room = self.needed
         segments = []
         for stream, steps in self.steps.streams.items():
-            log, column = stream
+            log, slot = stream
             closed_at = self._closed_length(log)
             ends = self._segment_ends(stream)[:room]
             for start, stop in zip([0, *ends], ends, strict=False):
                 last = steps[stop - 1]
-                segments.append((last.position >= closed_at, last.version, log, last.position, column, stop - start))
+                segments.append((last.position >= closed_at, last.version, log, last.position, slot, stop - start))
         counts: Counter[Stream] = Counter()
-        for _, _, log, _, column, count in sorted(segments):
-            counts[log, column] += min(count, room)
+        for _, _, log, _, slot, count in sorted(segments):
+            counts[log, slot] += min(count, room)
             room -= min(count, room)
         return {stream: self.steps.streams[stream][:count] for stream, count in sorted(counts.items()) if count}
 
@@ -272,8 +272,8 @@ class Strategy(ABC):
 
     def _may_wait(self, stream: Stream) -> bool:
         """Returns whether the steps of ``stream`` may wait for the rest of their segment."""
-        _, column = stream
-        return column not in self._resting
+        _, slot = stream
+        return slot not in self._resting
 
     def _closed_length(self, log: LogId) -> float:
         """Returns the length up to which the steps of ``log`` are meant for this round."""

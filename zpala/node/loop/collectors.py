@@ -50,10 +50,10 @@ class Collector(Protocol):
         """Logs the steps that have finished while the node was stopping."""
 
 
-def new_rollout(algorithm: Algorithm, spec: EnvironmentSpec, rows: int, columns: int) -> Rollout:
+def new_rollout(algorithm: Algorithm, spec: EnvironmentSpec, rows: int, slots: int) -> Rollout:
     device = algorithm.device
     is_pinned = device.type == "cuda"
-    return Rollout(spec, rows, columns, pinned=is_pinned, extra=algorithm.per_step(), device=device)
+    return Rollout(spec, rows, slots, pinned=is_pinned, extra=algorithm.per_step(), device=device)
 
 
 class _Stepping:
@@ -61,14 +61,14 @@ class _Stepping:
 
     pool: Pool
 
-    def __init__(self, updates: Updater, log: ExperienceLog, rows: int, columns: int) -> None:
+    def __init__(self, updates: Updater, log: ExperienceLog, rows: int, slots: int) -> None:
         self.algorithm = updates.algorithm
         self.report = updates.report
         self.learn = updates.learn_meanwhile
         self.log = log
-        self.progress = log.way.progress
-        self.buffer = new_rollout(self.algorithm, log.format.spec, rows, columns)  # The pool writes into it.
-        environments = columns // log.format.spec.agents
+        self.progress = log.strategy.progress
+        self.buffer = new_rollout(self.algorithm, log.format.spec, rows, slots)  # The pool writes into it.
+        environments = slots // log.format.spec.agents
         self.order = EpisodeOrder(environments)
         self._stamps = np.zeros((rows, environments, len(STAMP)), np.int64)
 
@@ -82,10 +82,10 @@ class _Stepping:
     def release_episodes(self) -> None:
         self.report.ended += self.order.restart()
 
-    def _stamp(self, t: int, columns: slice) -> None:
-        """Notes the identity of the steps that ``columns`` are about to make in row ``t``."""
+    def _stamp(self, t: int, slots: slice) -> None:
+        """Notes the identity of the steps that ``slots`` are about to make in row ``t``."""
         agents = self.buffer.spec.agents
-        environments = slice(columns.start // agents, columns.stop // agents)
+        environments = slice(slots.start // agents, slots.stop // agents)
         self._stamps[t, environments, :-1] = self.pool.positions[environments]
         self._stamps[t, environments, -1] = self.progress.learned
 
@@ -101,13 +101,13 @@ class LockStepCollector(_Stepping):
     next.
     """
 
-    def __init__(self, updates: Updater, log: ExperienceLog, columns: int) -> None:
-        super().__init__(updates, log, log.way.rules.num_steps, columns)
+    def __init__(self, updates: Updater, log: ExperienceLog, slots: int) -> None:
+        super().__init__(updates, log, log.strategy.settings.num_steps, slots)
         self._valid_share = 1.0  # the share of the last rollout's cells that were env_steps
         self._finished_rows = 0  # the rows of the current rollout in which all environments have stepped
         self._logged_rows = 0
         self._log_at = 0.0
-        self._last_row = np.arange(-columns, 0)  # the predecessors of a rollout's first steps
+        self._last_row = np.arange(-slots, 0)  # the predecessors of a rollout's first steps
         self._is_first = True  # The algorithm's last rollout may have had other columns.
 
     def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, int]:
@@ -176,8 +176,8 @@ class LockStepCollector(_Stepping):
         """Gives the log the finished rows that it lacks."""
         first = self._logged_rows
         if self.log.is_kept and first < self._finished_rows:
-            rows, columns = self.buffer.arrays()["valid"][first : self._finished_rows].nonzero()
-            self.log.append(self.log.format.records(self.buffer, self._stamps, first + rows, columns), is_new=False)
+            rows, slots = self.buffer.arrays()["valid"][first : self._finished_rows].nonzero()
+            self.log.append(self.log.format.records(self.buffer, self._stamps, first + rows, slots), is_new=False)
             self._logged_rows = self._finished_rows
             self._log_at = time.monotonic() + LOG_INTERVAL_S
 
@@ -189,9 +189,9 @@ class AsyncCollector(_Stepping):
     are under way continue during the update.
     """
 
-    def __init__(self, updates: Updater, log: ExperienceLog, columns: int) -> None:
-        super().__init__(updates, log, 1, columns)  # The one row has the steps in progress.
-        self.rollout = new_rollout(self.algorithm, log.format.spec, log.way.rules.num_steps, columns)
+    def __init__(self, updates: Updater, log: ExperienceLog, slots: int) -> None:
+        super().__init__(updates, log, 1, slots)  # The one row has the steps in progress.
+        self.rollout = new_rollout(self.algorithm, log.format.spec, log.strategy.settings.num_steps, slots)
         self._learned_steps = 0
 
     def attach(self, pool: Pool) -> Tensor:
@@ -199,13 +199,13 @@ class AsyncCollector(_Stepping):
         return super().attach(pool)
 
     def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch]:
-        way = self.log.way
-        while not way.advance(self, link):
+        strategy = self.log.strategy
+        while not strategy.advance(self, link):
             self.store_skipped_steps()
             meanwhile()
         self.store_skipped_steps()
         with self.report.timed("env_step"):
-            batch = way.batch()
+            batch = strategy.batch()
             self.rollout = self.log.pack(batch, self._rollout_for)
         self._report_batch(batch)
         return self.rollout, batch
@@ -214,7 +214,7 @@ class AsyncCollector(_Stepping):
         self._log_steps(self.pool.take_last_steps())
 
     def store_skipped_steps(self) -> None:
-        if isinstance(self.algorithm, OffPolicy) and (skipped := self.log.way.take_skipped()):
+        if isinstance(self.algorithm, OffPolicy) and (skipped := self.log.strategy.take_skipped()):
             self.algorithm.add_to_replay(self.log.pack(skipped, self._rollout_for))
 
     def start_steps(self) -> None:
@@ -227,14 +227,14 @@ class AsyncCollector(_Stepping):
             ready = self.pool.recv(wait_s)
             self._record(ready.episodes)
             self._log_steps(ready.groups)
-        self.progress.open_env_steps = self.log.way.steps.waiting[self.log.way.log]
+        self.progress.open_env_steps = self.log.strategy.steps.waiting[self.log.strategy.log]
 
     def time_left(self) -> float:
         return self.pool.time_left()
 
     def _report_batch(self, batch: Batch) -> None:
         learned = self.progress.learned
-        size = self.log.way.size
+        size = self.log.strategy.size
         versions = np.array([step.version for steps in batch.values() for step in steps])
         ages = np.ceil(np.maximum(0, learned - versions) / size)
         newest = {log: max(0, learned - steps[-1].version) for (log, _), steps in batch.items()}
@@ -250,19 +250,19 @@ class AsyncCollector(_Stepping):
             "batch/policy_age_max": int(ages.max()),
         }
 
-    def _rollout_for(self, rows: int, columns: int) -> Rollout:
-        if self.rollout.valid.shape == (rows, columns):
+    def _rollout_for(self, rows: int, slots: int) -> Rollout:
+        if self.rollout.valid.shape == (rows, slots):
             return self.rollout
-        return new_rollout(self.algorithm, self.buffer.spec, rows, columns)
+        return new_rollout(self.algorithm, self.buffer.spec, rows, slots)
 
     def _log_steps(self, groups: Sequence[ActorGroup]) -> None:
         valid = self.buffer.arrays()["valid"][0]
         finished = [n for group in groups for n in range(group.columns.start, group.columns.stop)]
-        columns = [n for n in finished if valid[n]]
-        self.log.way.rest(columns, (n for n in finished if not valid[n]))
-        if columns:
-            rows = np.zeros(len(columns), np.int64)
-            self.log.append(self.log.format.records(self.buffer, self._stamps, rows, np.array(columns)), is_new=True)
+        slots = [n for n in finished if valid[n]]
+        self.log.strategy.rest(slots, (n for n in finished if not valid[n]))
+        if slots:
+            rows = np.zeros(len(slots), np.int64)
+            self.log.append(self.log.format.records(self.buffer, self._stamps, rows, np.array(slots)), is_new=True)
 
     def _step(self, idle: Sequence[ActorGroup]) -> None:
         """Chooses actions for the ``idle`` groups, and sends them.
@@ -300,9 +300,9 @@ class HybridCollector:
     With fast environments, ``AsyncCollector`` alone would make the usual run on one machine slower.
     """
 
-    def __init__(self, updates: Updater, log: ExperienceLog, columns: int) -> None:
-        self._arguments = updates, log, columns
-        self._way = log.way
+    def __init__(self, updates: Updater, log: ExperienceLog, slots: int) -> None:
+        self._arguments = updates, log, slots
+        self._strategy = log.strategy
         self._current: LockStepCollector | AsyncCollector = LockStepCollector(*self._arguments)
 
     def attach(self, pool: Pool) -> Tensor:
@@ -326,15 +326,15 @@ class HybridCollector:
             return False
         # The few steps that are left from a batch of the log are given up only if they were cheap.
         is_fast = self._current.pool.groups[0].step_s < FAST_STEP_S
-        waiting = self._way.steps.waiting
-        return not waiting or (is_fast and waiting.keys() == {self._way.log})
+        waiting = self._strategy.steps.waiting
+        return not waiting or (is_fast and waiting.keys() == {self._strategy.log})
 
     def _hand_over(self, successor: LockStepCollector | AsyncCollector) -> None:
         current = self._current
         if isinstance(current, AsyncCollector):
             while not current.pool.has_stepped(current.pool.groups):
                 current.finish_steps(POLL_INTERVAL_S)
-            self._way.skip_own()
+            self._strategy.skip_own()
             current.store_skipped_steps()
         successor.attach(current.pool)
         successor.order = current.order

@@ -31,8 +31,8 @@ class Learner:
         self._link = link
         self._collector = collector
         self._updates = updates
-        self._way = link.way
-        self._progress = link.way.progress
+        self._strategy = link.strategy
+        self._progress = link.strategy.progress
         self._report_work = report_work
         self._adoptions = 0  # the number of peers' models that this node had copied when the round began
         self._serve_at = math.inf
@@ -59,7 +59,7 @@ class Learner:
                         continue
                 self._report_work()
                 is_stopped = after_round()
-        while not self._way.try_to_finish(self._link):
+        while not self._strategy.try_to_finish(self._link):
             pass  # Each attempt waits for the peers, and the way gives up after ``gossip.exchange_timeout_s``.
         if self._progress.env_steps:  # A slow node may not have ended a single round.
             self._progress.open_env_steps = 0
@@ -68,11 +68,11 @@ class Learner:
 
     def _collect_and_learn(self) -> None:
         self._serve_at = time.monotonic() + LONG_UPDATE_S
-        self._adoptions = self._link.connection.adoptions
-        self._updates.begin(lr_factor=self._way.begin_round(self._link))
+        self._adoptions = self._link.connection.state_loads
+        self._updates.begin(lr_factor=self._strategy.begin_round(self._link))
         rollout, batch = self._collector.collect(self._link, self._while_collecting)
         learning_s = self._updates.learn(rollout)
-        self._way.commit(batch, self._link, learning_s)
+        self._strategy.commit(batch, self._link, learning_s)
 
     def _reason_to_end(self, is_stopped: bool) -> EndReason | None:
         if reason := self._link.view.finish_reason:
@@ -83,11 +83,11 @@ class Learner:
 
     def _while_collecting(self) -> None:
         self._serve_if_due()
-        if self._link.view.finish_reason or self._link.connection.adoptions > self._adoptions:
+        if self._link.view.finish_reason or self._link.connection.state_loads > self._adoptions:
             raise _RoundAbandonedError
 
     def _after_optimizer_step(self) -> None:
-        self._way.stepped(self._link)
+        self._strategy.stepped(self._link)
         self._serve_if_due()
 
     def _serve_if_due(self) -> None:

@@ -18,7 +18,7 @@ class PeerLink:
 
     def __init__(self, connection: Connection, log: ExperienceLog, updates: Updater) -> None:
         self.connection = connection
-        self.way = log.way
+        self.strategy = log.strategy
         self.applied = connection.applied
         self.offer = connection.report_round
         self.copy_leader = connection.copy_leader
@@ -35,13 +35,13 @@ class PeerLink:
     def average_between_updates(self) -> None:
         """Averages with peers. After ``gossip.max_staleness`` updates without their parameters, it waits for one."""
         with self._report.timed("gossip"):
-            self.way.attend(self)
-            self._report.averaged(staleness=self.connection.boundary(self._refresh()))
-        self.way.count(self.view)
+            self.strategy.poll(self)
+            self._report.averaged(staleness=self.connection.sync(self._refresh()))
+        self.strategy.count(self.view)
 
     def serve(self) -> None:
-        self.connection.serve(self._refresh(), self.way.progress.open_env_steps)
-        self.way.attend(self)
+        self.connection.serve(self._refresh(), self.strategy.progress.open_env_steps)
+        self.strategy.poll(self)
 
     def drain(self, reason: str) -> None:
         self.connection.drain(reason, self._refresh(), DRAIN_S + 5.0)
@@ -51,10 +51,10 @@ class PeerLink:
 
     def listen(self, wait_s: float) -> None:
         with self._report.timed("gossip"):
-            self.connection.attend(self._told, wait_s)
+            self.connection.poll(self._told, wait_s)
             if self._log.has_room and self.connection.confirm_steps():
                 self._log.receive()
-        self.way.count(self.view)
+        self.strategy.count(self.view)
 
     def catch_up(self) -> None:
         with waiting_for("the steps of the other nodes"):
@@ -65,8 +65,8 @@ class PeerLink:
         self.connection.updated(self._updates.algorithm.optimizer.steps, version)
 
     def _refresh(self) -> messages.ProcessProgress:
-        progress = self.way.progress
+        progress = self.strategy.progress
         episodes = self._report.episode_means(self.view.return_share)
-        learns = not (self._updates.lacks_steps or self.way.follows)
+        learns = not (self._updates.lacks_steps or self.strategy.follows)
         self._told = messages.ProcessProgress(progress.updates, progress.env_steps, episodes, learns)
         return self._told

@@ -36,7 +36,7 @@ def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: i
     workers = config.environment.worker_count
     if not scales_with_nodes(config) or getattr(config.algorithm, "scale_with_nodes", None) == "lr":
         return num_envs
-    if not find_algorithm(config.algorithm.name).NEEDS.one_step:
+    if not find_algorithm(config.algorithm.name).CAPABILITIES.one_step:
         return num_envs
     # With fast environments and a small network, fewer environments hardly shorten an update.
     if not (workers or spec.images):
@@ -103,7 +103,7 @@ class NodeCountScaling:
         if factor is None or self._algorithm.optimizer.steps == self._steps_at_begin:
             return
         factor.updated(self._live_nodes)
-        if self._algorithm.NEEDS.one_step:
+        if self._algorithm.CAPABILITIES.one_step:
             self._algorithm.max_grad_norm.fill_(factor.nodes * self._algorithm.settings.max_grad_norm)
         if self._sample_at_begin is not None:
             step = self._sample_at_begin.sub_(self._sample)

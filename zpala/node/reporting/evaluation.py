@@ -45,7 +45,7 @@ from zpala.runs.checkpoints import (
     evaluated_score,
 )
 from zpala.runs.directory import EVALUATION_LOG, NodeDirectory, write_atomically
-from zpala.runs.manifest import Manifest, digest, newest_record
+from zpala.runs.manifest import Manifest, digest, newest_manifest
 from zpala.runs.metrics_log import (
     CONTROLLER_METRICS,
     EVAL,
@@ -107,7 +107,7 @@ class Evaluator:
     def __init__(
         self,
         config: Config,
-        record: Manifest,
+        manifest: Manifest,
         directory: NodeDirectory,
         rank: int,
         folder: CheckpointFolder,
@@ -140,12 +140,12 @@ class Evaluator:
         self._stopped = False
         self._results: deque[Row] = deque()
         self._history = EvaluationHistory()
-        self._history_key = digest([record.evaluation_task, run.best_by])
+        self._history_key = digest([manifest.evaluation_task, run.best_by])
         self._path = directory.path
         # The best model's record may have an earlier controller.
         self._overrides: dict[str, object] = {"environment.controller": settings.controller}
         self._overrides |= {f"environment.args.{name}": value for name, value in run.eval_args.items()}
-        self._baseline_key = _baseline_key(record)
+        self._baseline_key = _baseline_key(manifest)
         self.baseline: Row = {}  # the controller's metrics, when they are known
         self._lacks_baseline = settings.controller is not None
 
@@ -499,20 +499,20 @@ def _stored_verdict(nodes: Path, best: Path) -> BestModelComparison | None:
     for file in nodes.glob(f"*/{VERDICT_FILE}"):
         with suppress(OSError, ValueError, RunDirectoryError):
             verdict = BestModelComparison.model_validate_json(file.read_bytes())
-            record = newest_record(file.parent)
-            if record and (verdict.key, verdict.env_steps) == (_baseline_key(record), cluster_env_steps_of(best)):
+            manifest = newest_manifest(file.parent)
+            if manifest and (verdict.key, verdict.env_steps) == (_baseline_key(manifest), cluster_env_steps_of(best)):
                 return verdict
     return None
 
 
-def _baseline_key(record: Manifest) -> str:
-    controller = record.learning().get("environment.controller")
+def _baseline_key(manifest: Manifest) -> str:
+    controller = manifest.learning().get("environment.controller")
     evaluations = (
-        record.settings["run.eval_episodes"],
-        bool(record.settings["run.eval_every"]),
-        record.settings["run.best_by"],
+        manifest.settings["run.eval_episodes"],
+        bool(manifest.settings["run.eval_every"]),
+        manifest.settings["run.best_by"],
     )
-    return digest([record.evaluation_task, controller, record.checksums(), evaluations])
+    return digest([manifest.evaluation_task, controller, manifest.checksums(), evaluations])
 
 
 def _row(score: Mapping[str, Any]) -> Row:

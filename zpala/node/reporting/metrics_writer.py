@@ -63,7 +63,7 @@ class MetricsWriter:
         cluster_env_steps = progress.cluster_env_steps + int(own["env_steps"]) - progress.node_env_steps
         gossip = gossip_row(self.connection, self.report.elapsed_s(time.monotonic()), cluster_env_steps)
         if self.log.is_kept:
-            own["experience/env_steps"] = self.log.way.steps.lengths.total() + self.log.backlog.total()
+            own["experience/env_steps"] = self.log.strategy.steps.lengths.total() + self.log.backlog.total()
         if "charts/episodic_length" in own:
             self._follow_simulators()
             span = self.episode_budget.span(float(own["charts/episodic_length"]), cluster_env_steps)
@@ -88,5 +88,5 @@ class MetricsWriter:
         lengths = self.pool().positions[:, -1]
         steps = self.report.episode_steps + int(lengths.sum())
         agents = (progress.env_steps + progress.open_env_steps) / max(1, steps)
-        simulators = self.log.way.run_columns(self.hosts) // possible_agents
+        simulators = self.log.strategy.run_slots(self.hosts) // possible_agents
         self.episode_budget.see(simulators, min(max(1.0, agents), possible_agents), steps / len(lengths))

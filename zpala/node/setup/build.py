@@ -84,7 +84,7 @@ def create_algorithm(
         replay = LogReplayBuffer(settings.capacity, clips_rewards=settings.clip_rewards, pinned=device.type == "cuda")
     # A subclass may learn differently. A GPU recomputes activations faster than it stores them. With uneven
     # steps, some would come from older parameters.
-    is_one_step = settings.name in ALGORITHMS and ALGORITHMS[settings.name].NEEDS.one_step
+    is_one_step = settings.name in ALGORITHMS and ALGORITHMS[settings.name].CAPABILITIES.one_step
     reuses = is_one_step and device.type == "cpu" and not steps_unevenly(config)
     optimizer = build_optimizer(settings, flat)
     seed = torch_seed(config.run.seed, rank)
@@ -112,7 +112,7 @@ def describe_controller(config: Config) -> list[str]:
     if config.environment.controller is None:
         return []
     role = "the agent learns a correction to it"
-    if not find_algorithm(config.algorithm.name).NEEDS.correction:
+    if not find_algorithm(config.algorithm.name).CAPABILITIES.correction:
         role = f"it is only the baseline, because {config.algorithm.label} can't correct it"
     elif config.environment.compare_only:
         role = "it is only the baseline, because of --compare-only"
@@ -140,7 +140,7 @@ def _build_network(config: Config, spec: EnvironmentSpec, device: torch.device) 
             network = build_network(
                 spec,
                 config.network,
-                algorithm_class.NEEDS.heads,
+                algorithm_class.CAPABILITIES.heads,
                 seed=config.run.seed,
                 # This is faster on the CPU. The parameters keep their layout.
                 channels_last=device.type == "cpu",
@@ -161,18 +161,18 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
     if not isinstance(settings, ReplaySettings):
         return
     # The settings can't check this themselves, because the columns depend on the agents.
-    columns = spec.columns(config.environment.num_envs)
-    if settings.capacity < settings.num_steps * columns:
+    slots = spec.num_slots(config.environment.num_envs)
+    if settings.capacity < settings.num_steps * slots:
         raise ConfigError(
             f"algorithm.capacity = {settings.capacity:,} is less than one rollout of "
-            f"{settings.num_steps} steps in {columns} columns, "
-            f"one for each agent of each environment. Use at least {settings.num_steps * columns:,}."
+            f"{settings.num_steps} steps in {slots} columns, "
+            f"one for each agent of each environment. Use at least {settings.num_steps * slots:,}."
         )
     limit_mb = config.node.max_memory_mb
     share = limit_mb * 1_000_000 if isinstance(limit_mb, int) else int(STOP_SHARE * available / nodes_here)
     allowed = max(0, share - NODE_BYTES)
     if why_no_log_replay(config, spec):
-        needed = bytes_needed(spec, settings.capacity, columns)
+        needed = bytes_needed(spec, settings.capacity, slots)
     else:
         needed = log_replay_bytes(spec, settings.capacity)
     if needed > allowed:
@@ -192,17 +192,17 @@ def build_updates(config: Config, algorithm: Algorithm, report: MetricsAggregato
 
 def build_collector(config: Config, updates: Updater, log: ExperienceLog, hosts: int = 1) -> Collector:
     """Chooses how a node steps its environments, if it starts as one of ``hosts``."""
-    columns = log.format.spec.columns(config.environment.num_envs)
+    slots = log.format.spec.num_slots(config.environment.num_envs)
     if steps_unevenly(config):
-        if updates.algorithm.NEEDS.uneven_steps:
-            return AsyncCollector(updates, log, columns)
-        text = "every step waits for the slowest environment, because the NEEDS of %s don't declare uneven_steps"
+        if updates.algorithm.CAPABILITIES.uneven_steps:
+            return AsyncCollector(updates, log, slots)
+        text = "every step waits for the slowest environment, because the CAPABILITIES of %s don't declare uneven_steps"
         _log.info(text, config.algorithm.label)
-    if not log.way.SHARES_STEPS:
-        return LockStepCollector(updates, log, columns)
-    if hosts == 1 and columns == log.way.rules.columns:
-        return HybridCollector(updates, log, columns)
-    return AsyncCollector(updates, log, columns)
+    if not log.strategy.SHARES_STEPS:
+        return LockStepCollector(updates, log, slots)
+    if hosts == 1 and slots == log.strategy.settings.slots:
+        return HybridCollector(updates, log, slots)
+    return AsyncCollector(updates, log, slots)
 
 
 def _algorithm_field(algorithm: AlgorithmSettings) -> str:
@@ -245,14 +245,14 @@ def _source_fields(config: Config) -> dict[str, str]:
     return fields
 
 
-def agreement(
+def config_fingerprint(
     config: Config,
     spec: EnvironmentSpec,
     network: Network,
     schema: Schema,
     hosts: HostList,
     topology: Topology,
-    way: Strategy,
+    strategy: Strategy,
 ) -> Mapping[str, str]:
     """Returns the settings that must be equal on all nodes, as strings by name.
 
@@ -267,7 +267,7 @@ def agreement(
     callbacks = [CodeReference.parse(call).label for call in config.run.callbacks]
     fields = {
         "zpala": exact_version(),
-        **spec.agreement(),
+        **spec.config_fingerprint(),
         "spaces": "; ".join(spec.spaces.values()),
         "network": network.describe(),
         "frozen parameters": " ".join(sorted(config.network.freeze)),
@@ -282,7 +282,7 @@ def agreement(
         "crash_penalty": repr(config.environment.crash_penalty),
         "optimizer": algorithm.optimizer,
         "scale_with_nodes": repr(getattr(algorithm, "scale_with_nodes", False)),
-        "batch": way.agreement(spec.agents),
+        "batch": strategy.config_fingerprint(spec.agents),
         "gossip": "on" if config.gossip.enabled else "off",
         "topology": Path(topology.name).name,
         "hosts": hosts.agreed(len(hosts)),
@@ -292,6 +292,6 @@ def agreement(
         "best_by": config.run.best_by,
         "seed": str(config.run.seed),
     }
-    if hosts.is_meeting:  # Each node knows of other nodes, as files become visible.
+    if hosts.is_rendezvous:  # Each node knows of other nodes, as files become visible.
         del fields["hosts"], fields["topology graph"]
     return {field: shortened(value) for field, value in fields.items()}

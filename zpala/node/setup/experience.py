@@ -20,7 +20,7 @@ from zpala.environments.spaces.formats import StorageFormat
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.experience.earlier_runs import ImportedSteps, read_runs
 from zpala.experience.files import (
-    PIECE_BYTES,
+    CHUNK_BYTES,
     LogFileHeader,
     LogFilePart,
     LogWriter,
@@ -40,7 +40,7 @@ from zpala.gossip.events import Chunk
 from zpala.gossip.messages import LogId
 from zpala.gossip.store import INDEX_BYTES, StepStore
 from zpala.node.loop.scaling import NodeCountScaling
-from zpala.node.setup.strategy_choice import choose_way, why_no_log, why_no_log_replay
+from zpala.node.setup.strategy_choice import choose_strategy, why_no_log, why_no_log_replay
 from zpala.results.step_table import units_of
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
@@ -53,7 +53,7 @@ REPLAY_MARGIN = 1.35  # The disk may keep as little as three quarters of its lim
 # Even with a smaller replay buffer, the store has room for several messages, and for the steps since a checkpoint.
 STORE_BYTES_MIN = 16_000_000
 HELD_ROUNDS = 4  # The peers can always fetch the steps of this many rounds.
-COLUMNS_PER_NODE = 64  # For that, each node is assumed to have as many columns, or as many as this one.
+SLOTS_PER_NODE = 64  # For that, each node is assumed to have as many columns, or as many as this one.
 
 _log = logging.getLogger(__name__)
 
@@ -76,14 +76,14 @@ def open_log(
     spec: EnvironmentSpec,
     algorithm: Algorithm,
     *,
-    columns: int,
+    slots: int,
     rank: int = 0,
     hosts: int = 1,
     node: Path | None = None,
     task: str = "",
     units: SpaceLayout = SpaceLayout(),  # noqa: B008 - it is frozen
 ) -> ExperienceLog:
-    """Returns the empty log of a node with ``columns``. ``config`` has the run's number of environments.
+    """Returns the empty log of a node with ``slots``. ``config`` has the run's number of environments.
 
     The log writes into the directory ``node``, if the run keeps its steps. Its ``writer`` must then be closed.
     """
@@ -106,15 +106,15 @@ def open_log(
     if replay is not None:
         held_steps = max(replay.capacity, STORE_BYTES_MIN // step_bytes)
 
-    run_columns = spec.columns(config.environment.num_envs)
+    run_slots = spec.num_slots(config.environment.num_envs)
     shortest = algorithm.shortest_rollout() or 0
-    round_steps = max(config.algorithm.num_steps * run_columns, shortest * hosts * max(columns, COLUMNS_PER_NODE))
+    round_steps = max(config.algorithm.num_steps * run_slots, shortest * hosts * max(slots, SLOTS_PER_NODE))
     held_steps = max(held_steps, HELD_ROUNDS * round_steps)
     # The steps that PPO reuses must not depend on the nodes that this one has known at its start.
     usable_steps = held_steps if isinstance(algorithm, OffPolicy) else max(held_steps, AUTO_BYTES // step_bytes)
-    rules = RoundSettings(
+    round_settings = RoundSettings(
         num_steps=config.algorithm.num_steps,
-        columns=run_columns,
+        slots=run_slots,
         shortest=shortest,
         stores_frames=replay is None,
         # An algorithm's own update may change the steps before the buffer gets them.
@@ -122,32 +122,34 @@ def open_log(
         size_max=usable_steps // HELD_ROUNDS,
         wait_s=config.gossip.exchange_timeout_s,
     )
-    way = _build_way(config, spec, algorithm, rules, log, columns, hosts)
-    store = StepStore(step_bytes, held_steps, threading.RLock()) if way.SHARES_STEPS or replay is not None else None
-    return ExperienceLog(step_format, way, store=store, writer=writer, replay=replay)
+    strategy = _build_strategy(config, spec, algorithm, round_settings, log, slots, hosts)
+    store = (
+        StepStore(step_bytes, held_steps, threading.RLock()) if strategy.SHARES_STEPS or replay is not None else None
+    )
+    return ExperienceLog(step_format, strategy, store=store, writer=writer, replay=replay)
 
 
-def _build_way(
+def _build_strategy(
     config: Config,
     spec: EnvironmentSpec,
     algorithm: Algorithm,
-    rules: RoundSettings,
+    round_settings: RoundSettings,
     log: LogId,
-    columns: int,
+    slots: int,
     hosts: int,
 ) -> Strategy:
     """Creates the way to learn together, and logs the choice."""
-    choice = choose_way(config, spec, algorithm)
+    choice = choose_strategy(config, spec, algorithm)
     if choice.is_fallback and hosts > 1:
-        _log.warning("learning from %s, so the run needs more env_steps: %s", choice.way.NAME, choice.reason)
+        _log.warning("learning from %s, so the run needs more env_steps: %s", choice.strategy.NAME, choice.reason)
     else:
-        _log.info("learning from %s, because %s", choice.way.NAME, choice.reason)
+        _log.info("learning from %s, because %s", choice.strategy.NAME, choice.reason)
     progress = Progress(config.run.total_env_steps)
-    if issubclass(choice.way, SharingStrategy):
-        return choice.way(rules, log, columns, progress, time.monotonic)
-    scaling = NodeCountScaling(config, algorithm, environment_share=columns / rules.columns)
-    own_rules = replace(rules, columns=columns)
-    return OwnRollouts(own_rules, log, progress, scaling, averages_each_step=isinstance(algorithm, OffPolicy))
+    if issubclass(choice.strategy, SharingStrategy):
+        return choice.strategy(round_settings, log, slots, progress, time.monotonic)
+    scaling = NodeCountScaling(config, algorithm, environment_share=slots / round_settings.slots)
+    own_settings = replace(round_settings, slots=slots)
+    return OwnRollouts(own_settings, log, progress, scaling, averages_each_step=isinstance(algorithm, OffPolicy))
 
 
 # ---- the steps of earlier runs -------------------------------------------------------------------
@@ -207,7 +209,7 @@ def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str
 
     All nodes together may have written much more than fits. So a first reading only notes the age of each piece.
     """
-    if log.writer is None and log.replay is not None and log.way.progress.learned:
+    if log.writer is None and log.replay is not None and log.strategy.progress.learned:
         _log.warning("the replay buffer has only the transitions of live peers, because run.experience_mb is 0")
     if log.writer is None or log.store is None:
         return
@@ -215,8 +217,8 @@ def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str
     versions: dict[LogId, int] = {}
     lengths: Counter[LogId] = Counter()
     left_out: Counter[str] = Counter()
-    for part in read_files(node.parent.iterdir() if log.way.SHARES_STEPS else [node], PIECE_BYTES):
-        log_id, first, data = part.piece
+    for part in read_files(node.parent.iterdir() if log.strategy.SHARES_STEPS else [node], CHUNK_BYTES):
+        log_id, first, data = part.chunk
         steps = np.frombuffer(data, part.header.dtype)
         count = min(len(steps), first + len(steps) - lengths[log_id])
         if count <= 0:  # Every node has a copy of the imported steps.
@@ -226,13 +228,13 @@ def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str
             left_out[reason] += count
         else:
             versions[log_id] = max(versions.get(log_id, IMPORTED), int(steps[VERSION][-1]))
-            places.append((versions[log_id], count, part._replace(piece=Chunk(log_id, first, b""))))
+            places.append((versions[log_id], count, part._replace(chunk=Chunk(log_id, first, b""))))
     for reason, count in left_out.items():
         _log.warning("this node doesn't learn from %s earlier env_steps: %s", f"{count:,}", reason)
 
     later_steps = sum(count for _, count, _ in places)
     # Peers bring the logs of other machines. If all filled their stores, old steps would displace the newest.
-    oldest_version = max(versions.values(), default=0) - log.store.capacity if log.way.SHARES_STEPS else IMPORTED
+    oldest_version = max(versions.values(), default=0) - log.store.capacity if log.strategy.SHARES_STEPS else IMPORTED
     for version, count, place in sorted(places, key=lambda place: place[0]):
         later_steps -= count
         if later_steps < log.store.capacity and version >= oldest_version:
@@ -241,9 +243,9 @@ def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str
 
 def _read_again(place: LogFilePart, store: StepStore) -> None:
     with suppress(RunDirectoryError):  # Its node may have removed or replaced the file.
-        for part in islice(read_file(place.path, PIECE_BYTES, start=place), 1):
+        for part in islice(read_file(place.path, CHUNK_BYTES, start=place), 1):
             if part.header == place.header:
-                store.add(part.piece)
+                store.add(part.chunk)
 
 
 def _why_left_out(header: LogFileHeader, log: ExperienceLog, config: Config, task: str) -> str:
@@ -266,6 +268,6 @@ def restore_steps(log: ExperienceLog, algorithm: Algorithm) -> None:
         algorithm.network.inputs.observe(observations, observations.new_ones(len(steps), dtype=torch.bool))
 
     # No update has the steps of earlier runs, so a new model's statistics get their observations here.
-    if count := log.receive(on_imported=None if log.way.progress.learned else observe):
+    if count := log.receive(on_imported=None if log.strategy.progress.learned else observe):
         new = log.new_steps
         _log.info("the log of experience has %s earlier env_steps, of which %s are new", f"{count:,}", f"{new:,}")

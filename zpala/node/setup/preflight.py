@@ -10,7 +10,7 @@ from zpala.environments.adapters.instances import BLOCK, TRAINING_MAX
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.preflight import PreflightResult, find_format, try_environment
 from zpala.errors import ConfigError
-from zpala.node.setup.resume import earlier_record
+from zpala.node.setup.resume import earlier_manifest
 from zpala.runs.directory import ResumeMode
 from zpala.system.tuning import share_of_cores
 from zpala.system.user_code.imports import load
@@ -50,7 +50,7 @@ def check_environment(
             load(name)
         except ConfigError as error:
             raise ConfigError(f"controller {config.environment.controller_label}: {error}") from error
-    earlier = earlier_record(config, resume)
+    earlier = earlier_manifest(config, resume)
     own_envs = given_environments(config, num_envs, nodes_here)
     if own_envs is not None:
         config = config.with_num_envs(own_envs)
@@ -68,7 +68,7 @@ def check_environment(
     def has_worked() -> bool:
         return earlier is not None or peers_have_stepped()
 
-    trial = try_environment(
+    preflight = try_environment(
         settings,
         BLOCK * rank,
         deterministic=config.run.deterministic,
@@ -77,15 +77,15 @@ def check_environment(
         has_worked=has_worked,
     )
     if is_decided:
-        trial.reason = "the run began with this number"
+        preflight.reason = "the run began with this number"
     if config.run.eval_args:
-        settings = config.with_workers(trial.workers).environment.with_args(config.run.eval_args)
-        _check_evaluation(settings, trial, rank, has_worked)
-    return trial
+        settings = config.with_workers(preflight.workers).environment.with_args(config.run.eval_args)
+        _check_evaluation(settings, preflight, rank, has_worked)
+    return preflight
 
 
 def _check_evaluation(
-    settings: EnvironmentConfig, trial: PreflightResult, rank: int, has_worked: Callable[[], bool]
+    settings: EnvironmentConfig, preflight: PreflightResult, rank: int, has_worked: Callable[[], bool]
 ) -> None:
     """Raises ConfigError unless the evaluations' environment starts and has the same spaces."""
     try:
@@ -94,8 +94,8 @@ def _check_evaluation(
     except ConfigError as error:
         raise ConfigError(f"run.eval_args: {str(error).replace('--env-arg', '--eval-arg')}") from error
     spaces = (
-        ("observations", spec.observation(), trial.spec.observation()),
-        ("actions", spec.actions.describe(), trial.spec.actions.describe()),
+        ("observations", spec.observation(), preflight.spec.observation()),
+        ("actions", spec.actions.describe(), preflight.spec.actions.describe()),
     )
     differences = [
         f"{name} {evaluated} instead of {trained}" for name, evaluated, trained in spaces if evaluated != trained

@@ -40,7 +40,7 @@ from zpala.node.state.training_state import SavedState
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.directory import ResumeMode, node_path
-from zpala.runs.manifest import make_record
+from zpala.runs.manifest import make_manifest
 from zpala.system.child_process import stop_fork_server
 from zpala.system.device_choice import choose_device
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
@@ -63,7 +63,7 @@ class InitialPeers:
     text: str  # the content of hosts.txt, or "" if the nodes meet in the run directory
     source: Path  # the name of the list, for messages
     file: Path | None = None  # It is read again during the run.
-    attendance: ThreadedRendezvousClient | None = None  # In a meeting, it has the node's rank and port.
+    rendezvous_client: ThreadedRendezvousClient | None = None  # In a meeting, it has the node's rank and port.
 
 
 class Setup:
@@ -73,7 +73,7 @@ class Setup:
     """
 
     def __init__(
-        self, config: Config, peers: InitialPeers, resume: ResumeMode, ending: ShutdownHandler, stack: ExitStack
+        self, config: Config, peers: InitialPeers, resume: ResumeMode, shutdown: ShutdownHandler, stack: ExitStack
     ) -> None:
         nodes = len(peers.hosts)
         if config.run.deterministic and nodes > 1:  # Their timing always varies.
@@ -82,8 +82,8 @@ class Setup:
             )
         self.requested = config  # the settings as the user gave them
         self.peers = peers
-        self._ending = ending
-        self.topology = load_topology(config.gossip.topology, nodes, or_more=peers.hosts.is_meeting)
+        self._shutdown = shutdown
+        self.topology = load_topology(config.gossip.topology, nodes, or_more=peers.hosts.is_rendezvous)
 
         # Take a rank, and a share of this machine.
         self.claim, local_ranks = _take_rank(config, peers)
@@ -91,15 +91,15 @@ class Setup:
         self.host = peers.hosts[self.claim.rank]
         address = self.claim.listener.getsockname()[0]
         self.probe = LivenessProbe(config.node.probe_port, address, config.environment.start_limit_s)
-        has_own_allocation = peers.attendance is not None and allocated_cores() is not None
+        has_own_allocation = peers.rendezvous_client is not None and allocated_cores() is not None
         nodes_here = 1 if has_own_allocation else max(1, len(local_ranks))
         cores = share_of_cores(nodes_here)
 
         # Try the environment, and decide the numbers of workers and environments.
-        self.trial = self._try_environment(resume, nodes_here)
-        stack.callback(self.trial.close)
-        self.spec = self.trial.spec
-        self.run_config = config.with_workers(self.trial.workers)
+        self.preflight = self._try_environment(resume, nodes_here)
+        stack.callback(self.preflight.close)
+        self.spec = self.preflight.spec
+        self.run_config = config.with_workers(self.preflight.workers)
         num_envs = given_environments(config, self.host.num_envs, nodes_here)
         num_envs = num_envs or own_environments(self.run_config, self.spec, nodes, cores)
         self.config = self.run_config.with_num_envs(num_envs)  # the settings of this node
@@ -118,9 +118,9 @@ class Setup:
         self.algorithm = create_algorithm(self.config, self.spec, self.claim.rank, self.device, self.interrupted)
 
         # Find the run, and the checkpoint or the weights that the node starts from.
-        record = make_record(config, self.spec)
-        self.record = record.model_copy(update={"workers": self.trial.workers})
-        self.run = choose_run(Invocation(config, record, peers.text, self.host.name), resume)
+        manifest = make_manifest(config, self.spec)
+        self.manifest = manifest.model_copy(update={"workers": self.preflight.workers})
+        self.run = choose_run(Invocation(config, manifest, peers.text, self.host.name), resume)
         self.starts_anew = starts_anew(self.run, self.host.name, resume)
         self.resume = self._decide_resume(resume)
         self.initial: SavedState | None = None  # the state that ``run.init_from`` gives a new run
@@ -131,28 +131,28 @@ class Setup:
             chosen = trained.chosen(self.algorithm.network, config.run.init_parts)
             self.initial = trained.without_other_background(chosen, self.algorithm.network, config.environment.id)
             if config.run.init_state:
-                self.origin = trained.whole_state(record, self.algorithm.network)
+                self.origin = trained.whole_state(manifest, self.algorithm.network)
             else:
-                trained.compare(record, config.run.init_parts)
-        self.imported = read_earlier_runs(config, self.trial.format, record.task) if is_new else deque()
+                trained.compare(manifest, config.run.init_parts)
+        self.imported = read_earlier_runs(config, self.preflight.format, manifest.task) if is_new else deque()
         self.earlier = find_checkpoint(self.run, self.host.name, self.resume)
-        if not self.trial.workers:
+        if not self.preflight.workers:
             stop_fork_server()  # Only the trial has needed it.
 
     def interrupted(self) -> bool:
         """Returns whether the node has to stop, because of a signal or its memory limit."""
         now = time.monotonic()
-        return self._ending.is_requested(now) or self.memory.exceeded(now)
+        return self._shutdown.is_requested(now) or self.memory.exceeded(now)
 
     def peers_have_stepped(self) -> bool:
         """Asks the other nodes whether they have made any env_steps."""
-        if self.peers.attendance is not None:
-            return self.peers.attendance.peers_have_stepped()
+        if self.peers.rendezvous_client is not None:
+            return self.peers.rendezvous_client.peers_have_stepped()
         if len(self.peers.hosts) == 1:
             return False
         answers = ask(self.peers.hosts, [self.claim.key] if self.claim.key else [])
-        conditions = [answer.status.condition for answer in answers if answer.status is not None]
-        return any(condition.progress.env_steps or condition.version for condition in conditions)
+        reported_states = [answer.status.reported_state for answer in answers if answer.status is not None]
+        return any(reported_state.progress.env_steps or reported_state.version for reported_state in reported_states)
 
     def log(self) -> None:
         """Logs how the node is going to train, and warns of settings that look like mistakes."""
@@ -162,7 +162,7 @@ class Setup:
         spec = self.spec
         network = self.algorithm.network
         where = f"line {host.source_line} of {self.peers.source}"
-        if self.peers.attendance is not None:
+        if self.peers.rendezvous_client is not None:
             where = f"{platform.node()} ({', '.join(host.addresses)}), port {host.port}"
         text = "%s: %s, %s, %s, %d thread(s), in %s"
         _log.info(text, name, where, spec.id, self.device, self.threads, self.run)
@@ -178,8 +178,8 @@ class Setup:
         _log.info("%s: observations: %s; network: %s", name, spec.observation(), network.describe())
         for line in describe_flattened_images(requested, spec):
             _log.info("%s: %s", name, line)
-        if requested.environment.workers == "auto" and self.trial.workers:
-            _log.info("%s: workers = %d, because %s", name, self.trial.workers, self.trial.reason)
+        if requested.environment.workers == "auto" and self.preflight.workers:
+            _log.info("%s: workers = %d, because %s", name, self.preflight.workers, self.preflight.reason)
         for line in [*describe_atari(requested.environment), *describe_controller(requested)]:
             _log.info("%s: %s", name, line)
         if self.claim.key is not None:
@@ -231,7 +231,7 @@ class Setup:
     def _log_allocation(self, cores: int) -> None:
         """Logs what a Slurm job has given the node, and warns in one line of what is too little."""
         settings = self.config.environment
-        workers = self.trial.workers
+        workers = self.preflight.workers
         needed_mb = (NODE_BYTES + workers * WORKER_BYTES) // 2**20
         memory_mb = available_bytes() // 2**20
         is_idle = self.config.node.device == "auto" and lacks_gpu() and torch.cuda.device_count()
@@ -250,8 +250,8 @@ class Setup:
 
 def _take_rank(config: Config, peers: InitialPeers) -> tuple[RankClaim, list[int]]:
     """Reserves a rank by listening on its port. Also returns the ranks on this machine."""
-    if peers.attendance is not None:
-        return peers.attendance.claim, peers.attendance.local_ranks()
+    if peers.rendezvous_client is not None:
+        return peers.rendezvous_client.claim, peers.rendezvous_client.local_ranks()
     hosts = peers.hosts
     node = config.node
     machine = LocalMachine()

@@ -34,7 +34,7 @@ from zpala.runs.rendezvous import (
     RendezvousEntry,
     hosts_of,
     node_name,
-    open_meeting,
+    open_rendezvous,
     rank_of,
 )
 from zpala.system.stdio import print_error
@@ -129,12 +129,12 @@ class RendezvousClient:
     ``poll`` every ``POLL_S`` seconds. It raises ``RunIsFinished`` if there is nothing left to do.
     """
 
-    def __init__(self, meeting: Rendezvous, facts: RunFacts, config: Config, clock: Callable[[], float]) -> None:
+    def __init__(self, rendezvous: Rendezvous, facts: RunFacts, config: Config, clock: Callable[[], float]) -> None:
         self.run_id = bytes.fromhex(facts.id)
         self.env_steps = self.cluster_env_steps = 0  # The node sets them while it trains; see ``RendezvousEntry``.
         self.end: Callable[[int, str], None] = self.exit_now  # The node replaces it while it trains.
         self.patience_s = max(2 * config.gossip.start_timeout_s, 3 * BEAT_S)
-        self._meeting = meeting
+        self._rendezvous = rendezvous
         self._clock = clock
         settings = config.run
         goal = [settings.total_env_steps, list(map(str, settings.targets)), settings.eval_patience]
@@ -146,25 +146,25 @@ class RendezvousClient:
         self._hosts: HostList | None = None  # the list that the proxy has
         self._is_ending = False
         self._closed = threading.Event()
-        if meeting.listing().is_finished(self._goal):
+        if rendezvous.listing().is_finished(self._goal):
             raise RunIsFinished
 
     def register(self, entry: RendezvousEntry, name: str | None, first_rank: int) -> RendezvousEntry:
         """Announces this process as the node ``name``, or else as a free node, and returns its numbered ``entry``."""
-        listing = self._meeting.listing()
+        listing = self._rendezvous.listing()
         for rank, start in self._candidates(entry, name, first_rank, listing):
             self._grow_topology(rank + 1)  # A node that has no place in the graph must leave no entry.
             numbers = {"rank": rank, "start": start, "arrival": sum(listing.starts.values())}
             self._entry = entry.model_copy(update=numbers)
-            if self._meeting.create(self._entry):
+            if self._rendezvous.create(self._entry):
                 return self._entry
-        raise ConfigError(f"{self._meeting.path}: all {RANKS_MAX} nodes of this run are in use.")
+        raise ConfigError(f"{self._rendezvous.path}: all {RANKS_MAX} nodes of this run are in use.")
 
     def hosts(self) -> HostList:
         """Reads all entries, and returns the nodes."""
         with self._lock:
             with suppress(OSError):  # The thread reports it.
-                self._read_entries(self._meeting.listing(), everything=True)
+                self._read_entries(self._rendezvous.listing(), everything=True)
             self._hosts = self._table.hosts(self._entry)
             return self._hosts
 
@@ -214,7 +214,7 @@ class RendezvousClient:
     def finish(self) -> None:
         """Tells later nodes that the run has finished. A failure is only logged."""
         try:
-            self._meeting.finish(self._goal)
+            self._rendezvous.finish(self._goal)
         except OSError as error:
             _log.warning("%s: can't record the end of the run (%s)", error.filename, error.strerror)
 
@@ -241,25 +241,25 @@ class RendezvousClient:
             return
         for rank in range(first_rank, RANKS_MAX):
             start = listing.starts.get(rank, 0)
-            if not start or _has_ended(self._meeting.read(rank, start), entry):
+            if not start or _has_ended(self._rendezvous.read(rank, start), entry):
                 yield rank, start + 1
 
     def poll(self, *, beats: bool) -> None:
         """Acts on the folder's news. With ``beats``, it also gives a sign of life."""
         own = self._entry
-        listing = self._meeting.listing()
+        listing = self._rendezvous.listing()
         if listing.starts.get(own.rank, 0) > own.start:
             # A last checkpoint would be written into the directory of the new process.
             self.exit_now(ExitCode.DUPLICATE, f"a newer process is the node {node_name(own.rank)} now")
-        news = None if self._proxy is None else self._proxy.news()
-        has_peer = news is not None and news.has_peer
+        cached = None if self._proxy is None else self._proxy.cached_status()
+        has_peer = cached is not None and cached.has_peer
         if has_peer:
             self._entry = own.model_copy(update={"has_met": True})
         self._read_entries(listing, everything=beats and own.answers and not has_peer)
         if self._proxy is not None and (hosts := self._table.hosts(self._entry)) != self._hosts:
             self._hosts = hosts
             self._proxy.change_hosts(hosts, self.topology(hosts))
-        knows_of_finish = news is not None and bool(news.status.condition.finish_reason)
+        knows_of_finish = cached is not None and bool(cached.status.reported_state.finish_reason)
         if listing.must_stop(own):  # After 75, a batch script would requeue its job.
             self._is_ending = False
             self._end_once(ExitCode.INTERRUPTED, "zpala stop ends this node")
@@ -268,7 +268,7 @@ class RendezvousClient:
         elif not self._entry.has_met and (unreachable := self._table.unreachable()):
             self._end_once(ExitCode.NETWORK, self._describe(unreachable))
         if beats:
-            self._update(status="" if news is None else codec.encode(news.status).hex())
+            self._update(status="" if cached is None else codec.encode(cached.status).hex())
 
     def _read_entries(self, listing: FolderListing, *, everything: bool) -> None:
         """Reads the entries of new processes, or with ``everything`` of all that haven't ended."""
@@ -277,13 +277,13 @@ class RendezvousClient:
             is_new = peer is None or peer.entry.start < start
             may_change = everything and peer is not None and peer.entry.exit_code is None
             is_due = rank != self._entry.rank and (is_new or may_change)
-            if is_due and (entry := self._meeting.read(rank, start)) is not None:
+            if is_due and (entry := self._rendezvous.read(rank, start)) is not None:
                 self._table.record(entry, self._entry, self._clock())
 
     def _update(self, **fields: object) -> None:
         fields |= {"env_steps": self.env_steps, "cluster_env_steps": self.cluster_env_steps}
         self._entry = self._entry.model_copy(update={**fields, "beat": self._entry.beat + 1})
-        self._meeting.write(self._entry)
+        self._rendezvous.write(self._entry)
 
     def _end_once(self, exit_code: int, reason: str) -> None:
         if not self._is_ending:
@@ -310,7 +310,7 @@ class ThreadedRendezvousClient(RendezvousClient):
     """
 
     def __init__(self, run: Path, config: Config, environ: Mapping[str, str]) -> None:
-        facts = open_meeting(run)
+        facts = open_rendezvous(run)
         with writing(run):
             super().__init__(Rendezvous(run, checks=True), facts, config, time.monotonic)
             listener, addresses = listen_anywhere(config.node.listen)
@@ -332,7 +332,7 @@ class ThreadedRendezvousClient(RendezvousClient):
                 self.register(entry, config.node.name, first_rank)
                 on_error.pop_all()
         self.claim = RankClaim(self._entry.rank, listener, key)
-        threading.Thread(target=self._attend, name="rendezvous", daemon=True).start()
+        threading.Thread(target=self._heartbeat_loop, name="rendezvous", daemon=True).start()
 
     def await_checkpoints(self, check: Callable[[], None]) -> None:
         """Waits for nodes that are just ending, if none trains on. ``check`` may end the wait."""
@@ -341,7 +341,7 @@ class ThreadedRendezvousClient(RendezvousClient):
             check()
             time.sleep(POLL_S)
 
-    def _attend(self) -> None:
+    def _heartbeat_loop(self) -> None:
         has_warned = False
         for poll in itertools.count(1):
             if self._closed.wait(POLL_S):

@@ -42,7 +42,7 @@ from zpala.runs.directory import (
     read_facts,
     reserve_run,
 )
-from zpala.runs.manifest import Differences, Manifest, describe_differences, newest_record, task_checksum
+from zpala.runs.manifest import Differences, Manifest, describe_differences, newest_manifest, task_checksum
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import Rendezvous, facts_of
 from zpala.runs.trust import settings_for_resuming
@@ -56,7 +56,7 @@ class Invocation:
     """A ``zpala node`` or ``zpala launch`` command, for comparison with earlier runs."""
 
     config: Config
-    record: Manifest
+    manifest: Manifest
     hosts_text: str
     node: str | None  # None stands for ``zpala launch``, which runs all nodes.
     is_seed: bool = False  # One of several seeds takes a finished run, too.
@@ -174,7 +174,7 @@ def starts_anew(run: Path, node: str, resume: ResumeMode) -> bool:
     return any(os.path.exists(node_path(other, node)) for other in others)
 
 
-def earlier_record(config: Config, resume: ResumeMode) -> Manifest | None:
+def earlier_manifest(config: Config, resume: ResumeMode) -> Manifest | None:
     """Returns the record of a checkpointed run with this environment that a command may continue.
 
     It serves before the environment's trial, without which ``choose_run`` can't compare the spaces.
@@ -188,9 +188,9 @@ def earlier_record(config: Config, resume: ResumeMode) -> Manifest | None:
         runs = [run for run in numbered if not has_finished(run)]
     for node in (node for run in runs for node in _node_directories(run)):
         with suppress(RunDirectoryError):  # The node that owns the record reports the error.
-            record = newest_record(node)
-            if record and newest_state(node) and record.task == task_checksum(config):
-                return record
+            manifest = newest_manifest(node)
+            if manifest and newest_state(node) and manifest.task == task_checksum(config):
+                return manifest
     return None
 
 
@@ -243,7 +243,7 @@ def _unfinished_run(command: Invocation, runs: list[Path]) -> Path | None:
             if obstacle and not has_finished(run):
                 _log.info("%s %s, so this is a new run. %s", run, obstacle, command.advice(run))
             return None if obstacle else run
-        has_same_settings = differences.keys().isdisjoint(command.record.settings | command.record.spaces)
+        has_same_settings = differences.keys().isdisjoint(command.manifest.settings | command.manifest.spaces)
         if run == runs[0] and has_same_settings and not has_finished(run):
             _log.warning(
                 "%s is not continued, because %s has changed. %s", run, " and ".join(changes), command.advice(run)
@@ -320,12 +320,12 @@ def _may_be_running(node: Path) -> bool:
 def _differences(command: Invocation, node: Path) -> Differences | None:
     """Returns the differences between ``command`` and the record in ``node``, if it is readable."""
     try:
-        record = newest_record(node)
+        manifest = newest_manifest(node)
     except RunDirectoryError:
         return None
-    if record is None:
+    if manifest is None:
         return None
-    return record.differences(command.record)
+    return manifest.differences(command.manifest)
 
 
 def _has_same_nodes(command: Invocation, run: Path) -> bool:

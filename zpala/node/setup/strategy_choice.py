@@ -22,12 +22,12 @@ LOGGED_OBSERVATION_BYTES = 16_000
 class StrategyChoice(NamedTuple):
     """A way to learn together. It ``is_fallback`` if the algorithm would rather share its steps."""
 
-    way: type[OwnRollouts | SharedBatch | SharedReplay]
+    strategy: type[OwnRollouts | SharedBatch | SharedReplay]
     reason: str
     is_fallback: bool = False
 
 
-def choose_way(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> StrategyChoice:
+def choose_strategy(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> StrategyChoice:
     """Returns the same choice on all nodes, if ``environment.num_envs`` is the run's."""
     name = config.algorithm.label
     if algorithm.shortest_rollout() is None:
@@ -38,10 +38,10 @@ def choose_way(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> S
         return StrategyChoice(OwnRollouts, "gossip.enabled is false")
     if config.run.deterministic:
         return StrategyChoice(OwnRollouts, "run.deterministic is true")
-    if not algorithm.NEEDS.uneven_steps:
-        advice = "If these keep all data about a step in rollout.extra, declare uneven_steps=True in its NEEDS"
+    if not algorithm.CAPABILITIES.uneven_steps:
+        advice = "If these keep all data about a step in rollout.extra, declare uneven_steps=True in its CAPABILITIES"
         return StrategyChoice(OwnRollouts, f"{name} has its own act or begin. {advice}", is_fallback=True)
-    batch = config.algorithm.num_steps * spec.columns(config.environment.num_envs)
+    batch = config.algorithm.num_steps * spec.num_slots(config.environment.num_envs)
     batch_mb = batch * StepFormat(spec, algorithm.per_step()).dtype.itemsize / 1e6
     if batch_mb > config.gossip.max_batch_mb:
         reason = f"a batch has {batch_mb:.3g} MB. To exchange it, increase gossip.max_batch_mb"

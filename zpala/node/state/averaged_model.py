@@ -32,7 +32,7 @@ class NodeModel:
         self.schema = Schema(flat.entries, flat.numel, flat.trainable_from)
         self.device = algorithm.device
         self.state_sizes = {name: vector.numel() for name, vector in self._vectors.items()}
-        self.notes_bytes_max = ENTRIES_BYTES_MAX + sum(tensor.nbytes for tensor in algorithm.run_state.state().values())
+        self.extra_bytes_max = ENTRIES_BYTES_MAX + sum(tensor.nbytes for tensor in algorithm.run_state.state().values())
 
     def copy_parameters(self, out: Tensor) -> None:
         out.copy_(self._flat.parameters)
@@ -52,12 +52,12 @@ class NodeModel:
         }
         return json.dumps(source.entries).encode() + b"\n" + save(copies)
 
-    def adopt(self, state: Mapping[str, Tensor], notes: bytes) -> None:
+    def load_peer_state(self, state: Mapping[str, Tensor], extra_state: bytes) -> None:
         parameters = {entry.name: entry.view(state["parameters"]) for entry in self._flat.entries}
         vectors = SavedState(
             StateScope.RUN, parameters, {name: state[name] for name in self._state.algorithm.optimizer.state}
         )
-        line, _, attributes = notes.partition(b"\n")
+        line, _, attributes = extra_state.partition(b"\n")
         try:
             self._state.load(replace(vectors, attributes=self._checked(load(attributes)), entries=json.loads(line)))
         except (ValueError, KeyError, OverflowError, RuntimeError, SafetensorError) as error:

@@ -31,7 +31,7 @@ Count = Annotated[int, Field(ge=0, le=STEPS_MAX)]
 
 def training_state(
     algorithm: Algorithm,
-    way: Strategy,
+    strategy: Strategy,
     report: MetricsAggregator,
     callbacks: Callbacks,
     simulators: EnvironmentStates,
@@ -39,14 +39,16 @@ def training_state(
 ) -> TrainingState:
     state = TrainingState(algorithm)
     state.add_attribute("optimizer_steps", StateScope.RUN, algorithm.optimizer, "steps", Count)
-    state.add("marks", StateScope.RUN if way.SHARES_STEPS else StateScope.NODE, way.marks, way.load_marks)
+    state.add(
+        "marks", StateScope.RUN if strategy.SHARES_STEPS else StateScope.NODE, strategy.offsets, strategy.load_offsets
+    )
     state.add("reward_scale", StateScope.RUN, simulators.reward_scale, simulators.load_reward_scale)
     state.add(WRAPPERS, StateScope.RUN_FILES, simulators.state, simulators.load_state)
     state.add("run", StateScope.RUN_FILES, run.state, run.load_state)
     state.add("callbacks", StateScope.RUN_FILES, lambda: callbacks.state, callbacks.load_state)
-    state.add("progress", StateScope.NODE, way.progress.state, way.progress.load_state)
+    state.add("progress", StateScope.NODE, strategy.progress.state, strategy.progress.load_state)
     state.add("report", StateScope.NODE, lambda: report.state(time.monotonic()), report.load_state)
-    state.on_adoption.append(way.adopted)
+    state.on_load.append(strategy.state_loaded)
     return state
 
 
@@ -65,7 +67,7 @@ class RunState:
 
     def state(self) -> dict[str, Any]:
         connection = self.connection
-        run = connection.record
+        run = connection.run_counts
         counts = []
         if run is not None:
             # The proxy's count for this process is as old as the last snapshot.
@@ -86,5 +88,5 @@ class RunState:
 
     def rename(self, run_id: bytes) -> None:
         """Continues the run that the nodes of a meeting have agreed on."""
-        record = self.history.resumed or RunCounts(run_id=run_id, rank=0, incarnation=0, counts=())
-        self.history = replace(self.history, resumed=replace(record, run_id=run_id))
+        run_counts = self.history.resumed or RunCounts(run_id=run_id, rank=0, incarnation=0, counts=())
+        self.history = replace(self.history, resumed=replace(run_counts, run_id=run_id))

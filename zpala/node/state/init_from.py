@@ -23,7 +23,7 @@ from zpala.rl.models.networks import Network
 from zpala.rl.models.normalizer import STATISTICS, BackgroundSubtraction
 from zpala.runs.checkpoints import Checkpoint, load_checkpoint, refers_to_best
 from zpala.runs.manifest import Manifest, check_observation_parts, warn_of_changes
-from zpala.runs.trained_models import load_with_warnings, mean_parameters, record_of, wrapper_states_of
+from zpala.runs.trained_models import load_with_warnings, manifest_of, mean_parameters, wrapper_states_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class InitialWeights:
     network: str  # the network's description, or "" if it is unknown
     parameters: Mapping[str, NDArray[np.float32]]
     wrapper_states: Sequence[WrapperState]
-    record: Manifest
+    manifest: Manifest
     furthest: Path  # the checkpoint with the most env_steps among those that were averaged
 
     def whole_state(self, now: Manifest, network: Network) -> Checkpoint:
@@ -65,8 +65,8 @@ class InitialWeights:
     def compare(self, now: Manifest, parts: Sequence[str]) -> None:
         """Warns of changed spaces, sources and versions. Without ``parts``, it refuses other keys of observations."""
         if not parts:
-            check_observation_parts(self.record, now, f"run.init_from: {self.source}")
-        warn_of_changes(self.record, now, str(self.source))
+            check_observation_parts(self.manifest, now, f"run.init_from: {self.source}")
+        warn_of_changes(self.manifest, now, str(self.source))
 
     def chosen(self, network: Network, parts: Sequence[str]) -> SavedState:
         """Returns the first state for ``network``, or raises ConfigError if a parameter doesn't fit."""
@@ -103,7 +103,7 @@ class InitialWeights:
 
     def without_other_background(self, source: SavedState, network: Network, env_id: str) -> SavedState:
         """Leaves out another Atari game's background, which would hide the new game for thousands of updates."""
-        before = self.record.settings["environment.id"]
+        before = self.manifest.settings["environment.id"]
         background = network.inputs.normalizer
         can_adapt = isinstance(background, BackgroundSubtraction) and not background.fixed
         if not (can_adapt and is_atari(before)) or resolve(before) == resolve(env_id):
@@ -131,4 +131,6 @@ def weights(run: Path) -> InitialWeights:
     network = str(checkpoints[0].state.get("network", ""))
     furthest = max(checkpoints, key=lambda checkpoint: checkpoint.summary.cluster_env_steps)
     parameters = mean_parameters(checkpoints)
-    return InitialWeights(run, network, parameters, wrapper_states_of(checkpoints), record_of(furthest), furthest.path)
+    return InitialWeights(
+        run, network, parameters, wrapper_states_of(checkpoints), manifest_of(furthest), furthest.path
+    )

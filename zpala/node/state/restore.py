@@ -24,7 +24,7 @@ from zpala.runs.checkpoints import (
 )
 from zpala.runs.directory import ResumeMode, node_path
 from zpala.runs.manifest import Differences, Manifest, check_observation_parts, describe_differences, warn_of_changes
-from zpala.runs.trained_models import record_of
+from zpala.runs.trained_models import manifest_of
 from zpala.system.user_code.files import file_label
 
 _log = logging.getLogger(__name__)
@@ -46,25 +46,25 @@ def find_checkpoint(run: Path, node: str, resume: ResumeMode) -> Checkpoint | No
     return load_checkpoint(path, complete=True)
 
 
-def check_resumable(checkpoint: Checkpoint, record: Manifest, network: Network) -> None:
+def check_resumable(checkpoint: Checkpoint, manifest: Manifest, network: Network) -> None:
     """Raises ConfigError unless algorithm, optimiser, network and observations are as saved."""
-    trained = record_of(checkpoint)
-    check_observation_parts(trained, record, str(checkpoint.path))
+    trained = manifest_of(checkpoint)
+    check_observation_parts(trained, manifest, str(checkpoint.path))
     for name in ("algorithm.name", "algorithm.optimizer"):
         before = file_label(trained.settings[name])
-        now = file_label(record.settings[name])
+        now = file_label(manifest.settings[name])
         if before != now:
             raise ConfigError(
                 f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}."
             )
-    if bool(trained.controller) != bool(record.controller):
+    if bool(trained.controller) != bool(manifest.controller):
         raise ConfigError(
             f"{checkpoint.path}: a policy can't begin or cease to correct a controller when it resumes. Keep "
             "--controller and --compare-only as they were, or start a new run, in which sac can use --steps-from."
         )
     shapes = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
     if shapes != {name: array.shape for name, array in checkpoint.model.items()}:
-        changes = _describe_changes(trained.differences(record))
+        changes = _describe_changes(trained.differences(manifest))
         raise ConfigError(f"{checkpoint.path}: the checkpoint doesn't match the network's parameters. {changes}")
 
 
@@ -79,16 +79,18 @@ def furthest_checkpoint(run: Path, own: Checkpoint | None) -> Checkpoint | None:
     return None
 
 
-def restore(checkpoint: Checkpoint, scope: StateScope, state: TrainingState, config: Config, record: Manifest) -> None:
+def restore(
+    checkpoint: Checkpoint, scope: StateScope, state: TrainingState, config: Config, manifest: Manifest
+) -> None:
     """Loads this node's ``checkpoint``, or with ``StateScope.RUN_FILES`` another's, and logs the settings that have
     changed.
 
     It raises ConfigError if the checkpoint belongs to another network or algorithm.
     """
-    check_resumable(checkpoint, record, state.algorithm.network)
-    trained = record_of(checkpoint)
-    warn_of_changes(trained, record, str(checkpoint.path))
-    changed = trained.differences(record)
+    check_resumable(checkpoint, manifest, state.algorithm.network)
+    trained = manifest_of(checkpoint)
+    warn_of_changes(trained, manifest, str(checkpoint.path))
+    changed = trained.differences(manifest)
     source = SavedState(
         scope,
         parameters=_as_tensors(checkpoint.model),

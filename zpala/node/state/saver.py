@@ -123,7 +123,7 @@ class CheckpointSaver:
 
 
 def content_of(
-    state: TrainingState, progress: Progress, record: Manifest, *, complete: bool, **facts: str
+    state: TrainingState, progress: Progress, manifest: Manifest, *, complete: bool, **facts: str
 ) -> CheckpointContent:
     """Copies the state, and with ``complete`` also the tensors that only resuming needs.
 
@@ -138,9 +138,9 @@ def content_of(
         "updates": progress.node_updates,
         "budget": progress.budget,
         "network": state.algorithm.network.describe(),
-        "task": record.task,
-        "evaluation_task": record.evaluation_task,
-        "best_by": record.settings["run.best_by"],
+        "task": manifest.task,
+        "evaluation_task": manifest.evaluation_task,
+        "best_by": manifest.settings["run.best_by"],
     }
     return CheckpointContent(
         model=_copied(source.parameters),
@@ -148,7 +148,7 @@ def content_of(
         local=_copied(source.attributes if complete else {}),
         state=dict(**facts, **summary, **entries),  # This raises TypeError if an entry has a name of the summary.
         wrapper_states=wrapper_states,
-        record=record.to_toml(),
+        manifest=manifest.to_toml(),
     )
 
 

@@ -49,7 +49,7 @@ class TrainingState:
     def __init__(self, algorithm: Algorithm) -> None:
         self.algorithm = algorithm
         # These are called after the model of another node or run has been loaded.
-        self.on_adoption: list[Callable[[], None]] = [lambda: follow_new_parameters(algorithm)]
+        self.on_load: list[Callable[[], None]] = [lambda: follow_new_parameters(algorithm)]
         self._entries: dict[str, _Entry] = {}
 
     def add(self, name: str, scope: StateScope, give: Callable[[], Any], take: Callable[[Any], None]) -> None:
@@ -89,5 +89,5 @@ class TrainingState:
         except (KeyError, TypeError, RuntimeError) as error:
             raise ValueError(error) from error
         if source.scope is not StateScope.NODE:
-            for listener in self.on_adoption:
+            for listener in self.on_load:
                 listener()

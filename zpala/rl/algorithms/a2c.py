@@ -58,7 +58,7 @@ class A2C(PolicyGradient):
         ```
     """
 
-    NEEDS = replace(PolicyGradient.NEEDS, one_step=True)
+    CAPABILITIES = replace(PolicyGradient.CAPABILITIES, one_step=True)
     STATISTICS: ClassVar[tuple[str, ...]] = ("policy_loss", "value_loss", "entropy", "explained_variance", "grad_norm")
     Settings = A2CSettings
     settings: A2CSettings

@@ -75,7 +75,7 @@ class NStepQ(QLearning):
         ```
     """
 
-    NEEDS = replace(QLearning.NEEDS, one_step=True)
+    CAPABILITIES = replace(QLearning.CAPABILITIES, one_step=True)
     Settings = NStepQSettings
     settings: NStepQSettings
 

@@ -125,7 +125,7 @@ class SAC(OffPolicy):
         ```
     """
 
-    NEEDS = Capabilities(heads="twin_critics", uneven_steps=True, squashing=True, correction=True)
+    CAPABILITIES = Capabilities(heads="twin_critics", uneven_steps=True, squashing=True, correction=True)
     # These are the defaults of stable-baselines3's SAC.
     DEFAULTS: ClassVar[Mapping[str, object]] = {
         "environment.num_envs": 1,

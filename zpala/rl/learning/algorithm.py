@@ -76,7 +76,7 @@ class Capabilities:
 
     Example:
         ```python
-        NEEDS = zpala.Capabilities(heads="twin_critics", uneven_steps=True)
+        CAPABILITIES = zpala.Capabilities(heads="twin_critics", uneven_steps=True)
         ```
     """
 
@@ -121,7 +121,7 @@ class Algorithm(ABC):
     ``progress`` is the fraction of the run that all nodes together have completed, in [0, 1].
 
     Attributes:
-        NEEDS: The network that the algorithm needs, and the features that it can work with.
+        CAPABILITIES: The network that the algorithm needs, and the features that it can work with.
         Settings: The class that describes the table ``[algorithm]`` of the run file.
         DEFAULTS: Defaults for settings in other tables, such as ``{"environment.num_envs": 1}``.
         network: The neural network.
@@ -147,19 +147,21 @@ class Algorithm(ABC):
         ```
     """
 
-    NEEDS: ClassVar[Capabilities] = Capabilities()
+    CAPABILITIES: ClassVar[Capabilities] = Capabilities()
     Settings: ClassVar[type[AlgorithmSettings]] = AlgorithmSettings
     DEFAULTS: ClassVar[Mapping[str, object]] = {}
-    _has_lapsed_needs: ClassVar[bool]
+    _has_lapsed_capabilities: ClassVar[bool]
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
         # The needs that this method has given a mixin must not hide those that a later base declares.
-        bases: list[Any] = [base for base in cls.__mro__ if "_has_lapsed_needs" not in vars(base)]
-        declaring_class = next(base for base in bases if "NEEDS" in vars(base))
+        bases: list[Any] = [base for base in cls.__mro__ if "_has_lapsed_capabilities" not in vars(base)]
+        declaring_class = next(base for base in bases if "CAPABILITIES" in vars(base))
         if any(getattr(cls, method) is not getattr(declaring_class, method, None) for method in ("begin", "act")):
-            cls.NEEDS = Capabilities(heads=declaring_class.NEEDS.heads, one_step=declaring_class.NEEDS.one_step)
-            cls._has_lapsed_needs = True
+            cls.CAPABILITIES = Capabilities(
+                heads=declaring_class.CAPABILITIES.heads, one_step=declaring_class.CAPABILITIES.one_step
+            )
+            cls._has_lapsed_capabilities = True
 
     def __init__(self, context: Context) -> None:
         self.network = context.network
@@ -263,7 +265,7 @@ class Algorithm(ABC):
         The parameters may have changed since the last rollout.
         """
 
-    def adopted(self) -> None:  # noqa: B027 - optional
+    def state_loaded(self) -> None:  # noqa: B027 - optional
         """A hook that is called between two updates, after the parameters of another node or run have been loaded.
 
         Override it to refresh your own copies of the parameters. Ordinary averaging doesn't call it.
@@ -350,10 +352,10 @@ def reseed(algorithm: Algorithm, seed: int) -> None:
 
 
 def follow_new_parameters(algorithm: Algorithm) -> None:
-    """Resets the target network and calls ``algorithm.adopted``, so that no override can forget the former."""
+    """Resets the target network and calls ``algorithm.state_loaded``, so that no override can forget the former."""
     if (target := algorithm._target) is not None:  # noqa: SLF001 - this function belongs to the class
         target.copy()
-    algorithm.adopted()
+    algorithm.state_loaded()
 
 
 def learn_from(algorithm: Algorithm, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:

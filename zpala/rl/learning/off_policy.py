@@ -215,7 +215,7 @@ class OffPolicy(Algorithm):
         if isinstance(replay, FrameReplayBuffer):
             replay.add(rollout)
 
-    def adopted(self) -> None:
+    def state_loaded(self) -> None:
         """Forgets the optimiser steps of the replaced parameters."""
         self._steps_made = 0
 

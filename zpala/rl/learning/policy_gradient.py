@@ -86,7 +86,7 @@ class ActInputs(NamedTuple):
 class PolicyGradient(Algorithm):
     """The base class of A2C and PPO, which samples actions from an actor-critic network."""
 
-    NEEDS = Capabilities(uneven_steps=True, lstm=True, squashing=True, correction=True)
+    CAPABILITIES = Capabilities(uneven_steps=True, lstm=True, squashing=True, correction=True)
     Settings = PolicyGradientSettings
     network: ActorCritic
 

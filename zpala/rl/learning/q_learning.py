@@ -48,7 +48,7 @@ class QLearningSettings(AlgorithmSettings):
 class QLearning(Algorithm):
     """The base class of DQN and n-step Q-learning: epsilon-greedy actions, and a target network."""
 
-    NEEDS = Capabilities(heads="action_values", uneven_steps=True)
+    CAPABILITIES = Capabilities(heads="action_values", uneven_steps=True)
     network: ActionValues
 
     def __init__(self, context: Context) -> None:

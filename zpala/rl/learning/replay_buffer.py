@@ -307,9 +307,9 @@ class FrameReplayBuffer(ReplayBuffer):
     def _load_frames(self, ring: NDArray[Any]) -> None:
         """Copies the newest frames from a saved ``ring`` of any length, with their numbers."""
         first = self._frame_count - min(len(ring), self._layout.frames)
-        frames_per_piece = max(1, _COPIED_BYTES // self._layout.frame_bytes)
-        for start in range(first, self._frame_count, frames_per_piece):
-            numbers = np.arange(start, min(start + frames_per_piece, self._frame_count))
+        frames_per_chunk = max(1, _COPIED_BYTES // self._layout.frame_bytes)
+        for start in range(first, self._frame_count, frames_per_chunk):
+            numbers = np.arange(start, min(start + frames_per_chunk, self._frame_count))
             self._frames[numbers % self._layout.frames] = ring[numbers % len(ring)]
 
     def _fit_saved_steps(self, saved: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
