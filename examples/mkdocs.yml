@@ -99,4 +99,4 @@ nav:
   - Troubleshooting: troubleshooting.md
   - Results: results/README.md
   - Simulators and controllers: results/simulators.md
-  - The papers: results/papers.md
+  - Atari results: results/papers.md

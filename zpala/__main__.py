@@ -11,8 +11,8 @@ from zpala.system.stdio import end_process
 
 def run() -> NoReturn:
     """Runs the command line, and ends the process."""
-    # These commands create simulators in this process. Programs that a simulator starts must not
-    # outlive it.
+    # These commands create environment instances in this process. The instances' subprocesses must not
+    # outlive this process.
     if sys.argv[1:2] in (["node"], ["eval"], ["video"]):
         from zpala.system.child_process import end_programs_with_this_process
 

@@ -117,7 +117,7 @@ def evaluate(
         checkpoint: "best" for the model with the best evaluation during training, or the name of a
             checkpoint's folder. By default, the newest checkpoint.
         controller: Another controller to compare with: a function from observation to action, a class, or a
-            constant action. The agent still corrects the controller that it was trained with.
+            constant action. A residual policy still acts on top of the controller that it was trained with.
         stochastic: Whether to sample actions instead of taking the best one.
         seed: Seed of the environments. Their seeds always differ from those of training.
         env: An environment that replaces the run's.
@@ -256,7 +256,7 @@ def plot_episode(
         show: The quantities to draw, such as "action" or "observation.tank*". By default, the first
             few observations, actions and numbers in ``info``, and the reward. Names with commas between them,
             such as "observation.level,observation.target", share a panel.
-        seed: Seed of the scenario.
+        seed: Seed of the episode, which is the same for the agent and the controller.
         controller: Another controller to compare with.
         env_args: Arguments of the environment that differ from the run's.
         trust: Whether to execute the code that the run names, even if you have not trained the run
@@ -343,8 +343,8 @@ class Run(os.PathLike[str]):
     """The directory of a run, which may still be training.
 
     ``zpala.train`` returns a ``Run``. Every function that takes a path also takes a ``Run``, and
-    ``run / "best"`` is a path inside it. The methods ``evaluate``, ``policy``, ``plot``,
-    ``plot_episode`` and ``video`` are the functions of ``zpala`` for this run; ``policy`` is
+    ``run / "best"`` is a path inside it. The methods ``evaluate``, ``plot``, ``plot_episode`` and
+    ``video`` call the functions of ``zpala`` with the same names on this run, and ``policy`` calls
     ``load_policy``.
 
     Args:
@@ -388,8 +388,8 @@ class Run(os.PathLike[str]):
         """Returns the metrics that the nodes have logged so far, as columns of equal length.
 
         Args:
-            node: Name of one node, such as "n0". By default, the rows of all nodes follow each
-                other.
+            node: Name of one node, such as "n0". By default, the rows of all nodes are
+                concatenated.
 
         Returns:
             A list of values for each metric's name. A missing value is nan.
@@ -425,7 +425,7 @@ class Run(os.PathLike[str]):
             ``terminated`` and ``truncated``. The page "Run directory" describes them.
 
         Raises:
-            RunDirectoryError: The run has no log of experience. The message says why.
+            RunDirectoryError: The run has no experience log. The message says why.
 
         Example:
             ```python
@@ -497,7 +497,7 @@ def train(
         peers: A hosts.txt, instead of ``nodes``. zpala starts one node for each line, over ssh.
         slurm: The options of sbatch, such as "-p cpu -c 16 -t 4:00:00". zpala submits one job for
             each of the ``nodes``.
-        python: With ``peers`` or ``slurm``, the Python that has zpala on the machines: a path, or a
+        python: With ``peers`` or ``slurm``, the machines' Python, in which zpala is installed: a path, or a
             command with arguments.
         setup: With ``peers`` or ``slurm``, a shell command that prepares each machine, such as
             "module load x".
@@ -505,7 +505,8 @@ def train(
         data: With ``peers``, the files or folders that the machines need besides your code.
         detach: With ``peers`` or ``slurm``, whether to return as soon as the nodes have been
             started or submitted. Repeat the call later to wait for the results.
-        no_preflight: With ``peers`` or ``slurm``, whether to start without trying the environment on this machine.
+        no_preflight: With ``peers`` or ``slurm``, whether to skip the preflight check, which tries the
+            environment on this machine before the launch.
         settings: Any settings by dotted name, such as ``{"algorithm.gamma": 0.98}``.
         resume: True continues the run whose directory is ``run_file``. False always starts a new
             run. By default, the call continues the last run with the same settings, code and nodes,

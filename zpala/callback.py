@@ -31,11 +31,11 @@ class FinishedEpisode(Protocol):
 
     @property
     def crashed(self) -> bool:
-        """Whether a crash of the simulator ended the episode early."""
+        """Whether a crash of the environment instance ended the episode early."""
 
 
 class TrainingRun(Protocol):
-    """The node's side of the methods of ``Callback`` that have the same names."""
+    """The interface that a node implements for its callbacks. ``Callback`` delegates the same names to it."""
 
     metrics: Mapping[str, Any]
     progress: float
@@ -83,7 +83,7 @@ class Callback:
         """Runs for each finished episode of this node, before ``on_update``.
 
         Episodes arrive in the order in which they began, because short episodes end first and would
-        distort a mean. So an episode is held back until all episodes that began no later have
+        bias a mean. So an episode is held back until all episodes that began no later have
         ended. If training stops before that, the episode is left out.
 
         Args:
@@ -130,8 +130,8 @@ class Callback:
         outermost one is set. A call sets every attribute that it names, even to the same value as
         before, and leaves the others as they are.
 
-        With several nodes, only the live node with the lowest rank decides. On the other nodes this
-        call does nothing, and ``env_args`` follows the decision within seconds.
+        With several nodes, only the call on the live node with the lowest rank has an effect. The
+        other nodes ignore their own calls, and receive that node's ``env_args`` within seconds.
 
         Args:
             **args: The new values: numbers, strings, lists and dicts. Together they may take about

@@ -135,11 +135,11 @@ class NetworkError(Error):
 
 
 class SlurmStateUnknown(NetworkError):
-    """Slurm can't tell the state of a run's jobs, so they may exist."""
+    """The state of a run's jobs can't be obtained from Slurm, so they may still be queued or running."""
 
 
 class SlurmUnanswered(SlurmStateUnknown):
-    """A command of Slurm has got no answer from the controller. It may have had its effect."""
+    """A Slurm command got no answer from Slurm's controller. The command may have taken effect anyway."""
 
 
 class SecurityError(Error):

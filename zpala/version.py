@@ -16,7 +16,7 @@ def exact_version() -> str:
     package = Path(__file__).parent
     digest = hashlib.sha256()
     for name in sorted(file.relative_to(package).as_posix() for file in package.rglob("*.py")):
-        # Only the wheel has the topologies in the package, and editors leave hidden files.
+        # Skip the topologies, which only the wheel has inside the package, and the hidden files of editors.
         if not name.startswith("topologies/") and "/." not in f"/{name}":
             digest.update(name.encode() + (package / name).read_bytes().replace(b"\r\n", b"\n"))
     return f"{__version__}+{digest.hexdigest()[:12]}"

@@ -1,4 +1,4 @@
-"""Makes the Atari runs of the page "The papers", and prints their returns beside the published ones.
+"""Makes the Atari runs of the page "Atari results", and prints their returns beside the published ones.
 
     python -m tests.benchmarks.papers claims                  # the runs that test the papers' claims
     python -m tests.benchmarks.papers paac                    # PAAC's games, 80 million env_steps each

@@ -5,7 +5,7 @@ The thread that owns the model uses this module: a node's learner, or your own t
 ``ModelBuffers`` copies to and from the model, and ``TransportThreads`` runs the proxy.
 
 ``gossip.events`` defines snapshot, delta, version and state. To *publish* is to hand a snapshot to
-the proxy, and to *adopt* is to replace the model's state by that of another node.
+the proxy, and to *capture* is to copy the model's state for a state transfer to another node.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ class Connection:
     ) -> None:
         settings = cluster.settings
         self.view = events.ClusterView()  # the proxy's newest summary of the cluster
-        # The last view before a peer left. Its mean return still includes that peer's episodes.
+        # The last view before a peer left, whose mean return still includes that peer's episodes.
         self.view_before_leave: events.ClusterView | None = None
-        self.run_counts: events.RunCounts | None = None  # the newest run record, for a checkpoint
+        self.run_counts: events.RunCounts | None = None  # the newest run counts, for a checkpoint
         self.decision = UNDECIDED  # the newest environment arguments that callbacks have set
         self.staleness_limit = StalenessLimit(settings.max_staleness, settings.max_wait_s)
         self._have_steps_arrived = False
@@ -102,7 +102,7 @@ class Connection:
         return self
 
     def __exit__(self, *error: object) -> None:
-        # Callbacks still run after this, but their decisions can't reach the peers any more.
+        # Callbacks still run after this, but their updates of environment arguments can't reach the peers any more.
         self.view = replace(self.view, decides=False)
         self._threads.stop()
         while not self.proxy.events.empty():
@@ -128,16 +128,16 @@ class Connection:
                 deadline = time.monotonic() + limit_s
 
     def catch_up(self) -> None:
-        """Waits until the node has the steps that its neighbours had, or until no more of them arrive."""
+        """Waits until the node has replicated its neighbours' transitions, or until the replication stalls."""
         while not self._have_steps_arrived and self.drained is None:
             self._receive(WAIT_SLICE_S)
             self._apply()
 
     def sync(self, progress: ProcessProgress, *, hold_back: bool = False) -> int:
-        """Applies deltas and publishes between two updates, and waits at the staleness limit.
+        """Applies parameter deltas and publishes a snapshot between two updates, and blocks at the staleness limit.
 
-        With ``hold_back``, it publishes only if it waits. It returns the number of updates since a
-        neighbour's last new parameters, or 0 if there is no neighbour.
+        With ``hold_back``, it publishes only while it blocks. It returns the staleness: the number of updates since new
+        parameters last arrived from a neighbour, or 0 if there is no neighbour.
         """
         self.applied.clear()
         self._receive()
@@ -152,7 +152,7 @@ class Connection:
         return self.staleness_limit.staleness(self._position) if self.view.eligible else 0
 
     def poll(self, progress: ProcessProgress, wait_s: float = 0.0) -> None:
-        """Does the work of ``sync``, but waits only for any event, and at most ``wait_s``."""
+        """Like ``sync``, but ignores the staleness limit, and waits at most ``wait_s`` seconds for the first event."""
         self.applied.clear()
         self._receive(wait_s)
         self._apply()
@@ -173,7 +173,7 @@ class Connection:
         self._apply()
 
     def _check_staleness(self) -> float | None:
-        """Returns the end of the wait for a peer, or None, and tells the proxy of a change."""
+        """Returns the deadline of the wait for a peer, or None. Tells the proxy when a wait begins or ends."""
         until = self.staleness_limit.ask(self._position, time.monotonic())
         must_wait = until is not None
         if must_wait != self._learner_waits:
@@ -187,9 +187,9 @@ class Connection:
     # ---- calls that never wait -------------------------------------------------------------------
 
     def average(self, progress: ProcessProgress) -> None:
-        """Applies deltas and publishes after an optimiser step within an update.
+        """Applies parameter deltas and publishes a snapshot after an optimiser step within an update.
 
-        It neither adopts a state nor raises ``Interrupted``, so that the update is completed.
+        It neither loads a peer's state nor raises ``Interrupted``, so that the update is completed.
         """
         self._buffers.changed = True
         if not self._staleness_is_auto:
@@ -208,9 +208,9 @@ class Connection:
         self.proxy.call(self.protocol.on_progress, progress, rollout_env_steps)
 
     def keep_state(self) -> None:
-        """Keeps the current state for the nodes that copy it before the next call of ``updated``.
+        """Saves a copy of the current state, and serves state transfers from it until the next call of ``updated``.
 
-        They learn from the same batch themselves, so they must not get half of that update.
+        The receiving nodes learn from the same batch themselves, so they must not get a half-finished update.
         """
         self._buffers.keep_state()
 
@@ -232,11 +232,11 @@ class Connection:
         self.version += 1
 
     def report_round(self, own_round: RoundStatus) -> None:
-        """Offers the steps in the store to the other nodes, and tells them this node's progress."""
+        """Announces the transitions in the ``StepStore`` and this node's round status to the other nodes."""
         self.proxy.call(self.protocol.on_round, own_round)
 
     def confirm_steps(self) -> bool:
-        """Lets the proxy announce further steps, and returns whether any have arrived since the last call."""
+        """Returns whether transitions have arrived since the last call, and re-arms the proxy's notification."""
         if not self._have_steps_arrived:
             return False
         self._have_steps_arrived = False
@@ -244,7 +244,7 @@ class Connection:
         return True
 
     def copy_leader(self) -> None:
-        """Asks for the state of the neighbour that has learned most. ``state_loads`` grows when it has arrived."""
+        """Requests the state of the neighbour with the highest version. ``state_loads`` grows once it is loaded."""
         self.proxy.call(self.protocol.on_behind)
 
     def decide(self, args: str) -> None:
@@ -305,7 +305,7 @@ class Connection:
                 raise Error(event.text, event.exit_code)
 
     def _apply(self) -> None:
-        """Adopts a state that has arrived, adds the deltas, and captures a state that is wanted."""
+        """Loads a peer's state if one has arrived, adds the deltas, and serves any request for this node's state."""
         if (peer_state := self._buffers.load_peer_state()) is not None:
             if self._started:
                 self.version = max(self.version, peer_state.version)
@@ -313,7 +313,8 @@ class Connection:
                 self.version = peer_state.version
             self.optimizer_steps = peer_state.optimizer_steps
             self.state_loads += 1
-            # A slow node may copy a state after every update. The proxy itself logs a copy after a divergence.
+            # A slow node may load a state after every update. The proxy itself logs a state transfer after a
+            # divergence.
             level = logging.DEBUG if self._started else logging.INFO
             _log.log(level, "received parameters of version %d from a peer", peer_state.version)
             self.proxy.call(self.protocol.on_state_loaded)

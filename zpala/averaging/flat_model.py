@@ -27,7 +27,7 @@ class FlatModel(FlatVector):
 
     The parameters become views of the vector, and ``frozen`` ones stay local. The buffers keep
     their own memory, dtype and device: ``read_buffers`` and ``write_buffers`` copy their finite
-    elements. They come first in the vector, because they count neither for norms nor distances.
+    elements. The buffers come first in the vector, because norms and distances exclude them.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -86,7 +86,7 @@ class FlatModel(FlatVector):
     def follow(self) -> None:
         """Makes every trainable parameter a view of the vector again, if its memory has moved.
 
-        On a GPU, ``flatten_parameters()`` of an LSTM moves them in every forward pass. A change of
+        On a GPU, ``flatten_parameters()`` of an LSTM moves the parameters in every forward pass. A change of
         the model that the vector can't follow raises RuntimeError within a second.
         """
         # The search takes longer than the rest of this method, so it is rare.
@@ -130,7 +130,10 @@ class FlatModel(FlatVector):
 
     @torch.inference_mode()
     def write_buffers(self) -> None:
-        """Writes to the buffers' finite elements that differ; the others keep their precision."""
+        """Copies the vector into the model's buffers. Unchanged and non-finite elements are left as they are.
+
+        Skipping unchanged elements preserves the precision of float64 buffers.
+        """
         for _, view, buffer in self._buffers():
             values = buffer.to(view)
             changed = values.isfinite() & (values != view)

@@ -36,7 +36,7 @@ class FlatEntry(NamedTuple):
 class FlatVector:
     """One flat float32 vector with room for all ``tensors`` of a model. It starts as zeros.
 
-    The tensors keep their order, in which the running ``statistics`` must come first. Each is
+    The tensors keep their order, and those named in ``statistics`` must come first. Each tensor is
     contiguous and starts at a multiple of 64 bytes, and the padding stays 0. A subclass copies the
     values into the vector ``parameters``, and makes the tensors of its model views of it.
     """

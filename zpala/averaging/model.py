@@ -12,12 +12,12 @@ from zpala.gossip.schema import Schema
 
 
 class AveragedModel(Protocol):
-    """A model in training. Its *state* is the parameters, the optimiser's vectors, and *notes* with anything else."""
+    """A model in training. Its *state* is the parameters, the optimiser's vectors, and the bytes of *extra state*."""
 
     schema: Schema
     device: torch.device
     state_sizes: dict[str, int]  # the length of every float32 vector, "parameters" first
-    extra_bytes_max: int  # It is 0 if the state has no notes.
+    extra_bytes_max: int  # the size limit of the extra state, or 0 if the model has none
 
     def copy_parameters(self, out: Tensor) -> None:
         """Copies the parameters into ``out``, f32[numel]."""
@@ -26,7 +26,7 @@ class AveragedModel(Protocol):
         """Adds ``delta``, f32[numel] on the model's device, to the parameters."""
 
     def capture(self, state: Mapping[str, Tensor]) -> bytes:
-        """Copies the model's vectors into ``state``, for a node that joins, and returns the notes."""
+        """Copies the model's vectors into ``state`` for a state transfer to a peer, and returns the extra state."""
 
     def load_peer_state(self, state: Mapping[str, Tensor], extra_state: bytes) -> None:
         """Replaces the model's state by a peer's ``state``."""

@@ -1,4 +1,4 @@
-"""Copies between a model and the arrays that the proxy lends; ``gossip.events`` has the rules.
+"""Copies between a model and the arrays that the proxy lends; ``gossip.events`` has the ownership rules.
 
 This module runs in the learner thread. An array belongs to one thread at a time, so there are no
 locks.
@@ -22,7 +22,7 @@ ALONE_S = 0.1  # shortest time between two snapshots of a node without live peer
 
 
 class ModelBuffers:
-    """Keeps the proxy's requests until the learner is between two steps, and then serves them."""
+    """Queues the proxy's requests, and serves them when the learner is between two optimiser steps."""
 
     def __init__(self, model: AveragedModel, clock: Callable[[], float] = time.monotonic) -> None:
         # The connection stores the proxy's requests in these four attributes.
@@ -33,7 +33,7 @@ class ModelBuffers:
 
         self.changed = True  # whether the parameters have changed since the last snapshot
         self.applied_through = 0  # the number of the last delta that was applied or dropped
-        self.extra_state = b""  # the notes of the state that was captured last
+        self.extra_state = b""  # the extra state of the last capture
         self._model = model
         self._clock = clock
         self._buffers = [self._lendable(model.schema.numel) for _ in range(BUFFERS_MIN)]
@@ -56,7 +56,7 @@ class ModelBuffers:
 
     @torch.no_grad()
     def snapshot(self, *, urgent: bool, alone: bool) -> int | None:
-        """Copies the parameters into the lent buffer, if a snapshot is due; returns the buffer."""
+        """Copies the parameters into the lent buffer if a snapshot is due, and returns the buffer's index, or None."""
         now = self._clock()
         interval_s = max(self._copy_s / PUBLISH_SHARE, ALONE_S if alone else 0.0)
         # The buffer of a delta becomes free only when a snapshot contains the delta, so such a
@@ -102,9 +102,9 @@ class ModelBuffers:
 
     @torch.no_grad()
     def capture(self) -> int | None:
-        """Copies the state if a joining node has asked for it, and returns the request's id."""
+        """Copies the model's state into the transfer vectors if a peer has requested it; returns the request's id."""
         state_id = self.wanted_state_id
-        # Until an adoption is done, the same vectors hold the peer's state.
+        # The same vectors hold an incoming peer state until that has been loaded.
         if state_id is None or self.peer_state is not None:
             return None
         if self._kept_state:

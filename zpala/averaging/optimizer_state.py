@@ -1,8 +1,8 @@
 """Copies the state of PyTorch optimisers, including custom ones, to a process that joins late.
 
-An optimiser has no state before its first step, so a trial step finds the layout. The sizes are
+An optimiser has no state before its first step, so a dummy step finds the layout. The sizes are
 then known before any message arrives, and a peer can't choose the names or shapes of tensors. The
-trial also reveals optimisers that keep a part of their state in the parameter groups. Those groups
+dummy step also reveals optimisers that keep a part of their state in the parameter groups. Those groups
 can't be copied, because they hold the learning rate, which local schedulers control.
 """
 
@@ -59,7 +59,7 @@ class OptimizerStates:
         self._layouts: dict[tuple[Any, ...], StateLayout | None] = {}
         self._warned = False
         layouts: list[StateLayout] = []
-        self.steps = 0  # It is 1 for a used optimiser that doesn't count its steps.
+        self.steps = 0  # the optimiser steps so far; 1 if an optimiser has state but no step counter
         for optimizer, layout, parameter, _ in self._parameters():
             state = optimizer.state.get(parameter, {})
             # Fused optimisers need their state in the memory layout of the parameters. Those are
@@ -133,7 +133,7 @@ class OptimizerStates:
                 for parameter in group["params"]:
                     if parameter not in indices:
                         continue
-                    # The trial step uses a tiny parameter with the same number of dimensions.
+                    # The dummy step uses a tiny parameter with the same number of dimensions.
                     shape = tuple(min(size, 2 + axis) for axis, size in enumerate(parameter.shape))
                     key = (optimizer_number, group_number, shape)
                     if key not in self._layouts:
@@ -162,10 +162,10 @@ def _unwrapped(optimizer: Optimizer) -> Optimizer:
 def _state_layout(
     optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, shape: tuple[int, ...]
 ) -> StateLayout | None:
-    """Finds the layout of the state by a trial step with a copy of the optimiser.
+    """Finds the layout of the state by a dummy step with a copy of the optimiser.
 
     The step uses a small parameter of ``shape``. The result is None if the state can't be copied.
-    That includes an optimiser that holds another, because its trial step would change the model.
+    That includes an optimiser that wraps another optimiser, because its dummy step would change the model.
     """
     if any(isinstance(value, Optimizer) for value in vars(optimizer).values()):
         return None

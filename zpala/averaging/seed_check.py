@@ -1,8 +1,8 @@
 """Warns if two processes of ``zpala.Gossip`` have the same seed and data.
 
-Both processes offer the model of their third step until they have averaged. If those models are
-equal, so are seeds and data. The first step can't tell: with Adam, its length is the same for all
-gradients.
+Each process publishes its parameters after the third optimiser step, and holds back later snapshots until its first
+exchange. If the two models are equal, so are seeds and data. The first step can't tell: with Adam, its length is the
+same for all gradients.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 class SeedCheck:
-    """Compares the first steps of ``parameters``, a view of the trainable ones, with a peer's."""
+    """Compares ``parameters``, a view of the trainable parameters, with a peer's after the first optimiser steps."""
 
     def __init__(self, parameters: Tensor, hosts: HostList) -> None:
         self._parameters = parameters

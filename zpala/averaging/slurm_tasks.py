@@ -1,7 +1,7 @@
 """Lists the tasks of a Slurm job step, for ``zpala.Gossip(peers="slurm:")``.
 
-A training loop of the user has no run directory to meet in, and divides its data by a fixed rank
-and size. zpala's own nodes don't use this module.
+A user's training loop has no run directory for a rendezvous, and shards its data by a fixed rank
+and world size. zpala's own nodes don't use this module.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ TASKS_PER_MACHINE = 16  # distance between the first ports of two jobs that shar
 
 
 def step_hosts(peers: str, environ: Mapping[str, str]) -> tuple[HostList, str]:
-    """Returns a host for every task of this process's step, and the host:port of its own.
+    """Returns a host for every task of this process's step, and this process's own host:port.
 
     ``slurm:PORT`` sets the port of each machine's first task. Otherwise it follows from the job's
     id, so that jobs which share a machine don't collide. Raises ConfigError outside a step.

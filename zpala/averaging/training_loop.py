@@ -234,7 +234,7 @@ class Gossip:
             self._leave()
             del self._connection
             self._seed_check = None
-            gc.collect()  # frees its copies of the model, which are in reference cycles
+            gc.collect()  # frees the connection's copies of the model, which are in reference cycles
 
     def __enter__(self) -> Gossip:
         if not self._leave.alive:

@@ -98,10 +98,10 @@ def stop(
 
 
 def _exit_after_each(act: Callable[[Path], bool], first: Path, more: list[Path] | None) -> NoReturn:
-    """Calls ``act`` once for each run, also after an error, and exits with the first bad status."""
+    """Calls ``act`` once for each run, also after an error, and exits with the first non-zero status."""
     runs: dict[Path, Path] = {}
     for run in [first, *(more or ())]:
-        runs.setdefault(run.resolve(), run)  # runs/latest is a second name of another run.
+        runs.setdefault(run.resolve(), run)  # runs/latest is a symbolic link to another run.
     statuses: list[int] = []
     for run in runs.values():
         if more:

@@ -18,7 +18,7 @@ from zpala.errors import ExitCode
 from zpala.system.stdio import print_result
 from zpala.version import __version__
 
-# The mark \b keeps typer from wrapping the lines.
+# The marker \b keeps typer from wrapping the lines.
 OVERVIEW = """Reinforcement learning on several machines, without a broker or a head node. Every node steps its own
 environments and learns, on a GPU if it has one. Random pairs of nodes average their models over ZeroMQ.
 

@@ -55,7 +55,7 @@ def with_settings(*keywords: str) -> Callable[[Callable[..., None]], Callable[..
 
 
 def _annotation(option: Option) -> Any:
-    """Declares an option for typer. It takes any string, since ``zpala.config`` validates it."""
+    """Returns typer's annotation for ``option``. It accepts any string, since ``zpala.config`` validates values."""
     field = dict(fields())[option.setting]
     help_text = field.description
     value_type: Any = str | None

@@ -95,7 +95,7 @@ def evaluate(
         trust=trust,
     )
     advice = []
-    # zpala plot --episode can repeat only the greedy episodes of one path.
+    # zpala plot --episode can reproduce only the greedy episodes of a single run.
     if (
         isinstance(evaluation, Evaluation)
         and evaluation.comparison is not None

@@ -183,8 +183,8 @@ def launch(
 
         refuse_early(slurm)
     # The fork server starts first, so that its slow imports run in parallel with those below.
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, shutdown)  # The handler needs its process id.
-    # Otherwise this process makes no trial.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, shutdown)  # The handler needs the server's process id.
+    # The fork server is started here only if this process runs the preflight check.
     if not no_preflight and (slurm is None or not (python or setup or export)):
         preload_nodes()
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
@@ -198,7 +198,7 @@ def launch(
         settings, default_nodes = resumed_launch(run_file, overrides, trust=trust)
     else:
         settings = load_config(run_file, overrides)
-        # With a replay buffer, every node makes all optimiser steps, so further ones would only compete for the cores.
+        # With a replay buffer, every node makes all optimiser steps, so more nodes would only compete for the cores.
         default_nodes = 1 if isinstance(settings.algorithm, ReplaySettings) and slurm is None else 4
     machines = RemoteOptions(
         peers,

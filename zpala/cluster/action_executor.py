@@ -1,7 +1,7 @@
 """Performs the reconciler's actions, with one thread per node.
 
-A thread does one thing at a time with its node's backend: an action, or else a look at the node.
-Only the command's own thread keeps what has been seen, and calls ``reconcile``.
+Each thread makes one call at a time to its node's backend: it performs an action, or else polls the node's status. Only
+the command's own thread updates the observed state and calls ``reconcile``.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Backend(Protocol):
     """Observes and controls one node. Its methods raise ``Error``; any thread may close it."""
 
     host: Host
-    poll_s: float  # pause between two looks at the node
+    poll_s: float  # interval at which the node's status is polled
 
     def observe(self) -> ObservedStatus: ...
 
@@ -49,7 +49,7 @@ class Backend(Protocol):
 
 
 class BackendReport(NamedTuple):
-    """A new sighting of a node, and the action that preceded it with its error, if any."""
+    """A node's new observed status, and the action that preceded it with that action's error, if any."""
 
     rank: int
     observed_status: ObservedStatus
@@ -58,9 +58,10 @@ class BackendReport(NamedTuple):
 
 
 class ActionExecutor:
-    """Keeps observing the ``backends`` after their first ``observed_statuses``, and hands them actions.
+    """Polls each of the ``backends`` in its own thread, and dispatches actions to these threads.
 
-    ``used`` names the nodes that may have left files on their machines.
+    ``observed_statuses`` has the nodes' initial statuses. ``used`` names the nodes that may have left files on their
+    machines.
     """
 
     def __init__(
@@ -98,7 +99,7 @@ class ActionExecutor:
         self._inboxes[action.rank].put(action)
 
     def collect(self) -> list[BackendReport]:
-        """Waits briefly for news, updates ``nodes``, and returns the reports that have arrived."""
+        """Waits up to one tick for a change, updates ``nodes``, and returns the reports that have arrived."""
         time.sleep(TICK_S / 10)  # A busy machine must not make the command spin.
         self._has_news.wait(self._tick_s)
         self._has_news.clear()
@@ -116,7 +117,7 @@ class ActionExecutor:
         return reports
 
     def stop(self, limit_s: float = TICK_S * 4) -> None:
-        """Ends the threads, and waits up to ``limit_s`` seconds for those in a backend's call."""
+        """Tells the threads to end, and waits up to ``limit_s`` seconds for any that are still in a backend call."""
         for inbox in self._inboxes:
             inbox.put(None)
         deadline = time.monotonic() + limit_s
@@ -125,11 +126,11 @@ class ActionExecutor:
 
     def close(self) -> None:
         self.stop(0.0)
-        close_all(self._backends)  # This ends the calls that wait for a machine.
+        close_all(self._backends)  # This interrupts calls that are blocked on a machine.
         self.stop(CLOSE_S)
 
     def _serve(self, backend: Backend, inbox: queue.SimpleQueue[NodeAction | None], last: ObservedStatus) -> None:
-        """Performs the actions in ``inbox``, and observes the node in between, until None comes."""
+        """Performs the actions in ``inbox``, and polls the node in between, until it receives None."""
         try:
             while True:
                 action = None
@@ -159,7 +160,7 @@ def _pause_s(backend: Backend, last: ObservedStatus) -> float:
 
 
 def try_observe(backend: Backend) -> ObservedStatus:
-    """Observes a node. An error becomes the sighting's ``problem``."""
+    """Observes a node. An error becomes the ``problem`` of the returned status."""
     try:
         return backend.observe()
     except Error as error:
@@ -171,12 +172,12 @@ def in_parallel(backends: Sequence[B], work: Callable[[B], T]) -> list[T]:
     with ThreadPoolExecutor(min(len(backends), 128) or 1) as pool:
         try:
             return list(pool.map(work, backends))
-        except BaseException:  # After Ctrl-C, only this ends the threads that wait for a machine.
+        except BaseException:  # After Ctrl-C, only closing the backends unblocks threads that wait for a machine.
             close_all(backends)
             raise
 
 
 def close_all(backends: Sequence[Backend]) -> None:
-    """Closes ``backends`` at the same time, because a dead connection takes seconds."""
+    """Closes ``backends`` in parallel, because closing a dead connection takes seconds."""
     with ThreadPoolExecutor(len(backends) or 1) as pool:
         list(pool.map(lambda backend: backend.close(), backends))

@@ -74,11 +74,11 @@ class ControlLoop:
         self._names = [backend.host.name for backend in backends]
         self._files = [NodeFollower(node_path(run, name)) for name in self._names]
         self._is_remote = not isinstance(backends[0], LocalBackend)
-        self._received = [] if received is None else received  # The runs of several seeds share their signals.
-        self._told = dict.fromkeys(self._names, "")  # the last problem that was shown of each node
+        self._received = [] if received is None else received  # The runs of several seeds share this list.
+        self._told = dict.fromkeys(self._names, "")  # the last problem shown for each node
 
     def run(self, loop: ActionExecutor) -> ObservedState:
-        """Performs the reconciler's actions until it finishes, and returns what was seen."""
+        """Performs the reconciler's actions until it finishes, and returns the final observed state."""
         with signals(self._received):
             for node in loop.nodes if loop.begun else ():  # They may all have ended already.
                 loop.nodes[node.rank] = self._show_node(node, begun=True)
@@ -106,7 +106,7 @@ class ControlLoop:
                 self._display.refresh()
 
     def cancelled(self) -> int:
-        """Returns the exit status if a signal or ``zpala stop`` has ended the watch, or else 0."""
+        """Returns the exit status if a signal or ``zpala stop`` has cancelled the loop, or else 0."""
         if self._received:
             return exit_status_after(self._received[0])
         return ExitCode.STOPPED if self.desired.goal is Goal.STOP else 0
@@ -138,7 +138,10 @@ class ControlLoop:
         return status
 
     def _update_goal(self) -> None:
-        """Only Ctrl-C stops remote nodes, because a laptop that shuts down sends SIGTERM."""
+        """Changes the goal after a signal or a stop request.
+
+        SIGINT (Ctrl-C) is the only signal that stops remote nodes, because a laptop that shuts down sends SIGTERM.
+        """
         received = self._received
         desired = self.desired
         if received[1:] and received[-1] == signal.SIGINT:
@@ -154,7 +157,7 @@ class ControlLoop:
             self.desired = replace(desired, since=time.monotonic())
 
     def _show_node(self, node: TrackedNode, begun: bool) -> TrackedNode:
-        """Shows a node's new output, metrics and state. Returns what is known after its metrics."""
+        """Shows a node's new output, metrics and state, and returns ``node`` updated with the new metrics."""
         name = self._names[node.rank]
         shown = self._display.nodes[name]
         output = self._backends[node.rank].output
@@ -164,7 +167,7 @@ class ControlLoop:
             shown.phase = ""
         lines = self._files[node.rank].take_log_lines()
         rows = self._files[node.rank].take_rows()
-        for line in lines if begun else ():  # Earlier lines are those of an earlier launch.
+        for line in lines if begun else ():  # Lines from before the run has begun belong to an earlier launch.
             self._display.log(name, line)
         for row in rows if begun else ():
             outdated = self._is_remote and row is not rows[-1]  # Hours of rows may arrive at once.
@@ -181,7 +184,7 @@ class ControlLoop:
         return node
 
     def _show_problem(self, node: TrackedNode, result: BackendReport | None) -> None:
-        """Tells the user once that a node has failed or is lost, and when it is back."""
+        """Tells the user once that a node has failed or is unreachable, and again when it has reconnected."""
         name = self._names[node.rank]
         text = str(result.error) if result and result.error else advice_of(node.last)
         if node.last.problem:

@@ -52,7 +52,7 @@ POINTS = 200  # number of points per line in a chart
 ROWS_MAX = 1_000  # number of rows to keep for a node whose metrics are on another machine
 DISTANCE = "gossip/consensus_distance"
 CLUSTER_CRASHED = "charts/cluster_crashed_share"
-# The metric of each chart of the page. The user chooses that of one more chart.
+# The metric of each fixed chart of the page. The user chooses the metric of one further chart.
 CHARTS = {"return": NODE_RETURN, "sps": SPS, "distance": DISTANCE}
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
@@ -132,7 +132,7 @@ class WatchedRun:
             )
         if directory is None or facts_of(directory) is None:
             read_hosts(peers)  # This raises now if the list of nodes is invalid.
-        self._nodes = StatusPoller(directory or peers, key)  # It ends with the process.
+        self._nodes = StatusPoller(directory or peers, key)  # It is never closed explicitly.
         self._directory = directory
         name = str(peers) if directory is None else directory.name
         self.curves = RunCurves(name, name, ())
@@ -142,7 +142,7 @@ class WatchedRun:
         # The sizes of the metrics files at the last reading. Modification times can't be used,
         # because files from several machines have the times of several clocks.
         self._sizes: list[int] = []
-        # Without a run directory, each node's answers are kept as rows of metrics.
+        # Without a run directory, each node's status replies are kept as rows of metrics.
         self._rows: dict[str, list[dict[str, Any]]] = {}
         self._started = time.monotonic()
 
@@ -225,7 +225,7 @@ class WatchedRun:
 
 
 def _node(report: NodeReport, rows: Mapping[str, dict[str, float]]) -> dict[str, Any]:
-    """Returns a node's row on the page. Its status reply is newer than the logged ``rows``."""
+    """Returns a node's row on the page. The status reply takes precedence over the older logged ``rows``."""
     observed_status = report.observed_status
     logged = rows.get(directory_name(report.host.name), {})
     row = {**logged, **metrics_of(observed_status.status)} if observed_status.status else logged
@@ -235,7 +235,7 @@ def _node(report: NodeReport, rows: Mapping[str, dict[str, float]]) -> dict[str,
         "state": observed_status.state,
         "advice": report.advice,
         "reason": observed_status.reason,
-        # A reply counts only the steps since the node's last start.
+        # A reply counts only the env_steps since the node's last start.
         "env_steps": max(row.get("env_steps", 0), logged.get("env_steps", 0)),
         "return": row.get(NODE_RETURN),
         "crashed_share": row.get(CRASHED),
@@ -255,8 +255,8 @@ def _newest_metrics(node_curve: Curve) -> dict[str, float]:
 def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None) -> dict[str, object]:
     """Returns the data of the charts: all curves on one common x axis, of minutes or env_steps.
 
-    "metrics" has the names that ``metric`` can have. "lines" has a dict for each node, with its
-    values in each chart. After the nodes of each run comes any controller, and then their mean, whose "node" is "".
+    "metrics" lists the valid values of ``metric``. "lines" has a dict for each node, with its values in each chart. The
+    nodes of each run are followed by the controller's baseline, if any, and by the nodes' mean, whose "node" is "".
     """
 
     def points(node_curve: Curve, name: str) -> tuple[Vector, Vector]:
@@ -305,9 +305,9 @@ def _interpolate(grid: Vector, x: Vector, y: Vector) -> list[float | None]:
 
 
 def _topology_edges(config: Mapping[str, Any], size: int) -> list[tuple[int, int]]:
-    """Returns the pairs of ranks that a shipped topology connects, by the parsed config.toml.
+    """Returns the edges of the run's topology as pairs of ranks, given the parsed config.toml.
 
-    A user's own topology has none here, because the dashboard must not execute the user's code.
+    For a user-defined topology the result is empty, because the dashboard must not execute the user's code.
     """
     gossip = config.get("gossip", {})
     if gossip.get("enabled") is False or gossip.get("topology") not in shipped_topologies():

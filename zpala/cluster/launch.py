@@ -73,7 +73,7 @@ _log = logging.getLogger(__name__)
 
 
 class LaunchResult(NamedTuple):
-    """The run directory, and the exit status of the first node that failed, a signal, or 0."""
+    """The run directory, and the exit status: that of the first node that failed, that of a signal, or 0."""
 
     run: Path
     status: int
@@ -132,10 +132,9 @@ def launch(
 def launch_seeds(
     config: Config, seeds: Sequence[int], *, nodes: int | RemoteOptions, resume: bool | None, verbose: bool
 ) -> int:
-    """Makes one run for each of the ``seeds``, and returns the first exit status that isn't 0.
+    """Launches one run for each of the ``seeds``, and returns the first exit status that isn't 0.
 
-    On Slurm they run side by side, and elsewhere one after another. A seed that has finished before
-    is not repeated.
+    The runs are concurrent on Slurm, and sequential elsewhere. A seed that has already finished is not repeated.
     """
     if resume:
         raise ConfigError("--seeds continues its runs if you repeat the command, without --resume.")
@@ -162,7 +161,7 @@ def launch_seeds(
 
 
 class _Launcher:
-    """Checks ``config`` once, and then makes runs that differ from it at most in their seeds."""
+    """Runs the preflight check of ``config`` once, and then launches runs that differ from it only in the seed."""
 
     def __init__(
         self,
@@ -210,7 +209,7 @@ class _Launcher:
     def _try(self, config: Config) -> PreflightReport:
         resume = _RESUME[self._resume]
         if self._is_local:
-            preload_nodes()  # The fork server prepares while the settings are checked.
+            preload_nodes()  # The fork server imports PyTorch while the settings are checked.
             self._preflight, findings = try_here(config, resume, len(self._hosts))
             return findings
         run = config.run.directory
@@ -225,7 +224,7 @@ class _Launcher:
         return findings
 
     def run(self, config: Config) -> LaunchResult:
-        """Makes one run on this machine, or on those of hosts.txt."""
+        """Launches one run on this machine, or on the machines of hosts.txt."""
         with self._opened(config) as (command, run, display, resume):
             is_over = resume and has_finished(run) and not (run / UNFETCHED).exists()
             if self._has_seeds and is_over:
@@ -283,12 +282,12 @@ class _Launcher:
 
     @contextmanager
     def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, Display, bool]]:
-        """Yields a run's command, locked directory and display, and whether it is continued."""
+        """Yields a run's command, locked directory and display, and whether the run is resumed."""
         resume = self._resume
         manifest = make_manifest(config, self._preflight.spec if self._preflight else None).model_copy(
             update={"data": self._data}
         )
-        if self._preflight is None:  # Only the process of the trial could see these.
+        if self._preflight is None:  # These fields come from the preflight check's own process, if there was one.
             tried = self._findings.manifest
             manifest = manifest.model_copy(
                 update={"task": tried.task, "spaces": tried.spaces, "sources": tried.sources}
@@ -322,14 +321,14 @@ class _Launcher:
 
 
 def _check_node_settings(config: Config, *, is_local: bool) -> None:
-    """Refuses or warns of the settings of ``zpala node`` that the launcher decides by itself."""
+    """Rejects, or warns about, the settings of ``zpala node`` whose values the launcher chooses itself."""
     node = config.node
     if is_local and node.listen is not None:
         raise ConfigError(
             f"--listen {node.listen} (node.listen): the nodes of a local launch listen on free ports of 127.0.0.1. "
             "Leave it out, or write the addresses into a hosts.txt for --peers."
         )
-    # These are no errors, because one run file may serve both commands.
+    # These are only warnings, because one run file may serve both commands.
     if node.name is not None:
         _log.warning("--name (node.name) has no effect, because zpala launch names the nodes. --run-dir names the run")
     if node.key is not None:
@@ -376,7 +375,10 @@ def _start_jobs(runs: Sequence[SlurmLaunch], machines: RemoteOptions, check: Cal
 def _hosts_and_data(
     machines: RemoteOptions, config: Config, resume: bool | None
 ) -> tuple[Sequence[Host], RemoteOptions]:
-    """Returns the nodes, and the options with absolute paths. A resumed run keeps its own."""
+    """Returns the hosts, and the options with absolute ``--data`` paths.
+
+    A resumed run keeps its earlier hosts and data unless the command gives new ones.
+    """
     run = config.run.directory
     plan = load_plan(run) if resume and run is not None and is_on_machines(run) else None
     data = [Path(os.path.abspath(path)) for path in machines.data] or (plan.data if plan else [])
@@ -440,7 +442,7 @@ def _taken_run(command: Invocation, resume: ResumeMode) -> Iterator[Path]:
 
 @contextmanager
 def _local_plan(command: Invocation, run: Path, resume: bool) -> Iterator[LaunchPlan]:
-    """Gives local nodes keys for the time of the block, and writes hosts.txt and config.toml."""
+    """Yields the plan of a local run, writes hosts.txt and config.toml, and deletes the nodes' keys afterwards."""
     config_toml = command.config.to_toml()
     plan = new_plan(run, remote=False)
     try:
@@ -452,7 +454,7 @@ def _local_plan(command: Invocation, run: Path, resume: bool) -> Iterator[Launch
                 if not resume and file.exists() and file.read_text(encoding="utf-8") != text:
                     advice = "this run directory belongs to another run. Give another --run-dir."
                     raise RunDirectoryError(f"{file}: {advice}")
-            with suppress(RunDirectoryError):  # A copy of a run leaves the keys to the original.
+            with suppress(RunDirectoryError):  # A copied run must not delete the original's keys.
                 if (earlier := find_plan(run)) is not None:  # Its launcher was killed.
                     earlier.discard()
             plan.set_hosts(command.hosts.hosts)

@@ -64,13 +64,13 @@ TEXT_WIDTH = 65  # width of the text beside the progress bar and the sparkline
 OTHER_LINES = 6  # number of lines in the live view that are not rows of nodes
 MERGE_S = 1.0  # Equal messages of several nodes are merged if they arrive within this time.
 SEEDS_INTERVAL_S = 10.0  # The files of the other seeds are read this often.
-SEEDS_PRINTED_S = 300.0  # Without a terminal, their table is printed this often.
+SEEDS_PRINTED_S = 300.0  # Without a terminal, the table of seeds is printed this often.
 OLD_SPAN = 0.25  # If an episode lasts for this share of the run, its return says little about the final agent.
 BLOCKS = "▁▂▃▄▅▆▇█"
-# The functions that combine the metrics of the nodes to those of the run.
+# The reductions that aggregate the nodes' metrics into the run's metrics.
 _TOTALS: dict[str, Callable[[list[float]], float]] = {
     "charts/SPS": sum,
-    "charts/cluster_return": fmean,  # Each node has an estimate of it.
+    "charts/cluster_return": fmean,  # Each node logs its own estimate of this value.
     "charts/cluster_return_count": max,
     "charts/cluster_crashed_share": fmean,
     "charts/episodic_span": fmean,
@@ -99,7 +99,7 @@ class NodeRow:
     state: DisplayState = DisplayState.STARTING
     queue_reason: str = ""
     row: dict[str, float] = field(default_factory=dict)  # the newest value of each metric
-    new_rows: int = 0  # number of its rows in the current interval
+    new_rows: int = 0  # number of metrics rows received in the current log interval
     phase: str = ""  # the ``Phase`` in the last row of its process, or "" before the first
     exit_code: int | None = None
     reason: EndReason | None = None
@@ -115,7 +115,7 @@ class NodeRow:
         return not self.has_ended and self.state is not DisplayState.QUEUED
 
     def end(self, facts: ProcessFacts | None) -> None:
-        """Takes the reason from its run.json, and the whole run's speed instead of the last one."""
+        """Takes the end reason from the node's run.json, and replaces its latest speed with its mean speed."""
         self.reason = facts.reason if facts and self.has_ended else None
         if self.has_ended:  # Its last count of peers depends on the order in which the nodes have ended.
             self.row.pop("gossip/live", None)
@@ -130,7 +130,7 @@ class Display:
     nodes' INFO lines.
 
     Attributes:
-        seeds: The runs of all seeds that train side by side with this one, for a table of their progress.
+        seeds: The run directories of all seeds that train concurrently with this one, for a table of their progress.
     """
 
     def __init__(
@@ -165,7 +165,7 @@ class Display:
         self._messages = _Messages(names)
         self._file_was_missing = False  # whether a node has logged a FileNotFoundError
         self._printed_at = self._started
-        self._news: object = None  # the content of the last line of progress or of states
+        self._news: object = None  # the progress or states printed last, to detect repetitions
 
     def __enter__(self) -> Display:
         for name in self.nodes:
@@ -181,7 +181,7 @@ class Display:
         self._end_live_view()
 
     def tell(self, *texts: str) -> None:
-        """Prints the ``texts`` that aren't empty at once, without markup and control characters."""
+        """Prints the non-empty ``texts`` immediately, without markup and control characters."""
         for text in filter(None, texts):
             self._console.print(Text(printable(text)), soft_wrap=True)
             self._printed_at = time.monotonic()
@@ -197,7 +197,7 @@ class Display:
     # ---- messages of the nodes -------------------------------------------------------------------
 
     def omit(self, lines: Iterable[str]) -> None:
-        """Keeps the nodes from repeating ``lines``, which this process has printed itself."""
+        """Suppresses the nodes' repetitions of ``lines``, which this process has already printed."""
         for line in lines:
             self._messages.told.setdefault(line, Counter())[""] += 1
 
@@ -220,10 +220,10 @@ class Display:
     # ---- progress --------------------------------------------------------------------------------
 
     def take_row(self, name: str, row: Mapping[str, Any], *, outdated: bool = False) -> None:
-        """Takes a node's new ``row`` of metrics, and prints any new evaluation.
+        """Records a node's new ``row`` of metrics, and prints any new evaluation.
 
-        An interval ends once every active node has sent a row. An ``outdated`` row, which arrived
-        together with a newer one, doesn't count towards that.
+        A log interval ends once every active node has sent a row. An ``outdated`` row, which arrived together with a
+        newer one, doesn't count towards the interval.
         """
         node = self.nodes[name]
         # An evaluation that ends after training repeats the time of the last row.
@@ -247,7 +247,7 @@ class Display:
         node.phase = str(row.get("phase", "running"))
         node.new_rows += 1
         is_complete = all(other.new_rows for other in self.nodes.values() if other.is_active)
-        if is_complete or node.new_rows > 1:  # A silent node must not hold up the display.
+        if is_complete or node.new_rows > 1:  # A straggler must not block the display.
             self._end_interval()
 
     def _end_interval(self) -> None:
@@ -263,7 +263,7 @@ class Display:
     def refresh(self) -> None:
         """Prints the messages that are due, and redraws the live view.
 
-        Without that view, it counts the nodes' states now and then while they start or end.
+        Without that view, it periodically prints the number of nodes in each state while they start or end.
         """
         now = time.monotonic()
         self.tell(*self._messages.take_due(now))
@@ -315,7 +315,7 @@ class Display:
         """Returns the run's row of metrics. The counts of peers are those of the worst node."""
         nodes = list(self.nodes.values())
         healthy = [node for node in nodes if node.state not in (DisplayState.FAILED, DisplayState.QUEUED)]
-        # A node that has left early knows an old return, and has an old speed.
+        # A node that has ended early has a stale return and speed.
         furthest = max((node.row.get("cluster_env_steps", 0) for node in healthy), default=0)
         current = [
             node for node in healthy if not node.has_ended or node.row.get("cluster_env_steps", 0) >= 0.99 * furthest
@@ -424,7 +424,7 @@ class Display:
         self.tell(f"{result} after {self._elapsed()} and {self._env_steps():,} env_steps")
         best: list[str] = []
         with suppress(LookupError, TypeError, ValueError, ArithmeticError, AttributeError):
-            best = describe_best(self._run, self._config.run, self._command)  # A machine may have lied.
+            best = describe_best(self._run, self._config.run, self._command)  # The fetched files are untrusted.
         if not best and (line := describe_training_return(self._totals())):
             self.tell(f"{line}  {self._sparkline()}")
             if (span := self._totals().get("charts/episodic_span", 0.0)) >= OLD_SPAN:
@@ -501,20 +501,20 @@ class Display:
 
 
 class _Messages:
-    """Queues the nodes' lines for a moment, so that an equal line of several is printed once."""
+    """Buffers the nodes' lines briefly, so that a line that several nodes send is printed once."""
 
     def __init__(self, names: Sequence[str]) -> None:
-        self.told: dict[str, Counter[str]] = {}  # how often each node has sent a line of ``once``
+        self.told: dict[str, Counter[str]] = {}  # for each line added with ``once``, how often each node sent it
         self._names = names
-        # The senders of each line. A key also has the number of times that they sent it before.
+        # The senders of each queued line. The key is the line and its repetition index per sender.
         self._lines: dict[tuple[str, int], set[str]] = {}
         self._lines_due = 0.0
-        # The first text and the senders of each notice, by its text without digits.
+        # The first text and the senders of each notice, keyed by its text without digits.
         self._notices: dict[str, tuple[str, set[str]]] = {}
         self._notices_due = 0.0
 
     def add(self, name: str, line: str, *, once: bool = False) -> None:
-        """Queues a line. With ``once``, it drops one that only other nodes have printed before."""
+        """Queues a line. With ``once``, a line that has already been printed for other nodes is dropped."""
         line = line.removeprefix(f"{name}: ")
         if once and len(self.told) < 10_000:
             counts = self.told.setdefault(line, Counter())
@@ -530,7 +530,7 @@ class _Messages:
         self._lines[line, times].add(name)
 
     def add_notice(self, name: str, text: str) -> None:
-        """Queues a notice of a long wait. Those of all nodes share one ``NOTICE_INTERVAL_S``."""
+        """Queues a notice of a long wait. All nodes' notices are printed at most once per ``NOTICE_INTERVAL_S``."""
         if not self._notices:
             self._notices_due = max(self._notices_due, time.monotonic() + MERGE_S)
         _, senders = self._notices.setdefault(re.sub(r"\d", "", text), (text, set()))
@@ -589,7 +589,7 @@ def zpala_executable() -> str:
 
 
 def _connectivity(row: Mapping[str, float]) -> tuple[float, float]:
-    """Returns the share of its live peers that a node averages with, and their number."""
+    """Returns the share of its live peers that a node averages with, and the number of live peers."""
     live = row["gossip/live"]
     return row.get("gossip/averaged", 0) / max(live, 1), live
 

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 class LocalBackend:
     """Starts, signals and observes the node ``host`` of ``plan`` on this machine.
 
-    ``preflight`` is the launcher's test of the environment, which the node needn't repeat. ``resume``
-    says whether the first process continues the node's directory. Later ones always do.
+    ``preflight`` is the result of the launcher's preflight check, which the node needn't repeat. ``resume`` says
+    whether the node's first process resumes from the node's directory. Restarted processes always resume.
     """
 
     poll_s = 0.1
@@ -45,7 +45,7 @@ class LocalBackend:
         self, plan: LaunchPlan, host: Host, config: Config, run: Path, preflight: PreflightResult, *, resume: bool
     ) -> None:
         self.host = host
-        self.output: deque[str] = deque()  # the lines of its stderr that nobody has taken yet
+        self.output: deque[str] = deque()  # lines of the node's stderr that have not been shown yet
         self._directory = node_path(run, host.name)
         self._stop_s = stop_limit_s(config)
         self._preflight = preflight
@@ -56,7 +56,7 @@ class LocalBackend:
             port = config.node.probe_port + host.rank
             self._arguments += ["--set", f"node.probe_port={port}"]
         self._resume = resume
-        self._lock = threading.Lock()  # ``close`` may come while the process starts or ends.
+        self._lock = threading.Lock()  # Another thread may call ``close`` while the process starts or ends.
         self._process: ChildProcess | None = None
         self._ended = ObservedStatus()
         self._limiter = ProcessOutput()
@@ -109,17 +109,17 @@ class LocalBackend:
         self._reader.start()
 
     def _read(self, pipe: BinaryIO) -> None:
-        """Empties the node's stderr at once, so that a talkative simulator never waits for it."""
+        """Drains the node's stderr continuously, so that a verbose environment never blocks on a full pipe."""
         with suppress(OSError, ValueError):  # The pipe is closed.
             while data := pipe.read(PIPE_BYTES):
                 self.output.extend(self._limiter.take(data, time.monotonic()))
         self.output.extend(self._limiter.take(b"", time.monotonic()))
 
     def _end_process(self) -> None:
-        """Kills the process and the programs that it has left, and reads the rest of its stderr."""
+        """Kills the process and its remaining subprocesses, and reads the rest of its stderr."""
         if self._process is not None:
             self._process.kill()
-            self._reader.join(1.0)  # A program that has escaped may still hold the pipe.
+            self._reader.join(1.0)  # An orphaned subprocess may still keep the pipe open.
             self._process.close()
             self._process = None
 

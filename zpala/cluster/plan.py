@@ -1,7 +1,7 @@
-"""The launcher's private notes about a run: how to reach its machines, and the nodes' secret keys.
+"""The launcher's private state for a run: how to reach its machines, and the nodes' secret keys.
 
-They are in ``$XDG_STATE_HOME/zpala/launched/ID``, and the run's launch.json has the ID. People send
-run directories to each other, so these must neither hold secrets nor name programs to execute.
+This state is in ``$XDG_STATE_HOME/zpala/launched/ID``, and the run's launch.json has the ID. People share run
+directories, so a run directory must neither contain secrets nor name programs to execute.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _FILE = "plan.json"
 
 @dataclass(frozen=True, slots=True)
 class RemoteOptions:
-    """The options of ``zpala launch`` for other machines. A resumed run keeps those not given."""
+    """The options of ``zpala launch`` for other machines. A resumed run keeps the earlier value of an omitted one."""
 
     peers: Path | None = None
     python: str | None = None
@@ -51,8 +51,8 @@ class LaunchPlan(BaseModel):
     run: Path
     folder: str  # the name of the run's folder on other machines, or "" if the nodes are local
     hosts: list[Host] = []  # the nodes with their public keys; a run on Slurm has none
-    # A digest of the run and its nodes when all were last started together, and a random word for
-    # that start; see ``Helper.view``.
+    # Identifies the last launch that started all nodes: a digest of the manifest and hosts.txt, and a random nonce; see
+    # ``Helper.view``.
     launch: str = "none yet"
     config: str = ""  # the settings, in TOML
     manifest: str = ""  # the ``Manifest`` in TOML; the run directory's copy might have been changed
@@ -87,7 +87,7 @@ class LaunchPlan(BaseModel):
         self.slurm = self.slurm if machines.slurm is None else machines.slurm
 
     def set_hosts(self, hosts: Sequence[Host]) -> None:
-        """Takes ``hosts`` with this run's keys in place of their own, and creates missing keys."""
+        """Stores ``hosts`` with their public keys replaced by this run's, and creates any missing keys."""
         self.hosts = []
         for host in hosts:
             file = self.key_file(host)
@@ -120,8 +120,8 @@ def is_on_machines(run: Path) -> bool:
 def find_plan(run: Path) -> LaunchPlan | None:
     """Returns the plan of ``run``, or None if this user has not launched it from this machine.
 
-    The directory may have been moved. A copy of one that still exists raises RunDirectoryError,
-    because a command would act on the nodes of the original.
+    The run directory may have been moved. If it is a copy and the original still exists, this raises RunDirectoryError,
+    because a command would act on the original's nodes.
     """
     identifier = read_facts(run).id
     if not identifier:
@@ -150,7 +150,7 @@ def load_plan(run: Path) -> LaunchPlan:
 
 
 def has_submitted(slurm: str) -> bool:
-    """Returns whether this user has launched any run with these options of ``--slurm``."""
+    """Returns whether this user has launched any run with ``slurm`` as the value of ``--slurm``."""
     with suppress(OSError, ValueError):
         files = state_folder().glob(f"launched/*/{_FILE}")
         return any(json.loads(file.read_bytes()).get("slurm") == slurm for file in files)
@@ -166,7 +166,7 @@ def copy_error(copy: Path, original: Path) -> RunDirectoryError:
 
 
 def exported(names: Sequence[str]) -> dict[str, str]:
-    """Returns the variables of ``--export``, each NAME=VALUE or the NAME of one here."""
+    """Returns the variables of ``--export``. Each entry is NAME=VALUE, or the NAME of a variable of this process."""
     variables = {}
     for text in names:
         name, has_value, value = text.partition("=")

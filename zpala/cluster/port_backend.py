@@ -1,7 +1,7 @@
 """The backend of ``zpala status`` and ``zpala stop`` for a node that another command has started.
 
-It asks the node on its port. The node's directory, if there is one, tells the rest: whether a
-silent node is starting or finishing, and how a process has ended.
+It queries the node's status on the node's port. The node's directory, if there is one, shows whether an unresponsive
+node is starting or finishing, and how a process has ended.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from zpala.transport.status_client import NoReplyReason, StatusReply, ask_node, 
 
 
 class NodeAbsent(NetworkError):
-    """No node is behind a node's port, and no files tell why."""
+    """No node listens on the expected port, and no files explain why."""
 
 
 class PortBackend:
@@ -54,7 +54,7 @@ class PortBackend:
         if facts is not None and is_current and facts.exit_code is not None:
             return ObservedStatus(ProcessStage.ENDED, facts.exit_code)
         if self._has_left_file and facts is not None and not _is_silent(facts):
-            self._stop()  # The node has begun to answer, and may not have seen the file.
+            self._stop()  # The node has begun to answer, and may not have seen the stop request file.
         if self._is_stopping:
             return self._while_stopping()
         answer = ask_node(self.host, self._key, self._answer_s)
@@ -66,17 +66,17 @@ class PortBackend:
         return self._without_answer(answer, self._facts())  # It may have ended meanwhile.
 
     def _while_stopping(self) -> ObservedStatus:
-        """Observes a node that was told to stop. It no longer answers, but holds its port until it has ended."""
+        """Observes a node that was told to stop. It no longer answers, but its port stays open until it exits."""
         answer = probe(self.host)
         if answer is None:
             return ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING)
         if answer.is_absent:
             return ObservedStatus(ProcessStage.ENDED)
-        # A container's name and address may vanish with its node, but so they do if the network fails.
+        # A container's name and address may vanish when its node ends, but a network failure looks the same.
         raise NetworkError(f"it has accepted the request to stop, but its end was not seen: {answer.advice}")
 
     def _without_answer(self, answer: StatusReply, facts: ProcessFacts | None) -> ObservedStatus:
-        """Returns what the files tell about a node that hasn't answered, or raises the problem."""
+        """Infers the status of an unresponsive node from its files, or raises NetworkError if they don't explain it."""
         error_type = NodeAbsent if answer.is_absent else NetworkError
         error = error_type(f"{answer.problem}: {answer.advice}")
         if facts is None:
@@ -85,7 +85,7 @@ class PortBackend:
             return ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING)
         if facts.exit_code is not None:
             return ObservedStatus(ProcessStage.ENDED, facts.exit_code)
-        has_no_keys = self._launched and self._key is None  # They go when a launch has ended.
+        has_no_keys = self._launched and self._key is None  # The keys are deleted when a launch ends.
         if facts.host != platform.node() and self.host.address.startswith("127."):
             raise NetworkError(
                 f"it was started on {facts.host}, and only programs there can connect to it: run this command there"
@@ -123,11 +123,11 @@ class PortBackend:
         return None if self._directory is None else read_process_facts(self._directory)
 
     def _run_id(self) -> bytes:
-        """Returns the id of the run in the directory. Only a hosts.txt stands for any run, b""."""
+        """Returns the run id for a stop request, or b"", which matches any run."""
         if self._directory is None:
             return b""
         own = self._facts()
-        if own is not None and own.alive:  # This very process has the directory.
+        if own is not None and own.alive:  # The node's live process has locked the directory.
             return b""
         nodes = filter(None, map(read_process_facts, self._directory.parent.glob("*/")))
         known = [facts for facts in nodes if facts.run]
@@ -140,5 +140,5 @@ def _is_replaced(facts: ProcessFacts, status: Status) -> bool:
 
 
 def _is_silent(facts: ProcessFacts) -> bool:
-    """Returns whether a node is starting its simulators or has ended its training."""
+    """Returns whether a node can't answer queries, because it is starting its environments or has ended training."""
     return not facts.answers or facts.reason is not None

@@ -1,4 +1,4 @@
-"""Tries a run before any node starts: in the launcher, or in a process that is prepared like a Slurm job."""
+"""The preflight check before any node starts: in the launcher, or in a process that is set up like a Slurm job."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ NO_PREFLIGHT = "If it can run only on the nodes' machines, or only after their -
 
 
 class PreflightRequest(BaseModel):
-    """The run that the prepared process shall try."""
+    """The run that the preflight subprocess shall check."""
 
     config: str  # in TOML
     manifest: Manifest
     resume: ResumeMode
     version: str
-    variables: dict[str, str]  # A container may remove or replace those of --export.
+    variables: dict[str, str]  # A container may remove or replace the variables of --export.
 
 
 class PreflightReport(BaseModel):
-    """The run's record with the spaces of its environment, and lines for the user. Or the error of the trial."""
+    """The result of a preflight check: the manifest with the environment's spaces and lines to show, or an error."""
 
     manifest: Manifest
     facts: list[str] = []
@@ -55,9 +55,10 @@ class PreflightReport(BaseModel):
 
 
 def try_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> tuple[PreflightResult, PreflightReport]:
-    """Raises early if the environment, controller, neural network, callbacks or earlier run would fail a node.
+    """Runs the preflight check in this process.
 
-    It also checks that ``local_nodes`` fit into this machine's memory.
+    It raises if the environment, controller, neural network, callbacks or an earlier run would make a node fail. It
+    also checks that ``local_nodes`` nodes fit into this machine's memory.
     """
     from zpala.environments.adapters.atari_arguments import describe_atari
     from zpala.environments.stepping.preflight import try_environment
@@ -72,7 +73,7 @@ def try_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> tuple[
 
     try:
         preflight = check_environment(config, 0, resume, nodes_here=local_nodes or 1)
-        if config.environment.compare_only:  # No step of that trial has asked the controller.
+        if config.environment.compare_only:  # The check above has never called the controller.
             try_environment(config.with_workers(preflight.workers).environment.with_controller_in_loop())
     except Error as error:
         if not local_nodes:
@@ -112,7 +113,7 @@ def try_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> tuple[
 
 
 def try_as_in_a_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> PreflightReport:
-    """Makes the trial of ``try_here`` with the ``--export``, ``--setup`` and ``--python`` of ``plan``."""
+    """Runs ``try_here`` in a subprocess with the ``--export``, ``--setup`` and ``--python`` of ``plan``."""
     python = [*python_command(plan.python or sys.executable), "-P", "-m", "zpala.cluster.preflight"]
     lines = [*preparation_lines(plan.variables, plan.setup), f"exec {shlex.join(python)}"]
     request = PreflightRequest(
@@ -123,7 +124,7 @@ def try_as_in_a_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> Pre
         variables=plan.variables,
     )
     limit_s = config.environment.start_limit_s + config.environment.outage_limit_s
-    with tempfile.NamedTemporaryFile("w", encoding="utf-8") as script:  # Arguments would show the variables to all.
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8") as script:  # ``ps`` would show a command line to all users.
         print(*lines, sep="\n", file=script, flush=True)
         command = [*shell_line(plan.setup).removeprefix("#!").split(), script.name]
         try:
@@ -152,7 +153,7 @@ def main() -> None:
     request = PreflightRequest.model_validate_json(sys.stdin.buffer.read())
     os.environ.update(request.variables | dict(os.environ) | fixed_variables(request.variables))
     answers = os.fdopen(os.dup(STDOUT), "w", encoding="utf-8")
-    os.dup2(STDERR, STDOUT)  # The simulator may print.
+    os.dup2(STDERR, STDOUT)  # The environment may print.
     try:
         if request.version != exact_version():
             raise ConfigError(

@@ -1,7 +1,7 @@
 """Lets the fork server import PyTorch for the nodes of ``zpala launch``.
 
-This module doesn't import PyTorch itself, so the launcher and the fork server can import it at the
-same time.
+This module doesn't import PyTorch, so the fork server can start early, and import PyTorch in parallel with the
+launcher.
 """
 
 from __future__ import annotations

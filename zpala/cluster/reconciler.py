@@ -1,13 +1,13 @@
-"""Decides what a launcher does next, as a pure function of what it wants and what it has seen.
+"""Decides what a launcher does next, as a pure function of the desired state and the observed state.
 
-This module has no I/O, threads or clocks. ``action_executor.py`` performs its actions through one backend per
-node, and ``tests/cluster/simulation.py`` performs them on simulated machines. Launching, returning
-to a run, ``--detach`` and ``zpala stop`` differ only in ``DesiredState``.
+This module has no I/O, threads or clocks. ``action_executor.py`` performs its actions through one backend per node, and
+``tests/cluster/simulation.py`` performs them on simulated machines. Launching, reattaching to a run, ``--detach`` and
+``zpala stop`` differ only in ``DesiredState``.
 
-A node on another machine is started in two steps. ``StartNode`` lets it check its machine, and
-``ReleaseNode`` lets it train. So no node trains before all machines have passed. A backend whose nodes
-need no checks goes from ``StartNode`` straight to ``ProcessStage.TRAINING``. On Slurm, the jobs bring their
-nodes back themselves, so the launcher only follows and stops them.
+A node on another machine is started in two phases. ``StartNode`` lets it run its preflight check, and ``ReleaseNode``
+lets it train. So no node trains before all machines have passed. A backend whose nodes need no check goes from
+``StartNode`` straight to ``ProcessStage.TRAINING``. On Slurm, each job restarts its own node, so the launcher only
+watches and stops the nodes.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from zpala.gossip.phases import ENDED, EXITING, Phase
 from zpala.gossip.settings import DRAIN_S
 
 ABSENT_S = 1800.0  # longest wait while no machine of a running node can be reached
-ENDING_S = 30.0  # longest such wait once the run is over, and longest wait after SIGKILL
-REPORT_S = 120.0  # longest wait for the problems of further machines, once a start must fail
-APART_S = 120.0  # Two nodes that train this long without hearing of each other are apart.
+ENDING_S = 30.0  # replaces ``ABSENT_S`` once the run is over or stopping; also the longest wait after SIGKILL
+REPORT_S = 120.0  # longest wait for further machines' errors, once the launch is certain to fail
+APART_S = 120.0  # Two nodes that train this long without hearing of each other are partitioned.
 TRIES_MAX = 5  # number of attempts to signal or release a node, or to fetch its last files
 KILLED = 128 + signal.SIGKILL
 STOPPED_CODES = (ExitCode.STOPPED, ExitCode.HANGUP, ExitCode.INTERRUPTED)
-SETUP_CODES = (ExitCode.USAGE, ExitCode.NETWORK)  # They would hit every node.
+SETUP_CODES = (ExitCode.USAGE, ExitCode.NETWORK)  # These errors would affect every node.
 
 
 class ProcessStage(StrEnum):
-    """How far a node's process is, for the reconciler. The user sees a ``DisplayState``."""
+    """The lifecycle stage of a node's process, for the reconciler. The user sees a ``DisplayState``."""
 
     IDLE = auto()  # It has not been started since the run was last launched as a whole.
     OUTDATED = auto()  # A process of a lost connection, or with other settings, still runs.
     CHECKING = auto()
-    READY = auto()  # It has passed its checks, and ends with the connection unless it is released.
+    READY = auto()  # It has passed its preflight check. Until it is released, it ends if the connection closes.
     QUEUED = auto()  # Its job waits for Slurm.
     TRAINING = auto()
     ENDED = auto()
@@ -66,13 +66,13 @@ class ObservedStatus:
     """What a backend reports about its node."""
 
     stage: ProcessStage = ProcessStage.IDLE
-    exit_code: int | None = None  # An ended process may have left none.
-    failure: Error | None = None  # The process has failed its checks, ended early, or is silent.
-    problem: Error | None = None  # The backend can't see the node, so the other fields are older.
+    exit_code: int | None = None  # An ended process may have recorded no exit status.
+    failure: Error | None = None  # The process has failed its preflight check, ended early, or is unresponsive.
+    problem: Error | None = None  # The backend can't observe the node, so the other fields are stale.
     fetched: bool = True  # The run directory has all files of the node.
     listens: bool = False  # The node's port is open for a ``ProbePeers``.
     phase: str = ""  # the ``Phase`` of a training node, or "" if it is unknown
-    status: Status | None = None  # the node's own answer, if the backend has asked it
+    status: Status | None = None  # the node's status reply, if the backend has queried it
     round_trip_s: float = 0.0
     job: str = ""  # the id of its Slurm job
     machine: str = ""  # the machine on which it runs, if hosts.txt doesn't say so
@@ -113,14 +113,17 @@ _EXITED = Error(
 
 
 def ended(exit_code: int | None, *, has_reason: bool) -> ObservedStatus:
-    """Returns the sighting of an ended process, which may have recorded why its training ended."""
+    """Returns the observed status of an ended process.
+
+    ``has_reason`` says whether the process has recorded why its training ended. If not, exit status 0 is a failure.
+    """
     if exit_code == ExitCode.FINISHED and not has_reason:
         return ObservedStatus(ProcessStage.ENDED, ExitCode.UNEXPECTED, _EXITED)
     return ObservedStatus(ProcessStage.ENDED, exit_code)
 
 
 class Goal(Enum):
-    """What a command wants of the nodes."""
+    """The state to which a command drives the nodes."""
 
     RUN = auto()  # They train to the end of the run, and their files are fetched.
     DETACH = auto()  # They train, and the command returns.
@@ -131,13 +134,13 @@ class Goal(Enum):
 
 @dataclass(frozen=True, slots=True)
 class DesiredState:
-    """A command's goal, which it has had ``since`` a monotonic time."""
+    """A command's goal and its parameters. ``since`` is the monotonic time at which the goal was set."""
 
     goal: Goal
     since: float
     stop_s: float  # time that a node gets for its checkpoint after ``stop_signal``
     stop_signal: int = signal.SIGTERM
-    kills: bool = True  # A node is killed after that time, and not only reported.
+    kills: bool = True  # Whether a node that exceeds ``stop_s`` is killed, rather than only reported.
     wait_for: int = 1  # number of machines that must answer for a run to begin
     starts: bool = True  # The command starts the nodes that don't run.
 
@@ -150,7 +153,7 @@ class TrackedNode:
     last: ObservedStatus
     since: float  # the time at which the stage last changed
     lost_at: float  # the time at which the current problem began
-    busy: bool = False  # An action is under way, or no sighting has followed it yet.
+    busy: bool = False  # An action is in flight, or no status has been observed after it yet.
     used: bool = False  # The node may have trained on its machine, and left files there.
     was_alive: bool = False  # This command has seen the node train, or has started it.
     starts: tuple[float, ...] = ()  # the times at which this command has started it
@@ -160,20 +163,20 @@ class TrackedNode:
     failures: tuple[Error, ...] = ()  # errors of its last start, of a stop, or of the last fetch
     signal: int = 0  # the last signal that its process was sent, or 0
     signalled_at: float = 0.0
-    dismissed: bool = False  # That signal has ended a process that came too late for the run.
+    dismissed: bool = False  # The node was signalled because it came too late to join the run.
     tries: int = 0  # number of actions that have not changed its stage; see ``TRIES_MAX``
     rows: tuple[float, float] | None = None  # arrival times of its process's first and last metrics
-    unmet: frozenset[int] = frozenset()  # the ranks that it had never heard of in the last metrics
+    unmet: frozenset[int] = frozenset()  # the ranks that it has never heard of, according to its latest metrics
 
     @property
     def has_joined(self) -> bool:
-        """Whether its process has logged metrics, or was training before this command came."""
+        """Whether its process has logged metrics, or was training before this command started."""
         return self.rows is not None or (self.was_alive and not self.starts)
 
 
 @dataclass(frozen=True, slots=True)
 class ObservedState:
-    """The nodes by rank at the time ``now``. ``begun`` tells whether they may train."""
+    """The nodes by rank at the time ``now``. ``begun`` says whether the nodes may train."""
 
     now: float
     nodes: Sequence[TrackedNode]
@@ -200,7 +203,7 @@ class ProbePeers:
 
 @dataclass(frozen=True, slots=True)
 class ReleaseNode:
-    """Lets a node that is ready train."""
+    """Lets a node that has passed its preflight check begin to train."""
 
     rank: int
 
@@ -223,9 +226,9 @@ class FetchFiles:
 
 
 class LauncherAction(Enum):
-    """A step of the command itself."""
+    """An action of the launcher itself, rather than of one node's backend."""
 
-    BEGIN = auto()  # It saves the run, so that a later command finds the nodes.
+    BEGIN = auto()  # The launcher saves the run, so that a later command finds the nodes.
     FINISH = auto()
     WAIT = auto()  # ``reconcile`` never returns this; it stands for a node that isn't done.
 
@@ -294,12 +297,13 @@ def after_row(node: TrackedNode, unmet: frozenset[int], now: float) -> TrackedNo
 def reconcile(desired: DesiredState, observed: ObservedState) -> list[Action]:
     """Returns the actions that are due: at most one per node, or else BEGIN or FINISH.
 
-    The caller applies ``submitted``, and later ``after_action`` together with a newer sighting.
+    The caller applies ``submitted`` when it dispatches an action. When the action completes, the caller applies
+    ``after_action`` together with a newer observed status.
     """
-    if desired.goal is Goal.DETACH and is_finished(observed):  # Only its files are left to fetch.
+    if desired.goal is Goal.DETACH and is_finished(observed):  # Only the run's files are left to fetch.
         desired = replace(desired, goal=Goal.RUN)
     run = _Run(desired, observed)
-    limits_s = {Goal.KILL: ENDING_S, Goal.STOP: desired.stop_s + ABSENT_S}  # A machine may lie.
+    limits_s = {Goal.KILL: ENDING_S, Goal.STOP: desired.stop_s + ABSENT_S}  # Machines are untrusted.
     gives_up = observed.now > desired.since + limits_s.get(desired.goal, math.inf)
     if gives_up or desired.goal is Goal.LEAVE or (run.is_stopping and not observed.begun):
         return [LauncherAction.FINISH]
@@ -314,10 +318,10 @@ def reconcile(desired: DesiredState, observed: ObservedState) -> list[Action]:
 
 
 def must_attach(observed_statuses: Sequence[ObservedStatus], *, may_fetch: bool) -> bool:
-    """Returns whether a launcher follows the nodes that it finds, instead of starting all anew.
+    """Returns whether a launcher attaches to the existing nodes, instead of starting all nodes anew.
 
-    It does if one trains. It also does if one has finished, and ``may_fetch`` says that files of
-    this very run are still on the machines.
+    It attaches if any node is training. It also attaches if any node has finished, and ``may_fetch`` says that files of
+    the same, unchanged run are still on the machines.
     """
     has_finished = may_fetch and any(
         observed_status.state is DisplayState.FINISHED for observed_status in observed_statuses
@@ -326,7 +330,7 @@ def must_attach(observed_statuses: Sequence[ObservedStatus], *, may_fetch: bool)
 
 
 def renewed(observed_status: ObservedStatus) -> ObservedStatus:
-    """Returns a sighting as it is for a launch that starts all nodes anew."""
+    """Resets the status of an ended node to IDLE, for a launch that starts all nodes anew."""
     if observed_status.stage is not ProcessStage.ENDED:
         return observed_status
     return replace(observed_status, stage=ProcessStage.IDLE, exit_code=None, failure=None)
@@ -342,9 +346,10 @@ def is_fetched(node: TrackedNode) -> bool:
 
 
 def is_apart(node: TrackedNode, observed: ObservedState) -> bool:
-    """Returns whether ``node`` trains without a larger group of nodes that has never heard of it.
+    """Returns whether ``node`` is on the losing side of a network partition.
 
-    Both would spend the whole budget. Of two equal groups, that with the lowest rank goes on.
+    Each side would spend the whole budget. A side that has finished wins. Otherwise the larger side wins after
+    ``APART_S``, and the lowest rank breaks a tie.
     """
     for other in (observed.nodes[rank] for rank in node.unmet if rank < len(observed.nodes)):
         if node.rank not in other.unmet or node.rows is None or other.rows is None:
@@ -358,7 +363,7 @@ def is_apart(node: TrackedNode, observed: ObservedState) -> bool:
 
 
 def _group(node: TrackedNode, observed: ObservedState) -> tuple[int, int]:
-    """Returns a key for the nodes that ``node`` has met. The larger group has the smaller key."""
+    """Returns a sort key for the group of nodes that ``node`` has heard of. A larger group has a smaller key."""
     met = set(range(len(observed.nodes))) - node.unmet
     return len(node.unmet), min(met, default=node.rank)
 
@@ -401,7 +406,7 @@ def exit_status(observed: ObservedState) -> int:
 
 
 class _Run:
-    """The facts about the whole run on which the next step of each node depends."""
+    """The facts about the whole run on which the next action of each node depends."""
 
     def __init__(self, desired: DesiredState, observed: ObservedState) -> None:
         self._desired = desired
@@ -427,7 +432,7 @@ class _Run:
         return is_queued or (is_training and (node.has_joined or not node.late))
 
     def step(self, node: TrackedNode) -> Action | None:
-        """Returns the node's next action if its machine answers, WAIT, or None if it is done."""
+        """Returns the node's next action, assuming that its machine is reachable: WAIT, a real one, or None if done."""
         if not node.last.is_alive:
             if start := self._start(node):
                 return start
@@ -468,7 +473,7 @@ class _Run:
         return StartNode(node.rank, self._observed.begun, f"starting it again{count}", restart.failures + 1)
 
     def _signal(self, node: TrackedNode) -> SignalNode | None:
-        """Returns the signal that asks a living node to end, or None if it shall go on."""
+        """Returns the signal that asks a live node to end, or None if the node shall continue."""
         if node.last.stage is ProcessStage.OUTDATED:
             return SignalNode(node.rank, signal.SIGTERM, "ending the process of an earlier launch")
         if self.is_stopping:
@@ -485,7 +490,7 @@ class _Run:
         return None
 
     def _end(self, node: TrackedNode) -> Action | None:
-        """Signals a node that shall end, kills it if it doesn't, and at last gives it up."""
+        """Escalates the stop of a node: a signal, then SIGKILL after ``stop_s``, and finally None to give up."""
         desired = self._desired
         waited_s = self._now - node.signalled_at
         if node.signal == signal.SIGKILL:
@@ -500,7 +505,7 @@ class _Run:
         return SignalNode(node.rank, signal.SIGKILL, reason) if desired.kills else None
 
     def preparation(self, actions: list[Action], *, is_waiting: bool) -> list[Action]:
-        """Returns the actions before the run begins. ``is_waiting`` says that checks go on."""
+        """Returns the actions before the run begins. ``is_waiting`` says that some node is still busy."""
         nodes = self._observed.nodes
         present = [node for node in nodes if not node.last.problem]
         problems = [node.last.problem for node in nodes if node.last.problem]
@@ -521,7 +526,7 @@ class _Run:
         return [LauncherAction.FINISH if must_fail or ready < self._desired.wait_for else LauncherAction.BEGIN]
 
     def awaits(self, absent: Sequence[TrackedNode]) -> bool:
-        """Returns whether to wait for the machines of the ``absent`` nodes, which aren't done."""
+        """Returns whether to keep waiting for the ``absent`` nodes, which aren't done and are unreachable."""
         if self._desired.goal is Goal.DETACH:
             return False
         running = [node for node in absent if node.used or node.last.stage is ProcessStage.QUEUED]

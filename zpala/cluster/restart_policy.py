@@ -1,16 +1,16 @@
 """The restart policy of ``zpala launch`` and of Slurm jobs, as one pure function.
 
-A start of a node is successful if the node itself made progress, and did not crash within
-``STABLE_S``. The node is given up when a start and all of its restarts have failed in a row. As in
-Kubernetes' CrashLoopBackOff, the pause grows with each crash, and a stable run resets it.
+A start of a node is successful if the node itself made progress, and did not crash within ``STABLE_S``. The policy
+gives up when a start and ``RESTARTS_MAX`` consecutive restarts have all failed. As in Kubernetes' CrashLoopBackOff, the
+backoff grows with each crash, and a successful start resets it.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-RESTARTS_MAX = 3  # the largest number of restarts after failed starts in a row
-PAUSES_S = (0.0, 1.0, 5.0, 25.0)  # the pause after a crash, by the number of failed starts in a row
+RESTARTS_MAX = 3  # maximum number of consecutive restarts after failed starts
+PAUSES_S = (0.0, 1.0, 5.0, 25.0)  # the backoff after a crash, by the number of consecutive failed starts
 STABLE_S = 600.0
 
 
@@ -22,12 +22,12 @@ class RestartDecision(NamedTuple):
 
 
 def plan_restart(attempts: int, *, made_progress: bool, crashed_after_s: float | None) -> RestartDecision | None:
-    """Judges the last start of a node, and returns its next start, or None to give the node up.
+    """Evaluates the last start of a node, and returns when to restart the node, or None to give up.
 
     Args:
         attempts: ``failures + 1`` of the decision that began the last start, or 0 before the first.
-        made_progress: Whether that process made env_steps itself. The steps of its peers don't count.
-        crashed_after_s: Its lifetime, or None if it did not crash, but was interrupted by a scheduler.
+        made_progress: Whether the last process collected env_steps itself. Its peers' env_steps don't count.
+        crashed_after_s: That process's lifetime, or None if it did not crash, but was interrupted by a scheduler.
     """
     is_stable = crashed_after_s is None or crashed_after_s >= STABLE_S
     failures = 0 if made_progress and is_stable else attempts

@@ -1,7 +1,7 @@
-"""A launch on Slurm: submits the jobs of a run or finds them again, and watches them.
+"""A launch on Slurm: submits the jobs of a run or reattaches to them, and watches them.
 
-The jobs are released when Slurm has accepted all of them and the run is
-frozen. So a refusal leaves nothing behind, and changes nothing in a run that exists.
+The jobs are submitted on hold. They are released once Slurm has accepted all of them and the code snapshot is written.
+So a rejected submission leaves nothing behind, and changes nothing in an existing run.
 """
 
 from __future__ import annotations
@@ -78,10 +78,10 @@ class SlurmLaunch:
         self.submission = Submission(run, queue_of(run), check)
 
     def open(self) -> None:
-        """Finds the run's jobs, and decides whether the command returns to them or starts anew."""
+        """Finds the run's jobs, and decides whether the command attaches to them or starts anew."""
         run = self._run
         machines = self._machines
-        with suppress(OSError):  # ``open_rendezvous`` says so if it belongs to another user.
+        with suppress(OSError):  # ``open_rendezvous`` reports a directory that belongs to another user.
             run.chmod(stat.S_IMODE(run.stat().st_mode) & ~0o022)
         earlier_facts = open_rendezvous(run)
         self._facts = self._command.facts.model_copy(update={"id": earlier_facts.id})
@@ -109,7 +109,7 @@ class SlurmLaunch:
             check_changes(run, changes, before, self._command.manifest, attaches=self._attaches)
 
     def _warn_of_options(self) -> None:
-        """Says where the jobs differ from the command line."""
+        """Warns about options that the jobs ignore, or that they keep from an earlier command."""
         if ignored := ", ".join(self._options.ignored):
             _log.warning("zpala ignores %s in --slurm. The jobs' output is in %s", ignored, self._run / FOLDER)
         machines = self._machines
@@ -119,7 +119,7 @@ class SlurmLaunch:
                 _log.warning("the run keeps the %s of an earlier command. To remove it, add %s ''", option, option)
 
     def _choose_cluster(self) -> None:
-        """Takes the cluster that ``--slurm`` or its shell names, and otherwise keeps that of the run."""
+        """Selects the cluster that ``--slurm`` or the shell's variables name, or else keeps the run's cluster."""
         plan = self._plan
         submission = self.submission
         slurm = submission.queue.slurm
@@ -171,7 +171,7 @@ class SlurmLaunch:
             script.parent.mkdir(0o755, exist_ok=True)
             script.touch(0o600)  # The lines of --setup and --export may hold secrets.
             script.write_text(self.script(rank), encoding="utf-8")
-            # The trial had this shell's variables, but a site may make sbatch withhold them.
+            # The preflight check had this shell's variables, but a site may make sbatch withhold them.
             notices = self.submission.submit(rank, ["--export=ALL", *self._options.arguments, str(script)])
         except OSError as error:
             raise unwritable(self._run, error) from None
@@ -181,7 +181,7 @@ class SlurmLaunch:
         self.display.note(node_name(rank), notices)
 
     def prepare(self) -> None:
-        """Freezes the run unless it is under way."""
+        """Saves the run's files, with a new code snapshot unless the command attaches to existing jobs."""
         with writing(self._run):
             if self._is_new or not self._machines.dry_run:
                 self._save()
@@ -196,12 +196,12 @@ class SlurmLaunch:
         queue.forget()
 
     def watch(self, goal: Goal, received: list[int]) -> int:
-        """Follows the jobs, and returns the exit status. It obeys the signals in ``received``, and adds new ones."""
+        """Watches the jobs, and returns the exit status. It acts on the signals in ``received``, and adds new ones."""
         nodes = [SlurmBackend(self._run, host, self.submission.queue) for host in hosts_of((), self._facts.nodes)]
         desired = DesiredState(goal, time.monotonic(), stop_limit_s(self._command.config), starts=False)
         observed_statuses = list(map(try_observe, nodes))
         for rank in self.submission.ids.keys() | self.submission.existing.keys():
-            if rank < len(nodes) and observed_statuses[rank].problem:  # Its job exists, even if Slurm is silent now.
+            if rank < len(nodes) and observed_statuses[rank].problem:  # Its job exists, even if Slurm doesn't answer.
                 observed_statuses[rank] = ObservedStatus(ProcessStage.QUEUED)
         watch = ControlLoop(self._run, nodes, desired, self.display, received=received)
         with self.display, closing(ActionExecutor(nodes, observed_statuses)) as loop:

@@ -1,4 +1,4 @@
-"""A launch on the machines of hosts.txt: starts a run there, or finds its nodes there again.
+"""A launch on the machines of hosts.txt: starts a run there, or reattaches to its running nodes.
 
 The problems of all machines are reported together, and a start that fails leaves nothing behind.
 """
@@ -130,7 +130,7 @@ class SshLaunch:
                 RUNS.rmdir()
 
     def _attaches(self, observed_statuses: Sequence[ObservedStatus]) -> bool:
-        """Returns whether to follow the nodes of an earlier command, instead of starting them.
+        """Returns whether to attach to the nodes of an earlier command, instead of starting them.
 
         Raises RunDirectoryError if they still run, and this command would change the run.
         """
@@ -159,7 +159,7 @@ class SshLaunch:
         plan.launch = f"{digest([plan.manifest, plan.hosts_text])} {secrets.token_hex(4)}"
 
     def _before_action(self, action: Action) -> None:
-        """Saves what a later command must know of ``action``, in case this one is killed."""
+        """Persists the state that a later command needs before ``action`` runs, in case this command is killed."""
         if action is LauncherAction.BEGIN:
             add_revision(self._run, self._command.manifest)
             self._save()
@@ -216,7 +216,7 @@ class SshLaunch:
 
 
 def changed_settings(before: Manifest, now: Manifest) -> str:
-    """Describes what differs between two records of a run besides files, or returns ""."""
+    """Describes how two manifests of a run differ, ignoring files, or returns "" if they don't."""
     differences = before.differences(now)
     files = before.checksums().keys() | now.checksums().keys()
     return describe_differences({name: differences[name] for name in differences.keys() - files})

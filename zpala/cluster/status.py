@@ -47,7 +47,7 @@ _TEXT_COLUMNS = ("node", "state", "job", "machine", "not heard")  # All others a
 
 
 class NodeReport(NamedTuple):
-    """A node's sighting, with a message that says what is wrong and what to do, or ""."""
+    """A node's observed status. ``advice`` says what is wrong and what to do, or is ""."""
 
     host: Host
     observed_status: ObservedStatus
@@ -56,10 +56,10 @@ class NodeReport(NamedTuple):
 
 
 class StatusPoller:
-    """The nodes of a run that another command has started. It keeps its connections until closed.
+    """Polls the nodes of a run that another command has started. It keeps its connections until closed.
 
-    ``peers`` is a hosts.txt or a run directory, which also tells how nodes have ended, and where
-    the keys of a launch are. With ``fetches``, the caller must have locked that directory.
+    ``peers`` is a hosts.txt or a run directory. A run directory also shows how nodes have ended, and where the keys of
+    a launch are. With ``fetches``, the caller must have locked that directory.
     """
 
     def __init__(self, peers: Path, key: Path | None, answer_s: float = ANSWER_S, *, fetches: bool = False) -> None:
@@ -68,10 +68,10 @@ class StatusPoller:
         self._key = key
         self._answer_s = answer_s
         self._fetches = fetches
-        self._source: object = None  # what the backends were made from
+        self._source: object = None  # the plan or ``Backends`` from which the backends were created
 
     def observed_statuses(self) -> list[ObservedStatus]:
-        """Observes all nodes at once. Raises ``Error`` if ``peers`` or the key can't be used."""
+        """Observes all nodes in parallel. Raises ``Error`` if ``peers`` or the key can't be used."""
         self._find_backends()
         return in_parallel(self.backends, try_observe)
 
@@ -115,7 +115,7 @@ class StatusPoller:
         _, hosts = read_hosts(peers / "hosts.txt" if run else peers)
         launcher = read_facts(run).launcher if run else Launcher.MANUAL
         directories = [run and node_path(run, host.name) for host in hosts]
-        if launcher is not Launcher.SSH:  # Its directories are copies of the machines'.
+        if launcher is not Launcher.SSH:  # The node directories of an ssh launch are always copies.
             for directory in filter(None, directories):
                 _refuse_copy(directory)
         keys = self._keys(hosts, run or peers.parent) if hosts.keyed else ()
@@ -146,7 +146,7 @@ def _refuse_copy(directory: Path) -> None:
 
 
 def advice_of(observed_status: ObservedStatus) -> str:
-    """Returns why a node can't be reached or has failed, or "" if neither is so."""
+    """Returns why a node can't be reached or has failed, or "" if it has no such problem."""
     if error := observed_status.problem or observed_status.failure:
         return str(error)
     if observed_status.state is not DisplayState.FAILED:
@@ -171,7 +171,7 @@ def watch(peers: Path, key: Path | None, render: Callable[[Sequence[NodeReport]]
 
 
 def compared(hosts: Sequence[Host], observed_statuses: Sequence[ObservedStatus]) -> list[NodeReport]:
-    """Returns a report for each node, with advice if it has a problem or doesn't fit the others."""
+    """Returns a report for each node, with advice if it has a problem or differs from the others."""
     statuses = [observed_status.status for observed_status in observed_statuses if observed_status.status is not None]
     run_id = mode([status.run_id for status in statuses if status.run_id] or [b""])
     names = statuses[0].config_fingerprint if statuses else {}
@@ -197,13 +197,13 @@ def _other_node(host: Host, status: Status) -> str:
 
 
 def _is_warm(status: Status) -> bool:
-    """Returns whether a node has learned for long enough to have averaged. One that copies its model has not."""
+    """Returns whether a node has trained long enough to have averaged. A node in a state transfer has not."""
     progress = status.reported_state.progress
     return status.reported_state.phase == Phase.RUNNING and progress.learns and progress.updates >= WARM_UPDATES
 
 
 def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str], starting: set[int]) -> str:
-    """Returns advice if a node differs from most nodes' run or settings, or averages with none.
+    """Returns advice if a node's run id or configuration differs from the majority's, or if it is isolated.
 
     The nodes with the ranks ``starting`` can't be expected to average yet.
     """

@@ -45,7 +45,7 @@ def stop(peers: Path, key: Path | None) -> list[StopResult]:
         is_watched = peers.is_dir() and not _take_over(peers, stack)
         nodes = stack.enter_context(closing(StatusPoller(peers, key, START_S, fetches=not is_watched)))
         try:
-            before = nodes.observed_statuses()  # A launcher that got the request first could end the nodes unseen.
+            before = nodes.observed_statuses()  # Observe first: a launcher may end the nodes right away.
         finally:
             if is_watched:
                 with suppress(OSError):  # The nodes still get the request themselves.
@@ -57,7 +57,7 @@ def stop(peers: Path, key: Path | None) -> list[StopResult]:
                 assert not isinstance(action, LauncherAction)  # noqa: S101  # The run has begun.
                 loop.submit(action)
             loop.collect()
-        # The launcher ends the nodes that were just being started, and fetches the last files.
+        # The launcher ends the nodes that were still starting, and fetches the last files.
         deadline = time.monotonic() + START_S
         while is_watched and is_locked(peers) and time.monotonic() < deadline:
             time.sleep(TICK_S)
@@ -92,7 +92,7 @@ def _outcome(node: TrackedNode, had_finished: bool) -> tuple[str, bool]:
         return " ".join(["ended, but its last files are not fetched.", *reasons]), False
     if had_finished or last.state is DisplayState.FINISHED:
         return "finished already", True
-    if node.signal and last.exit_code is None:  # A port doesn't tell an exit status.
+    if node.signal and last.exit_code is None:  # ``PortBackend`` may not know the exit status.
         return DisplayState.STOPPED, True
     if last.state is DisplayState.STOPPED and not node.was_alive:
         return "stopped already", True

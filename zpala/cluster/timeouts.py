@@ -1,4 +1,4 @@
-"""The limits of time that several backends share."""
+"""The timeouts that several backends share."""
 
 from __future__ import annotations
 
@@ -17,5 +17,5 @@ def checkpoint_limit_s(config: Config) -> float:
 
 
 def stop_limit_s(config: Config) -> float:
-    """Returns the time that a node gets after a signal, to save and to close its simulators."""
+    """Returns the time that a node gets after a signal, to save a checkpoint and close its environments."""
     return checkpoint_limit_s(config) + config.environment.timeout_s

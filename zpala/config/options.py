@@ -1,4 +1,4 @@
-"""Says which option sets which setting, and how the text of an option becomes a value."""
+"""Maps command-line options to settings, and parses the values of options."""
 
 from __future__ import annotations
 
@@ -68,14 +68,14 @@ OPTIONS: Mapping[str, Option] = {
 }
 _FLAGS = {option.setting: option.flag for option in OPTIONS.values()}
 
-# The user chooses the keys of these settings, and their option sets one entry at a time.
+# The dict-valued settings. The user chooses their keys, and their option sets one entry at a time.
 TABLES = tuple(name for name, field in fields() if get_origin(field.annotation) is dict)
 _STRING_SETTINGS = {name for name, field in fields() if field.annotation in (str, str | None, Path | None)}
 _CONSTANTS = {"true": True, "false": False, "none": None, "inf": math.inf, "nan": math.nan}
 
 
 def table_of(key: str) -> str | None:
-    """Returns the table that has the entry ``key``: "run.eval_args" for "run.eval_args.size"."""
+    """Returns the dict-valued setting that contains ``key``: "run.eval_args" for "run.eval_args.size"."""
     return next((table for table in TABLES if key.startswith(f"{table}.")), None)
 
 
@@ -94,7 +94,7 @@ def command_line_source(overrides: Mapping[str, object]) -> SettingsSource:
 
 
 def parse_option(setting: str, text: str) -> object:
-    """Returns the value that the option of ``setting`` has. A string or path stays as it is."""
+    """Parses an option's ``text`` as a value for ``setting``. For a string or path setting, it stays unchanged."""
     return text if setting in _STRING_SETTINGS else parse_value(text)
 
 

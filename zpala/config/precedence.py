@@ -46,7 +46,7 @@ _ATARI_ONLY = ("environment.life_loss", "algorithm.clip_rewards")
 def load_config(run_file: Path | SettingsSource | None, overrides: Mapping[str, object]) -> Config:
     """Merges the settings from all sources into one validated ``Config``, or raises ConfigError.
 
-    ``overrides`` has the settings of the command line, by dotted name such as "run.seed".
+    ``overrides`` contains the settings of the command line, by dotted name such as "run.seed".
     """
     sources = [command_line_source(overrides)]
     if run_file is not None:
@@ -96,7 +96,7 @@ def _is_plain_atari(sources: Sequence[SettingsSource]) -> bool:
 
 
 def _adapt_atari_preset(sources: Sequence[SettingsSource], algorithm: type[Algorithm]) -> SettingsSource:
-    """Returns the preset, the last of the ``sources``, without its values for Atari if the environment is another.
+    """Returns the preset, the last of the ``sources``, without its Atari-only values for other environments.
 
     Only ALE reports lives. Clipping would make a reward of 100 worth as much as one of 1, so the
     algorithm scales rewards instead, if it can.
@@ -118,7 +118,7 @@ def _adapt_atari_preset(sources: Sequence[SettingsSource], algorithm: type[Algor
 
 
 def _choose_algorithm(sources: Sequence[SettingsSource]) -> tuple[str, type[Algorithm]]:
-    """Returns the name, with an absolute path, and the class of the run's algorithm."""
+    """Returns the name and the class of the run's algorithm. A file path in the name is made absolute."""
     from zpala.rl.registry import find_algorithm
 
     source = next(
@@ -139,7 +139,7 @@ def _without_values_for_others(
 
     A TOML file or preset may be written for DQN while the command line selects PPO. Its values for
     DQN are then dropped, and a warning lists them. They are kept if ``algorithm`` is a subclass of
-    the file's algorithm, or if neither the file nor a preset below it names an algorithm.
+    the file's algorithm, or if neither the file nor its preset names an algorithm.
     ``sources`` has the highest precedence first.
     """
     names = (source.values.get("algorithm.name") for source in sources)
@@ -175,7 +175,7 @@ def _without_values_for_others(
 def _tuned_keys(source: SettingsSource) -> set[str]:
     """Returns the names of the settings that ``source`` has tuned for its algorithm."""
     if not source.name:
-        return set()  # The command line is written for the run's algorithm.
+        return set()  # Values from the command line always apply to the run's algorithm.
     tuned = set(_TUNED)
     if source.name.startswith("preset "):
         tuned.add("environment.num_envs")

@@ -26,7 +26,7 @@ def as_settings(values: Mapping[str, object]) -> dict[str, object]:
     """Converts the settings of a Python program, by dotted name, to values that TOML can store.
 
     Functions, classes and callbacks become names by which other processes can load them. A value
-    that has no such form, or can't be pickled, raises ConfigError.
+    that can't be converted or pickled raises ConfigError.
     """
     lists = {
         field: value for field, value in values.items() if field in _LISTS_OF_CODE and isinstance(value, list | tuple)

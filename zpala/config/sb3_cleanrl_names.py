@@ -14,7 +14,7 @@ class EquivalentSetting(NamedTuple):
 
     setting: str = ""  # empty if zpala has none
     difference: str = ""  # a sentence about what differs besides the name
-    only_with: str = "algorithm.name"  # The algorithm must have this setting, too.
+    only_with: str = "algorithm.name"  # The equivalence holds only if the algorithm also has this setting.
 
 
 _NO_COUNTERPART = (
@@ -104,7 +104,7 @@ COUNTERPARTS: Mapping[str, EquivalentSetting] = {
 
 
 def translation(name: str, settings: Collection[str]) -> str:
-    """Says which of the available ``settings`` to use for ``name``, a key of ``COUNTERPARTS``."""
+    """Returns advice on which of the available ``settings`` to use for ``name``, a key of ``COUNTERPARTS``."""
     counterpart = COUNTERPARTS[name]
     origin = f"{name} is a name of stable-baselines3 or CleanRL"
     if counterpart.setting not in settings or counterpart.only_with not in settings:

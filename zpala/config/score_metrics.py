@@ -1,4 +1,4 @@
-"""The measures by which a run judges its models, and the targets that end a run."""
+"""The metrics by which a run ranks its models, and the targets that end a run."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import NamedTuple
 RETURN = "return"
 AT_LEAST = ">="
 AT_MOST = "<="
-# These measures are better when higher by convention, so their targets need no direction.
+# For these metrics, higher is better by convention, so their targets need no direction.
 HIGHER_IS_BETTER = (RETURN, "env/is_success", "env/success")
 
 
 class ScoreMetric(NamedTuple):
-    """The return or a metric of the environment, by which models are judged.
+    """A metric that ranks models, with its direction: the episode return or a metric of the environment.
 
     As a string, it has the form of the setting ``run.best_by``: "min env/waiting_time".
     """
@@ -67,7 +67,7 @@ def parse_bound(bound: object) -> tuple[str, float]:
 
 
 def parse_target(name: str, bound: float | str, best_by: ScoreMetric) -> Target:
-    """Returns the target that the metric ``name`` reaches ``bound``, or raises ValueError.
+    """Returns the ``Target`` for the metric ``name`` and the threshold ``bound``, or raises ValueError.
 
     A bound without a comparison takes its direction from ``best_by`` or ``HIGHER_IS_BETTER``.
     """

@@ -70,7 +70,7 @@ class RunConfig(Section):
         Annotated[float | str, BeforeValidator(_normalize_bound)] | None,
     ] = Field(
         default_factory=dict,
-        max_length=METRICS_MAX - 1,  # One place stays free for the return.
+        max_length=METRICS_MAX - 1,  # One metric is reserved for the episode return.
         description="Stop when the means of the environment's metrics reach all these bounds, such "
         "as '<= 10' or '>= 0.9'. On the command line: --target 'env/waiting_time<=10'.",
     )
@@ -212,7 +212,7 @@ class RunConfig(Section):
 
     @property
     def targets(self) -> list[Target]:
-        """The thresholds that stop training once all are reached, the episode return's first."""
+        """The thresholds that stop training once all are reached. A target for the return comes first."""
         targets = [parse_target(name, bound, self.measure) for name, bound in self.target.items() if bound is not None]
         if self.target_return is not None:
             targets.insert(0, Target(ScoreMetric(RETURN), self.target_return))
@@ -354,7 +354,7 @@ class Config(Section):
         return [*environment_names, self.network.name, *algorithm_names, *wrappers_and_callbacks]
 
     def values(self) -> dict[str, object]:
-        """Returns all settings by dotted name, as a run file holds them, or as None."""
+        """Returns all settings by dotted name, with TOML's types. A setting without a value is None."""
         names = [name for name, _ in fields(type(self.algorithm))]
         return dict.fromkeys(names) | dict(toml_source(self.to_toml(), "").values)
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 class SettingsSource:
     """The settings from one origin, and the line or option that an error cites for each."""
 
-    name: str  # The command line has none.
+    name: str  # It is empty for the command line.
     values: Mapping[str, object]  # The keys are dotted names, such as "gossip.topology".
     places: Mapping[str, str]  # "line 3" or "--lr", with the same keys
 

@@ -34,7 +34,7 @@ def check_source(source: SettingsSource, algorithm_name: str, algorithm: type[Al
 
 
 def _explain_unknown(key: str, settings: Collection[str], algorithm_name: str) -> str:
-    """Says that ``key`` is none of the ``settings``, and what the user has probably meant."""
+    """Returns the error message for the unknown setting ``key``, with a suggestion from ``settings``."""
     section, _, name = key.partition(".")
     if key in SECTIONS:
         return f"{key} is a section, not a field. Write [{key}] and its fields below it."
@@ -87,7 +87,7 @@ def _algorithms() -> dict[str, type[AlgorithmSettings]]:
 def explain_invalid_value(error: ValidationError, places: Mapping[str, str], algorithm: type[AlgorithmSettings]) -> str:
     """Turns pydantic's first error into a message: where the value was set, and what is allowed.
 
-    ``places`` has the line or option that has set each setting, by dotted name.
+    ``places`` maps the dotted name of each setting to the line or option that has set it.
     """
     section = ["algorithm"] if error.title == algorithm.__name__ else []
 

@@ -1,7 +1,7 @@
 """``zpala bench``: measures how fast a node is on this machine, and what limits it.
 
-It measures whole updates, unless a rollout takes too long to wait for. Then it measures the steps
-of that rollout, and the report says that learning is left out.
+It measures whole updates, unless a rollout takes too long to wait for. Then it measures the environment
+steps of that rollout, and the report says that learning is left out.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from zpala.node.reporting.metrics import Totals
 
 SECONDS = 10.0  # Shortest duration of a measurement of whole updates.
-WARMUP_S = 3.0  # Duration of the training before that measurement.
-LONG_ROLLOUT_S = 20.0  # The end of a rollout that lasts longer is not waited for.
+WARMUP_S = 3.0  # Duration of the warm-up before that measurement.
+LONG_ROLLOUT_S = 20.0  # A longer rollout is measured in part, without waiting for its update.
 MEASURED_STEPS = 2  # Fewest steps per environment that are measured in such a rollout.
 ENDLESS = 10**12  # A number of env_steps, updates or seconds that no measurement reaches.
 BUSY_LOAD_PER_CORE = 0.25  # Above this load average per core, the report has a warning.
@@ -67,7 +67,7 @@ def bench(config: Config, *, as_json: bool = False) -> int:
     def watch(totals: Totals) -> None:
         stopwatch.record(totals)
         if stopwatch.speed is not None:
-            # The report can't wait: a node exits its process if a simulator doesn't close in time.
+            # Print the report now, because a node exits its process if an environment doesn't close in time.
             print_result(report(config, stopwatch.speed, facts, as_json=as_json))
             raise StopTraining
 
@@ -106,7 +106,7 @@ def endless(config: Config, directory: Path | None = None) -> Config:
 
 
 class SpeedMeter:
-    """Follows the totals of a training node. ``speed`` is None until it has seen enough."""
+    """Computes a node's throughput from its running totals. ``speed`` is None until the measurement is complete."""
 
     def __init__(self) -> None:
         self.speed: NodeSpeed | None = None
@@ -135,7 +135,7 @@ class SpeedMeter:
             self.speed = _speed(first, totals, env_steps, totals.updates - first.updates)
 
     def _after_step(self, totals: Totals) -> None:
-        """Measures whole steps of all environments, because workers often finish in bursts."""
+        """Measures part of a long rollout, in whole steps of all environments, because workers finish in bursts."""
         first = self._first_step = self._first_step or totals
         steps = totals.rollout_steps - first.rollout_steps
         if steps >= MEASURED_STEPS and totals.time_s - self._rollout_began_s >= LONG_ROLLOUT_S:

@@ -1,8 +1,8 @@
 """``zpala env check``: steps environments with random actions, and reports problems.
 
 A problem is an error if it would stop a run or make it learn from wrong data. Every other problem
-is a warning. The user's simulators run in workers of a pool, so the report has a reason even if one
-hangs or ends its process.
+is a warning. The user's environment instances run in worker processes, so the report names the cause even
+if an instance hangs or exits its process.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ from zpala.system.cgroups import available_cores
 from zpala.system.tables_and_progress import progress
 
 STEPS = 4_000  # Number of random steps, of all environments together.
-EPISODE_STEPS = 100_000  # The wait for the end of an episode is given up after this many steps.
-COMPARED_STEPS = 100  # Number of steps that must repeat with the same seed and actions.
+EPISODE_STEPS = 100_000  # Maximum number of steps to wait for the end of an episode.
+COMPARED_STEPS = 100  # Number of steps that must be reproducible with the same seed and actions.
 LIMIT_S = 5.0  # Stepping ends after this time, so slow environments make fewer steps.
-SLOW_S = 5.0  # A simulator that needs longer for a start and a step is checked only briefly.
+SLOW_S = 5.0  # An environment that needs longer to start and step once is checked only briefly.
 LARGE_OBSERVATION = 100.0  # Observations with a larger absolute value cause a warning.
 LARGE_IMAGE = 160 * 160  # Images with more pixels cause a warning.
 # Warnings of Gymnasium's checker that don't matter here.
@@ -66,15 +66,15 @@ def examine(
     episode: bool = False,
     in_process: bool = False,
 ) -> EnvironmentReport:
-    """Makes ``steps`` random steps in all, and passes each line of the report to ``show`` at once.
+    """Makes ``steps`` random steps in total, and passes each line of the report to ``show`` as soon as it is known.
 
-    With ``episode``, the first simulator goes on until an episode ends. With ``in_process``,
-    simulators that training would step in a thread run in this process. Only an unknown or
+    With ``episode``, the first environment instance continues until an episode ends. With ``in_process``,
+    instances that training would step in a thread run in this process. Only an unknown or
     unimportable name raises ConfigError.
     """
     resolve(settings.id)
     if settings.cores is not None and not is_vector(settings):
-        # Two simulators are needed to see whether they influence each other.
+        # Two instances are needed to see whether they influence each other.
         fitting = settings.fitting(max(available_cores(), 2 * settings.cores))
         settings = settings.model_copy(update={"num_envs": fitting})
     check = _Check(settings, steps, show, in_process)
@@ -92,15 +92,15 @@ class _Play:
     """The statistics of one pool's random steps."""
 
     results: list[NDArray[np.float32]] = field(default_factory=list)  # see ``first_results``
-    durations: list[float] = field(default_factory=list)  # seconds in the simulator's own thread
+    durations: list[float] = field(default_factory=list)  # seconds per step, measured in the thread that steps
     rewards: list[float] = field(default_factory=list)
     episodes: list[Episode] = field(default_factory=list)
-    largest: dict[str, float] = field(default_factory=dict)  # by part of the observation
-    truncations: list[bool] = field(default_factory=list)  # whether each was also terminated
+    largest: dict[str, float] = field(default_factory=dict)  # largest absolute value of each part of the observation
+    truncations: list[bool] = field(default_factory=list)  # for each truncated step, whether it was also terminated
 
 
 class _Check:
-    """Plays one simulator, then all that the settings ask for, and then the first one again."""
+    """Steps one environment instance alone, then ``num_envs`` together, then one alone again, and compares them."""
 
     def __init__(
         self, settings: EnvironmentConfig, steps: int, show: Callable[[str], object], in_process: bool
@@ -120,7 +120,7 @@ class _Check:
                 self._show(line)
 
     def run(self, episode: bool) -> None:
-        """Fills the report. It raises the first error of a simulator."""
+        """Fills the report, and raises the first error of an environment instance."""
         settings, report = self._settings, self.report
         start_s, kept = self._choose_workers()
         size = settings.num_envs if is_vector(settings) else 1
@@ -147,17 +147,20 @@ class _Check:
             try:
                 with self._phase("running Gymnasium's checker"):
                     report.warnings += pool.inspect(_checker_warnings)
-            except EnvironmentFailed as error:  # A run doesn't make the checker's calls.
+            except EnvironmentFailed as error:  # Only a warning, because training doesn't make the checker's calls.
                 report.warnings.append(f"Gymnasium's checker: {error}")
 
     def _choose_workers(self) -> tuple[float, Actor | None]:
-        """Decides "auto" as a run does. Returns the seconds of a start, and a slow one's actor."""
+        """Resolves ``workers = "auto"`` with the preflight check, as training does.
+
+        Returns the start-up time in seconds and, if the start was slow, the instance's actor for reuse.
+        """
         if self._settings.workers != "auto":
             return 0.0, None
         with self._phase("trying the environment"):
             preflight = try_environment(self._settings, keep=True)
             if preflight.start_s <= SLOW_S:
-                preflight.close()  # Only new simulators can be compared with each other.
+                preflight.close()  # The reproducibility check needs fresh instances.
         if preflight.failure:
             self._describe(preflight.spec)
             raise EnvironmentFailed(preflight.failure)
@@ -173,7 +176,7 @@ class _Check:
 
     @contextmanager
     def _started(self, num_envs: int, kept: Actor | None = None) -> Iterator[Pool]:
-        """Yields a started pool. One worker stands in for a node that steps simulators itself."""
+        """Yields a started pool. The user's code gets a worker process for isolation, unless ``in_process`` is set."""
         workers = self._workers
         if not (workers or self._in_process or is_shipped(self._settings)):
             workers = 1
@@ -287,7 +290,7 @@ class _Check:
                 )
 
     def _compare(self, alone: _Play, again: _Play, together: _Play) -> None:
-        """Reports if the first environment's steps differ in a repetition, or beside the others."""
+        """Reports if the first environment's trajectory differs when it is repeated, or when others run beside it."""
         if (step := _first_difference(alone, again)) is not None:
             self.report.warnings.append(
                 f"not deterministic: with the same seed and actions, step {step} differs, so runs "
@@ -310,9 +313,10 @@ def _first_difference(one: _Play, other: _Play) -> int | None:
 
 
 def _checker_warnings(simulator: EnvAdapter) -> list[str]:
-    """Runs Gymnasium's ``check_env`` where the simulator lives, and returns the relevant warnings.
+    """Runs Gymnasium's ``check_env`` in the instance's own thread, and returns the relevant warnings.
 
-    The checker knows only single environments, and would take illegal actions despite a mask.
+    Vector, multi-agent and masked environments are skipped: the checker supports only single environments, and
+    ignores action masks.
     """
     spec = simulator.format.spec
     if not isinstance(simulator, SingleEnvAdapter) or spec.masked is not None:

@@ -24,7 +24,7 @@ class EnvironmentReport:
     length_min: int | None = None
     length_max: int | None = None
     return_mean: float | None = None
-    steps_per_s: float | None = None  # the speed of one simulator
+    steps_per_s: float | None = None  # the speed of one environment instance
     errors: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     not_checked: list[str] = field(default_factory=list)

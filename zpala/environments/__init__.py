@@ -1,1 +1,1 @@
-"""Creates the user's simulators, and steps them in threads and worker processes."""
+"""Creates the user's environment instances, and steps them in threads and worker processes."""

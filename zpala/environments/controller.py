@@ -1,4 +1,4 @@
-"""Asks the user's controller for actions, in the process of its simulator, and checks them."""
+"""Runs the user's controller in the same process as the environment instance, and validates its actions."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Act = Callable[[Any], Any]  # from an observation to an action
 
 
 class Controller:
-    """The controllers of one simulator: each column has its own, and a new one in every episode.
+    """The controllers of one environment instance: each slot gets a new controller in every episode.
 
     It raises ConfigError for an action that doesn't fit, and passes on the exceptions of the user's code.
     """
@@ -40,12 +40,12 @@ class Controller:
         self._space = format.action_space
         self._generator = np.random.default_rng(0)
         self._running: dict[int, Act] = {}
-        self._actions: Actions = np.empty(0)  # the latest ones
+        self._actions: Actions = np.empty(0)  # the latest action of each slot
         if isinstance(setting, str):
             self._create = _factory(setting)
         else:
             constant: Any = setting
-            with suppress(ValueError):  # ``propose`` names the shape that it needs.
+            with suppress(ValueError):  # On a shape mismatch, ``propose`` reports the required shape.
                 constant = np.full(self._space.shape or (), setting)
             self._create = lambda: lambda observation: constant
 
@@ -56,9 +56,10 @@ class Controller:
         begins: NDArray[np.bool_],
         given: Mapping[int, Any] = MappingProxyType({}),
     ) -> None:
-        """Writes the action for each column's observation into ``rows``, where these observations are stored.
+        """Computes the controller's action for each slot, and stores it beside the observation in ``rows``.
 
-        ``begins`` marks the first observations of episodes. A column with a ``given`` action asks no controller.
+        ``begins`` is True for the first observation of an episode. A slot in ``given`` uses that action instead of
+        calling its controller.
         """
         spec = self._format.spec
         actions = np.zeros((len(rows), *spec.actions.shape), np.float32 if self._is_continuous else np.int64)
@@ -69,7 +70,7 @@ class Controller:
         for slot, observation in observations.items():
             if begins[slot] or slot not in self._running:
                 self._running[slot] = self._create()
-            # The observation may be the simulator's own array, which the controller must not change.
+            # The observation may be the environment instance's own array, which the controller must not change.
             action = self._checked(given[slot] if slot in given else self._running[slot](deepcopy(observation)))
             if spec.masked is not None:
                 self._check_mask(action, unpack(spec.masked, rows)[MASK][slot])
@@ -78,7 +79,7 @@ class Controller:
         self.repeat(rows)
 
     def repeat(self, rows: NDArray[Any]) -> None:
-        """Writes the latest actions into ``rows``. They stand in at an episode's end, where no controller is asked."""
+        """Writes the latest actions into ``rows``, as placeholders for final observations, which get no action."""
         self._format.spec.store_controller_actions(rows, self._actions)
 
     @property
@@ -86,11 +87,11 @@ class Controller:
         return isinstance(self._space, spaces.Box)
 
     def _checked(self, returned: Any) -> NDArray[Any]:
-        """Returns an action of the environment as a flat array. Choices then count from 0."""
+        """Validates the controller's action, and returns it as a flat array. Discrete actions are zero-based."""
         space: Any = self._space
         try:
             action = np.asarray(returned.tolist() if hasattr(returned, "tolist") else returned)
-        except ValueError:  # Its lists have different lengths.
+        except ValueError:  # The nested lists are ragged.
             action = np.asarray(None)
         if action.dtype.kind not in "biuf" or action.squeeze().shape != tuple(n for n in space.shape if n != 1):
             raise ConfigError(f"it returned {returned!r}. Return numbers of the shape {space.shape}, for {space}")

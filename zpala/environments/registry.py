@@ -41,7 +41,7 @@ class AtariGame:
 class Factory:
     """A user's function or class that creates environments."""
 
-    name: str  # It has no folder, so it is equal on all machines.
+    name: str  # The name omits the folder, so it is the same on all machines.
     make: Callable[..., Any]
 
 
@@ -86,7 +86,7 @@ def _resolve_in_module(env_id: str) -> Factory | str:
         raise ConfigError(f"environment {env_id!r}: {error}") from error
     if callable(loaded):
         return Factory(reference.label, loaded)
-    # The loaded value is itself an id if the user's program stored it with its registration.
+    # If the user's program has pickled a Gymnasium registration, loading it returns the id.
     registered = loaded if reference.is_stored else reference.attribute
     if registered not in gymnasium.registry:
         raise ConfigError(

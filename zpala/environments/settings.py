@@ -120,7 +120,7 @@ class EnvironmentConfig(Section):
 
     @property
     def is_corrected(self) -> bool:
-        """Whether a controller runs in every step, and the policy corrects its action."""
+        """Whether the policy is a residual policy, which corrects the controller's action in every step."""
         return self.controller is not None and not self.compare_only
 
     @property
@@ -145,12 +145,12 @@ class EnvironmentConfig(Section):
 
     @property
     def start_limit_s(self) -> float:
-        """The timeout of creating a simulator, and of its first reset."""
+        """The timeout of creating an environment instance, and of its first reset."""
         return 10 * self.timeout_s
 
     @property
     def outage_limit_s(self) -> float:
-        """The time after which a command gives up if none of its simulators works."""
+        """The time after which a command gives up if none of its environment instances works."""
         return 20 * self.timeout_s
 
     def fitting(self, cores: int) -> int:
@@ -160,7 +160,7 @@ class EnvironmentConfig(Section):
         return max(1, min(self.num_envs, cores // self.cores))
 
     def with_controller_in_loop(self) -> EnvironmentConfig:
-        """Returns a copy whose observations come with the controller's actions."""
+        """Returns a copy in which the controller runs in every step, and its action is added to the observation."""
         return self.model_copy(update={"compare_only": False})
 
     def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:

@@ -15,7 +15,7 @@ _VALUES = {"reset": ("observation", "info"), "step": ("observation", "reward", "
 
 
 class NotFinite(Exception):
-    """A simulator has returned NaN or infinity, in the steps of the environments ``culprits``."""
+    """An environment instance has returned NaN or infinity. ``culprits`` indexes the affected environments."""
 
     def __init__(self, problem: str, culprits: Sequence[int] = (0,)) -> None:
         super().__init__(problem)
@@ -23,7 +23,7 @@ class NotFinite(Exception):
 
 
 def values_of(call: str, returned: Any, where: str = "") -> Any:
-    """Checks that the ``call`` "reset" has returned 2 values, or "step" 5, and returns them."""
+    """Returns ``returned`` after checking its length: 2 values if ``call`` is "reset", and 5 if it is "step"."""
     names = _VALUES[call]
     if type(returned) is tuple and len(returned) == len(names):
         return returned
@@ -39,7 +39,7 @@ def values_of(call: str, returned: Any, where: str = "") -> Any:
 
 def single_number(reward: Any, where: str) -> float:
     """Converts a number, or an array or tensor with one element, to a float."""
-    if isinstance(reward, float):  # NumPy's float64 is one, too.
+    if isinstance(reward, float):  # NumPy's float64 is a subclass of float.
         return float(reward)
     try:
         if not isinstance(reward, int | float):

@@ -1,1 +1,1 @@
-"""The log of experience: every simulated step, on disk and on all nodes. README.md follows a step to a loss."""
+"""The experience log: every transition, on disk and replicated to all nodes. README.md shows the data flow."""

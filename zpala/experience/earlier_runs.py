@@ -1,4 +1,4 @@
-"""Reads the steps of earlier runs for a new one (``run.steps_from``). It executes nothing of those runs."""
+"""Imports the transitions of earlier runs into a new run (``run.steps_from``), without executing any of their code."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PART_BYTES = 2**21
 
 
 class ImportedSteps(NamedTuple):
-    """Consecutive steps of a log in an earlier run, from the position ``first`` on."""
+    """Consecutive transitions of a log in an earlier run, starting at position ``first``."""
 
     run: Path
     log: LogId
@@ -34,7 +34,7 @@ def step_files(run: Path) -> list[Path]:
             f"run.steps_from: {run} has no logged steps on this machine. Name a run directory that has files in "
             "nodes/*/steps. Runs with large observations have none, and a2c has them only with workers."
         )
-    for path in paths:  # A link in a stranger's run could name any file of the user.
+    for path in paths:  # A symbolic link in an untrusted run could name any file of the user.
         if path.is_symlink():
             raise ConfigError(f"run.steps_from: {path} is a link. Replace it by the file itself.")
     return sorted(paths, key=lambda path: path.name)
@@ -43,13 +43,13 @@ def step_files(run: Path) -> list[Path]:
 def read_runs(
     runs: Sequence[Path], header: LogFileHeader, step_format: StepFormat, *, has_wrappers: bool, insists: bool
 ) -> Iterator[ImportedSteps]:
-    """Yields the steps of the ``runs``, oldest first, in the format of a new run whose files have this ``header``.
+    """Yields the transitions of ``runs``, oldest first, in the format of a new run whose files have this ``header``.
 
-    They keep their log and their position, so a step comes once, however many of the runs have it.
-    Unless the user ``insists``, the environment must have had the same code and settings.
+    Transitions are deduplicated by log and position, because several runs may contain the same log.
+    Unless ``insists`` is set, the earlier environment must have had the same code and settings as the new one.
 
     Raises:
-        ConfigError: A run has no steps, or they don't fit.
+        ConfigError: A run has no transitions, or they are invalid or incompatible with the new run.
         RunDirectoryError: A file is damaged, or is no log of this version.
     """
     lengths: Counter[LogId] = Counter()
@@ -67,7 +67,7 @@ def read_runs(
             first = max(first, lengths[log])
             lengths[log] = first + len(steps)
             steps[VERSION] = IMPORTED
-            if not has_wrappers:  # A wrapper of the earlier run may have scaled them.
+            if not has_wrappers:  # A wrapper of the earlier run may have scaled the rewards.
                 steps["rewards"] = steps["raw_rewards"]
             if problems := step_format.problems(steps):
                 raise ConfigError(

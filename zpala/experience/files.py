@@ -1,13 +1,13 @@
-"""Writes a node's log of experience into its directory, and reads the logs of a run.
+"""Writes a node's experience log into its directory, and reads the logs of a run.
 
-``nodes/NAME/steps/LOG-FIRST.steps`` has the steps of one log from the position FIRST on. Only the
-process that has made them writes it, and only by appending. The file is a sequence of frames:
+``nodes/NAME/steps/LOG-FIRST.steps`` has the transitions of one log, starting at position FIRST. The file is
+append-only and has a single writer. It is a sequence of frames:
 
     u32 size | u32 size | u64 xxh3_64 digest of the content | content
 
-The first frame is a ``LogFileHeader`` in JSON, which describes the records. The others have whole records.
-A reader stops at the first frame that is incomplete or damaged. The size comes twice, so that a
-damaged one isn't mistaken for an incomplete frame. Numbers are little-endian.
+The first frame is a ``LogFileHeader`` in JSON, which describes the records. The other frames have whole records.
+A reader stops at the first frame that is incomplete or damaged. The size is stored twice, so that a
+damaged size isn't mistaken for an incomplete frame. Numbers are little-endian.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from zpala.system.stdio import printable
 
 FOLDER = "steps"
 WRITE_INTERVAL_S = 1.0
-WRITE_LIMIT_S = 12.0  # the longest wait for the last steps to be written
-FILES = 8  # The disk's limit is divided into this many files, of which the oldest is deleted.
+WRITE_LIMIT_S = 12.0  # the timeout for the final flush
+FILES = 8  # The log's size limit is divided among this many files. Rotation deletes the oldest file.
 RESERVE_BYTES = 100_000_000  # The log leaves this much of the disk to checkpoints.
-CHUNK_BYTES = 2**18  # Steps are read in pieces of about this size, so that reading needs little memory.
+CHUNK_BYTES = 2**18  # Transitions are read in chunks of about this size, so that reading needs little memory.
 _FRAME = struct.Struct("<IIQ")
 _CONTENT_MAX = 2**30
 _NumberType = Annotated[str, Field(pattern=r"^[<|][biuf][1248]$")]  # as NumPy names it
@@ -47,17 +47,17 @@ _log = logging.getLogger(__name__)
 
 
 class ArrayLayout(BaseModel):
-    """Describes an array of the environment by its numbers in a field.
+    """Describes how one array of an observation or action is encoded in a field of a record.
 
-    Its values are ``stored * scale + start``, clipped to ``bounds``, and rounded if they are integers.
-    These lists have one number for each value, or one for all.
+    The original values are ``stored * scale + start``, clipped to ``bounds``, and rounded if ``dtype`` is an integer
+    type. The lists in ``scale``, ``start`` and ``bounds`` have one number per element, or one for all elements.
     """
 
-    name: str = ""  # the keys and indices that lead to it in a Dict or Tuple
-    offset: NonNegativeInt = 0  # the number of bytes in the field before it
+    name: str = ""  # the array's path of keys and indices in a Dict or Tuple space
+    offset: NonNegativeInt = 0  # the array's byte offset within the field
     shape: tuple[PositiveInt, ...]
     dtype: _NumberType
-    stored_dtype: _NumberType = "<f4"  # the type of its numbers in a field of bytes
+    stored_dtype: _NumberType = "<f4"  # the element type, if the field consists of raw bytes
     axes: tuple[NonNegativeInt, ...] = ()  # An image's axes are stored in this order.
     one_hot: list[PositiveInt] = []  # If the values are stored as one-hot vectors, these are their lengths.
     scale: list[float] = [1.0]
@@ -66,26 +66,26 @@ class ArrayLayout(BaseModel):
 
     @property
     def width(self) -> int:
-        """The count of its stored numbers."""
+        """The number of stored elements, after any one-hot encoding."""
         return sum(self.one_hot) or math.prod(self.shape)
 
 
 class SpaceLayout(BaseModel, frozen=True):
-    """Describes the observations that the environment has given, and the actions that it has got."""
+    """Describes how the environment's observations and actions are encoded in the records."""
 
     observations: list[ArrayLayout] = []
     actions: list[ArrayLayout] = []
-    agents: list[str] = Field([""], min_length=1)  # Each environment has a column for each of these names.
+    agents: list[str] = Field([""], min_length=1)  # Each environment has a slot for each of these names.
     has_action_memory: bool = False
     has_action_masks: bool = False
 
 
 class LogFileHeader(BaseModel, frozen=True):
-    """Describes the steps in one file."""
+    """Describes the records in one log file."""
 
     format: Literal["zpala steps 1"] = "zpala steps 1"
     log: LogId
-    first: int = Field(0, ge=0, le=STEPS_MAX)  # the position of the file's first step in its log
+    first: int = Field(0, ge=0, le=STEPS_MAX)  # the position of the file's first transition in its log
     task: str  # the checksum of the environment's settings and code; see ``runs/manifest.py``
     # The name, NumPy type and shape of each field of a record, in their order and without padding.
     fields: list[tuple[str, _NumberType, tuple[NonNegativeInt, ...]]]
@@ -97,7 +97,7 @@ class LogFileHeader(BaseModel, frozen=True):
 
 
 class LogFilePart(NamedTuple):
-    """Intact steps of a file, whose frames begin at the byte ``offset``."""
+    """A chunk of intact transitions from a log file. Its first frame begins at the byte ``offset``."""
 
     path: Path
     header: LogFileHeader
@@ -127,16 +127,16 @@ def read_files(nodes: Iterable[Path], part_bytes: float = math.inf) -> Iterator[
 def read_file(
     path: Path, part_bytes: float = math.inf, *, is_strict: bool = False, start: LogFilePart | None = None
 ) -> Iterator[LogFilePart]:
-    """Yields the steps of a file in parts of about ``part_bytes``. The file may still grow, or be gone.
+    """Yields a file's transitions in parts of about ``part_bytes``. The file may still grow, or have been deleted.
 
-    ``start`` is a part of an earlier reading, at which this one begins.
+    ``start`` is a part that an earlier call has yielded. Reading then resumes at the beginning of that part.
 
     Raises:
-        RunDirectoryError: The file can't be read, or is no log of this version. If it ``is_strict``,
+        RunDirectoryError: The file can't be read, or is no log of this version. With ``is_strict``,
             a damaged frame is an error, too.
     """
     try:
-        # In a run that somebody has sent, a link could name any file, and a FIFO or a device might never end.
+        # In an untrusted run, a symbolic link could name any file, and a FIFO or a device might never end.
         if not stat.S_ISREG(path.lstat().st_mode):
             raise ValueError("it is not a regular file")
         with path.open("rb") as file:
@@ -144,7 +144,7 @@ def read_file(
             if (text := next(frames, None)) is None:
                 return
             header = LogFileHeader.model_validate_json(text)
-            # NumPy's sum can overflow, and its arrays would then reach beyond their memory.
+            # NumPy's ``itemsize`` can overflow for an untrusted header, and arrays would then read out of bounds.
             step_bytes = sum(np.dtype(number).itemsize * math.prod(shape) for _, number, shape in header.fields)
             first = header.first if start is None else start.chunk.first
             offset = file.tell() if start is None else file.seek(start.offset)
@@ -174,7 +174,7 @@ def _contents(file: BinaryIO, is_strict: bool) -> Iterator[bytes]:
     end = os.fstat(file.fileno()).st_size
     while (left := end - file.tell()) >= _FRAME.size and len(prefix := file.read(_FRAME.size)) == _FRAME.size:
         size, same_size, digest = _FRAME.unpack(prefix)
-        if size == same_size and _FRAME.size + size > left:  # Its writer is at work, or was killed.
+        if size == same_size and _FRAME.size + size > left:  # The frame is being written, or its writer was killed.
             return
         if size != same_size or size > _CONTENT_MAX or checksum(content := file.read(size)) != digest:
             if is_strict:
@@ -189,9 +189,10 @@ def _frame(content: bytes) -> bytes:
 
 
 class LogWriter:
-    """Appends pieces to the logs in a node's directory, in a thread. Errors cost these steps, and are logged once.
+    """Appends chunks to the log files in the directory ``node``, in a background thread.
 
-    All files of the ``node`` together stay below ``bytes_max``. ``header`` describes the records.
+    A write error loses the queued chunks, and only the first error is logged. The oldest files are deleted so that all
+    files together stay below ``bytes_max``. ``header`` describes the records.
     """
 
     def __init__(self, node: Path, header: LogFileHeader, bytes_max: int) -> None:
@@ -200,9 +201,9 @@ class LogWriter:
         self._step_bytes = header.dtype.itemsize
         self._bytes_max = bytes_max
         self._queued: list[Chunk] = []
-        self._path: Path | None = None  # the file that gets the next steps, if they follow its last one
+        self._path: Path | None = None  # the current file, which is continued if the next chunk leaves no gap
         self._end = (header.log, 0)
-        self._room = 0  # the bytes that this file may still get
+        self._room = 0  # the bytes that still fit into the current file
         self._has_failed = self._has_told_of_limit = False
         self._lock = threading.Lock()
         self._closing = threading.Event()
@@ -213,7 +214,7 @@ class LogWriter:
         self._queued.append(chunk)
 
     def flush(self) -> None:
-        """Writes all pieces so far, and waits for the disk."""
+        """Writes all queued chunks, and syncs them to disk."""
         with self._lock:
             chunks = self._queued[:]
             del self._queued[: len(chunks)]
@@ -256,7 +257,7 @@ class LogWriter:
             content, data = bytes(data[:size]), data[size:]
             frames = header + _frame(content)
             self._room -= len(frames)
-            # Other machines see the steps when the file is closed.
+            # On a network file system, other machines see the data only after the file is closed.
             with self._path.open("ab") as file:
                 file.write(frames)
                 if not data or self._is_full:

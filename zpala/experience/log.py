@@ -1,4 +1,4 @@
-"""One node's log of experience: every step goes through ``ExperienceLog``, to the disk, the peers and the learning."""
+"""One node's experience log, through which every transition reaches the disk, the peers and the learner."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ from zpala.gossip.messages import LogId
 from zpala.gossip.store import StepStore
 from zpala.rl.rollout import Rollout
 
-# The way has a copy of each new step. With a replay buffer, it gets only this much at a time, or this many rounds.
+# The strategy keeps a copy of each pending transition. With a replay buffer, these copies are limited to this many
+# bytes or this many rounds, whichever is more. Further transitions wait in ``ExperienceLog.backlog``.
 NEW_BYTES_MAX = 1_000_000
 NEW_ROUNDS_MIN = 4
 STEP_OBJECT_BYTES = 200  # about the memory of a ``LoggedStep`` besides its record
@@ -39,14 +40,16 @@ _log = logging.getLogger(__name__)
 
 
 class ExperienceLog:
-    """Gives each step once to those who need it. Only the learner's thread uses it.
+    """Delivers each transition once to the log files, the store, the replay buffer and the strategy.
+
+    Only the learner's thread uses this class.
 
     Attributes:
-        store: It has the steps of all nodes in memory, for the peers and the replay buffer, if either needs them.
-        writer: It gets this node's steps. Without one, they are only in memory.
-        rejected: The number of pieces that had impossible steps.
-        backlog: The number of steps at the end of each log that the replay buffer has, but the way not yet.
-            After a resume from an old checkpoint, that may be nearly all.
+        store: The transitions of all nodes in memory, or None if neither peers nor a replay buffer need them.
+        writer: Writes this node's transitions to disk. If it is None, they are only in memory.
+        rejected: The number of chunks that contained invalid transitions.
+        backlog: The number of transitions at the end of each log that are in the replay buffer, but have not reached
+            the strategy yet. After a resume from an old checkpoint, that may be nearly the whole log.
     """
 
     def __init__(
@@ -66,18 +69,18 @@ class ExperienceLog:
         self.rejected = 0
         self.backlog: Counter[LogId] = Counter()
         self._packer = RolloutPacker()
-        self._width = strategy.settings.slots  # the columns of a rollout with room for reused steps
+        self._width = strategy.settings.slots  # the columns of a rollout that includes reused transitions
         if replay is not None and store is not None:
             replay.view(store, step_format.dtype)
 
     @property
     def is_kept(self) -> bool:
-        """Whether anything needs the steps of a rollout in lock step."""
+        """Whether log files or a replay buffer need the transitions, so that lock-step collection must append them."""
         return self.writer is not None or self.replay is not None
 
     @property
     def has_room(self) -> bool:
-        """Whether the new steps are so few that further ones may be taken from the store."""
+        """Whether fewer transitions are pending than the store can hold. False applies backpressure to replication."""
         return self.store is not None and self.strategy.steps.waiting.total() < self.store.capacity
 
     @property
@@ -86,15 +89,18 @@ class ExperienceLog:
 
     @property
     def saved_new_steps(self) -> int:
-        """The steps that are in no update yet, and from which a later process would learn."""
+        """The number of logged transitions that no update has consumed, and that a resumed process would learn from."""
         if self.writer is None or not self.strategy.SHARES_STEPS:
             return 0
         steps = self.strategy.steps
-        own = steps.lengths[self.strategy.log] - self.strategy.progress.env_steps  # It includes the rows in lock step.
+        own = steps.lengths[self.strategy.log] - self.strategy.progress.env_steps  # This includes lock-step rows.
         return self.new_steps - steps.waiting[self.strategy.log] + own
 
     def append(self, steps: Steps, *, is_new: bool) -> None:
-        """Adds steps that this node has just made. They are not ``is_new`` if a rollout has them already."""
+        """Appends transitions that this node has just collected.
+
+        With ``is_new``, they become pending in the strategy. Pass False if they are already in a lock-step rollout.
+        """
         own = self.strategy.log
         chunk = Chunk(own, self.strategy.steps.lengths[own], steps.tobytes())
         if self.writer is not None:
@@ -106,9 +112,10 @@ class ExperienceLog:
         self._tell_strategy(chunk, steps, np.arange(len(steps) if is_new else 0))
 
     def receive(self, on_imported: Callable[[Steps], None] | None = None) -> int:
-        """Checks the steps from disks and peers in the store, lets the node learn from them, and counts them.
+        """Validates the store's unseen transitions from disks and peers, and returns their number.
 
-        ``on_imported`` gets those of earlier runs, a few at a time.
+        The valid transitions go to the replay buffer and the strategy. ``on_imported`` is called with the transitions
+        of earlier runs, one chunk at a time.
         """
         self._shorten_backlog()
         count = 0
@@ -149,20 +156,20 @@ class ExperienceLog:
             self.backlog -= Counter({log: chunk.first + len(steps) - length})
 
     def _needed(self, chunk: Chunk, steps: Steps, is_possible: NDArray[np.bool_]) -> Numbers:
-        """Returns the indices of those ``steps`` of ``chunk`` that the way needs."""
+        """Returns the indices of the valid, non-imported ``steps`` of ``chunk`` that the strategy needs."""
         indices = np.flatnonzero(is_possible & (steps[VERSION] != IMPORTED))
         first_needed = self.strategy.first_needed(chunk.log, int(steps[SLOT].max(initial=0)) + 1)
         return indices[chunk.first + indices >= first_needed]
 
     def _unseen(self) -> Iterator[tuple[Chunk, Numbers]]:
-        """Yields the steps in the store that are not checked yet, in small pieces."""
+        """Yields the store's transitions that are not validated yet, in small chunks with their serial numbers."""
         if self.store is not None:
             for log, length in self.store.lengths().items():
                 while (seen := self.strategy.steps.lengths[log] + self.backlog[log]) < length:
                     yield self.store.read(log, seen, CHUNK_BYTES)
 
     def pack(self, batch: Batch, rollout_for: Callable[[int, int], Rollout]) -> Rollout:
-        """Returns a rollout with the steps of ``batch``, and with the reused ones that lengthen its pieces.
+        """Returns a rollout with the transitions of ``batch``, and the reused transitions that extend its fragments.
 
         ``rollout_for(rows, columns)`` returns the rollout to fill.
         """
@@ -193,7 +200,7 @@ class ExperienceLog:
         return rollout
 
     def _check(self, log: LogId, steps: Steps, *, is_repeated: bool = False) -> NDArray[np.bool_]:
-        """Returns a mask of the possible ``steps``, and warns once of others."""
+        """Returns a mask of the valid ``steps``. Only the first chunk with invalid transitions causes a warning."""
         problems = self.format.problems(steps) if len(steps) else {}
         if problems and not self.rejected:
             _log.warning("rejected steps of rank %d: %s", log.rank, "; ".join(problems))
@@ -205,7 +212,7 @@ class ExperienceLog:
         return is_possible
 
     def _tell_strategy(self, chunk: Chunk, steps: Steps, needed: Numbers) -> None:
-        """Tells the way of the ``steps`` of ``chunk``, and gives it those with the indices ``needed``."""
+        """Advances the strategy's high-water mark past ``chunk``, and passes it the ``steps`` at indices ``needed``."""
         log, first, data = chunk
         size = steps.itemsize
         fields = zip(needed.tolist(), steps[SLOT][needed].tolist(), steps[VERSION][needed].tolist(), strict=True)

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Progress:
-    """Counts env_steps and updates. The way of learning writes them, and loading a state sets the earlier ones."""
+    """Counts env_steps and updates. The strategy advances the counters, and ``load_state`` sets ``earlier_*``."""
 
     budget: int  # ``run.total_env_steps``
-    cluster_env_steps: int = 0  # the steps of all nodes and processes, as far as this node knows
-    learned: int = 0  # the steps that this node's model has learned from
+    cluster_env_steps: int = 0  # the env_steps of all nodes and processes, as far as this node knows
+    learned: int = 0  # the env_steps that this node's model has learned from
     updates: int = 0  # the updates of this process
-    env_steps: int = 0  # the steps of this process that have been in an update, here or on a peer
-    open_env_steps: int = 0  # its further steps; in lock step, this is an estimate
+    env_steps: int = 0  # this process's env_steps that an update has consumed, here or on a peer
+    open_env_steps: int = 0  # this process's env_steps that are not consumed yet; an estimate in lock step
     earlier_updates: int = 0  # the updates of the earlier processes that this one resumes
     earlier_env_steps: int = 0
 

@@ -1,4 +1,4 @@
-"""The replay buffer of SAC and DQN as a view of the newest steps in the store."""
+"""The replay buffer of SAC and DQN as a view of the newest transitions in the ``StepStore``."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from zpala.rl.learning.replay_buffer import ReplayBuffer, Transitions
 
 
 class LogReplayBuffer(ReplayBuffer):
-    """Samples from the last ``capacity`` steps that this node has got, whoever made them and when.
+    """Samples from the last ``capacity`` transitions that this node has received or collected, whatever their age.
 
-    Observations and actions stay in the store. The buffer has one column, in which a step's row is its serial number.
-    An n-step target follows a simulator's steps through any rounds. Checkpoints don't contain the buffer, because it
-    can be read from the log again.
+    Observations and actions stay in the store. The buffer has one column, and a transition's row is its serial number
+    in the store, modulo ``capacity``. An n-step target follows the transitions of one slot, also across rounds.
+    Checkpoints don't contain the buffer, because it can be rebuilt from the log.
     """
 
     def __init__(self, capacity: int, *, clips_rewards: bool, pinned: bool) -> None:
@@ -31,7 +31,7 @@ class LogReplayBuffer(ReplayBuffer):
         self._steps = store.rows.view(dtype)[:, 0]
 
     def admit(self, log: LogId, steps: Steps, serials: Numbers) -> None:
-        """Lets the next ``steps`` of ``log`` be sampled, which have been checked and have these ``serials``."""
+        """Makes the next validated ``steps`` of ``log`` available for sampling. They are stored at ``serials``."""
         self.added += len(steps)
         self.imported += int(np.count_nonzero(steps[VERSION] == IMPORTED))
         self._move_to(int(serials.max(initial=-1)) + 1)
@@ -56,7 +56,7 @@ class LogReplayBuffer(ReplayBuffer):
             return super().sample(batch_size, generator, n_steps=n_steps, gamma=gamma)
 
     def _move_to(self, newest: int) -> None:
-        """Makes room for the serial numbers below ``newest``."""
+        """Slides the sampled window forward until it ends before serial number ``newest``, and evicts older entries."""
         oldest = max(self._oldest, newest - self.capacity)
         if oldest > self._oldest:
             dropped = np.arange(self._oldest, min(oldest, self._newest)) % self.capacity

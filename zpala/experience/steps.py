@@ -1,8 +1,8 @@
-"""Steps as records, in which form they are logged, travel between nodes, and are packed into a rollout.
+"""Transitions as fixed-size binary records, which are logged, sent between nodes, and packed into rollouts.
 
-A step's identity is its log, and four fields of its record: the ``SLOT`` (environment times agents
-plus agent), the simulator's ``RESTART``, the ``EPISODE`` of that environment, and the ``STEP`` in that
-episode. All count from 0. So two records alone show whether one step follows the other.
+A transition is identified by its log and four fields of its record: the ``SLOT`` (environment index * agents + agent
+index), the ``RESTART`` count of the environment instance, that environment's ``EPISODE``, and the ``STEP`` in the
+episode. All count from 0. So two records alone show whether one transition follows the other.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from zpala.rl.observations import unpack
 from zpala.rl.rollout import NO_STEP, PerStep, Rollout
 from zpala.rl.spec import EnvironmentSpec
 
-Steps = NDArray[np.void]  # One record for each step, with the fields of ``StepFormat.dtype``.
+Steps = NDArray[np.void]  # One record per transition, with the fields of ``StepFormat.dtype``.
 Numbers = NDArray[np.int64]
-Places = tuple[Numbers, Numbers]  # The row and the column of each step in a rollout.
+Places = tuple[Numbers, Numbers]  # The row and the column of each transition in a rollout.
 
 # These names have spaces, so that they differ from those of an algorithm's own tensors.
 SLOT = "column number"
@@ -32,9 +32,9 @@ RESTART = "restart number"
 EPISODE = "episode number"
 STEP = "step number"
 VERSION = "policy version"  # The env_steps that the model had learned from when it chose the action.
-IMPORTED = -1  # This is the ``VERSION`` of the steps of earlier runs. They only fill the replay buffer.
+IMPORTED = -1  # The ``VERSION`` of transitions from earlier runs, which only fill the replay buffer.
 NEXT = "next observations"  # At the end of an episode, it is the final observation.
-STAMP = (RESTART, EPISODE, STEP, VERSION)  # The collectors note these when they send an action.
+STAMP = (RESTART, EPISODE, STEP, VERSION)  # The collectors record these fields when they send an action.
 SLOTS_MAX = 2**20
 # The squares of larger rewards overflow in a loss or its gradient, which would end every node.
 REWARD_MAX = 1e15
@@ -42,7 +42,7 @@ _COPIED = ("observations", "actions", "rewards", "raw_rewards", "terminated", "t
 
 
 class StepFormat:
-    """Converts a rollout's cells to records, and checks the records from disks and peers."""
+    """Converts a rollout's cells to records, and validates the untrusted records from disks and peers."""
 
     def __init__(self, spec: EnvironmentSpec, extra: Mapping[str, PerStep]) -> None:
         self.spec = spec
@@ -57,7 +57,10 @@ class StepFormat:
         self.dtype = np.dtype([(VERSION, np.dtype(np.int64), ()), *numbers, *fields])
 
     def records(self, rollout: Rollout, stamps: Numbers, rows: Numbers, columns: Numbers) -> Steps:
-        """Copies the cells at ``rows`` and ``columns``. ``stamps`` i64[T, environments, 4] has their ``STAMP``."""
+        """Returns records of the rollout's cells at ``rows`` and ``columns``.
+
+        ``stamps``, i64[T, environments, 4], has the ``STAMP`` fields for each row and environment.
+        """
         arrays = rollout.arrays()
         steps = np.empty(len(rows), self.dtype)
         for name in _COPIED:
@@ -73,7 +76,7 @@ class StepFormat:
         return steps
 
     def can_convert(self, dtype: np.dtype[Any]) -> bool:
-        """Returns whether records of ``dtype`` differ only in a controller's action and the tensors of algorithms."""
+        """Returns whether ``dtype`` matches this format, apart from a controller's action and ``extra`` tensors."""
         spec = self.spec
         if (row := spec.controller) is not None:
             spec = replace(spec, observation_shape=row.observation.shape, observation_dtype=row.observation.dtype)
@@ -82,10 +85,10 @@ class StepFormat:
         return any(all((name, own[name]) in fields.items() for name in own.names or ()) for own in candidates)
 
     def converted(self, steps: Steps) -> Steps:
-        """Returns a copy of ``steps`` in this format, with zeros for its further tensors.
+        """Returns a copy of ``steps`` in this format, with zeros for the algorithm's ``extra`` tensors.
 
-        Continuous actions are clipped, because PPO stores them as it has drawn them. If the steps lack a controller's
-        action, their own stands in for it.
+        Continuous actions are clipped, because PPO stores its samples unclipped. If this format has a controller's
+        action and ``steps`` doesn't, each transition's own action is used in its place.
         """
         copy = np.zeros(len(steps), self.dtype)
         for name in set(self.dtype.names or ()) - {"observations", NEXT, *self.extra}:
@@ -100,7 +103,7 @@ class StepFormat:
         return copy
 
     def problems(self, steps: Steps) -> dict[str, NDArray[np.bool_]]:
-        """Returns what is impossible about any of the ``steps``, with a mask of those that it concerns."""
+        """Validates ``steps``, and maps the description of each problem to a mask of the affected transitions."""
         numbers = {name: steps[name] for name in ("actions", "rewards", *self.extra)}
         for name in ("observations", NEXT):
             numbers |= {f"{name} {part}".strip(): array for part, array in self._arrays(steps[name]).items()}
@@ -143,11 +146,12 @@ def has_ended(steps: Steps) -> NDArray[np.bool_]:
 
 
 class TrajectoryLinker:
-    """Finds the predecessor of each step, also among the steps of earlier calls."""
+    """Finds the predecessor of each transition in its episode, also among the transitions of earlier calls."""
 
     def __init__(self) -> None:
         self._log_numbers: dict[LogId, int] = {}
-        # For each simulator and agent: the episode and step that would continue it, and the place of its last step.
+        # For each stream (log and slot): the expected next episode and step number, and the place of the last
+        # transition.
         self._open: dict[int, tuple[int, int]] = {}
 
     def number_of(self, log: LogId) -> int:
@@ -155,9 +159,10 @@ class TrajectoryLinker:
         return self._log_numbers.setdefault(log, len(self._log_numbers))
 
     def link(self, logs: Numbers | int, steps: Steps, places: Numbers) -> Numbers:
-        """Notes that the ``steps`` of ``logs`` are stored at ``places``, and returns the places of their predecessors.
+        """Records that ``steps`` are stored at the indices ``places``, and returns the places of their predecessors.
 
-        The steps of each simulator must come in their order. ``NO_STEP`` marks those without a predecessor.
+        ``logs`` has the ``number_of`` each transition's log, or one number for all. The transitions of each slot must
+        come in order. A transition without a predecessor gets ``NO_STEP``.
         """
         streams = logs * SLOTS_MAX + steps[SLOT].astype(np.int64)
         numbers = steps[EPISODE].astype(np.int64) << 32 | steps[STEP]
@@ -173,7 +178,7 @@ class TrajectoryLinker:
 
 
 class RolloutPacker:
-    """Fills rollouts with steps, so that an algorithm learns as from lock-step environments.
+    """Packs sequences of unequal lengths into a rectangular rollout, as if the environments had run in lock step.
 
     The method is the variable experience rollout of Wijmans et al. 2022 (arXiv 2210.05064). If the
     environments a, b and c have made 6, 2 and 4 steps, the rollout is
@@ -184,7 +189,7 @@ class RolloutPacker:
         a3 a5 c3
 
     Step b1 is marked as truncated, so its return bootstraps from b's next observation, as at the end
-    of any rollout. The steps of several nodes fill one column after the other.
+    of any rollout. The transitions of several nodes fill one column after the other.
     """
 
     def __init__(self) -> None:
@@ -192,9 +197,10 @@ class RolloutPacker:
         self._first_cell = 0  # the number of cells in all earlier rollouts
 
     def pack(self, logs: Numbers, steps: Steps, rollout: Rollout, places: Places | None = None) -> None:
-        """Fills ``rollout`` with the ``steps``, which must fit into it. ``logs`` is as for ``TrajectoryLinker.link``.
+        """Fills ``rollout`` with ``steps``, which must fit into it. ``logs`` is as for ``TrajectoryLinker.link``.
 
-        Without ``places``, all columns get fewer rows if there are too few steps. Other cells are marked as invalid.
+        Without ``places``, too few transitions are spread over the columns, leaving the last rows empty. Empty cells
+        are marked as invalid.
         """
         rows, columns = places or _places(logs, steps, rollout)
         cells = self._first_cell + rows * rollout.num_envs + columns
@@ -210,7 +216,7 @@ class RolloutPacker:
             array[...] = 0
         rollout.reused.fill_(False)
         rollout.batch_size = rollout.valid.numel()
-        # A step's next observation stays only where no other step lies in the row below it.
+        # A next observation is overwritten below if another transition occupies the following row.
         arrays["observations"][rows + 1, columns] = arrays["final_observations"][rows, columns] = steps[NEXT]
         for name in _COPIED:
             arrays[name][rows, columns] = steps[name]
@@ -223,7 +229,7 @@ class RolloutPacker:
 
 
 def places_of_whole_fragments(lengths: Sequence[int], num_steps: int) -> Places:
-    """Lays pieces with these ``lengths`` into columns of ``num_steps`` rows. It cuts only those that are longer."""
+    """Places fragments with these ``lengths`` in columns of ``num_steps`` rows, splitting only longer fragments."""
     cells: list[int] = []
     first = 0
     for length in lengths:
@@ -236,12 +242,12 @@ def places_of_whole_fragments(lengths: Sequence[int], num_steps: int) -> Places:
 
 
 def _places(logs: Numbers, steps: Steps, rollout: Rollout) -> Places:
-    """Returns the places of the ``steps``, which are sorted by simulator and agent."""
+    """Returns the row and column in ``rollout`` for each of ``steps``, which must be sorted by log and slot."""
     origins = steps[SLOT].astype(np.int64)
     if len(steps) < rollout.valid.numel() or logs.min() < logs.max() or origins.max() >= rollout.num_envs:
         columns, rows = np.divmod(np.arange(len(steps)), math.ceil(len(steps) / rollout.num_envs))
         return rows, columns
-    # An environment stays in its own column, so that a replay buffer finds the frames that its steps share.
+    # A slot stays in its own column, so that a replay buffer can deduplicate the frames of stacked observations.
     rows = np.arange(len(steps)) - np.searchsorted(origins, origins)
     counts = np.bincount(origins, minlength=rollout.num_envs)
     is_surplus = rows >= rollout.num_steps

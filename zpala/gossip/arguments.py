@@ -33,7 +33,7 @@ class NodeIdentity:
 
 @dataclass(frozen=True, slots=True)
 class ClusterSpec:
-    """The nodes of a run at its start, and the rules by which they average."""
+    """The nodes of a run at its start, and the topology and settings with which they average."""
 
     hosts: HostList
     topology: Topology
@@ -42,8 +42,8 @@ class ClusterSpec:
     # "topology graph" when hosts.txt grows.
     config_fingerprint: Mapping[str, str]
     versions: str = ""  # A peer with other versions of Python or packages causes a warning.
-    start_limit_s: float = 0.0  # the longest time that a node may need to start its simulators
-    store: StepStore | None = None  # It has the steps of all nodes, if they share them.
+    start_limit_s: float = 0.0  # the longest time that a node may need to start its environments
+    store: StepStore | None = None  # the transitions of all nodes; None unless the nodes share them
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,20 +62,21 @@ class PriorTraining:
 
     version: int = 0  # see ``events``
     optimizer_steps: int = 0
-    # This run continues with its id and its env_steps, unless other nodes are already running it.
+    # The counts from a checkpoint. The run resumes with their id and env_steps, unless other nodes are already
+    # running it.
     resumed: RunCounts | None = None
-    # A node that starts anew refuses to join a run in which its rank has trained before. Such a run
-    # is the old one, which an overlooked node has kept alive.
+    # Whether the user has asked for a new run. The node then refuses to join a run in which its rank has trained
+    # before: that is the old run, which a forgotten node has kept alive.
     starts_anew: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class TransferBuffers:
-    """The arrays through which copies of the model pass between the learner and the network."""
+    """The arrays through which copies of the model pass between the learner and the transport."""
 
     schema: Schema
     buffers: Sequence[Vector]  # at least ``BUFFERS_MIN`` arrays f32[numel] for snapshots and deltas
-    # The state that a new node copies: "parameters" first, then the optimiser's vectors. Every node
-    # has the same names in the same order.
+    # The vectors of a state transfer: "parameters" first, then the optimiser's vectors. Every node has the same
+    # names in the same order.
     state_parts: Mapping[str, Vector]
-    extra_bytes_max: int = 0  # It is 0 if the state has nothing besides these vectors.
+    extra_bytes_max: int = 0  # the size limit of the extra state; 0 if the state has only these vectors

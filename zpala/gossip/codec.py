@@ -98,7 +98,7 @@ def _decode(frame: bytes | memoryview, limit: int, types: dict[int, type]) -> An
 
 
 def clip(sentence: str, max_bytes: int = TEXT_MAX_BYTES) -> str:
-    """Shortens an error text to ``max_bytes``, and replaces control characters with spaces."""
+    """Truncates an error text to ``max_bytes``, and replaces control characters with spaces."""
     letters = (letter if letter.isprintable() else " " for letter in sentence)
     printable = "".join(letters).encode(errors="replace")
     if len(printable) <= max_bytes:
@@ -107,9 +107,9 @@ def clip(sentence: str, max_bytes: int = TEXT_MAX_BYTES) -> str:
 
 
 def shortened(value: str) -> str:
-    """Returns ``value``, cut to ``TEXT_MAX_BYTES`` if it is too long for a message's field.
+    """Returns ``value``, truncated to ``TEXT_MAX_BYTES`` if it is too long for a message's field.
 
-    A cut value ends with a SHA-256 digest of the whole, so different values stay different.
+    A truncated value ends with a SHA-256 digest of the full value, so different values stay different.
     """
     encoded = value.encode()
     if len(encoded) <= TEXT_MAX_BYTES:

@@ -1,6 +1,6 @@
 """Combines the episodes of all live nodes into the cluster's last 100 episodes.
 
-Each node contributes an equal share of them, unless it is much slower than the others.
+Each node contributes an equal share of these episodes, unless it is much slower than the other nodes.
 """
 
 from __future__ import annotations
@@ -23,10 +23,9 @@ class ClusterEpisodes:
 
     def __init__(self, nodes: Sequence[EpisodeMeans]) -> None:
         with_enough = [node for node in nodes if node.return_count * len(nodes) >= RETURNS]
-        # Nodes with too few episodes, such as restarted or slow ones, leave the rest to others.
+        # Only nodes with enough episodes divide the 100 among them, so they make up for restarted or slow nodes.
         self._share = ceil(RETURNS / max(len(with_enough), 1))
-        # A node that doesn't know the share yet reports more episodes. It must not outweigh the
-        # others.
+        # A node that doesn't know its share yet reports more episodes, so its weight is capped at the share.
         self._counted = [(node, min(node.return_count, self._share)) for node in nodes if node.return_count]
         self.count = sum(count for _, count in self._counted)
 

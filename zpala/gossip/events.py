@@ -1,9 +1,9 @@
 """Events between the protocol and the learner, and the protocol's actions for the proxy.
 
-A *snapshot* is a copy of a node's parameters. A *delta* is the difference that an exchange with a
-peer adds to them. A *version* is the number of updates in a model, including those before a resume
-or join. If the nodes share their steps, it is the number of env_steps that the model has learned from.
-A *state* is the parameters together with the optimiser's vectors, and *notes*: bytes with everything else.
+A *snapshot* is a copy of a node's parameters. A *delta* is the parameter change that results from an exchange with
+a peer. A *version* is the number of updates in a model, including those before a resume or join. If the nodes share
+their transitions, it is the number of env_steps that the model has learned from. A *state* consists of the
+parameters, the optimiser's vectors, and the *extra state*, which is everything else as bytes.
 
 Events don't contain these vectors. A snapshot or delta is in ``TransferBuffers.buffers[buffer]``, and a
 state is in ``TransferBuffers.state_parts``. The event passes the *ownership* of these arrays to the
@@ -41,7 +41,7 @@ LogLevel = Literal["debug", "info", "warning", "error"]
 
 
 class Chunk(NamedTuple):
-    """Consecutive steps of a log of experience, from the position ``first`` on."""
+    """Consecutive transitions of an experience log, from the offset ``first`` on."""
 
     log: LogId
     first: int
@@ -78,7 +78,7 @@ class SnapshotLent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeltaQueued:
-    """Tells the learner to add the delta of an exchange with the peer ``rank``."""
+    """Tells the learner to add the parameter delta from an exchange with the peer ``rank``."""
 
     sequence: int  # 1, 2, ...; the learner adds deltas in this order
     buffer: int
@@ -89,9 +89,10 @@ class DeltaQueued:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepsArrived:
-    """Tells the learner that the store has further steps from peers, of which only the checksums are checked.
+    """Tells the learner that the store has new transitions from peers. Only their checksums are verified.
 
-    The first such event says that the node has caught up. The next follows ``Protocol.on_steps_taken``.
+    The first such event means that the node has caught up with its peers. For backpressure, each further event
+    waits until the learner has acknowledged the previous one with ``Protocol.on_steps_taken``.
     """
 
 
@@ -106,25 +107,25 @@ class ClusterView:
     eligible: tuple[int, ...] = ()  # the ranks that the learner may wait for; see ``staleness``
     rounds: tuple[tuple[int, RoundStatus], ...] = ()  # the rank and round of every other live node
     leading: int = -1  # the highest version of a reachable neighbour that learns
-    round_trip_s: float = 0.0  # the duration of a request for steps
+    round_trip_s: float = 0.0  # the mean round-trip time of a request for transitions
     live: int = 0  # the number of other live nodes in this run
     unmet: tuple[int, ...] = ()  # the ranks that this process has never heard of
     lost: tuple[int, ...] = ()  # the ranks that fell silent before they had finished or left
-    refused: tuple[int, ...] = ()  # the ranks that answered with other settings, or from another run
+    refused: tuple[int, ...] = ()  # the ranks with a configuration mismatch, or in another run
     joining: int = 0  # the number of live neighbours that don't learn yet
-    first: bool = True  # The learning node with the lowest rank is first, and evaluates the model.
+    first: bool = True  # whether this node has the lowest rank of the run's live nodes, and so evaluates the model
     # The next two counts include drained neighbours, so that the last metrics don't depend on which node leaves first.
     neighbours_live: int = 0
     averaged: int = 0  # the number of live neighbours with a recent exchange
-    other_env_steps: int = 0  # The learner adds its own exact count.
+    other_env_steps: int = 0  # the cluster's env_steps without this process's, which the learner knows exactly
     cluster_rate: float = 0.0  # the env_steps per second of all live nodes together
     phase: str = ""
     exchanges: int = 0
-    unconfirmed: int = 0  # the number of aborted exchanges in which the peer alone may have added
-    rejected: int = 0  # the number of invalid snapshots and pieces of logs that peers have sent
+    unconfirmed: int = 0  # the number of aborted exchanges in which only the peer may have applied its delta
+    rejected: int = 0  # the number of invalid snapshots and log chunks that peers have sent
     distance: float = 0.0  # the relative distance between the snapshots of the last exchange
     exchange_p50_s: float = 0.0
-    bytes_sent: int = 0  # the bytes of snapshots, states and steps, without headers
+    bytes_sent: int = 0  # the bytes of snapshots, states and transitions, without headers
     unknown: bool = False  # whether this node waits because a peer's hosts.txt doesn't list it
     return_mean: float = 0.0  # the mean over about the last 100 episodes of all live nodes
     return_count: int = 0
@@ -132,10 +133,10 @@ class ClusterView:
     return_share: int = RETURNS  # the number of last episodes that the learner should report
     decides: bool = True  # whether this node's callbacks set the environment arguments for all
     decision: EnvArgsUpdate = UNDECIDED
-    finish_reason: str = ""  # With one, the learner stops, publishes, and calls ``on_finished``.
+    finish_reason: str = ""  # If it is set, the learner stops, publishes a snapshot, and calls ``on_finished``.
 
 
-# This rank is the last possible one, and its count has the env_steps that a run has taken over from another run.
+# A pseudo-rank (the highest possible one) whose count is the env_steps that a run has inherited from another run.
 INHERITED = 2**16 - 1
 
 
@@ -143,16 +144,17 @@ INHERITED = 2**16 - 1
 class RunCounts:
     """The run's id and step counts, which checkpoints store so that a resumed run keeps counting.
 
-    The learner gets a record with every heartbeat.
+    The learner gets these counts with every heartbeat.
     """
 
     run_id: bytes
     rank: int
     incarnation: int
-    # (rank, incarnation, env_steps) of each rank's newest process. The incarnation 0 has the sum of the earlier ones.
+    # (rank, incarnation, env_steps) of each rank's newest process. An entry with incarnation 0 has the total of the
+    # rank's earlier processes.
     counts: tuple[tuple[int, int, int], ...]
     decision: EnvArgsUpdate = UNDECIDED
-    reaped_env_steps: int = 0  # the steps of this process that are in that sum; see ``KnownProcesses.set_own``
+    reaped_env_steps: int = 0  # this process's env_steps within that total; see ``KnownProcesses.set_own``
     has_predecessor: bool = False  # whether an earlier process of this rank has trained in the run
 
 
@@ -167,8 +169,8 @@ class CaptureState:
 class Drained:
     """Tells the learner that this node has left the run, so that no more deltas follow.
 
-    With the ``reason`` "drained", the final averaging has converged, and the learner has applied
-    all its deltas. "timeout" means that it took too long, and "leave" that this node was stopped.
+    With the ``reason`` "drained", the final averaging has converged, and the learner has applied all its deltas.
+    "timeout" means that the final averaging took too long, and "leave" that this node was stopped.
     """
 
     reason: str
@@ -225,9 +227,9 @@ class StateCaptured:
 class Payload:
     """A reference to the bytes that follow a message; ``Protocol.payload_bytes`` returns them.
 
-    A "buffer" stays unchanged until the proxy calls ``Protocol.on_sent``, which it must do even if
-    sending failed. A "state" array stays unchanged only until the current list of actions has been
-    carried out. Other "bytes" are in ``data``.
+    The ``source`` says how long the bytes stay valid. A "buffer" stays unchanged until the proxy calls
+    ``Protocol.on_sent``, which it must do even if sending failed. A "state" array stays unchanged only until the
+    current list of actions has been carried out. With "bytes", the payload is ``data`` itself.
     """
 
     source: Literal["buffer", "state", "bytes"]

@@ -1,20 +1,21 @@
 """Exchanges, in which two nodes average their parameters. This module runs in the proxy thread.
 
-A node takes part in one exchange at a time. A starts it, B answers, and w is ``MIXING_WEIGHT``::
+A node takes part in one exchange at a time. A is the initiator, B the responder, and w is ``MIXING_WEIGHT``::
 
     A -> B  OFFER      B freezes a copy of its parameters; if it is busy, it answers DONE instead
     B -> A  DATA       A freezes its own copy and checks B's
     A -> B  DATA       B checks A's copy and adds w (A - B)
     B -> A  DONE       A adds w (B - A)
 
-Instead of an answer, each side may send DONE with a reason; then neither adds anything. A
-connection delivers messages in order or breaks, so no message is repeated. DATA of an exchange that
-has ended is answered by DONE, and other late messages are ignored.
+Instead of a reply, each side may abort by sending DONE with a reason; then neither side changes its parameters. A
+connection delivers messages in order or breaks, so there are no retransmissions. DATA for an exchange that has
+ended is answered by DONE, and other late messages are ignored.
 
-B adds at most ``exchange_timeout_s`` after it froze its copy, and A waits for twice that time, so a
-slow transfer can't make only B add. One case is left: B has added, and the connection breaks, or
-stalls until A's timeout, before A gets DONE. Then A's half is missing, and A counts the exchange as
-unconfirmed. The average of n models then moves by w (A - B) / n; ``tests/sim`` measures it.
+A side *commits* when it queues its parameter delta for the learner. B commits at most ``exchange_timeout_s`` after
+it froze its copy, and A waits for twice that time, so a slow transfer can't make only B commit. One case is not
+atomic: B has committed, and the connection breaks, or stalls until A's timeout, before A gets DONE. Then A's delta
+is lost, and A counts the exchange as unconfirmed. The average of n models then moves by w (A - B) / n;
+``tests/sim`` measures this drift.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class Exchange:
     xid: ExchangeId
     peer: Member
     state: ExchangeState
-    delta: int  # the buffer for the delta
+    delta: int  # the index of the buffer for the parameter delta
     final: bool  # whether both nodes had finished training when the exchange began
     started_at: float
     deadline: float
@@ -65,7 +66,7 @@ class Exchange:
     added: bool = False  # whether this side has queued its delta for the learner
     reason: str = ""  # why the exchange ended without a delta
     refused_by_peer: bool = False
-    unconfirmed: bool = False  # whether this side gave up although the peer may have added
+    unconfirmed: bool = False  # whether this side aborted although the peer may have committed
 
 
 class Exchanges:
@@ -73,7 +74,7 @@ class Exchanges:
 
     def __init__(self, node: NodeState, schema: Schema, pool: BufferPool, shadow: ShadowParameters) -> None:
         self.current: Exchange | None = None
-        # ``PartnerSelector`` sets this function. It gets every exchange that has released its buffers.
+        # ``PartnerSelector`` sets this callback. It is called for every ended exchange, after the buffers are released.
         self.ended: Callable[[Exchange, float], None] = lambda exchange, now: None
         self.last_distance = 0.0
         self.has_timed_out = False  # whether an exchange has timed out since the last successful one
@@ -179,7 +180,7 @@ class Exchanges:
     # ---- the peer's answers ----------------------------------------------------------------------
 
     def on_data(self, member: Member, message: ExchangeData, payload: memoryview | None, now: float) -> None:
-        """Checks the peer's snapshot, and computes the delta. Then A sends DATA, and B adds."""
+        """Checks the peer's snapshot, and computes the delta. Then the initiator sends DATA; the responder commits."""
         exchange = self._find(member, message.xid)
         if exchange is None or exchange.state is ExchangeState.SENT:
             self._counters["late"] += 1
@@ -204,7 +205,7 @@ class Exchanges:
             exchange.deadline = now + 2 * self._timeout_s
             self._send_data(exchange, snapshot)
         elif member.link != exchange.link:
-            # The connection on which A would get the confirmation has been replaced.
+            # The connection on which the initiator would get DONE has been replaced.
             self._abort(exchange, CONNECTION, now)
         else:
             self._send_done(member, exchange.xid, "")
@@ -239,7 +240,7 @@ class Exchanges:
             self.current.deadline = max(self.current.deadline, now + self._timeout_s)
 
     def on_peer_silent(self, member: Member, now: float) -> None:
-        """Aborts an exchange with a silent peer, unless that peer may already have added."""
+        """Aborts an exchange with a silent peer, unless that peer may already have committed."""
         current = self.current
         if current is not None and current.peer is member and current.state is not ExchangeState.SENT:
             self._abort(current, TIMEOUT, now)
@@ -263,7 +264,7 @@ class Exchanges:
         self._end(exchange, reason, now)
 
     def _add(self, exchange: Exchange, now: float) -> None:
-        """Ends the exchange by queueing its delta for the learner."""
+        """Commits the exchange by queueing its delta for the learner."""
         exchange.added = True
         self.has_timed_out = False
         self._counters["applied"] += 1

@@ -1,20 +1,21 @@
 """The failure detector, which alone decides whether a node is alive. It runs in the proxy thread.
 
-A node is suspected, and later dead, when its last sign of life is too old. As in HashiCorp's
-memberlist, the timeouts grow with the heartbeat interval and with the size of the cluster:
+A node is suspected, and later dead, when its last heartbeat is too old. As in HashiCorp's memberlist, the timeouts
+grow with the heartbeat interval and with the size of the cluster:
 
 ================ ======================== ======================== ============================
-node             sign of life             suspected after          dead after
+node             counts as a heartbeat    suspected after          dead after
 ================ ======================== ======================== ============================
 a neighbour      any message from it      ``suspect_s``            ``dead_s``
 any other node   a relayed heartbeat      ``dead_s`` + relay time  3 ``dead_s`` + relay time
 ================ ======================== ======================== ============================
 
-A neighbour is judged by its own connection, because ``bridges`` must replace a broken one. Other
-nodes get more time, because a node in between may have died, and must be detected and bridged first.
+A neighbour is judged by its direct connection, because ``overlay_repair`` must replace a broken connection. The
+other (*distant*) nodes get more time, because a relaying node may have died, and the overlay must be repaired
+first.
 
-The table ``processes`` has one row per rank, for its newest process. A restart reaps the old
-process: its sign of life is dropped, and its environment steps stay in the row.
+The *process table* ``processes`` has one row per rank, for the rank's newest process. A restart *reaps* the old
+process: its last heartbeat is dropped, and its env_steps move to the row's ``earlier_env_steps``.
 """
 
 from __future__ import annotations
@@ -35,22 +36,22 @@ DETOUR_FACTOR = 2  # Around a dead node, a path may be this many times as long, 
 
 @dataclass(slots=True)
 class ProcessRecord:
-    """The row of one rank: its newest known process, and the steps of all earlier ones."""
+    """One rank's row of the process table: its newest known process, and the env_steps of all earlier ones."""
 
-    entry: ProcessEntry  # the highest counts and the newest sign of life; ``heard_at`` replaces its age
-    counted: bool = False  # whether any number of env_steps of this process was reported
-    heard_at: float = -math.inf  # the time of its last sign of life, by this node's clock
+    entry: ProcessEntry  # the highest counts and the last reported state; use ``heard_at`` instead of its ``age``
+    counted: bool = False  # whether an env_steps count of this process has been reported
+    heard_at: float = -math.inf  # the time of the process's last heartbeat, on this node's clock
     silent_since: float = -math.inf  # ``heard_at``, plus the pauses of this node since then
 
 
 class FailureDetector:
-    """Records the signs of life of all nodes, and judges their silence."""
+    """Records the last heartbeat of every node, and marks silent nodes as suspected or dead."""
 
     def __init__(self, members: Membership, settings: GossipSettings) -> None:
         self.processes: dict[int, ProcessRecord] = {}  # The keys are ranks.
         self._members = members
         self._settings = settings
-        self._relay_s = 0.0  # the longest time for which a sign of life travels to this node
+        self._relay_s = 0.0  # the longest time that a relayed heartbeat needs to reach this node
 
     def set_topology(self, topology: Topology, rank: int) -> None:
         """Computes the relay time for the node ``rank``.
@@ -76,7 +77,7 @@ class FailureDetector:
             )
         return process
 
-    # ---- signs of life ---------------------------------------------------------------------------
+    # ---- heartbeats ------------------------------------------------------------------------------
 
     def record_message(self, member: Member, now: float) -> Liveness:
         """Marks the peer as alive now, unless it has left; returns its previous liveness."""
@@ -90,7 +91,7 @@ class FailureDetector:
         return before
 
     def record_entry(self, entry: ProcessEntry, now: float) -> None:
-        """Stores a sign of life, unless a newer one is known or its node has restarted since."""
+        """Records a heartbeat, unless a newer one is known or its node has restarted since."""
         process = self.newest(entry.rank, entry.incarnation)
         heard_at = now - entry.age * AGE_UNIT_S
         if entry.incarnation == process.entry.incarnation and heard_at >= process.heard_at:
@@ -101,15 +102,15 @@ class FailureDetector:
     def detect_pause(self, gap: float, now: float) -> bool:
         """Returns whether this process was paused, and then extends the timeouts of all nodes.
 
-        Call it at every event. A ``gap`` of more than two heartbeats since the last one means that *this*
-        process was paused, so the peers are not to blame for their silence.
+        Call it at every event. A ``gap`` of more than two heartbeat intervals since the last event means that
+        *this* process was paused, so the peers' silence is no evidence that they have failed.
         """
         if gap <= 2 * self._settings.heartbeat_s:
             return False
         for member in self._members:
             if member.live:
                 member.heard_at = now
-            # Starting anew would make this node wait for a hanging learner again after every pause.
+            # Resetting this time would make this node wait for a hanging learner again after every pause.
             member.progress_at += gap
         for process in self.processes.values():
             # One interval still counts, so that a node with constant pauses detects deaths, too.
@@ -140,13 +141,14 @@ class FailureDetector:
         ]
 
     def live(self, neighbours: Iterable[Member], now: float) -> list[ProcessEntry]:
-        """Returns the entries of the live ones among ``neighbours``, and of all live distant nodes."""
+        """Returns the entries of the live ``neighbours``, and of all live distant nodes."""
         return [member.entry for member in neighbours if member.live] + self.others(now)
 
     def lost(self, trained_until: float) -> tuple[int, ...]:
         """Returns the ranks that are suspected or dead without having finished or left, and so may have trained on.
 
-        After ``trained_until``, the silence of a distant node means nothing, because the nodes in between leave.
+        ``trained_until`` is the time at which training ended. Later silence of a distant node doesn't count,
+        because the nodes that relay its heartbeats leave.
         """
         since = trained_until - self._settings.dead_s - self._relay_s
         ranks = []

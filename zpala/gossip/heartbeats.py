@@ -1,18 +1,18 @@
 """Heartbeats, which spread the progress and liveness of all nodes. They run in the proxy thread.
 
-A node has sessions only with its neighbours in the topology. So its heartbeats also carry the table
-of the ``FailureDetector``, with the env_steps, phase, mean return and last sign of life of each
-rank. A heartbeat has the sender and up to 63 other ranks, which take turns. From it, every node
-knows which nodes are ready before the run starts, how many env_steps the cluster has made, how many
-nodes are live, and the cluster's mean return.
+A node has sessions only with its neighbours in the topology. So its heartbeats also relay the process table of the
+``FailureDetector``, with the env_steps, phase, mean return and last heartbeat of each rank. One heartbeat has
+entries for the sender and up to 63 other ranks, in round-robin order. From the table, every node knows which nodes
+are ready before the run starts, how many env_steps the cluster has made, how many nodes are live, and the cluster's
+mean return.
 
-* A rank has two grow-only counters: the env_steps of its newest process, and the sum of all earlier
-  ones. The largest reported count wins, so heartbeats may be lost, repeated or reordered. No step
-  counts twice. Steps are missed only if a node restarts twice, and no node that knows the count of
-  the second process has heard that of the first.
-* A sign of life has an age, and every hop adds to it.
-* Heartbeats also carry the newest decision of the user's callbacks, so it reaches all nodes over
-  several hops.
+* A rank has two grow-only counters: the env_steps of its newest process, and the total of all earlier processes.
+  Merging takes the maximum, so heartbeats may be lost, duplicated or reordered. No step counts twice. Steps are
+  missed only if a node restarts twice, and no node that knows the second process's count has received the first
+  process's count.
+* Each entry has the age of its rank's last heartbeat, and every hop adds to that age.
+* Heartbeats also relay the newest update of the environment's arguments from the user's callbacks, so that it
+  reaches all nodes.
 
 The learner gets the same numbers as a ``ClusterView`` with every heartbeat.
 """
@@ -58,20 +58,20 @@ STARTING = COPYING | {Phase.WAITING}
 
 
 class KnownProcesses:
-    """Spreads the table of the failure detector, and sums up its environment steps and episodes."""
+    """Merges and relays the process table, and aggregates the cluster's env_steps and episode statistics."""
 
     def __init__(self, node: NodeState, detector: FailureDetector, budget: int, resumed: RunCounts | None) -> None:
         self.budget = budget
         self.decision = UNDECIDED
-        self.total = 0  # The known env_steps of the cluster never exceed the true number.
+        self.total = 0  # the cluster's known env_steps, a lower bound on the true number
         self._node = node
         self.detector = detector
         self._processes = detector.processes
         self._resumed = resumed
         self._run_id = node.run_id  # The id of the run that the counts belong to.
         self._own_env_steps = 0
-        self._incarnation = node.incarnation  # This process has this number in the table; see ``set_own``.
-        self._reaped_env_steps = 0  # the steps that it has made under earlier numbers
+        self._incarnation = node.incarnation  # this process's incarnation in the table; see ``set_own``
+        self._reaped_env_steps = 0  # the env_steps that this process has made under earlier incarnations
         self._cursor = 0  # The next heartbeat reports the processes from this position on.
         self._growth = 0  # The env_steps by which known counts have grown.
         # ``rate`` keeps samples of (time, growth, env_steps of this process).
@@ -87,7 +87,7 @@ class KnownProcesses:
         return self._processes[self._node.rank].entry.total_env_steps > self._own_env_steps
 
     def follow_run(self) -> None:
-        """Resets the table of processes if this node's run id has changed.
+        """Resets the process table if this node's run id has changed.
 
         The step counts start from 0, or from this node's checkpoint of the new run. If the node had
         no run before, the nodes that it heard of while waiting stay listed.
@@ -111,10 +111,11 @@ class KnownProcesses:
     # ---- from other nodes ------------------------------------------------------------------------
 
     def set_own(self, env_steps: int) -> None:
-        """Records the steps of this process.
+        """Records the env_steps of this process in the process table.
 
-        A predecessor has a higher incarnation if the clock was set back, and would hide this process.
-        So the process refutes it with a still higher number, as a member of memberlist does.
+        If the clock was set back, an earlier process of this rank has a higher incarnation, and its entry would
+        supersede this process's. So this process refutes that entry with a still higher incarnation, as a node does
+        in HashiCorp's memberlist.
         """
         node = self._node
         newest = self.detector.newest(node.rank, self._incarnation).entry.incarnation
@@ -132,7 +133,7 @@ class KnownProcesses:
         own_key = self._node.rank, self._incarnation
         for entry in entries:
             if run_id and run_id == self._run_id:
-                # Peers have only older counts of this process, but may know more of its predecessors.
+                # A peer's count of this process is stale, but its total of this rank's earlier processes may be higher.
                 self._record_env_steps(entry._replace(env_steps=0) if entry[:2] == own_key else entry)
             self.record_sign_of_life(entry, run_id, now)
 
@@ -155,9 +156,9 @@ class KnownProcesses:
     def record_sign_of_life(self, entry: ProcessEntry, run_id: bytes, now: float) -> None:
         """Passes an entry that a peer in the run ``run_id`` reports to the failure detector.
 
-        Reports from another run are ignored. If this node or the peer has no run yet, only the
-        signs of life of waiting and leaving nodes are used. Otherwise two runs that form at the
-        same time would each count the other's nodes, and start.
+        Reports from another run are ignored. If this node or the peer has no run yet, only the entries of waiting
+        and leaving nodes are used. Otherwise two runs that form at the same time would each count the other's
+        nodes, and start.
         """
         if run_id and self._run_id:
             is_relevant = run_id == self._run_id and entry.phase in TRANSITIONS
@@ -190,7 +191,7 @@ class KnownProcesses:
         return process.entry._replace(age=math.ceil(age))
 
     def run_record(self) -> RunCounts:
-        """Returns the counts and the decision, for checkpoints."""
+        """Returns the env_steps counts and the last update of the environment's arguments, for checkpoints."""
         entries = [process.entry for process in self._processes.values()]
         earlier = [(entry.rank, 0, entry.earlier_env_steps) for entry in entries if entry.earlier_env_steps]
         newest = [(entry.rank, entry.incarnation, entry.env_steps) for entry in entries if entry.total_env_steps]
@@ -210,14 +211,14 @@ class KnownProcesses:
         return self._processes[rank].heard_at if rank in self._processes else -math.inf
 
     def unmet(self) -> tuple[int, ...]:
-        """Returns the ranks of the other nodes from which no sign of life has ever arrived."""
+        """Returns the ranks of the other nodes from which no heartbeat has ever arrived."""
         node = self._node
-        if node.hosts.is_rendezvous:  # Nodes that come and go needn't meet each other.
+        if node.hosts.is_rendezvous:  # With a rendezvous, nodes may run at different times.
             return ()
         return tuple(rank for rank in range(len(node.hosts)) if rank != node.rank and self._heard_at(rank) == -math.inf)
 
     def refused(self) -> tuple[int, ...]:
-        """Returns the ranks that had other settings or another run, and have not been heard of in this run since."""
+        """Returns the ranks that had a configuration mismatch or another run, and no heartbeat in this run since."""
         refusals = sorted(self._node.refused_at.items())
         return tuple(rank for rank, refused_at in refusals if self._heard_at(rank) <= refused_at)
 
@@ -306,7 +307,7 @@ class Heartbeats:
             )
             node.send(member, heartbeat)
         node.out.learner(known.run_record())
-        # The view comes last, so that a learner with a view also knows the run.
+        # The view is sent last, so that a learner with a view also has the run's id and counts.
         self.send_view(now)
 
     def send_view_if_changed(self, now: float) -> None:
@@ -321,7 +322,7 @@ class Heartbeats:
         if not (node.shares_steps and node.committed):
             return urgent
         rounds = [(member.rank, own_round) for member in node.reachable(now) if (own_round := node.round_of(member))]
-        # A node that copies a state is not active, but its simulators go on.
+        # A node that loads a peer's state is not ACTIVE, but it still collects transitions, so its round counts.
         rounds += [(rank, node.rounds[rank].round) for rank, *_ in self._detector.others(now) if rank in node.rounds]
         leader = node.leader(now)
         return urgent._replace(rounds=tuple(rounds), leading=-1 if leader is None else node.version_of(leader))

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from zpala.errors import ConfigError, list_names
 
 NODES_MAX = 2**16
-NODE_ENVS_MAX = 500  # The largest number of environments that a node can get of its own.
+NODE_ENVS_MAX = 500  # The largest value of the option ``envs=N``.
 DIGEST_BYTES = 16
 LOOPBACK = ("127.0.0.1", "::1")
 _COMMENT = re.compile(r"(?:^|\s)#.*")
@@ -44,7 +44,7 @@ class Host:
     num_envs: int | None = None
     login: str = field(default="", compare=False)  # the line's ``[user@]host`` as written, for ssh
     python: str | None = None  # the interpreter with which ``zpala launch`` starts the node
-    addresses: tuple[str, ...] = ()  # all numeric addresses that it has announced in a meeting
+    addresses: tuple[str, ...] = ()  # all numeric addresses that the node has announced in the rendezvous
 
     @property
     def host_port(self) -> str:
@@ -77,15 +77,15 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class HostList:
-    """All nodes of a hosts.txt, or of a meeting in the run directory."""
+    """All nodes of a hosts.txt, or of the rendezvous in the run directory."""
 
     hosts: tuple[Host, ...]
-    present: frozenset[int] | None = None  # the ranks that run, in a meeting
+    present: frozenset[int] | None = None  # the ranks that are running, according to the rendezvous; None for hosts.txt
     awaits_peer: bool = False  # An earlier node is training, so this one must not start alone.
 
     @property
     def is_rendezvous(self) -> bool:
-        """Whether nodes come and go, each time with another address and key."""
+        """Whether the list is from a rendezvous, where nodes come and go, each time with another address and key."""
         return self.present is not None
 
     def is_present(self, rank: int) -> bool:
@@ -98,7 +98,7 @@ class HostList:
         return self.hosts[0].key is not None
 
     def agreed(self, count: int) -> str:
-        """Returns the fingerprint of the first ``count`` hosts that two nodes compare."""
+        """Returns a fingerprint of the first ``count`` hosts, which two nodes compare in the handshake."""
         canonical = "".join(f"{host.identity}\n" for host in self.hosts[:count])
         digest = hashlib.blake2b(canonical.encode(), digest_size=DIGEST_BYTES).hexdigest()
         return f"{count} lines {digest}"

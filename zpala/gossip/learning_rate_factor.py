@@ -1,18 +1,18 @@
 """The factor by which a node's learning rate grows because other nodes average with it.
 
-This module runs in the learner thread. The mean of n equally long steps u_i with correlation rho
-has the length |u| sqrt(rho + (1 - rho) / n). ``LearningRateFactor.value`` is the inverse of that root, so
-that the averaged model moves as far per update as one node does alone. It is 1 for equal steps, and
-sqrt(n) for independent ones.
+This module runs in the learner thread. The mean of n parameter updates u_i with equal norm and correlation rho has
+the norm |u| sqrt(rho + (1 - rho) / n). ``LearningRateFactor.value`` is the inverse of that root, so that the
+averaged model moves as far per update as one node does alone. The factor is 1 for identical updates, and sqrt(n)
+for independent ones.
 
-rho follows from the distances D between the snapshots of two nodes that average. The independent
-parts of steps drive the nodes apart, and averaging pulls them together. The two effects balance. k
-updates of n nodes add k (n - 1) (1 - rho) |u|^2 to the sum of squared distances from the mean.
-Their n / 2 exchanges with mixing weight w remove 2 w (1 - w) D^2 each. Hence
+rho is estimated from the distances D between the snapshots of two nodes that average. The independent components of
+the updates drive the nodes apart, and averaging pulls them together. In the steady state, the two effects balance.
+k updates of n nodes add k (n - 1) (1 - rho) |u|^2 to the sum of squared distances from the mean. The nodes' n / 2
+exchanges with mixing weight w remove 2 w (1 - w) D^2 each. Hence
 
     1 - rho = w (1 - w) D^2 n / ((n - 1) k |u|^2 c).
 
-The factor c accounts for Adam's momentum b, which correlates a node's successive steps, so that
+The factor c accounts for Adam's momentum b, which correlates a node's successive updates, so that
 nodes drift apart faster: c = (1 + a b) / (1 - a b). Here a = 1 - w n / (k (n - 1)) is the share of
 a node's distance from the mean that remains after an update.
 """
@@ -23,26 +23,26 @@ import math
 
 from zpala.gossip.settings import MIXING_WEIGHT
 
-SMOOTHING = 0.1  # The weight of the newest value in running means.
+SMOOTHING = 0.1  # The weight of the newest value in exponential moving averages.
 
 
 class LearningRateFactor:
-    """Estimates the factor on the learning rate. Its ``value`` is in [1, sqrt(nodes)].
+    """Estimates the learning-rate factor. Its ``value`` is in [1, sqrt(nodes)].
 
     ``momentum`` is the decay of the optimiser's first moment, in [0, 1).
     """
 
     def __init__(self, momentum: float) -> None:
         self._momentum = momentum
-        self.nodes = 1.0  # The smoothed number of live nodes follows a change in some ten updates.
+        self.nodes = 1.0  # a moving average of the number of live nodes, over about ten updates
         self.restart()
 
     def restart(self) -> None:
         self.value = 1.0
         self._independence = 0.0  # This is the estimate of 1 - rho.
         self._updates = 0  # The number of updates since the last exchange.
-        # These are running means over exchanges. All start at 0 and use the same weights, so their
-        # ratios are right from the first exchange on.
+        # These are exponential moving averages over exchanges. All start at 0 and use the same weights, so their
+        # ratios need no bias correction.
         self._exchanges = 0.0
         self._updates_per_exchange = 0.0
         self._square_moved = 0.0

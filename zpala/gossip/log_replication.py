@@ -1,12 +1,12 @@
-"""Completes this node's copies of all logs of experience from its peers. This module runs in the proxy thread.
+"""Replicates the experience logs of all nodes by anti-entropy. This module runs in the proxy thread.
 
-A *log* has the steps of one process, as records of equal size whose bytes mean nothing here. It only
-grows, so its length says which steps a node has. Every node tells its neighbours these lengths
-(LOGS), and asks a random neighbour that is further for the rest (STEPS_REQ, STEPS_DATA). So a step is
-passed on in any topology, arrives only once, and outlives the node that has made it.
+A *log* contains the transitions of one process, as opaque records of equal size. It is append-only, so its length
+is a high-water mark that says which transitions a node has. Every node sends its neighbours a digest of its
+high-water marks (LOGS), and pulls missing transitions from a random neighbour that is ahead (STEPS_REQ,
+STEPS_DATA). So a transition spreads in any topology, arrives only once, and outlives the node that collected it.
 
-The same message spreads each node's ``RoundStatus``. All this goes on whatever the learner does, so a node
-whose learner is slow or hangs still connects its neighbours.
+The digests also spread each node's ``RoundStatus``. Replication doesn't depend on the learner, so a node whose
+learner is slow or hangs still relays between its neighbours.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from zpala.gossip.messages import (
 from zpala.gossip.snapshots import checksum
 from zpala.gossip.store import StepStore
 
-DIGEST_INTERVAL_S = 0.01  # Changes within this time are told in one message.
-PAYLOAD_BYTES = 4 * 2**20  # One message has at most this many bytes of steps, or one step.
+DIGEST_INTERVAL_S = 0.01  # Changes within this time are batched into one digest.
+PAYLOAD_BYTES = 4 * 2**20  # The limit on the bytes of transitions in one message. A single transition may exceed it.
 LOGS_MAX = 2**14  # This limits the memory when a node restarts in a loop, or a peer invents logs.
-# The assumed duration of a request before one is measured. It must not be too short: fast simulators
-# would then outrun the peers.
+# The assumed round-trip time before the first measurement. It must not be too short, or a node with fast
+# environments would run ahead of its peers.
 FIRST_ROUND_TRIP_S = 0.1
-_SMOOTHING = 0.2  # The weight of a new duration in the mean.
+_SMOOTHING = 0.2  # The weight of a new round-trip time in the moving average.
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,28 +44,29 @@ class _Request:
     log: LogId
     session: int
     sent_at: float
-    length: int  # the length that the peer had told by then
+    length: int  # the peer's announced high-water mark of the log when the request was sent
 
 
 class LogReplicator:
-    """Fetches the steps that ``store`` lacks, passes on those that it has, and tells the learner of new ones."""
+    """Pulls the transitions that ``store`` lacks, serves those that it has, and notifies the learner of new ones."""
 
     def __init__(self, node: NodeState, store: StepStore) -> None:
-        self.round_trip_s = 0.0  # the mean duration of a request, or 0 before the first
+        self.round_trip_s = 0.0  # a moving average over requests, or 0 before the first
         self._node = node
         self._store = store
-        self._known: dict[LogId, None] = {}  # the logs in the store, in the order in which heartbeats name them
-        self._requests: dict[Member, _Request] = {}  # A peer gets one request at a time.
+        self._known: dict[LogId, None] = {}  # the logs in the store, in round-robin order for ``on_heartbeat``
+        self._requests: dict[Member, _Request] = {}  # At most one request per peer is in flight.
         self._has_undelivered = False
-        self._learner_is_ready = True  # It confirms each delivery, so that none pile up if it hangs.
-        self._catching_up_until: float | None = math.inf  # None after the first delivery
-        self._reached: set[LogId] = set()  # the logs that it has fetched to their end while catching up
-        # Dictionaries keep their order, so that a seed always gives the same messages.
+        self._learner_is_ready = True  # The learner acknowledges each notification, so that none pile up if it hangs.
+        self._catching_up_until: float | None = math.inf  # the deadline of the initial catch-up; None once it is over
+        self._reached: set[LogId] = set()  # the logs that were fetched up to their high-water mark during catch-up
+        # The logs to announce in the next digests. A dictionary keeps its order, so a seed always gives the same
+        # messages.
         self._untold: dict[LogId, None] = {}
         self._has_changes = False
         self._told_at = -math.inf
         self._has_distant_nodes = False
-        self._relays_until = -math.inf  # Until then, a neighbour needs this node to pass on the news of others.
+        self._relays_until = -math.inf  # Until then, a neighbour needs this node to relay the updates of other nodes.
 
     def deadline(self) -> float:
         digest_at = self._told_at + DIGEST_INTERVAL_S if self._has_changes else math.inf
@@ -73,7 +74,7 @@ class LogReplicator:
         return min([digest_at, *(request.sent_at + timeout_s for request in self._requests.values())])
 
     def on_heartbeat(self, has_distant_nodes: bool) -> None:
-        """Repeats some lengths soon, so that a lost message does no harm."""
+        """Schedules some high-water marks to be announced again, so that a lost digest does no harm."""
         for log in list(islice(self._known, ENTRIES_SENT_MAX // 2)):
             self._known[log] = self._known.pop(log)  # The logs take turns.
             self._untold[log] = None
@@ -83,7 +84,10 @@ class LogReplicator:
     # ---- from the learner ------------------------------------------------------------------------
 
     def on_round(self, own_round: RoundStatus) -> None:
-        """Takes the learner's round. The store has its steps, and from the first call on those of the disk."""
+        """Schedules a digest with the learner's round status and the new high-water mark of its log.
+
+        The first call announces all logs in the store, because the learner may have loaded some from disk.
+        """
         node = self._node
         earlier = node.rounds.get(node.rank)
         for log in self._store.lengths() if earlier is None else [LogId(node.rank, own_round.log)]:
@@ -101,7 +105,7 @@ class LogReplicator:
         node = self._node
         if digest.has_distant_nodes:
             self._relays_until = now + node.settings.dead_s
-        if member.first_total is None:  # It may be new, and then lacks all lengths.
+        if member.first_total is None:  # The peer may be new, and then needs all high-water marks.
             member.first_total = digest.total
             self._untold |= dict.fromkeys(self._known)
             self._has_changes = True
@@ -117,14 +121,17 @@ class LogReplicator:
                 self._has_changes |= now < self._relays_until
 
     def on_request(self, member: Member, request: StepsRequest) -> None:
-        """Sends the requested steps, or the first ones after them that are still held."""
+        """Sends the requested transitions, or if the store lacks them, the next ones that it has."""
         (_, first, data), _ = self._store.read(request.log, request.first, PAYLOAD_BYTES)
         header = StepsData(session=member.session_in, log=request.log, first=first, checksum=checksum(data))
         if self._node.answer(member, header, Payload("bytes", data=data)):
             self._node.counters["bytes_sent"] += len(data)
 
     def on_data(self, member: Member, message: StepsData, payload: memoryview | None, now: float) -> None:
-        """Keeps steps if their size and checksum are right. Late ones count, too, or a slow link would bring none."""
+        """Stores a chunk of transitions if its size and checksum are valid.
+
+        A reply after the timeout is accepted, too, or a slow connection would never deliver anything.
+        """
         log = message.log
         told_length = 0
         if member in self._requests and self._requests[member].log == log:
@@ -145,18 +152,18 @@ class LogReplicator:
             return
         self._note_growth(log)
         self._has_undelivered = True
-        self._has_changes |= now < self._relays_until  # Otherwise all nodes ask the writer itself.
-        # The newest steps of a log don't prolong the wait, because they never stop coming.
+        self._has_changes |= now < self._relays_until  # Without relaying, all nodes pull from the log's writer.
+        # Once a log has been fetched to its end, its new transitions don't extend the catch-up: they never stop.
         if self._catching_up_until is not None and log not in self._reached:
             self._catching_up_until = now + self._node.settings.exchange_timeout_s
             has_room = len(data) + self._store.step_bytes <= PAYLOAD_BYTES
-            if has_room and self._store.length(log) >= told_length:  # A piece also ends at a gap.
+            if has_room and self._store.length(log) >= told_length:  # A chunk also ends at a gap in the log.
                 self._reached.add(log)
 
     # ---- after every event -----------------------------------------------------------------------
 
     def advance(self, now: float) -> None:
-        """Asks for missing steps, gives the learner those that have arrived, and tells the neighbours."""
+        """Requests missing transitions, notifies the learner of received ones, and sends a digest if one is due."""
         self._ask(now)
         self._deliver(now)
         if self._has_changes and now >= self._told_at + DIGEST_INTERVAL_S:
@@ -167,7 +174,7 @@ class LogReplicator:
         for member, request in list(self._requests.items()):
             is_overdue = now >= request.sent_at + node.settings.exchange_timeout_s
             if is_overdue or member.session_out != request.session or not node.members.is_reachable(member, now):
-                member.ahead.pop(request.log, None)  # Until it tells this length again, others are asked.
+                member.ahead.pop(request.log, None)  # Ask other peers until this one announces the log again.
                 del self._requests[member]
         idle = [peer for peer in node.reachable(now) if peer.ahead and peer not in self._requests]
         requested = {request.log for request in self._requests.values()}
@@ -181,7 +188,7 @@ class LogReplicator:
                 node.send(member, StepsRequest(session=member.session_out, log=log, first=self._store.length(log)))
 
     def _deliver(self, now: float) -> None:
-        """Tells the learner of new steps. The first delivery waits until this node has caught up."""
+        """Notifies the learner of new transitions. The first notification waits until this node has caught up."""
         if self._catching_up_until is not None:
             self._catching_up_until = min(self._catching_up_until, now + self._node.settings.exchange_timeout_s)
             if now < self._catching_up_until and any(map(self._lacks_steps_of, self._node.live())):
@@ -194,7 +201,10 @@ class LogReplicator:
         self._learner_is_ready = False
 
     def _lacks_steps_of(self, member: Member) -> bool:
-        """Returns whether the peer had further steps when they met. The total covers logs that it has yet to name."""
+        """Returns whether this node has yet to catch up with the peer's logs.
+
+        The total from the peer's first digest also covers the logs that the peer hasn't announced yet.
+        """
         total = member.first_total
         return total is None or total > self._store.total or not self._reached.issuperset(member.ahead)
 
@@ -223,7 +233,7 @@ class LogReplicator:
     # ---- the logs --------------------------------------------------------------------------------
 
     def _accepts(self, log: LogId) -> bool:
-        """Returns whether a peer may add steps to ``log``."""
+        """Returns whether a peer may append to ``log``, which must not be this node's own, or exceed ``LOGS_MAX``."""
         is_own = log == (self._node.rank, self._node.round.log)
         return not is_own and (log in self._known or len(self._known) < LOGS_MAX)
 

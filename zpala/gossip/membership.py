@@ -1,12 +1,12 @@
 """The sessions and progress of this node and its peers.
 
-This module runs in the proxy thread. ``NodeState`` is the record that all parts of the protocol
-share. ``Membership`` holds the peers. These are the nodes that ``bridges`` has dialled, and those
-that have connected to this node. While no node is missing, they are its neighbours in the topology.
+This module runs in the proxy thread. ``NodeState`` is the state that all components of the protocol share.
+``Membership`` lists the peers: the nodes that ``overlay_repair`` has dialled, and those that have connected to this
+node. While no node is missing, the peers are this node's neighbours in the topology.
 
-A peer gives three independent signs of life. A session in each direction shows that the connection
-works, any message shows that the process runs, and updates show that the learner runs. Times are
-monotonic seconds, and are passed as arguments. ``failure_detector`` decides when a peer is dead.
+A peer's health has three independent indicators. A session in each direction shows that the connection works, any
+message shows that the process runs, and new updates show that the learner runs. Times are monotonic seconds, and
+are passed as arguments. ``failure_detector`` decides when a peer is dead.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ AVERAGED_WITHIN_S = 30.0
 AVERAGED_WITHIN_UPDATES = 3
 # One measured update period counts as at most this multiple of the peer's mean period.
 PERIOD_GROWTH = 4.0
-# A peer is ignored for this time after a bad snapshot. The time doubles with each further bad
-# snapshot, until the peer sends a good one.
+# A peer is ignored for this time after it has sent invalid data. The time doubles with each further offence, until
+# an exchange with the peer succeeds.
 QUARANTINE_S = 1.0
 
 
@@ -57,26 +57,27 @@ LIVE = frozenset({Liveness.ALIVE, Liveness.SUSPECT})
 
 @dataclass(slots=True, eq=False)
 class PeerProcessState:
-    """This node's record of a peer's process. A restart of the peer resets it."""
+    """What this node knows about a peer's current process. A restart of the peer resets all fields."""
 
     liveness: Liveness = Liveness.UNKNOWN
     reported_state: m.ReportedState = field(default_factory=lambda: m.ReportedState(phase=Phase.WAITING))
     run_id: bytes = b""  # It is empty while the peer waits for a run.
     heard_at: float = 0.0
-    progress_at: float = 0.0  # the time at which it last reported a new update or phase
+    progress_at: float = 0.0  # the time at which the peer last reported a new update or phase
     update_period_s: float = 0.0  # a running mean; 0.0 until it is known
-    mixed_version: int = -1  # its highest version in an exchange with this node
+    mixed_version: int = -1  # the peer's highest version in an exchange with this node
     averaged_at: float = -math.inf  # the time of the last exchange with this node
     averaged_at_update: float = -math.inf  # the number of this node's updates at that time
-    unanswered: int = 0  # the number of offers in a row that it has left unanswered
-    avoid_until: float = 0.0  # It gets no offer before this time.
+    unanswered: int = 0  # the number of consecutive offers that the peer has left unanswered
+    avoid_until: float = 0.0  # The peer gets no offer before this time.
     no_news_wait_s: float = 0.0  # the back-off after an exchange that brought no newer version
-    strikes: int = 0  # the number of invalid snapshots or pieces of logs in a row
-    has_diverged: bool = False  # whether its parameters were too far away to average
-    has_converged: bool = False  # whether its final parameters are known to be near this node's
-    has_drained: bool = False  # whether it has left after the final averaging
-    ahead: dict[m.LogId, int] = field(default_factory=dict)  # its lengths of the logs that it has further
-    first_total: int | None = None  # the sum of its logs' lengths when it first told that
+    strikes: int = 0  # the number of consecutive invalid snapshots or log chunks
+    has_diverged: bool = False  # whether the peer's parameters were too distant to average
+    has_converged: bool = False  # whether the peer's final parameters are known to be near this node's
+    has_drained: bool = False  # whether the peer has left after the final averaging
+    # The peer's high-water mark for each log in which it is ahead of this node.
+    ahead: dict[m.LogId, int] = field(default_factory=dict)
+    first_total: int | None = None  # the sum of the peer's high-water marks in its first digest
 
 
 @dataclass(slots=True, eq=False)
@@ -84,7 +85,7 @@ class Member(PeerProcessState):
     """One peer: its rank, its current process, and the connections to it."""
 
     rank: int = -1
-    incarnation: int = 0  # It is 0 until a process has been heard of.
+    incarnation: int = 0  # 0 until the first handshake with the peer
     link: bytes | None = None  # the ZeroMQ routing id of its connection, once that is accepted
     session_in: int = 0  # the session that this node gave to the peer
     session_out: int = 0  # the session that the peer gave to this node, or 0
@@ -93,13 +94,13 @@ class Member(PeerProcessState):
     hello_wait_s: float = 0.0
     hello_sent_at: float = -math.inf
     dialled_at: float = -math.inf
-    connect_by: float = -math.inf  # Without both sessions, it is missing from this time on.
-    is_expected: bool = False  # whether it counts as live until then, even before its first message
+    connect_by: float = -math.inf  # the deadline for both sessions; a peer that lacks one then counts as missing
+    is_expected: bool = False  # whether the peer counts as live until ``connect_by``, even before its first message
     is_needed: bool = True  # whether this node needs the connection
     needs_this_node: bool = True
 
     def is_connecting(self, now: float) -> bool:
-        """Returns whether a session is missing that may still come in time."""
+        """Returns whether the handshake is incomplete, and its deadline ``connect_by`` has not passed."""
         return not self.established and now < self.connect_by and self.liveness is not Liveness.LEFT
 
     @property
@@ -121,7 +122,7 @@ class Member(PeerProcessState):
 
     @property
     def entry(self) -> m.ProcessEntry:
-        """Its last report about itself as a sign of life, without counts."""
+        """The peer's last reported state as an entry of the process table, with age 0 and without env_steps."""
         return m.ProcessEntry(
             self.rank,
             self.incarnation,
@@ -134,7 +135,7 @@ class Member(PeerProcessState):
 
 
 class Membership:
-    """Holds this node's peers by rank, and tracks their connections and progress."""
+    """Stores this node's peers by rank, and tracks their connections and progress."""
 
     def __init__(self, settings: GossipSettings) -> None:
         self._settings = settings
@@ -155,7 +156,7 @@ class Membership:
         return self._members.setdefault(rank, Member(rank=rank))
 
     def remove(self, member: Member) -> None:
-        """Forgets the peer. Other parts that still hold it see a peer that has left."""
+        """Forgets the peer. Components that still have a reference to ``member`` see a peer that has left."""
         self.unbind(member)
         self.record_leave(member)
         del self._members[member.rank]
@@ -168,7 +169,7 @@ class Membership:
     def bind(self, member: Member, link: bytes, session: int) -> int:
         """Records that messages on ``link`` come from ``member``, and returns their session.
 
-        That is ``session``, unless the peer already uses this connection.
+        If the peer already uses this connection, it keeps its session. Otherwise it gets ``session``.
         """
         if member.link == link:
             return member.session_in
@@ -201,7 +202,7 @@ class Membership:
         return any(member.live and member.established for member in self)
 
     def is_searching(self, now: float) -> bool:
-        """Returns whether a peer is neither connected nor known to be missing."""
+        """Returns whether the handshake with any peer is still pending."""
         return any(member.is_connecting(now) for member in self)
 
     # ---- messages from peers ---------------------------------------------------------------------
@@ -271,7 +272,7 @@ class Membership:
 
 @dataclass(slots=True, kw_only=True)
 class NodeState:
-    """The state of this node and its run, which all parts of the protocol read and write."""
+    """The state of this node and its run, which all components of the protocol read and write."""
 
     rank: int
     hosts: HostList
@@ -289,12 +290,14 @@ class NodeState:
     progress: m.ProcessProgress = m.NO_PROGRESS
     finish_reason: str = ""
     learner_waits: bool = False  # whether the learner is at its staleness limit
-    has_extra_state: bool = False  # whether a state has notes besides its vectors; see ``state_transfer``
-    shares_steps: bool = False  # whether every node learns from the steps of all; see ``log_replication``
-    rounds: dict[int, m.RoundEntry] = field(default_factory=dict)  # the newest of each rank
-    unknown_until: float = -math.inf  # A node that a peer's hosts.txt lacks starts no run.
-    refused_at: dict[int, float] = field(default_factory=dict)  # when a rank had other settings, or another run
-    sought: set[int] = field(default_factory=set)  # the ranks that this node dials before it starts without them
+    has_extra_state: bool = False  # whether a state transfer has extra state besides the vectors
+    shares_steps: bool = False  # whether the nodes share their transitions; see ``log_replication``
+    rounds: dict[int, m.RoundEntry] = field(default_factory=dict)  # the latest round status of each rank
+    unknown_until: float = -math.inf  # Until then, this node starts no run, because a peer's hosts.txt lacks it.
+    # The time of each rank's last configuration mismatch or conflict of run ids.
+    refused_at: dict[int, float] = field(default_factory=dict)
+    # The missing ranks that this node must dial before it starts a run without them.
+    sought: set[int] = field(default_factory=set)
     counters: Counter[str] = field(default_factory=Counter)
 
     @property
@@ -308,7 +311,7 @@ class NodeState:
 
     @property
     def committed(self) -> bool:
-        """Whether this node has a model of its run."""
+        """Whether this node has started or joined a run, and so has that run's model."""
         return self.phase in COMMITTED
 
     @property
@@ -325,7 +328,7 @@ class NodeState:
 
     @property
     def announcement(self) -> tuple[Phase, bytes, str, bool]:
-        """The facts whose change can't wait for the next heartbeat."""
+        """The values whose change triggers an immediate heartbeat."""
         return self.phase, self.run_id, self.finish_reason, self.progress.learns
 
     def fire(self, trigger: Trigger, now: float) -> bool:
@@ -372,12 +375,12 @@ class NodeState:
 
     @property
     def averaged_within_s(self) -> float:
-        """The time for which an exchange counts as recent. The next one may take three timeouts; see ``exchange``."""
+        """The time for which an exchange counts as recent. One exchange can last three timeouts; see ``exchange``."""
         return max(AVERAGED_WITHIN_S, 3 * self.settings.exchange_timeout_s)
 
     def averaged_with(self, member: Member, now: float) -> bool:
         """Returns whether this node has had a recent exchange with the peer."""
-        # A node whose simulators are slow or away has had nothing new to average.
+        # A node whose environments are slow or unavailable makes few updates, and so has nothing new to average.
         updates_since = self.progress.updates - member.averaged_at_update
         if member.live and updates_since < AVERAGED_WITHIN_UPDATES:
             return True
@@ -415,14 +418,14 @@ class NodeState:
         return entry.round if entry is not None and entry.incarnation == member.incarnation else None
 
     def version_of(self, member: Member) -> int:
-        """Returns the peer's version. A round tells it sooner than a heartbeat."""
+        """Returns the peer's latest known version. Its round status may be more recent than its last heartbeat."""
         return max(member.reported_state.version, (self.round_of(member) or m.RoundStatus()).learned)
 
     def can_average(self, version: int, other_version: int) -> bool:
         """Returns whether two models may be averaged.
 
-        Nodes that share their steps make the same updates. So a model that is more than half a
-        round behind would only pull the other back.
+        Nodes that share their transitions make the same updates. So averaging with a model that is more than half a
+        round behind would only undo progress.
         """
         return not self.shares_steps or 2 * abs(version - other_version) <= self.round.size
 

@@ -6,34 +6,33 @@ the ROUTER to the DEALER that asked. Only DATA, STATE_DATA and STEPS_DATA carry 
 last frame.
 
 ========== ==== ==============================================================================
-message    way  meaning
+message    dir. meaning
 ========== ==== ==============================================================================
-HELLO      up   asks for a session, with the settings that must be equal on all nodes
+HELLO      up   asks for a session, with the sender's configuration fingerprint
 WELCOME    down accepts a HELLO, with the session's number and the sender's progress
 REJECT     down says why a message can't be used
 HEARTBEAT  up   reports the progress of the sender, and of the other nodes that it knows
 OFFER      up   asks for the peer's parameters, to average with them
 DATA       down carries the sender's parameters, frozen for exchange ``xid``
-DONE       down says that the sender has added its half of ``xid``, or why it never will
+DONE       down commits the exchange ``xid``, or declines or aborts it with a reason
 STATE_REQ  up   asks for one part of the parameters and optimiser state, for a node that joins
 STATE_DATA down carries that part, or the first part of a newer state
-LOGS       up   reports the lengths of the sender's logs of experience, and the nodes' rounds
-STEPS_REQ  up   asks for the rest of one log
-STEPS_DATA down carries these steps, or the first of them
+LOGS       up   an anti-entropy digest: the sender's log offsets, and the nodes' latest rounds
+STEPS_REQ  up   asks for the transitions of one experience log, from an offset on
+STEPS_DATA down carries these transitions, or as many as fit into one message
 LEAVE      down says that the sender leaves the run, or that neither side needs the connection
 QUERY      up   asks for the state of a node; ``zpala status`` sends it without a session
 STOP       up   ends the receiver as SIGTERM does; ``zpala stop`` sends it without a session
 STATUS     down answers a QUERY or a STOP with settings, progress and peers
 ========== ==== ==============================================================================
 
-Every up message except HELLO, QUERY and STOP carries ``session``, the number that the receiver gave
-in WELCOME. A message of another session is answered by REJECT ``no_session``; then the sender
-repeats HELLO. Down messages repeat the session, so that a restarted node ignores answers to its
-older process.
+Every up message except HELLO, QUERY and STOP carries ``session``, the number that the receiver assigned in WELCOME.
+A message with another session is answered by REJECT ``no_session``; then the sender repeats HELLO. Down messages
+echo the session, so that a restarted node ignores replies to its previous process.
 
-An *incarnation* is a number that grows with every restart of a node. A *version* is the number of
-updates in a model, or of its learned env_steps if the nodes share their steps. A *checksum*
-is the xxh3_64 digest of the frame that follows the message.
+An *incarnation* is a number that grows with every restart of a node. A *version* is the number of updates in a
+model. If the nodes share their transitions, it is the number of env_steps that the model has learned from. A
+*checksum* is the xxh3_64 digest of the frame that follows the message.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ from typing import Annotated, NamedTuple
 from pydantic import AfterValidator, Field
 
 AGE_UNIT_S = 0.1  # Ages in messages count tenths of a second.
-AGE_UNKNOWN = 2**32 - 1  # This age means that no sign of life of the process is known.
+AGE_UNKNOWN = 2**32 - 1  # This age means that no heartbeat of the process is known.
 ENTRIES_SENT_MAX = 64  # The largest number of processes or peers in one message.
 RETURNS = 100  # The number of episodes in the cluster's mean return.
 METRICS_MAX = 15  # The largest number of metrics that targets can use.
@@ -68,8 +67,7 @@ class EndReason(StrEnum):
     FAILURE = "failure"
 
 
-# These reasons finish the run for all nodes. After the others, a repeated command continues the
-# run.
+# These reasons finish the run for all nodes. After any other reason, repeating the command resumes the run.
 FINISH_REASONS = frozenset({EndReason.BUDGET, EndReason.TARGET, EndReason.PATIENCE, EndReason.STOP})
 
 
@@ -86,8 +84,8 @@ def _check_printable(text: str) -> str:
 
 
 COUNT_MAX = 2**64 - 1
-# The largest number of steps that a node takes over from a peer. It can grow, and be summed over all
-# logs, and still fits into a ``Count``.
+# Upper bound on step counts and log offsets from peers, which are untrusted. It leaves room for a value to grow,
+# and to be summed over all logs, without overflowing a ``Count``.
 STEPS_MAX = 2**48
 Count = Annotated[int, Field(ge=0, le=COUNT_MAX)]
 Rank = Annotated[int, Field(ge=0, lt=2**16)]  # A node's position in hosts.txt.
@@ -134,7 +132,7 @@ class EpisodeMeans(NamedTuple):
     return_count: Episodes = 0
     # One mean for each target of the run, with the sign that makes higher better.
     metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
-    crashes: Episodes = 0  # the number of episodes that a crash of the simulator has ended
+    crashes: Episodes = 0  # the number of episodes that ended because their environment crashed
 
     @property
     def crashed_share(self) -> float:
@@ -145,30 +143,30 @@ NO_EPISODES = EpisodeMeans()
 
 
 class ProcessProgress(NamedTuple):
-    """The updates and environment steps that one process has made itself, and its last episodes."""
+    """The updates and env_steps that one process has made itself, and statistics of its last episodes."""
 
     updates: Count = 0
     env_steps: Count = 0
     episodes: EpisodeMeans = NO_EPISODES
-    learns: bool = True  # A node that only simulates doesn't average, and is not copied.
+    learns: bool = True  # False if the node only collects transitions; it then doesn't average.
 
 
 NO_PROGRESS = ProcessProgress()
 
 
 class ProcessEntry(NamedTuple):
-    """A report about the newest process of one rank, which heartbeats pass from node to node."""
+    """One row of the process table, which heartbeats relay: the newest process of one rank."""
 
     rank: Rank
     incarnation: Count
     env_steps: Count
-    # The time since its last known message in tenths of a second, rounded up at every hop. The
-    # fields below are from that message.
+    # The time since the process's last known message, in tenths of a second, rounded up at every hop. ``phase``,
+    # ``version`` and ``episodes`` are from that message.
     age: Annotated[int, Field(ge=0, le=AGE_UNKNOWN)] = AGE_UNKNOWN
     phase: Word = "waiting"
-    version: Count = 0  # It is 0 unless the process waits for the start.
+    version: Count = 0  # the model's version while the process waits for the run to start, else 0
     episodes: EpisodeMeans = NO_EPISODES
-    earlier_env_steps: Count = 0  # the sum over the rank's processes with lower incarnations
+    earlier_env_steps: Count = 0  # the total env_steps of the rank's processes with lower incarnations
 
     @property
     def total_env_steps(self) -> int:
@@ -181,7 +179,8 @@ ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SE
 class EnvArgsUpdate(NamedTuple):
     """Environment arguments that a user's callback has set for all nodes.
 
-    The decision with the higher number wins. In a tie, the greater ``args`` wins.
+    This is a last-writer-wins register: the update with the higher ``number`` wins, and in a tie the greater
+    ``args``.
     """
 
     number: Count = 0
@@ -192,7 +191,7 @@ UNDECIDED = EnvArgsUpdate()
 
 
 class LogId(NamedTuple):
-    """Identifies a log of experience by the node that writes it, and a number that differs at each start."""
+    """Identifies an experience log by the node that writes it, and a number that differs at each start."""
 
     rank: Rank
     number: Count
@@ -200,22 +199,25 @@ class LogId(NamedTuple):
 
 class LogLength(NamedTuple):
     log: LogId
-    length: Count  # the number of its steps, including those that were dropped
+    length: Count  # the high-water mark: the number of transitions in the log, including evicted ones
 
 
 class RoundStatus(NamedTuple):
-    """A node's progress towards its next update; see ``experience/strategies/``."""
+    """A node's progress in its current round; see ``experience/strategies/``.
 
-    log: Count = 0  # the number of the log that it writes
+    In a *round*, the nodes together collect the transitions for one update.
+    """
+
+    log: Count = 0  # the ``LogId.number`` of the log that the node writes
     slots: SlotCount = 0
-    learned: Count = 0  # the env_steps that its model has learned from
-    size: Count = 0  # the env_steps of a round
-    closed: Count = 0  # ``learned`` at the end of the last round that it has closed
-    closed_at: Count = 0  # the length of its log at that time
+    learned: Count = 0  # the env_steps that the node's model has learned from
+    size: Count = 0  # the env_steps per round
+    closed: Count = 0  # the value of ``learned`` at the end of the last round that the node has closed
+    closed_at: Count = 0  # the length of the node's log when it closed that round
 
 
 class RoundEntry(NamedTuple):
-    """The ``RoundStatus`` of one process, which is passed from node to node. The higher ``serial`` is the newer."""
+    """The ``RoundStatus`` of one process, which digests relay. The entry with the higher ``serial`` is newer."""
 
     rank: Rank
     incarnation: Count
@@ -240,7 +242,7 @@ class Hello:
     node: Text
     rank: Rank
     incarnation: Count
-    run_id: RunId = b""  # It is empty while the sender waits for the start.
+    run_id: RunId = b""  # empty while the sender waits for the run to start
     config_fingerprint: dict[Word, Text] = field(default_factory=dict)  # the settings that must be equal
     versions: Text = ""  # the versions of Python and packages
     reported_state: ReportedState
@@ -249,7 +251,7 @@ class Hello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
-    """Gives the peer a session. The other fields describe the sender."""
+    """Accepts a HELLO, and assigns the peer a session. The other fields describe the sender."""
 
     session: Count
     node: Text
@@ -263,7 +265,7 @@ class Welcome:
 class Reject:
     """Tells a peer why its message can't be used.
 
-    The ``code`` for a HELLO is "key", "agreement", "other_run", "stale_incarnation", "duplicate",
+    The ``code`` for a HELLO is "key", "config_mismatch", "other_run", "stale_incarnation", "duplicate",
     "unknown_line" or "self". For other messages, it is "no_session", "bad_message" or "stop".
     """
 
@@ -271,9 +273,9 @@ class Reject:
     field: Word = ""  # the name of the value on which the two nodes differ
     mine: Text = ""  # the sender's value, or an explanation
     yours: Text = ""
-    fatal: bool = False  # whether it is pointless to ask again soon
+    fatal: bool = False  # whether a retry is pointless for now
     known_incarnation: Count = 0  # the newest incarnation of the rejected rank that is known
-    version: Count = 0  # The sender's version helps to decide which of two runs stops.
+    version: Count = 0  # The sender's model version helps to decide which of two conflicting runs stops.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -326,9 +328,9 @@ class StateRequest:
     """Asks a peer for its parameters (part 0) or an optimiser vector, to join the run."""
 
     session: Count
-    state_id: Count = 0  # With 0, the sender asks for the beginning of a recent state.
+    state_id: Count = 0  # 0 asks for the first part of any recent state.
     part: Part = 0
-    age_max_ms: Count = 0  # A state that the peer has held for longer must still be its current one.
+    age_max_ms: Count = 0  # The peer may send an outdated state only if it was captured within this time.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -347,19 +349,20 @@ class StateData:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogDigest:
-    """Tells a neighbour how far the sender has some logs, and the newest rounds that it knows."""
+    """An anti-entropy digest: the sender's high-water marks of some logs, and the latest round of each node."""
 
     session: Count
     run_id: RunId
     rounds: Annotated[tuple[RoundEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
     lengths: Annotated[tuple[LogLength, ...], Field(max_length=ENTRIES_SENT_MAX)]
-    total: Count  # the sum of the lengths of all its logs
-    has_distant_nodes: bool = False  # The sender then needs the news of other nodes from its neighbours.
+    total: Count  # the sum of the high-water marks of all the sender's logs
+    # If some nodes aren't the sender's neighbours, the receiver must relay their updates.
+    has_distant_nodes: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepsRequest:
-    """Asks a neighbour for the steps of a log, from the position ``first`` on."""
+    """Asks a neighbour for the transitions of a log, from the offset ``first`` on."""
 
     session: Count
     log: LogId
@@ -368,7 +371,10 @@ class StepsRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepsData:
-    """The header of a log's steps from ``first`` on, which is later than requested if steps were dropped."""
+    """The header of a log's transitions from the offset ``first`` on.
+
+    ``first`` is higher than requested if the sender has evicted the requested transitions, or never had them.
+    """
 
     session: Count
     log: LogId
@@ -378,7 +384,7 @@ class StepsData:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leave:
-    """Tells a peer that the sender leaves the run, or with the reason ``UNNEEDED`` only this peer."""
+    """Tells a peer that the sender leaves the run. With the reason ``UNNEEDED``, only this connection ends."""
 
     session: Count
     reason: Word
@@ -415,8 +421,8 @@ class Status:
     config_fingerprint: dict[Word, Text]
     reported_state: ReportedState
     peers: Annotated[tuple[PeerStatus, ...], Field(max_length=ENTRIES_SENT_MAX)]
-    isolation: Text = ""  # While no exchange succeeds, this is the node's warning without its subject.
-    returns: dict[Word, Finite] = field(default_factory=dict)  # the returns in its newest row of metrics, by name
+    isolation: Text = ""  # While no exchange succeeds, the node's warning about that, without the leading "this node".
+    returns: dict[Word, Finite] = field(default_factory=dict)  # the node's last logged returns, by metric name
 
 
 UpMessage = Hello | Heartbeat | ExchangeOffer | StateRequest | StatusQuery | Stop | LogDigest | StepsRequest

@@ -1,11 +1,13 @@
-"""Keeps this node connected to the nodes that ``Topology.repair_peers`` names. It runs in the proxy thread.
+"""Overlay repair: connects this node to substitute neighbours while nodes of the topology are missing.
 
-The rule needs to know which nodes are live. A node judges its peers by its own connections, and
-other nodes by the heartbeats. Every node that the result depends on then becomes a peer. So a wrong
-guess is corrected, and a missing node is noticed when it returns.
+This module runs in the proxy thread. ``Topology.repair_peers`` computes the neighbours from the set of live nodes.
+A node judges its peers by its direct connections, and other nodes by relayed heartbeats. It then dials every node
+whose liveness affects the result, including the missing ones. So a wrong assumption is corrected, and a missing
+node is noticed when it returns.
 
-Two nodes may disagree, for example if only one of them has lost a third. So each says in its
-HELLO and heartbeats whether it needs the other, and they disconnect only when neither does.
+Two nodes may compute different neighbours, for example if only one of them has lost its connection to a third node.
+So each node says in its HELLO and heartbeats whether it needs the other, and they disconnect only when neither
+does.
 """
 
 from __future__ import annotations
@@ -46,11 +48,11 @@ class OverlayRepair:
 
     def change_topology(self, topology: Topology) -> None:
         self.topology = topology
-        self._presence: dict[int, bool] | None = None  # whether each peer counted as live for ``_needed``
+        self._presence: dict[int, bool] | None = None  # each peer's liveness when ``_needed`` was last computed
         self._detector.set_topology(topology, self._node.rank)
 
     def advance(self, now: float) -> None:
-        """Applies the rule if a peer has come or gone, and removes the peers that nobody needs."""
+        """Recomputes the neighbours if a peer's liveness has changed; closes connections that neither side needs."""
         node = self._node
         if node.phase in EXITING:
             return
@@ -69,7 +71,7 @@ class OverlayRepair:
         self._log_substitutes(now)
 
     def on_unneeded(self, member: Member, now: float) -> None:
-        """Follows a peer that has disconnected. If this node needs it by now, it asks for a new session."""
+        """Handles a peer's LEAVE ``UNNEEDED``: removes the peer, or asks for a new session if it is needed again."""
         if not member.is_needed:
             self._sessions.remove(member, now)
             return
@@ -78,14 +80,18 @@ class OverlayRepair:
         self._sessions.lost(member, now)
 
     def _counts_as_live(self, member: Member, now: float) -> bool:
-        if member.liveness is Liveness.LEFT:  # At the end of the run, no node needs a substitute for leaving.
+        if member.liveness is Liveness.LEFT:  # A peer that leaves at the end of the run needs no substitute.
             return bool(self._node.finish_reason and member.reported_state.finish_reason)
         if member.live and member.established:
             return True
         return member.is_connecting(now) and (member.live or member.is_expected)
 
     def _apply_rule(self, presence: dict[int, bool], now: float) -> None:
-        """Dials the nodes that the rule needs. Those without a sign of life count as missing until they answer."""
+        """Recomputes the needed peers with ``Topology.repair_peers``, and dials the new ones.
+
+        A new peer counts as missing until it answers, unless it is a neighbour in the topology or has a recent
+        relayed heartbeat.
+        """
         node = self._node
         usual = self.topology.neighbours(node.rank)
         heard_of = {entry.rank for entry in self._detector.others(now)}

@@ -12,9 +12,9 @@ from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.phases import ACTIVE, ENDED
 from zpala.gossip.startup import Startup
 
-BURST_S = 1.0  # Unused CPU time is saved up for at most this time.
-DEBT_S = 30.0  # The cost of answers and urgent offers delays other offers by at most this time.
-NOT_NOW_S = 0.1  # The pause in offers to a peer whose learner is behind or has not started.
+BURST_S = 1.0  # The rate limit is a token bucket, which saves unused CPU budget for at most this time.
+DEBT_S = 30.0  # The CPU cost of replies and urgent offers delays other offers by at most this time.
+NOT_NOW_S = 0.1  # The back-off of offers to a peer whose learner is behind or has not started.
 # The back-off of urgent offers to a peer without new parameters. It doubles up to the maximum.
 NO_NEWS_FIRST_S = 0.002
 NO_NEWS_MAX_S = 0.05
@@ -25,17 +25,17 @@ BAD_DATA = frozenset({"size", "checksum", "nonfinite", "norm"})
 
 
 class OfferRateLimit:
-    """Limits the rate of offers. Answers to peers never wait.
+    """Limits the rate of offers. Replies to peers are never delayed.
 
-    An offer needs a new snapshot, and the proxy must have used less than ``max_share`` of a core.
-    An urgent offer needs neither. All offers wait for the back-off after a declined one.
+    An offer needs a new snapshot, and the proxy must have used less than ``max_share`` of a core. An urgent offer
+    needs neither. All offers wait for the back-off after a declined offer.
     """
 
     def __init__(self, max_share: float) -> None:
         self.has_new_snapshot = False  # whether the learner has published since the last accepted offer
         self.not_before = -math.inf  # the end of the back-off
         self._max_share = max_share
-        self._paid_at = -math.inf  # By this time, the CPU time so far is within ``max_share``.
+        self._paid_at = -math.inf  # The time at which the CPU time used so far falls within ``max_share``.
 
     def cost(self, seconds: float, now: float) -> None:
         paid_at = max(self._paid_at, now - BURST_S) + seconds / self._max_share
@@ -49,7 +49,7 @@ class OfferRateLimit:
 
 
 class PartnerSelector:
-    """Chooses the peers of exchanges, and decides how to treat a peer after one."""
+    """Chooses the peer for each exchange. After a failed exchange, it backs off, quarantines the peer or rejoins."""
 
     def __init__(self, node: NodeState, exchanges: Exchanges, startup: Startup) -> None:
         self.due_at = math.inf  # The time to call ``offer`` again, if no event comes before.
@@ -94,7 +94,7 @@ class PartnerSelector:
         if self._node.learner_waits:
             newer = [peer for peer in possible if peer.reported_state.version > peer.mixed_version]
             return newer or possible
-        # With shared steps, one exchange follows every update.
+        # With shared transitions, one exchange follows every update.
         return possible if self._node.shares_steps and self.pacing.has_new_snapshot else []
 
     # ---- after an exchange -----------------------------------------------------------------------
@@ -145,9 +145,10 @@ class PartnerSelector:
             member.avoid_until = now + member.no_news_wait_s
 
     def _on_diverged(self, exchange: Exchange, now: float) -> None:
-        """Copies the peer's state if this node is too far from more than half of the live nodes.
+        """Loads the peer's state if this node is the outlier: too distant from more than half of the live nodes.
 
-        At exactly half, the node with the lower version copies.
+        Only this node and its peers are counted. In a tie, the node with the lower version loads the other node's
+        state.
         """
         node = self._node
         member = exchange.peer

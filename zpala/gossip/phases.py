@@ -10,19 +10,18 @@ the run skips JOINING.
 
 The end of the run
 ------------------
-A node in a ``COMMITTED`` phase sets its ``finish_reason`` when the budget or the targets are
-reached, or when an ``ACTIVE`` peer reports a reason. That is no transition yet: the learner
-completes its update, and then LEARNER_FINISHED fires. Finished nodes average until their parameters
-agree, which is called the *drain*.
+A node in a ``COMMITTED`` phase sets its ``finish_reason`` when the budget or the targets are reached, or when an
+``ACTIVE`` peer reports a reason. The phase doesn't change yet: the learner completes its update, and then
+LEARNER_FINISHED fires. Finished nodes average until their parameters have converged, which is called the *drain*.
 
 A node that joins while the run ends
 ------------------------------------
-Finished nodes are still ``ACTIVE``, so the new node finds their run, and copies a neighbour's state.
+Finished nodes are still ``ACTIVE``, so the new node finds their run, and loads a neighbour's state.
 They don't fire ALL_DRAINED while they know of a neighbour that is ``COPYING``. Then one of two
 things happens:
 
-* The copy completes. The node is RUNNING, takes the ``finish_reason`` of its peers at once, and
-  drains with them. DRAINED neighbours return to FINISHED until they agree with it.
+* The transfer completes. The node is RUNNING, takes the ``finish_reason`` of its peers at once, and
+  drains with them. DRAINED neighbours return to FINISHED until their parameters have converged again.
 * The peers leave first, by DRAIN_TIMEOUT. DONORS_LOST takes the node back to WAITING, where it
   behaves like a node that has come after the end: it waits for others, and may start a run.
 
@@ -42,11 +41,11 @@ class Phase(StrEnum):
     """The state of a node. The values appear in messages and metrics."""
 
     WAITING = "waiting"  # It has no run yet, and waits for other nodes.
-    JOINING = "joining"  # It copies a peer's state, before its learner starts.
+    JOINING = "joining"  # It loads a peer's state, before its learner starts.
     RUNNING = "running"  # It learns and averages.
-    REJOINING = "rejoining"  # It copies a peer's state, while its learner continues without averaging.
+    REJOINING = "rejoining"  # It downloads a peer's state, while its learner continues without averaging.
     FINISHED = "finished"  # It has stopped learning, but still averages.
-    DRAINED = "drained"  # Its final parameters agree with its neighbours'. It waits for the other nodes.
+    DRAINED = "drained"  # Its parameters have converged to its neighbours'. It waits for the other nodes.
     STOPPING = "stopping"  # It completes its current exchange, and begins no other.
     LEAVING = "leaving"  # It has sent LEAVE to its peers, and its learner exits normally.
     HALTED = "halted"  # It has sent LEAVE to its peers, and its learner exits with an error.
@@ -120,7 +119,8 @@ TRANSITIONS: dict[Phase, dict[Trigger, Phase]] = {
 ENDED = frozenset({Phase.FINISHED, Phase.DRAINED})
 # The node averages, and sends its state to nodes that join.
 ACTIVE = ENDED | {Phase.RUNNING}
-# The node has a model of its run. A peer with other settings causes a warning instead of FATAL_ERROR.
+# The node has started or joined a run, and has that run's model. A configuration mismatch with a peer then causes a
+# warning instead of FATAL_ERROR.
 COMMITTED = ACTIVE | {Phase.REJOINING, Phase.STOPPING}
 # The node downloads a peer's state.
 COPYING = frozenset({Phase.JOINING, Phase.REJOINING})

@@ -1,9 +1,8 @@
 """The entry point of the protocol: every call takes an event and the time, and returns actions.
 
-The protocol has no sockets, threads or clock, so equal inputs give equal outputs.
-``transport/proxy.py`` connects it to real ones, and the simulator to virtual ones. This module passes
-each event to the part that handles it, and then lets all parts act on the changes. The parts share
-one ``NodeState``.
+The protocol has no sockets, threads or clock, so it is deterministic. ``transport/proxy.py`` runs it with real
+sockets and time, and ``tests/sim`` with simulated ones. This module dispatches each event to the component that
+handles it, and then lets all components react to the changes. The components share one ``NodeState``.
 
 The proxy makes these calls, and carries out the actions that each returns, in their order:
 
@@ -52,8 +51,8 @@ from zpala.gossip.state_transfer import Donor, Joiner
 from zpala.gossip.store import StepStore
 from zpala.gossip.topology import Topology
 
-# After a peer has rejected this node's key, this node starts no run for this time. It exceeds the
-# longest pause between two connection attempts.
+# After a peer has rejected this node's key, this node doesn't start a run for this long. The time exceeds the
+# longest back-off between two connection attempts.
 DENIED_S = 75.0
 
 
@@ -97,13 +96,13 @@ class Protocol:
         self._counters = node.counters
         self._now = now
         self._stoppable = stoppable
-        self._env_steps_made = 0  # This count includes the steps of a long rollout so far.
+        self._env_steps_made = 0  # This count includes the env_steps of an unfinished long rollout.
         self._returns: dict[str, float] = {}
         self._isolation = ""  # See ``Status.isolation``.
         # The last time at which a peer connected, or this process continued after a long pause.
         self._met_at = now
-        self._loaded_version = 0  # The learner may have asked for a copy before it got this one.
-        self._lent = -1  # the buffer that the learner holds for its next snapshot
+        self._loaded_version = 0  # the version of the last loaded peer state; a queued ``on_behind`` may predate it
+        self._lent = -1  # the buffer that is lent to the learner for its next snapshot
 
         self._pool = BufferPool(memory.buffers)
         self._shadow = ShadowParameters(self._pool)
@@ -206,7 +205,7 @@ class Protocol:
         return self._node.shares_steps and self._node.committed
 
     def _begin_event(self, now: float) -> bool:
-        """Notices a pause of this process; returns False if the node has failed."""
+        """Advances the time and detects a pause of this process; returns False if the node has failed."""
         node = self._node
         gap = now - self._now
         if gap > node.settings.dead_s:
@@ -223,7 +222,7 @@ class Protocol:
         return True
 
     def _advance(self, now: float) -> list[Action]:
-        """Lets every part act on the state that an event has left; returns all queued actions."""
+        """Lets every component react to the state after an event; returns all queued actions."""
         node = self._node
         if node.phase in FINAL:
             return node.out.take()
@@ -265,10 +264,10 @@ class Protocol:
         self._warn_if_isolated(now)
 
     def _warn_if_isolated(self, now: float) -> None:
-        """Warns once per long period in which this node learns without averaging with a peer."""
+        """Warns once when this node has learned for ``averaged_within_s`` without averaging with any peer."""
         node = self._node
         peers = [member for member in node.members if member.liveness is not Liveness.LEFT and member.learns]
-        if node.hosts.is_rendezvous:  # Being alone is normal there.
+        if node.hosts.is_rendezvous:  # With a rendezvous, nodes come and go, so absent peers are normal.
             peers = [member for member in peers if member.live]
         isolated = (
             node.phase is Phase.RUNNING
@@ -373,7 +372,7 @@ class Protocol:
 
     def _on_heartbeat(self, member: Member, message: m.Heartbeat, now: float) -> None:
         if self._sessions.stays_in_another_run(message.reported_state.phase, message.run_id, now):
-            # The peer must repeat HELLO, and the rejection of that names both runs.
+            # The peer must repeat HELLO, and the REJECT for that HELLO names both runs.
             self._node.members.unbind(member)
             self._counters["foreign_run"] += 1
             return
@@ -474,18 +473,18 @@ class Protocol:
         return self._advance(now)
 
     def on_cost(self, seconds: float, now: float) -> list[Action]:
-        """Counts the proxy's CPU time, which ``gossip.max_share`` limits."""
+        """Charges the proxy's CPU time to the rate limit for offers (``gossip.max_share``)."""
         self._partners.pacing.cost(seconds, now)
         return []
 
     def on_denied(self, now: float) -> list[Action]:
-        """Gives the user time to add this node's key to the hosts.txt of a peer that denies it."""
-        if not self._node.hosts.is_rendezvous:  # In a meeting, the peer finds the key by itself.
+        """Delays the start of a run after a peer has denied this node's key, so that the user can add the key."""
+        if not self._node.hosts.is_rendezvous:  # With a rendezvous, the peer learns the key automatically.
             self._node.unknown_until = max(self._node.unknown_until, now + DENIED_S)
         return []
 
     def on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[Action]:
-        """Switches to an edited hosts.txt, or to the current nodes of a meeting."""
+        """Switches to an edited hosts.txt, or to the current nodes of the rendezvous."""
         node = self._node
         if topology.size != len(hosts) and not hosts.is_rendezvous:
             raise ValueError(f"the topology is for {topology.size} nodes, not for {len(hosts)}")
@@ -506,9 +505,8 @@ class Protocol:
             raise ValueError(f"the learner has published buffer {buffer}, which was not lent to it")
         node = self._node
         if self._begin_event(now):
-            # A waiting learner also publishes when it has only added deltas. That must not cause an
-            # offer, or two waiting nodes would exchange without end. With shared steps, one offer
-            # after every update is enough.
+            # A waiting learner also publishes when it has only added deltas. That must not cause an offer, or two
+            # waiting nodes would exchange forever. With shared transitions, one offer after every update is enough.
             only_deltas_added = (
                 (published.waiting or (node.shares_steps and node.published_version is not None))
                 and published.version <= node.version
@@ -525,7 +523,7 @@ class Protocol:
         return self._advance(now)
 
     def on_progress(self, progress: m.ProcessProgress, rollout_env_steps: int, now: float) -> list[Action]:
-        """Takes the learner's newest returns during a long rollout, without a snapshot.
+        """Records the learner's progress and episode returns during a long rollout, without a snapshot.
 
         Only ``zpala status`` counts the ``rollout_env_steps``. If they used up the budget, the run
         would end before any node has learned from them.
@@ -536,13 +534,14 @@ class Protocol:
         return self._advance(now)
 
     def on_returns(self, returns: dict[str, float], now: float) -> list[Action]:
-        """Keeps the returns that the node has logged, for its status."""
+        """Stores the episode returns that the node has logged, for replies to ``zpala status``."""
         self._returns = returns
         return []
 
     def _set_progress(self, progress: m.ProcessProgress) -> None:
         node = self._node
-        # The peers have learned while this node only simulated, so its model would pull theirs back.
+        # The peers have learned while this node only collected transitions. Averaging with its stale model would
+        # undo their progress.
         if progress.learns and not node.progress.learns and node.is_learning and node.settings.enabled:
             self._copy_leader(node.version - node.round.size // 2 if node.shares_steps else 0, self._now)
         node.progress = progress
@@ -550,7 +549,10 @@ class Protocol:
         self._shutdown.check_finish(self._now)
 
     def _copy_leader(self, version_min: int, now: float) -> Member | None:
-        """Begins to copy the neighbour that has learned most, and returns it, if it has at least ``version_min``."""
+        """Starts a state transfer from the neighbour with the highest version, and returns that neighbour.
+
+        Returns None instead if no neighbour has at least ``version_min``, or if this node is not RUNNING.
+        """
         node = self._node
         leader = node.leader(now)
         if leader is None or node.version_of(leader) < version_min or node.phase is not Phase.RUNNING:
@@ -569,25 +571,26 @@ class Protocol:
         return self._advance(now)
 
     def on_round(self, own_round: m.RoundStatus, now: float) -> list[Action]:
-        """Offers the learner's steps to the other nodes, and tells them its progress."""
+        """Announces the learner's new transitions and its round status to the other nodes."""
         if self._begin_event(now):
             self._logs.on_round(own_round)
         return self._advance(now)
 
     def on_steps_taken(self, now: float) -> list[Action]:
-        """Allows the next ``StepsArrived``."""
+        """Acknowledges a ``StepsArrived``, which allows the next one to be sent."""
         self._logs.on_taken()
         self._begin_event(now)
         return self._advance(now)
 
     def on_behind(self, now: float) -> list[Action]:
-        """Begins to copy the state of the neighbour that has learned most.
+        """Starts a state transfer from the neighbour with the highest version, because the learner is behind.
 
-        It must be ahead of the learner's last ``on_round``, and of the last state that this node has copied.
+        The neighbour must be ahead of the learner's last ``on_round``, and of the last state that this node has
+        loaded.
         """
         node = self._node
         version = max(node.round.learned, self._loaded_version)
-        can_copy = self._begin_event(now) and not self._donor.capturing  # The learner asks again.
+        can_copy = self._begin_event(now) and not self._donor.capturing  # Otherwise the learner retries.
         if can_copy and (leader := self._copy_leader(version + 1, now)) and self._count_for_log("missed_updates"):
             node.out.log("info", f"this node has missed an update, and copies {node.name(leader)}'s state")
         return self._advance(now)
@@ -605,7 +608,7 @@ class Protocol:
         return self._advance(now)
 
     def on_finished(self, reason: str, now: float) -> list[Action]:
-        """Begins the drain after the learner's last snapshot. The other nodes finish, too.
+        """Begins the drain (the final averaging) after the learner's last update. The other nodes finish, too.
 
         The learner continues to apply deltas and to publish, until it gets ``Drained``.
         """

@@ -1,14 +1,14 @@
 """Sessions between nodes: HELLO and WELCOME in both directions, rejections, and reconnecting.
 
-This module runs in the proxy thread. A session ties a connection to one process of one rank, whose
-settings match those of this node. Each side gives a session to the other, and two nodes can average
-when both have one. A HELLO with other settings is rejected with the field and both values. A node
-that is not RUNNING yet then stops; a RUNNING node only logs the difference. If hosts.txt has keys,
-a connection can only get a session for the rank that its key belongs to.
+This module runs in the proxy thread. A session binds a connection to one process of one rank, whose configuration
+fingerprint matches this node's. Each side assigns a session to the other, and two nodes can average when both have
+one. A HELLO with a configuration mismatch is rejected with the field and both values. A node that is not RUNNING
+yet then stops; a RUNNING node only logs the mismatch. If hosts.txt has keys, a connection can only get a session
+for the rank that its key belongs to.
 
-While the user changes the copies of hosts.txt, one may be longer than another. The node with the
-longer copy compares the part that both have. The topology is compared only between lists of equal
-length. A new node waits while a peer's copy doesn't list it.
+While the user appends nodes to the copies of hosts.txt, one copy may be longer than another. The node with the
+longer copy then compares the common prefix. The topology is compared only between lists of equal length. A new node
+waits while a peer's copy doesn't list it.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ HELLO_INTERVAL_MIN_S = 0.05
 # A connection that hasn't worked for this time is replaced when the peer is known to be live.
 REDIAL_AFTER_S = 1.0
 INCARNATION_MAX = 2**63 - 1
-# This node stops waiting for a peer whose hosts.txt doesn't list it, after this many intervals
-# between HELLOs without an answer.
+# After a peer has answered that its hosts.txt doesn't list this node, this node doesn't start a run for this many
+# HELLO intervals.
 UNKNOWN_HELLOS = 3
-# A peer can cause warnings, so at most this many different ones are logged per rank.
+# At most this many distinct warnings are logged per rank, so that a peer can't flood the log.
 WARNINGS_MAX = 16
-HOSTS = "hosts"  # The field of the agreement that holds ``HostList.agreed``.
-# The field of the agreement that holds the topology's digest, which depends on the number of nodes.
+HOSTS = "hosts"  # The field of the configuration fingerprint that contains ``HostList.agreed``.
+# The field of the configuration fingerprint that contains the topology's digest, which depends on the number of nodes.
 GRAPH = "topology graph"
-REFUSALS = ("config_mismatch", "other_run")  # These rejections show that the peer runs, but not with this node.
+REFUSALS = ("config_mismatch", "other_run")  # These rejections show that the peer is alive, but incompatible.
 
 
 class Sessions:
@@ -104,7 +104,11 @@ class Sessions:
         return [member for member in self._members if not member.session_out and member.liveness is not Liveness.LEFT]
 
     def _send_hello(self, member: Member, now: float, *, at_once: bool = False) -> None:
-        """Sends a HELLO, and schedules the next. Shortly after another, it is only scheduled."""
+        """Sends a HELLO, and schedules a retry with exponential back-off.
+
+        Within ``HELLO_INTERVAL_MIN_S`` of the previous HELLO, the new one is only scheduled, unless ``at_once`` is
+        set.
+        """
         if not at_once and now < member.hello_sent_at + HELLO_INTERVAL_MIN_S:
             member.hello_at = member.hello_sent_at + HELLO_INTERVAL_MIN_S
             return
@@ -202,7 +206,7 @@ class Sessions:
         return member
 
     def _check_key(self, hello: Hello, key: str | None) -> Reject | None:
-        """Rejects a key of another rank. The sender is an impostor, or has another hosts.txt."""
+        """Rejects a HELLO whose key doesn't belong to its rank: the sender is an impostor, or has another hosts.txt."""
         if self.speaks_for(key, hello.rank):
             return None
         self._counters["forged"] += 1
@@ -227,7 +231,7 @@ class Sessions:
         return _difference("key", "key", expected_key, key or "(none)")
 
     def _check_rank(self, hello: Hello) -> Reject | None:
-        """Rejects this node's rank, a rank that hosts.txt lacks, and a replaced process."""
+        """Rejects a HELLO that claims this node's rank, a rank that hosts.txt lacks, or a stale incarnation."""
         node = self._node
         if hello.rank == node.rank:
             code = "self" if hello.incarnation == node.incarnation else "duplicate"
@@ -245,7 +249,7 @@ class Sessions:
         return None
 
     def _check_fingerprint(self, hello: Hello) -> Reject | None:
-        """Rejects the first setting that differs, and warns of other differences."""
+        """Rejects a HELLO at the first configuration mismatch; warns of other versions or a longer hosts.txt."""
         theirs = hello.config_fingerprint
         mine = self._comparable_fingerprint(theirs)
         for field in [*mine, *sorted(theirs.keys() - mine.keys())]:
@@ -263,7 +267,7 @@ class Sessions:
         return None
 
     def _comparable_fingerprint(self, theirs: Mapping[str, str]) -> dict[str, str]:
-        """Returns this node's agreement, adapted to a peer whose hosts.txt has another length."""
+        """Returns this node's configuration fingerprint, adapted to a peer whose hosts.txt has another length."""
         mine = dict(self.config_fingerprint)
         count = agreed_node_count(theirs.get(HOSTS, "")) if HOSTS in mine else 0
         if count and count != len(self._node.hosts):
@@ -296,7 +300,7 @@ class Sessions:
         return _difference("other_run", "run", mine, theirs, fatal=has_peer)
 
     def stays_in_another_run(self, phase: str, run_id: bytes, now: float) -> bool:
-        """Joins a peer's run if this node gives way; returns whether the runs still differ."""
+        """Joins a peer's run if this node's run must yield to it; returns whether the two runs still differ."""
         different = self._node.committed and phase in ACTIVE and run_id != self._node.run_id
         return different and not self._startup.yields_to_run(run_id.hex(), now)
 
@@ -312,7 +316,7 @@ class Sessions:
     # ---- answers to HELLO ------------------------------------------------------------------------
 
     def on_welcome(self, member: Member, welcome: Welcome, now: float) -> bool:
-        """Stores the session; returns False instead if it is of another rank or an old process."""
+        """Stores the session; returns False instead if the WELCOME is from another rank or a stale incarnation."""
         if welcome.rank != member.rank:
             text = (
                 f"{self._label(member.rank)} answers as rank {welcome.rank} ({welcome.node}); use "
@@ -372,16 +376,16 @@ class Sessions:
             self._fail_or_warn(rank, reject.code, text, ExitCode.NETWORK)
 
     def _on_newer_process_known(self, member: Member, known: int, now: float) -> None:
-        """Handles a peer's claim that a process with the incarnation ``known`` has this rank.
+        """Handles a peer's claim that this node's rank has a newer process, with the incarnation ``known``.
 
-        The clock may have been set back, so this process takes a higher incarnation and repeats its
-        HELLOs. It stops instead if it has done that before, or if it was accepted earlier and so
-        has really been replaced.
+        Incarnations are wall-clock times, and the clock may have been set back. So this process takes a higher
+        incarnation, and repeats its HELLOs. It stops instead if it has raised its incarnation before, or if it was
+        accepted earlier and so has really been replaced.
         """
         node = self._node
-        if known < node.incarnation:  # The rejected HELLO is from before the number was raised.
+        if known < node.incarnation:  # The rejected HELLO was sent before the incarnation was raised.
             self._send_hello(member, now, at_once=True)
-        elif known >= INCARNATION_MAX:  # No clock gives this number.
+        elif known >= INCARNATION_MAX:  # No real clock reaches this value.
             text = (
                 f"{self._label(member.rank)} has an impossible restart number for this node: "
                 "another program has pretended to be this node"
@@ -412,7 +416,7 @@ class Sessions:
         self._fail_or_warn(rank, f"agreement {field}", text, ExitCode.USAGE)
 
     def _on_not_listed(self, rank: int, reject: Reject, now: float) -> None:
-        """Waits for the user to append this node to a peer's hosts.txt, if the rest is equal."""
+        """Waits for the user to append this node to a peer's hosts.txt, if the two files are otherwise equal."""
         node = self._node
         count = agreed_node_count(reject.mine)
         if not 0 < count <= node.rank or reject.mine != node.hosts.agreed(count):

@@ -6,8 +6,8 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-# The weight w of an exchange, which adds w (peer - own) to the parameters. With 0.5, both nodes end
-# in the middle, which is the fastest way to agree.
+# The weight w of an exchange, which adds w (peer - own) to the parameters. With 0.5, both nodes get the mean of
+# their parameters, which is the fastest way to reach consensus.
 MIXING_WEIGHT = 0.5
 HELLO_S = 1.0  # The longest interval between two requests for a session.
 DRAIN_S = 10.0  # The longest time for which finished nodes continue to average.

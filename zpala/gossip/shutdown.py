@@ -1,7 +1,7 @@
 """The end of a run: the budget, the targets, and how this node leaves.
 
-This module runs in the proxy thread. All nodes finish together: at the budget, at the targets, or
-when a peer has finished. They continue to average until they agree with their neighbours, which is
+This module runs in the proxy thread. All nodes finish together: when the budget or the targets are reached, or when
+a peer has finished. They continue to average until their parameters have converged to their neighbours', which is
 called the *drain*, and then they leave. A node that gets a signal leaves alone, within ``STOP_S``.
 """
 
@@ -20,13 +20,13 @@ from zpala.gossip.phases import COPYING, ENDED, Phase, Trigger
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.snapshots import ShadowParameters
 
-# The targets wait at least this long for the first episodes of all nodes.
+# Targets are not tested until all nodes have reported an episode, or at least this time has passed.
 FIRST_EPISODES_S = 30.0
 STOP_S = 1.0  # The time that a leaving node has to complete its current exchange.
 
 
 class Shutdown:
-    """Ends the run at its budget or targets, and makes this node leave in order."""
+    """Ends the run at its budget or targets, and makes this node leave gracefully."""
 
     def __init__(
         self,
@@ -49,10 +49,10 @@ class Shutdown:
     def check_finish(self, now: float) -> None:
         """Ends the run if its budget or targets are reached, or a peer has finished.
 
-        The means of the targets are too costly for every event, so this runs when progress is reported.
+        Computing the metrics' means is too costly for every event, so this runs only when progress is reported.
         """
         node = self._node
-        # A node that is copying a peer's state must learn of the end, too.
+        # A node that is reloading a peer's state must notice the end of the run, too.
         if not node.committed or node.finish_reason:
             return
         reasons = [peer.reported_state.finish_reason for peer in node.live() if peer.reported_state.finish_reason]
@@ -92,11 +92,11 @@ class Shutdown:
             self._stop_reason = reason
 
     def check_drained(self, now: float) -> None:
-        """Leaves the run once the parameters of all finished nodes agree, or after a timeout.
+        """Leaves the run once the parameters of all finished nodes have converged, or after a timeout.
 
-        The node's phase is DRAINED while its parameters are close to those of all neighbours, and
-        FINISHED otherwise. It stays until the others are DRAINED, too, because their parameters may
-        still move.
+        The node's phase is DRAINED while its parameters are close to those of all neighbours, and FINISHED
+        otherwise. It stays in the run until the other nodes are DRAINED, too, because their parameters may still
+        change.
         """
         node = self._node
         if node.phase not in ENDED:
@@ -117,12 +117,11 @@ class Shutdown:
     def _all_drained(self, now: float) -> bool:
         """Returns whether all other nodes report that their final averaging has converged.
 
-        Nodes that are not neighbours delay the end by at most ``dead_s``, because the information
-        about them may be old.
+        Nodes that are not neighbours delay the end by at most ``dead_s``, because their relayed state may be stale.
         """
-        if self._node.members.is_searching(now):  # The nodes behind a dead one may not know of the end.
+        if self._node.members.is_searching(now):  # Nodes cut off by a dead node may not know that the run has ended.
             return False
-        # A neighbour that is copying a state needs the rest of it, and then the final averaging.
+        # A neighbour in a state transfer needs the remaining parts, and then the final averaging.
         if any(member.live and member.reported_state.phase in COPYING for member in self._node.in_run()):
             return False
         neighbours = self._node.live()

@@ -1,10 +1,10 @@
 """Snapshots of the parameters: their buffers, freezing them, and the arithmetic of averaging.
 
-* ``BufferPool`` counts the holders of each buffer.
-* ``ShadowParameters`` has the parameters that the learner will have after all queued deltas: the last
-  published snapshot plus the deltas that it doesn't contain yet. Exchanges freeze the shadow. If
-  they froze the last snapshot, several exchanges would correct the same difference. Freezing copies
-  nothing: the exchange becomes a holder of the buffer, which is then read-only.
+* ``BufferPool`` counts the references to each buffer.
+* ``ShadowParameters`` (the *shadow*) has the parameters that the learner will have after all queued deltas: the
+  last published snapshot plus the deltas that it doesn't contain yet. Exchanges freeze the shadow. If they froze
+  the last snapshot, several exchanges would correct the same difference. Freezing is copy-on-write: the exchange
+  takes a reference to the buffer, which is then read-only.
 
 This module runs in the proxy thread. It must not start the thread pools of BLAS or OpenMP, which
 would take cores from the learner. OpenBLAS uses its pool for dot products of more than 10,000
@@ -84,15 +84,15 @@ class BufferPool:
 class ShadowParameters:
     """The last published snapshot plus the queued deltas that it doesn't contain.
 
-    While the shadow's buffer is shared, the pool must keep one buffer free: the shadow moves to it,
-    or the learner gets it for the next snapshot. So callers of ``freeze`` check ``moves``.
+    While the shadow's buffer is shared, the pool must keep one buffer free, for a copy-on-write of the shadow or
+    for the learner's next snapshot. So callers of ``freeze`` check ``moves`` first.
     """
 
     def __init__(self, pool: BufferPool) -> None:
         self.version = 0
-        self.ready = False  # whether it has the learner's current model
+        self.ready = False  # whether the shadow reflects the learner's current model
         self.revision = 0  # This number changes whenever the content may have changed.
-        self.sequence = 0  # the number of the newest delta
+        self.sequence = 0  # the sequence number of the newest delta
         self._pool = pool
         self._buffer = -1
         # The buffers of the deltas that the last published snapshot doesn't contain.
@@ -110,11 +110,11 @@ class ShadowParameters:
 
     @property
     def moves(self) -> bool:
-        """Whether ``freeze`` needs a free buffer, because it must not write to the current one."""
+        """Whether ``freeze`` needs a free buffer, because it must add deltas and the current buffer is shared."""
         return self.ready and self._missing > 0 and not self._pool.is_exclusive(self._buffer)
 
     def publish(self, buffer: int, version: int, applied_through: int) -> None:
-        """Takes over the buffer of a new snapshot, and releases the deltas that it contains."""
+        """Takes ownership of a new snapshot's buffer, and releases the deltas that the snapshot contains."""
         if applied_through > self.sequence:
             raise ValueError(f"the learner says it applied delta {applied_through}, but only {self.sequence} exist")
         while len(self._deltas) > self.sequence - applied_through:
@@ -128,7 +128,7 @@ class ShadowParameters:
         self.revision += 1
 
     def queue(self, buffer: int) -> int:
-        """Takes over the buffer of a delta, and returns the delta's sequence number."""
+        """Takes ownership of a delta's buffer, and returns the delta's sequence number."""
         self.sequence += 1
         self._deltas.append(buffer)
         self._missing += 1
@@ -136,7 +136,7 @@ class ShadowParameters:
         return self.sequence
 
     def freeze(self) -> int:
-        """Adds the missing deltas; returns a buffer that is read-only until it is released."""
+        """Adds the pending deltas; returns the shadow's buffer, which is read-only until the caller releases it."""
         while self._missing:
             before = self._buffer
             if not self._pool.is_exclusive(before):
@@ -180,7 +180,7 @@ def delta_into(peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | 
 
 
 def checksum(buffer: Vector | bytes) -> int:
-    """Returns the xxh3_64 digest, which detects damage, but not deliberate changes."""
+    """Returns the xxh3_64 digest, which detects corruption, but not tampering."""
     return xxhash.xxh3_64_intdigest(buffer if isinstance(buffer, bytes) else buffer.data)
 
 
@@ -234,7 +234,7 @@ def _block_square_norm(block: Vector) -> float:
 
 
 class Snapshot(NamedTuple):
-    """A frozen shadow. Its holder must release the buffer."""
+    """A read-only reference to the shadow parameters. Its owner must release the buffer."""
 
     buffer: int
     version: int

@@ -1,12 +1,12 @@
 """The staleness limit: how many updates a learner may make without a neighbour's parameters.
 
-This module runs in the learner thread. An update here is whatever raises the model's version. That
-is all optimiser steps of one rollout, or one step of DQN or SAC if ``gossip.max_staleness`` is a
-number. A neighbour is *eligible* if this node may wait for it.
+This module runs in the learner thread. An *update* is the work that raises the model's version: all optimiser steps
+on one rollout, or one optimiser step of DQN or SAC if ``gossip.max_staleness`` is a number. A neighbour is
+*eligible* if this node may wait for it; see ``Membership.may_wait_for``.
 
-Update u+1 may start if u - u_fresh < max_staleness, if there is no eligible neighbour, or if the
-wait has lasted ``max_wait_s``. u_fresh becomes u when the learner applies a delta whose peer
-version is newer than the last one that it applied from that peer.
+Update u+1 may start if u - u_fresh < max_staleness, if there is no eligible neighbour, or if the wait has lasted
+``max_wait_s``. u_fresh becomes u when the learner applies a parameter delta from a newer version of a peer's model
+than any that it has applied from that peer before.
 
 Why every wait ends
 -------------------
@@ -29,8 +29,9 @@ no set of healthy nodes can block one another forever, in any topology. A waits 
 update of its fastest eligible neighbour plus two exchanges. Nothing in an exchange waits for a
 learner, and every state of an exchange has a deadline, so the exchanges do happen.
 
-With shared steps, only nodes with nearly equal versions average. A neighbour that is behind reaches A's
-version without any new steps of A, because the logs have those of that update, or it copies A's state.
+With shared transitions, only nodes with nearly equal versions average. A neighbour that is behind reaches A's
+version without new transitions from A: either the logs already contain the transitions of A's last update, or the
+neighbour loads A's state.
 
 Failed neighbours stop being eligible after a local timeout (``Membership.may_wait_for``), and
 ``max_wait_s`` limits every single wait. A restarted peer may come back with smaller versions, so
@@ -69,7 +70,7 @@ class StalenessLimit:
             del self._applied_versions[rank]
 
     def record_delta(self, rank: int, peer_version: int, updates: int) -> bool:
-        """Records a delta that is applied after ``updates`` updates; returns whether it was new."""
+        """Records a delta that is applied after ``updates`` updates; returns whether ``peer_version`` is new."""
         if peer_version <= self._applied_versions.get(rank, -1):
             return False
         self._applied_versions[rank] = peer_version
@@ -80,7 +81,7 @@ class StalenessLimit:
         return updates - self._fresh_at_update
 
     def ask(self, updates: int, now: float) -> float | None:
-        """Returns None if the next update may start, or else the latest end of the wait.
+        """Returns None if the next update may start, or else the deadline of the wait.
 
         A waiting learner must apply its deltas, and ask again by that time.
         """

@@ -1,15 +1,16 @@
 """The start of a run, and joining it later. This module runs in the proxy thread.
 
-Nodes wait until enough of them are connected. Then the node with the highest version starts the
-run; in a tie, the lowest rank does. That node gives the run its id and its parameters. A new node
-has version 0, so a checkpoint always wins over new parameters. All other nodes join the run, at its
-start as well as later: they copy the parameters and the optimiser state of a node that learns.
+Nodes wait until enough of them are connected. Then the node with the highest version starts the run; in a tie, the
+lowest rank does. That node gives the run its id and its parameters. A new node has version 0, so a checkpoint
+always wins over new parameters. All other nodes join the run, at its start as well as later: they load the
+parameters and the optimiser state of a node that is training, the *donor*.
 
-A node that learns may have to join again. This happens when its parameters have diverged. It also
-happens when two runs have begun at the same time, because some nodes were not connected yet; then
-the younger run joins the older one. Nodes that meet in the run directory have one run id, even if
-they began apart; then a node that has been alone copies a first peer that is ahead. Meanwhile the
-learner continues without waiting for peers. If no peer can send its state, the node keeps its own.
+A training node may have to *rejoin*, that is, replace its state with a peer's. This happens when its parameters
+have diverged. It also happens when two runs have begun at the same time, because some nodes were not connected yet;
+then the younger run joins the older one. Nodes that find each other through the rendezvous share one run id, even
+if they started separately. A node that has trained alone then loads the state of its first peer, if that peer is
+ahead. During a rejoin, the learner continues without waiting for peers. If no peer can send its state, the node
+keeps its own.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ from zpala.gossip.state_transfer import Donor, Joiner
 # A node looks for a running cluster for at least this time, unless all nodes are connected.
 DISCOVER_S = 1.5
 MISSING_SHOWN = 10  # The largest number of node names in one log line.
-# After this many failed transfers, a node that joins again keeps its own state.
+# After this many failed transfers, a rejoining node keeps its own state.
 REJOIN_FAILURES = 3
 RUN_ID_PATTERN = re.compile("[0-9a-f]{16}")
-# A run never joins another one if it is older than this plus ``ClusterSpec.start_limit_s``.
+# Once a node has trained for this time plus ``ClusterSpec.start_limit_s``, it no longer switches to another run.
 YOUNG_S = 30.0
 
 
@@ -71,11 +72,11 @@ class Startup:
         # The run gets this id if this node starts it.
         self._own_run_id = new_run_id if history.resumed is None else history.resumed.run_id
         self._history = history
-        # Two runs may learn of each other only when the node between them has started.
+        # Two runs may discover each other only after a slowly starting node that links them has come up.
         self._young_s = YOUNG_S + start_limit_s
         self._predecessor_noticed = False
-        self._was_alone = True  # Whether this process has never been connected to a peer's learner.
-        # The peer whose state this node copies when it joins again. None means any peer.
+        self._was_alone = True  # Whether this process has never been connected to a training peer.
+        # The donor of the current rejoin. None means any peer.
         self._source: Member | None = None
         self._failures_before = 0  # The count of failed transfers when ``rejoin`` was called.
 
@@ -89,7 +90,7 @@ class Startup:
         return min((end for end in ends if end > now), default=math.inf)
 
     def step(self, now: float) -> None:
-        """Advances this node towards RUNNING, unless the learner is copying a state."""
+        """Advances this node towards RUNNING, unless the learner is loading or capturing a state."""
         self._report_earlier_training()
         if self._joiner.arrived or self._donor.capturing:
             return
@@ -127,7 +128,7 @@ class Startup:
         elif self._has_enough_nodes(len(seen) + 1, now) and leads(node.rank, node.version, seen):
             connected = {node.rank, *(peer.rank for peer in seen)}
             missing = [host for host in self._expected() if host.rank not in connected]
-            # A run may be under way on distant nodes, which the nodes in between have yet to find.
+            # Distant nodes may already be in a run that the nodes in between haven't found yet, so dial them first.
             if undialled := {host.rank for host in missing if host.rank not in node.members}:
                 node.sought |= undialled
                 return
@@ -145,7 +146,7 @@ class Startup:
         node = self._node
         wait_for = self._settings.wait_for
         expected = len(self._expected())
-        if wait_for != "all":  # In a meeting, more nodes may still come.
+        if wait_for != "all":  # With a rendezvous, more nodes may still come.
             expected = max(expected, min(wait_for, len(node.hosts)))
         if connected >= expected:
             return True
@@ -162,9 +163,9 @@ class Startup:
         return [host for host in hosts if hosts.is_present(host.rank)]
 
     def captured(self, version: int, now: float) -> None:
-        """Starts the run, if this node has only waited for its learner to copy the first state."""
+        """Handles a state that the learner has captured: starts the run if this node is still WAITING."""
         if self._node.phase is Phase.REJOINING:
-            self._donor.withdraw()  # The state was requested before this node began to join again.
+            self._donor.withdraw()  # The capture was requested before this node began to rejoin.
         elif self._node.fire(Trigger.RUN_STARTED, now):
             self._node.run_id = self._own_run_id
             self._node.version = version
@@ -203,12 +204,12 @@ class Startup:
             )
 
     def _donors(self) -> list[Member]:
-        """Returns the peers whose state may be copied: those that learn, if there are any."""
+        """Returns the connected peers that can send a state, preferring those that learn."""
         connected = [member for member in self._node.live() if member.established]
         return [member for member in connected if member.learns] or connected
 
     def state_loaded(self, state: StateData, now: float) -> None:
-        """Enters RUNNING with the state that the learner has loaded, and passes that state on."""
+        """Enters RUNNING with the state that the learner has loaded, and serves that state to other joiners."""
         node = self._node
         self._joiner.reset()
         self._donor.hold(state, self._joiner.extra_state, now)
@@ -231,7 +232,10 @@ class Startup:
         self._node.fire(Trigger.STATE_OUTDATED, now)
 
     def _merge(self, now: float) -> None:
-        """Copies the first peer that learns, if it is ahead. Averaging would set that peer back."""
+        """When a lone node first finds training peers, loads the state of the most advanced one if that is ahead.
+
+        Averaging instead would undo some of that peer's progress.
+        """
         node = self._node
         donors = self._donors()
         if not donors or not node.is_learning:
@@ -243,10 +247,11 @@ class Startup:
             self.rejoin(furthest, now)
 
     def yields_to_run(self, run: str, now: float) -> bool:
-        """Joins a peer's run and returns True, if that began slightly before this node's run.
+        """Joins a peer's run and returns True, if the peer's run began slightly before this node's run.
 
-        A node never leaves a run that it has resumed or that is no longer young, and never joins a
-        much older run, which is probably a leftover. ``run`` is the peer's run id in hex digits.
+        A node never leaves a run that it has resumed, or in which it has trained for longer than ``YOUNG_S`` plus
+        ``ClusterSpec.start_limit_s``. It never joins a much older run, which is probably a leftover. ``run`` is the
+        peer's run id in hex digits.
         """
         node = self._node
         young = node.phase is Phase.RUNNING and now - node.since < self._young_s and not self._history.resumed
@@ -261,7 +266,7 @@ class Startup:
         return True
 
     def _join_again(self, now: float) -> None:
-        """Continues to copy a peer's state into this running node, or gives up."""
+        """Advances the state transfer of a rejoin, or gives up."""
         donors = [donor for donor in self._donors() if self._source in (None, donor)]
         failures = self._node.counters["adoption_failures"] - self._failures_before
         if failures < REJOIN_FAILURES and donors:
@@ -271,6 +276,6 @@ class Startup:
             self.stay(now)
 
     def stay(self, now: float) -> None:
-        """Cancels joining again, so that this node keeps its own state."""
+        """Cancels a rejoin, so that this node keeps its own state."""
         if self._node.fire(Trigger.COPY_CANCELLED, now):
             self._joiner.reset()

@@ -1,15 +1,14 @@
-"""State transfer: a node copies the parameters, optimiser state, version and counts of another.
+"""State transfer: a node loads the parameters, optimiser state, version and counts of another.
 
-This module runs in the proxy thread. ``Joiner`` receives a state, and ``Donor`` sends one. The
-state is sent as whole parts, one after the other, each with its checksum. If the state has notes, they
-are the last part. For the others, both ends use the node's state
-parts (arrays f32[numel]):
+This module runs in the proxy thread. ``Joiner`` receives a state, and ``Donor`` sends one. The state is sent part
+by part, each with its checksum. The extra state, if there is any, is the last part. The other parts are vectors,
+for which both sides use the arrays ``TransferBuffers.state_parts`` (f32[numel]):
 
-* The joiner writes the received parts to them. From ``LoadPeerState`` until the learner has installed
-  them, they belong to the learner.
-* On the donor's side, they belong to the learner from ``CaptureState`` to ``StateCaptured``; then
-  transfers read them. A new state is captured only when no transfer is active. A node that has
-  joined can pass on the state that it has received.
+* The joiner writes the received parts to these arrays. From ``LoadPeerState`` until the learner has loaded the
+  state, the learner owns the arrays.
+* On the donor's side, the learner owns the arrays from ``CaptureState`` to ``StateCaptured``; then transfers read
+  them. A new state is captured only when no transfer is active. A node that has joined can serve the state that it
+  has received to other joiners.
 """
 
 from __future__ import annotations
@@ -26,17 +25,17 @@ from zpala.gossip.messages import STEPS_MAX, StateData, StateRequest
 from zpala.gossip.snapshots import Vector, checksum
 
 FRESH_S = 1.0  # The longest time for which a state is reused although the learner has a newer one.
-PAUSE_S = 0.4  # The pause after a failed transfer.
+PAUSE_S = 0.4  # The back-off after a failed transfer.
 
 
 class Joiner:
     """Downloads a peer's state. If the transfer fails, it tries another peer."""
 
     def __init__(self, node: NodeState, parts: Mapping[str, Vector]) -> None:
-        # The header of the last part, while the learner installs a complete state.
+        # The header of the last part, from the end of the transfer until the learner has loaded the state; else None.
         self.arrived: StateData | None = None
-        self.extra_state = b""  # the notes of the last complete state
-        self.give_up_at = math.inf  # the end of the wait for the next part
+        self.extra_state = b""  # the extra state of the last complete transfer
+        self.give_up_at = math.inf  # the deadline for the next part
         self._node = node
         self._parts = list(parts.items())
         self.donor: Member | None = None
@@ -45,7 +44,7 @@ class Joiner:
         self._state_id = 0  # With 0, the joiner accepts any state.
         self._part = 0
         self._search_at = -math.inf  # No donor is chosen before this time.
-        self._request_session = 0  # Within the session of the last request, no message is lost.
+        self._request_session = 0  # The session of the last request. Only a new session can have lost that request.
 
     def reset(self) -> None:
         """Ends any transfer, without telling the donor."""
@@ -54,7 +53,7 @@ class Joiner:
         self.donor = None
 
     def advance(self, donors: Collection[Member], now: float) -> None:
-        """Chooses one of ``donors``, repeats a request after a reconnect, or gives a donor up."""
+        """Chooses one of ``donors``, repeats a request after a reconnect, or abandons a failed donor."""
         donor = self.donor
         if donor is not None:
             if now >= self.give_up_at or self._is_gone(donor, donors):
@@ -66,7 +65,7 @@ class Joiner:
             self._choose(donors, now)
 
     def _is_gone(self, donor: Member, donors: Collection[Member]) -> bool:
-        """Returns whether the donor is lost. After a reset of its connection, it is asked again."""
+        """Returns whether the donor has restarted, died or left ``donors``. A connection reset alone doesn't count."""
         return (
             donor.incarnation != self._donor_incarnation
             or not donor.live
@@ -98,11 +97,12 @@ class Joiner:
         self._node.send(donor, request)
 
     def _age_max_s(self, now: float) -> float:
-        """Returns how long the donor may have held a state that is no longer its current one."""
-        # An older state would undo the updates of a running node. With shared steps, it would be behind at once.
+        """Returns the maximum age of an outdated state that this node accepts from the donor."""
+        # An outdated state would undo the updates of a running node. With shared transitions, the node would
+        # immediately be behind again.
         if self._node.committed or self._node.shares_steps:
             return 0.0
-        # The nodes that have waited for a run get its first state, and a later node gets a later one.
+        # Nodes that waited for the run to start get its initial state. A node that starts later gets a newer one.
         return min(now - self._node.started_at, FRESH_S)
 
     def _fail(self, donor: Member, reason: str, now: float) -> None:
@@ -113,7 +113,7 @@ class Joiner:
         self.reset()
 
     def on_data(self, member: Member, message: StateData, payload: memoryview | None, now: float) -> None:
-        """Checks and stores one part. Then it asks for the next, or tells the learner to adopt."""
+        """Checks and stores one part. Then requests the next part, or tells the learner to load the state."""
         if member is not self.donor:
             return
         # This is the first answer, or the donor no longer has the state that was asked for.
@@ -220,7 +220,7 @@ class Donor:
         self._node.out.learner(CaptureState(state_id=self._state_id))
 
     def on_captured(self, captured: StateCaptured, now: float) -> bool:
-        """Holds the captured state and returns True, if it is the one that was last requested."""
+        """Begins to serve the captured state and returns True, if that state is the last one requested."""
         if not self.capturing or captured.state_id != self._state_id:
             return False
         self.capturing = False
@@ -228,7 +228,7 @@ class Donor:
         return True
 
     def hold(self, state: StateCaptured | StateData, extra_state: bytes, now: float) -> None:
-        """Begins to send the state that is now in ``arrays``."""
+        """Begins to serve the state that is now in ``arrays``, and sends its first part to the waiting peers."""
         self._state_id += 1
         self._held = state
         self._held_since = now

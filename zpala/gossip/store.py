@@ -1,7 +1,8 @@
-"""The one place in a node's memory that has the steps of all logs of experience.
+"""The ring buffer in which a node stores the transitions of all experience logs.
 
-The proxy adds the steps of peers, and passes any on. The learner adds its own and those from the disk, and its replay
-buffer samples from here. The bytes of a step mean nothing in this module.
+The proxy adds the transitions of peers, and serves any transition to other peers. The learner adds its own
+transitions and those from disk, and its replay buffer samples from the store. This module treats a transition as
+opaque bytes.
 """
 
 from __future__ import annotations
@@ -17,37 +18,38 @@ from numpy.typing import NDArray
 from zpala.gossip.events import Chunk
 from zpala.gossip.messages import STEPS_MAX, LogId
 
-INDEX_BYTES = 20  # A step has two entries in its log's index, and dropped ones stay there for a while.
+INDEX_BYTES = 20  # Index memory per transition: two int64 entries, plus a margin for evicted ones not yet pruned.
 
 
 @dataclass(slots=True)
 class _Index:
-    """The position in the log and the serial number of each held step of one log, both ascending."""
+    """The log offset and the serial number of each stored transition of one log, both ascending."""
 
     positions: array[int] = field(default_factory=lambda: array("q"))
     serials: array[int] = field(default_factory=lambda: array("q"))
 
 
 class StepStore:
-    """Holds the last ``capacity`` steps that have arrived, each of ``step_bytes`` bytes.
+    """A ring buffer of the last ``capacity`` transitions that have arrived, each of ``step_bytes`` bytes.
 
-    Steps get *serial numbers* in the order of their arrival. Two threads need a reentrant ``lock``.
+    Transitions get *serial numbers* in the order of their arrival. If two threads use the store, pass a reentrant
+    ``lock``.
     """
 
     def __init__(self, step_bytes: int, capacity: int, lock: AbstractContextManager[object] | None = None) -> None:
         self.step_bytes = step_bytes
         self.capacity = capacity
         self.lock = lock or nullcontext()
-        self.count = 0  # the serial number of the next step
-        self.total = 0  # the sum of the lengths of all logs
-        # Step n is in row n % capacity. The system gives memory only to the rows that are written.
+        self.count = 0  # the serial number of the next transition
+        self.total = 0  # the sum of the high-water marks of all logs
+        # Serial number n is in row n % capacity. The operating system allocates a row's memory at the first write.
         self.rows = np.empty((capacity, step_bytes), np.uint8)
         self._lengths: dict[LogId, int] = {}
         self._indices: dict[LogId, _Index] = {}
         self._pruned_at = 0
 
     def length(self, log: LogId) -> int:
-        """Returns the position after the last step of ``log`` that has ever been held."""
+        """Returns the high-water mark of ``log``: the offset after its last transition that was ever stored."""
         return self._lengths.get(log, 0)
 
     def lengths(self) -> dict[LogId, int]:
@@ -55,7 +57,7 @@ class StepStore:
             return dict(self._lengths)
 
     def add(self, chunk: Chunk) -> range:
-        """Holds the steps of ``chunk`` that lengthen its log, and returns their serial numbers."""
+        """Stores the transitions of ``chunk`` beyond its log's high-water mark, and returns their serial numbers."""
         steps = np.frombuffer(chunk.data, np.uint8).reshape(-1, self.step_bytes)
         stop = chunk.first + len(steps)
         with self.lock:
@@ -76,9 +78,11 @@ class StepStore:
             return serials
 
     def read(self, log: LogId, first: int, bytes_max: int) -> tuple[Chunk, NDArray[np.int64]]:
-        """Copies consecutive steps, from the first held one at or after ``first``, with their serial numbers.
+        """Returns a copy of consecutive transitions of ``log``, and their serial numbers.
 
-        The piece has at most ``bytes_max`` bytes, or one step. Without such a step, it is empty and at the log's end.
+        The chunk begins at the first stored transition whose offset is at least ``first``. It has at most
+        ``bytes_max`` bytes, or one transition. If there is no such transition, the chunk is empty and begins at the
+        log's end.
         """
         with self.lock:
             index = self._indices.get(log, _Index())
@@ -86,7 +90,7 @@ class StepStore:
             start = max(bisect_left(positions, first), bisect_left(index.serials, self.count - self.capacity))
             stop = min(len(positions), start + max(1, bytes_max // self.step_bytes))
             first = positions[start] if start < stop else max(first, self.length(log))
-            # The difference between a position and its place in the index grows at each gap in the log.
+            # Stop at the first gap in the log: there, the difference between an offset and its index grows.
             count = bisect_right(range(start, stop), first - start, key=lambda place: positions[place] - place)
             serials = np.array(index.serials[start : start + count], np.int64)
             return Chunk(log, first, self.rows[serials % self.capacity].tobytes()), serials

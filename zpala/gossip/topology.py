@@ -1,4 +1,4 @@
-"""The graph of nodes that average with each other, and the rule that bridges over missing nodes."""
+"""The graph of nodes that average with each other, and the rule that repairs it while nodes are missing."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Topology:
         return hops
 
     def repair_peers(self, rank: int, live: Set[int]) -> tuple[set[int], set[int]]:
-        """Returns the neighbours of ``rank`` among the ``live`` nodes, and the missing nodes that decided this.
+        """Returns the neighbours of ``rank`` among the ``live`` nodes, and the missing nodes that affect this result.
 
         The nearest live node takes over the edges of a missing node; in a tie, the lowest rank does.
         This contracts edges of the graph. So the live nodes stay connected, no path gets longer, the

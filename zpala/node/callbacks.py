@@ -36,7 +36,7 @@ _parse_arguments = TypeAdapter(dict[str, AttributeOverride]).validate_json
 
 
 class _Metrics(dict[str, Any]):
-    """A row of metrics that returns nan for a missing name, and warns once of a likely typo."""
+    """A row of metrics that returns nan for a missing name, and warns once about a likely typo."""
 
     asked: ClassVar[set[str]] = set()
 
@@ -73,7 +73,7 @@ def find_callback(text: str) -> Callable[[], Any]:
 class Callbacks:
     """Creates and calls the user's callbacks on one node, and serves their requests to the run.
 
-    It is the ``TrainingRun`` of ``zpala/callback.py``. A callback's exception becomes an ``Error``.
+    This class implements ``TrainingRun`` of ``zpala/callback.py``. A callback's exception becomes an ``Error``.
     """
 
     def __init__(self, calls: Sequence[str]) -> None:
@@ -82,7 +82,7 @@ class Callbacks:
         self.started = False
         self.stopped = False
         self.logged: dict[str, float] = {}
-        self.state: dict[str, list[Any]] = {}  # by class name, one for each callback of the class
+        self.state: dict[str, list[Any]] = {}  # by class name: one saved state per callback of that class
         self._args = "{}"  # the environments' arguments, as JSON like ``EnvArgsUpdate.args``
         self._connection: Connection
         self._set_args: Callable[[Arguments], None]
@@ -111,18 +111,18 @@ class Callbacks:
             self._callbacks.append((callback, file_label(text)))
 
     def connect(self, connection: Connection, set_args: Callable[[Arguments], None]) -> None:
-        """Connects the callbacks to the peers and to ``Pool.set_args``, before ``start``."""
+        """Connects the callbacks to the peers and to ``Pool.set_args``. Call it before ``start``."""
         self._connection = connection
         self._set_args = set_args
 
     @property
     def arguments(self) -> Arguments:
-        """The attributes that callbacks have set, for a new pool."""
+        """The environment attributes that callbacks have set, which a new pool must apply."""
         return _parse_arguments(self._args)
 
     def resume_decision(self, decision: EnvArgsUpdate) -> EnvArgsUpdate:
-        """Takes the environments' arguments from a checkpoint, and returns the decision that now holds."""
-        # Only callbacks set these arguments. Without this condition, a run that needs no trust could pass some.
+        """Restores the environments' arguments from a checkpoint, and returns the update that is now in effect."""
+        # Only callbacks set these arguments. Without this check, an untrusted checkpoint could inject some.
         if not self._callbacks:
             return EnvArgsUpdate()
         self._args = decision.args
@@ -176,7 +176,7 @@ class Callbacks:
     def _apply_newest_args(self) -> None:
         """Gives the environments the newest attributes that any node's callbacks have set."""
         args = self._connection.decision.args
-        # Nodes agree on their callbacks, so only a peer that lies sends these to a node with none.
+        # Callbacks are in the configuration fingerprint, so only a malicious peer sends arguments to a node with none.
         if args == self._args or not self._callbacks:
             return
         try:
@@ -196,7 +196,7 @@ class Callbacks:
         return {name: argument.value for name, argument in _parse_arguments(self._args).items()}
 
     def set_env_args(self, args: Mapping[str, Any]) -> None:
-        """Sets attributes on the environments of all nodes, if this is the node that decides."""
+        """Sets attributes on the environments of all nodes. Only the deciding node's call has an effect."""
         arguments = _parse_arguments(self._args)
         for name, value in args.items():
             calls = arguments[name].calls if name in arguments else 0

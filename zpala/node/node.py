@@ -88,10 +88,10 @@ def run_node(
 ) -> int:
     """Runs one node to the end of the run, and returns its exit status.
 
-    It logs every error but ``RunDirectoryError``, which it raises.
+    Every error is logged, except ``RunDirectoryError``, which is raised.
 
-    ``watch`` measures the node: it gets the totals before every wait for the environments, and may
-    raise ``StopTraining``. The node then prints nothing on stdout, and writes no final checkpoint.
+    ``watch`` is a hook for benchmarks: it gets the totals before every wait for the environments, and may raise
+    ``StopTraining``. With ``watch``, the node prints nothing on stdout, and writes no final checkpoint.
     """
     with (
         Console(followed=FOLLOWED_VARIABLE in os.environ, quiet=watch is not None) as console,
@@ -135,7 +135,7 @@ class Node:
         self._open_log(stack)
         self._load_state()
         self._start_collecting()
-        if self._rendezvous_client is not None:  # Much may have changed while the simulators started.
+        if self._rendezvous_client is not None:  # The run may have advanced while the environments started.
             self._continue_rendezvous(self._rendezvous_client)
         self._build_loop()
         self._prepare_results(stack)
@@ -168,7 +168,7 @@ class Node:
 
         # The stack runs these steps in reverse order when the node ends.
         stack.callback(shutdown.end_within)
-        # The simulators and the upload have their own timeouts, so they close before this one.
+        # The environments and the upload have their own timeouts, so they close before the exit timer starts.
         stack.callback(self._stop_environments)
         if self._config.run.wandb is not None:
             stack.callback(WandbUpload(directory.path, self._config.run.wandb).close)
@@ -176,7 +176,7 @@ class Node:
         stack.callback(setup.algorithm.executor.close)
 
     def _open_log(self, stack: ExitStack) -> None:
-        """Chooses the way to learn together, and opens the log of experience."""
+        """Chooses the strategy, and opens the experience log."""
         setup = self._setup
         self._log = open_log(
             setup.run_config,
@@ -197,7 +197,7 @@ class Node:
         self._progress = self._strategy.progress
 
     def _load_state(self) -> None:
-        """Gathers the training state, and loads this node's checkpoint or the weights of ``run.init_from``."""
+        """Assembles the training state, and loads this node's checkpoint or the weights of ``run.init_from``."""
         setup = self._setup
         run = self._config.run
         measures = [target.measure for target in run.targets]
@@ -234,7 +234,7 @@ class Node:
             algorithm.network.inputs.start(observations.to(algorithm.device))
 
     def _continue_rendezvous(self, rendezvous_client: ThreadedRendezvousClient) -> None:
-        """Loads the furthest checkpoint of any node, in case this one finds no live peer."""
+        """Loads the checkpoint of any node with the most env_steps, in case this node finds no live peer."""
         setup = self._setup
         rendezvous_client.await_checkpoints(self._check)
         if (furthest := furthest_checkpoint(setup.run, setup.earlier)) is not None:
@@ -245,7 +245,7 @@ class Node:
         self._hosts = rendezvous_client.hosts()
 
     def _skip_to(self, cluster_env_steps: int) -> None:
-        """Tells the report that another node's model, at ``cluster_env_steps``, has replaced the checkpoint's."""
+        """Tells the metrics that another node's model, at ``cluster_env_steps``, has replaced the checkpoint's."""
         if (earlier := self._setup.earlier) is not None:
             self.report.skip(cluster_env_steps - earlier.summary.cluster_env_steps)
 
@@ -289,7 +289,7 @@ class Node:
         )
 
     def _build_connection(self) -> Connection:
-        """Creates the link that averages the model with the peers. It doesn't open it yet."""
+        """Creates, but doesn't open, the connection that averages the model with the peers."""
         setup = self._setup
         config = self._config
         model = NodeModel(self._state)
@@ -327,8 +327,9 @@ class Node:
             raise Interrupted
 
     def _obey_stop_file(self) -> None:
-        """Lets ``zpala stop`` reach the node while its port is silent. In a meeting, ``ThreadedRendezvousClient`` does
-        so.
+        """Watches for the file of ``zpala stop``, which reaches the node while its port doesn't answer.
+
+        With a rendezvous, ``ThreadedRendezvousClient`` watches for stop requests instead.
         """
         if self._rendezvous_client is None:
             self._shutdown.stop_file = self._directory.path / STOP_REQUEST
@@ -341,7 +342,7 @@ class Node:
         settings = self._config.environment
         rank = setup.claim.rank
         start = self._strategy.log.number if self._has_started_before else 0
-        if start:  # A simulator may ignore its seed.
+        if start:  # An environment may ignore its seed.
             reseed(setup.algorithm, start)
         seeds = environment_seeds(self._config.run.seed, rank, settings.num_envs, start)
         seed_process(seeds[0])
@@ -361,11 +362,11 @@ class Node:
         instances = numbered_instances(BLOCK * rank, len(seeds), self._directory.instances_path)
         self._pool = self._simulators.pool = Pool(settings, instances, seeds, options)
         self._pool.start(self._callbacks.arguments)
-        restore_loggers()  # Many simulators start in their first reset, and configure logging.
+        restore_loggers()  # Many environments start in their first reset, and configure logging.
         return self._collector.attach(self._pool)
 
     def _restart_environments(self) -> None:
-        """Restarts the environments with new seeds and a new log, before their first step."""
+        """Restarts the environments with new seeds and a new experience log, before their first step."""
         if not self._pool.close():
             raise EnvironmentFailed("an environment did not stop for its restart")
         self._strategy.log = new_log_id(self._setup.claim.rank)
@@ -387,14 +388,14 @@ class Node:
         reason: EndReason | None = None
         failure: Exception | None = None
         try:
-            with waiting_for("the log of experience to be read"):  # The proxy then needn't fetch these steps.
+            with waiting_for("the log of experience to be read"):  # The proxy then needn't fetch them from peers.
                 read_earlier_steps(self._log, self._config, self._directory.path, self._setup.manifest.task)
             with connection, ExitStack() as stack:
                 if rendezvous_client is not None:
                     rendezvous_client.connect(connection.proxy)
                     stack.callback(rendezvous_client.connect, None)
                 self._join()
-                # A finished run makes no update when it resumes, but may lack its verdict.
+                # A finished run makes no update when it resumes, but its comparison with the controller may be due.
                 self._evaluations.updated(self._progress.cluster_env_steps, connection.view.first)
                 reason = self._learner.train(self._after_update)
                 if rendezvous_client is not None:
@@ -426,7 +427,7 @@ class Node:
         return EndReason.SIGNAL if shutdown.signal else EndReason.MEMORY
 
     def _join(self) -> None:
-        """Waits for the start of the run, or copies the state of one that has begun."""
+        """Waits for the run to start, or loads a peer's state if the run has already started."""
         setup = self._setup
         connection = self._connection
         timeout_s = self._gossip.start_timeout_s
@@ -449,7 +450,7 @@ class Node:
             self._skip_to(self._progress.cluster_env_steps)
             if setup.initial is not None and connection.version > self._run.history.version:
                 text = "the run has begun earlier, so its parameters replace those of %s, which only its start can use"
-                # In a meeting, most nodes join late.
+                # With a rendezvous, most nodes join late.
                 _log.log(
                     logging.WARNING if self._rendezvous_client is None else logging.INFO,
                     text,
@@ -467,7 +468,7 @@ class Node:
             self._announced = self._saver.last
             self._callbacks.call("on_checkpoint", self._announced)
         self._evaluations.updated(self._progress.cluster_env_steps, self._connection.view.first)
-        # A row holds one evaluation, so results would queue up if rows were less frequent.
+        # A row of metrics has room for one evaluation, so results would queue up if rows were less frequent.
         if self._evaluations.has_result:
             self.report.request_row()
         if self._evaluations.out_of_patience:
@@ -478,14 +479,14 @@ class Node:
         return self._callbacks.stopped
 
     def _report_work(self) -> None:
-        """Logs a row if one is due, and records that the learner is still training."""
+        """Logs a row of metrics if one is due, and reports progress to the rendezvous and the liveness probe."""
         self._rows.write_if_due()
         if self._rendezvous_client is not None:
             self._rendezvous_client.env_steps = self._progress.env_steps + self._progress.open_env_steps
             self._rendezvous_client.cluster_env_steps = self._progress.cluster_env_steps + self._log.saved_new_steps
         self._setup.probe.working()
         run = self._connection.run_counts
-        if run is not None and run.run_id != self._run_id:  # ``zpala stop RUN`` names it.
+        if run is not None and run.run_id != self._run_id:  # ``zpala stop RUN`` needs the run's id.
             self._run_id = run.run_id
             self._directory.record(run=run.run_id.hex())
 
@@ -515,8 +516,8 @@ class Node:
         for episode in self.report.take_episodes():
             self._call_back(self._callbacks.call, "on_episode", episode)
         self._call_back(self._callbacks.keep_state)
-        # Before its first update, a node has nothing to save, unless its log has steps for that
-        # update, or it has copied the updates of peers.
+        # Before its first update, a node has nothing to save, unless its log has transitions for that update, or it has
+        # loaded a peer's state.
         if self._progress.updates or self._progress.env_steps or self._log.saved_new_steps:
             saver.finish(reason)
             if not saver.failed:
@@ -531,7 +532,7 @@ class Node:
             self._evaluations.finish(self._progress.cluster_env_steps, self._setup.interrupted)
             self._rows.write_last_evaluations()
         if saver.failed and shutdown.exit_code in FINISHED_CODES:
-            # Without the checkpoint, a script must not take the run for complete.
+            # Without the checkpoint, a script must not treat the run as complete.
             shutdown.exit_code = int(ExitCode.UNEXPECTED)
         self._directory.record(reason=reason, checkpoint=saver.last)
         self._console.result(self._name, self._evaluations.describe_result(), self._rows.newest)
@@ -540,7 +541,7 @@ class Node:
             self._console.absent_peers(self._name, self._connection.protocol.hosts, self._connection.view)
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:
-        """Runs the user's callbacks at the end of training, if it has ever started.
+        """Runs the user's callbacks at the end of training, unless training never started.
 
         An ``Error`` only changes the exit status, so that the last checkpoint is still written.
         """
@@ -553,10 +554,10 @@ class Node:
 
 
 def _gossip_settings(setup: Setup) -> GossipSettings:
-    """Returns the ``[gossip]`` settings, with a longer wait at the start if only peers can resume.
+    """Returns the ``[gossip]`` settings, with a longer start timeout if only other nodes have checkpoints.
 
-    If this node started a new run while their simulators start, they could not join it. In a
-    meeting, it can resume any node's checkpoint.
+    If this node started a new run while their environments are starting, those nodes could not join it. With a
+    rendezvous, the timeout stays, because this node can resume from any node's checkpoint.
     """
     gossip = setup.config.gossip
     if setup.peers.rendezvous_client is not None or setup.earlier or not all_checkpoints(setup.run):
@@ -566,9 +567,9 @@ def _gossip_settings(setup: Setup) -> GossipSettings:
 
 
 def _terminate(listener: int) -> None:
-    """Sends SIGTERM to this process, and keeps the descriptor ``listener`` open until its end.
+    """Sends SIGTERM to this process, and keeps the descriptor ``listener`` open until the process exits.
 
-    ``zpala stop`` takes the closed port as the sign of the end.
+    ``zpala stop`` concludes from the closed port that the node has exited.
     """
     os.dup(listener)
     os.kill(os.getpid(), signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""How a node ends: signals, exit statuses, error messages, and a timeout for the end itself."""
+"""Shuts a node down: signals, exit statuses, error messages, and a timeout for the shutdown itself."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_afte
 
 PREPARATION_LIMIT_S = 3.0
 EXIT_LIMIT_S = 6.0
-STOP_FILE_S = 0.5  # time between two looks for the file of ``zpala stop``
+STOP_FILE_S = 0.5  # interval between two checks for the file of ``zpala stop``
 
 _log = logging.getLogger(__name__)
 
@@ -29,11 +29,11 @@ _log = logging.getLogger(__name__)
 class ShutdownHandler:
     """Handles the signals of a node, and logs the exception that ends it.
 
-    Use it as a context manager around the life of a node, in the main thread.
+    Use it as a context manager around the node's whole lifetime, in the main thread.
 
-    SIGINT, SIGTERM, SIGUSR1 and, unless nohup ignores it, SIGHUP set ``signal``, which every wait
-    polls. A second Ctrl-C ends the process at once, unless it comes within ``SAME_SIGNAL_S``. Other
-    signals may be repeated, because schedulers repeat them while the checkpoint is written.
+    SIGINT, SIGTERM, SIGUSR1 and, unless nohup ignores it, SIGHUP set ``signal``, which every wait polls. A second
+    Ctrl-C ends the process at once, unless it comes within ``SAME_SIGNAL_S``. Repeats of the other signals are ignored,
+    because schedulers send them again while the checkpoint is written.
     """
 
     def __init__(self) -> None:

@@ -27,7 +27,8 @@ def start_node(
 ) -> int:
     """Runs ``zpala node``: trains as one node of a run until it ends, and returns the exit status.
 
-    ``peers`` is a hosts file. With ``dir:PATH`` or ``slurm:``, the nodes meet in the run directory.
+    ``peers`` is a hosts file. With ``dir:PATH`` or ``slurm:``, the nodes find each other through a rendezvous in the
+    run directory.
     """
     end_on_signals()
     check_wandb(config)
@@ -51,7 +52,7 @@ def start_node(
 
 
 def _heartbeat_loop(config: Config, run: Path, resume: ResumeMode, environ: Mapping[str, str]) -> int:
-    """Runs a node that meets the others in the directory ``run``, and returns its exit status."""
+    """Runs a node that finds its peers through the rendezvous in ``run``, and returns its exit status."""
     if resume is ResumeMode.NEVER:
         raise ConfigError(
             f"--resume {resume}: a node continues the run in {run} if there is one, and else "
@@ -85,9 +86,9 @@ def _refuse_other_seed(config: Config, run: Path) -> None:
 
 
 def _preload_workers(config: Config) -> None:
-    """Lets the fork server import PyTorch for the trial while this process imports it, too."""
+    """Starts the fork server for the preflight check, so that it imports PyTorch in parallel with this process."""
     is_user_code = ":" in config.environment.id
-    # A launcher has made the trial, unless the node runs frozen code.
+    # A launcher has already run the preflight check, unless the node runs from a code snapshot.
     has_preflight = FOLLOWED_VARIABLE in os.environ and FROZEN_VARIABLE not in os.environ
     if is_user_code and config.environment.workers != 0 and not has_preflight:
         start_fork_server("zpala.environments.stepping.worker")

@@ -38,7 +38,7 @@ class PolicyStep(NamedTuple):
 
 
 def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
-    """Gives each simulator its own worker, unless they have shared a process in training."""
+    """Returns settings with one worker process per environment instance, unless instances shared one in training."""
     was_alone = settings.num_envs == 1 and not is_vector(settings) and not is_shipped(settings)
     if settings.worker_count or was_alone:
         return settings.model_copy(update={"workers": EVALUATION_MAX})
@@ -55,7 +55,7 @@ def playing_pool(
         Pool(isolated(settings), instances, seeds, replace(options, frozen=True)) as pool,
     ):
         pool.start()
-        # A simulator that joined late would make the results depend on timing.
+        # An environment instance that joined late would make the results depend on timing.
         retry_states = [retry_state for group in pool.groups for retry_state in group.retry_states]
         while not all(
             retry_state.is_up or retry_state.failures or retry_state.attempts > 1 for retry_state in retry_states
@@ -66,8 +66,8 @@ def playing_pool(
 
 @contextmanager
 def recording_pool(settings: EnvironmentConfig, seed: int, options: PoolOptions) -> Iterator[Pool]:
-    """Yields a ``playing_pool`` with one simulator, whose first reset gets ``seed``."""
-    count = settings.num_envs if takes_num_envs(settings.id) else 1  # The user's factory may have only one size.
+    """Yields a ``playing_pool`` for recording one environment instance, whose first reset gets ``seed``."""
+    count = settings.num_envs if takes_num_envs(settings.id) else 1  # A vector factory may support only one size.
     with (
         temporary_instances(count, evaluation=True) as instances,
         playing_pool(settings, instances, [seed] * count, options) as pool,
@@ -76,9 +76,9 @@ def recording_pool(settings: EnvironmentConfig, seed: int, options: PoolOptions)
 
 
 def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iterator[PolicyStep]:
-    """Lets ``agent`` play without end, and yields before every step.
+    """Steps ``pool`` with the actions of ``agent`` indefinitely, and yields before every step.
 
-    ``sampler`` is the random generator for actions. With None, the agent takes its best action.
+    ``sampler`` is the random generator for actions. With None, the agent acts greedily.
     """
     row = pool.row
     episode_starts = np.ones(len(row.valid), np.bool_)
@@ -93,7 +93,7 @@ def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iter
 
 
 def controller_turns(pool: Pool) -> Iterator[PolicyStep]:
-    """Lets the controller whose actions come with the observations play without end, and yields before every step."""
+    """Steps ``pool`` with the controller's actions indefinitely, and yields before every step."""
     ended: list[Episode] = []
     while True:
         actions = pool.format.spec.controller_actions(pool.row.next_observation)
@@ -102,7 +102,7 @@ def controller_turns(pool: Pool) -> Iterator[PolicyStep]:
 
 
 def compare_with_training(config: Config, spec: EnvironmentSpec, manifest: Manifest) -> None:
-    """Warns of changes since the training of ``manifest``, and raises if the model can't work."""
+    """Warns of differences from the training run's ``manifest``, and raises if the observations don't fit the model."""
     current_manifest = make_manifest(config, spec)
     check_observation_parts(manifest, current_manifest, "the model")
     warn_of_changes(manifest, current_manifest, "the model")

@@ -26,8 +26,8 @@ _REPETITION_SETTINGS = ("run.seed", "run.target", "run.target_return")
 
 
 def game_name(settings: EnvironmentConfig) -> str:
-    """Returns the ROM's name with any other mode and difficulty, or for other environments the id without folders."""
-    # Resolving another name could import the user's code.
+    """Returns an Atari ROM's name with any non-default mode and difficulty, or another environment's label."""
+    # Resolving a non-Atari id could import the user's code.
     game = resolve(settings.id) if is_atari(settings.id) else None
     if not isinstance(game, AtariGame):
         return settings.label
@@ -36,12 +36,12 @@ def game_name(settings: EnvironmentConfig) -> str:
 
 
 def protocol_of(settings: EnvironmentConfig) -> str:
-    """Returns the protocol of an Atari game, or "" for another environment."""
+    """Returns the protocol of an Atari game, such as sticky actions, or "" for another environment."""
     return atari_protocol(settings) if is_atari(settings.id) else ""
 
 
 def recorded_environment(manifest: Manifest) -> EnvironmentConfig:
-    """Returns the settings for ``game_name`` and ``protocol_of``, without loading code that the record names."""
+    """Returns the settings for ``game_name`` and ``protocol_of``, without loading code that the manifest names."""
     settings = manifest.settings
     return EnvironmentConfig.model_construct(
         id=str(settings.get("environment.id")),
@@ -52,7 +52,10 @@ def recorded_environment(manifest: Manifest) -> EnvironmentConfig:
 
 
 def experiment_of(manifest: Manifest) -> dict[str, object]:
-    """Returns the settings that make an experiment. In place of an Atari game's id and spaces, it has the protocol."""
+    """Returns the settings that identify an experiment.
+
+    For Atari, the protocol replaces the game's id, arguments and spaces, so that all games share one experiment.
+    """
     settings = {name: value for name, value in manifest.learning().items() if name not in _REPETITION_SETTINGS}
     protocol = protocol_of(recorded_environment(manifest))
     if not protocol:
@@ -62,7 +65,7 @@ def experiment_of(manifest: Manifest) -> dict[str, object]:
 
 
 def human_normalized(game: str, score: float) -> float | None:
-    """Returns (score - random) / (human - random) for a ``game_name``, or None if the human has not played it."""
+    """Returns (score - random) / (human - random) for a ``game_name``, or None if it has no reference scores."""
     if game not in reference_scores():
         return None
     random, human = reference_scores()[game]
@@ -77,7 +80,7 @@ def reference_scores() -> Mapping[str, tuple[float, float]]:
 
 
 def summarize(returns: Mapping[str, float]) -> dict[str, float]:
-    """Returns the "median" of the human-normalised ``returns`` by game, and "Atari-5" if its five games are there.
+    """Returns the "median" of the human-normalised ``returns`` by game, and "Atari-5" if its five games are present.
 
     Atari-5 estimates the median of all 57 games. In percent, it is 10^s - 1, where s is the weighted
     sum of log10(1 + max(0, human-normalised score in percent)). Here, 1 stands for 100 %.

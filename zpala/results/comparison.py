@@ -1,4 +1,4 @@
-"""Compares an agent with the controller, from the returns of the same episodes."""
+"""Compares an agent with the controller, by the paired returns of episodes with the same seeds."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ _VERDICTS: dict[float, Literal["better", "worse", "not distinguishable"]] = {
 class Comparison:
     """The paired difference between the returns of an agent and of the controller.
 
-    A crashed episode counts as the worst episode of both, so that crashes help neither. One that crashes in all
-    episodes is worse.
+    A crashed episode gets the lowest return of all episodes, so that crashes benefit neither side. If only one side
+    crashes in all its episodes, the verdict is against that side.
 
     Attributes:
         verdict: "better" or "worse" if the interval excludes 0, and otherwise "not distinguishable".
         agent: The agent's mean return.
         controller: The controller's mean return.
         interval: The 95 % confidence interval of ``agent - controller``, by Student's t. It is None for a
-            single pair, and for a deterministic simulator, in which all episodes are the same.
+            single pair, and for a deterministic environment, in which all episodes are the same.
         pairs: The number of differences.
         unit: "episodes", or "seeds" if each difference is the mean of one run. The interval then includes the
             variation between the seeds, and that between the episodes.
@@ -97,7 +97,8 @@ class Comparison:
             and self.interval
             and self.agent > self.controller
         ):
-            # The interval shrinks with the root of the episodes. Twice the bare number decides in four of five trials.
+            # The interval shrinks with the square root of the number of episodes. Twice the number at which it would
+            # just exclude 0 gives a statistical power of about 80 %.
             margin = (self.interval[1] - self.interval[0]) / 2
             episodes = 10 * math.ceil(2 * self.pairs * (margin / (self.agent - self.controller)) ** 2 / 10)
             if episodes <= ADVISED_EPISODES_MAX:
@@ -113,7 +114,7 @@ def _rounded(value: float, digits: int, sign: str = "") -> str:
 
 
 def compare(agents: Sequence[Sequence[Outcome]], controller: Sequence[Outcome]) -> Comparison:
-    """Compares the episodes of one agent, or of the agents of several seeds, with the controller's in their order."""
+    """Compares the episodes of one agent, or of one agent per seed, with the controller's, paired by index."""
     returns, crashed, lengths = (
         np.array([[outcome[name] for outcome in outcomes] for outcomes in (controller, *agents)], dtype)
         for name, dtype in (("return", float), ("crashed", bool), ("length", int))
@@ -122,7 +123,7 @@ def compare(agents: Sequence[Sequence[Outcome]], controller: Sequence[Outcome]) 
     are_seeds = len(agents) > 1
     differences = returns[1:] - returns[0]
     mean = float(differences.mean())
-    # All seeds play the same episodes, so the luck of these doesn't show in the variation between the seeds.
+    # All seeds play the same episodes, so the variance between seeds doesn't include the variance between episodes.
     samples = [means for means in (differences.mean(axis=0), differences.mean(axis=1)) if len(means) > 1]
     margin = ROUNDING * float(np.abs(returns).max()) if samples else math.inf
     interval = None
@@ -131,7 +132,7 @@ def compare(agents: Sequence[Sequence[Outcome]], controller: Sequence[Outcome]) 
         margin += math.hypot(*errors)
         interval = (mean - margin, mean + margin)
     lead = math.copysign(1.0, mean) if abs(mean) > margin else 0.0
-    if samples and crashed[0].all() != crashed[1:].all():  # The worst episode may be one of those that haven't crashed.
+    if samples and crashed[0].all() != crashed[1:].all():  # The crashes' imputed return may tie with the other side.
         lead = 1.0 if crashed[0].all() else -1.0
     agent, worst = np.unravel_index(differences.argmin(), differences.shape)
     seed = None if are_seeds else agents[0][worst].get("seed")
@@ -151,7 +152,7 @@ def compare(agents: Sequence[Sequence[Outcome]], controller: Sequence[Outcome]) 
 
 
 def t_quantile(degrees: int) -> float:
-    """Returns the t that Student's distribution exceeds in size with the probability 1 - ``CONFIDENCE``.
+    """Returns the two-sided critical value of Student's t distribution at the level ``CONFIDENCE``.
 
     With t = sqrt(degrees) tan(x), the density of x is proportional to cos(x)^(degrees - 1).
     """

@@ -29,7 +29,7 @@ NODE_RETURN = "charts/episodic_return"
 CLUSTER_RETURN = "charts/cluster_return"
 CRASHED = "charts/crashed_share"
 SPS = "sps"  # env_steps per second since the curve's previous point
-# A CSV file begins with the columns of names and of numbers. Each of the latter has its metric.
+# A CSV file begins with the name columns, followed by the numeric columns. Each numeric column maps to a metric.
 NAME_COLUMNS = ("label", "run", "node")
 NUMBER_COLUMNS = {
     "time_s": "time_s",
@@ -40,7 +40,7 @@ NUMBER_COLUMNS = {
     "cluster_return": CLUSTER_RETURN,
     "sps": SPS,
 }
-# A CSV file of several games has these columns of names, too.
+# A CSV file of several games also has these name columns.
 GAME_COLUMNS = ("game", "protocol")
 
 Vector = NDArray[np.float64]
@@ -78,28 +78,31 @@ class Curve:
         logged_at = self.metric("cluster_env_steps")
         if not metric.startswith(EVAL):
             return logged_at
-        # The result of an evaluation is logged later than its model was taken.
+        # An evaluation is logged some time after its model snapshot was taken, so use the snapshot's env_steps.
         evaluated_at = self.metric(EVAL_ENV_STEPS)
         return np.where(np.isnan(evaluated_at), logged_at, evaluated_at)
 
 
 @dataclass(frozen=True, slots=True)
 class RunCurves:
-    """The learning curves of all nodes of one run. A CSV file has only the first three fields, and may name games."""
+    """The learning curves of all nodes of one run.
+
+    A run from a CSV file has only ``label``, ``name`` and ``curves``, and possibly ``game`` and ``protocol``.
+    """
 
     label: str  # Runs with the same label repeat one experiment, and share a line.
     name: str
     curves: tuple[Curve, ...]
     facts: tuple[str, ...] = ()  # the parts of the plot's title
-    settings: Mapping[str, Any] = field(default_factory=dict)  # those that make an experiment
+    settings: Mapping[str, Any] = field(default_factory=dict)  # the settings that identify the experiment
     hosts_text: str = ""  # empty unless hosts.txt lists nodes
     seed: int | None = None
-    game: str = ""  # the ``game_name``, also of other environments than Atari's
-    protocol: str = ""  # that of an Atari game
+    game: str = ""  # the result of ``game_name``, which non-Atari environments have, too
+    protocol: str = ""  # the Atari protocol; empty for other environments
 
 
 def curve(node: str, rows: Sequence[Row]) -> Curve:
-    """Thins out the rows of a metrics.jsonl, which all have ``time_s`` and ``env_steps``.
+    """Downsamples the rows of a metrics.jsonl, which all have ``time_s`` and ``env_steps``.
 
     Speeds are computed from the counters, because a logged speed covers only its own interval.
     """
@@ -204,7 +207,7 @@ def _training_rows(node: Path) -> list[Row]:
 
 
 def _learning_settings(manifests: Sequence[Manifest]) -> dict[str, Any]:
-    """Returns a run's settings as strings, with all variants of its nodes and resumes."""
+    """Returns a run's settings as strings. Values that differ between nodes or resumes are joined with "and"."""
     revisions = [experiment_of(manifest) for manifest in manifests]
     names = dict.fromkeys(name for revision in revisions for name in revision)
     return {name: " and ".join(dict.fromkeys(str(revision.get(name)) for revision in revisions)) for name in names}
@@ -281,7 +284,7 @@ def _setting_text(name: str, value: object) -> str:
 
 
 def _set_repeated_seeds_apart(runs: Sequence[RunCurves]) -> list[RunCurves]:
-    """Gives a run a line of its own if it repeats the settings and the seed of an earlier one."""
+    """Gives a run its own label, and so its own curve, if it repeats the settings and seed of an earlier run."""
     first_runs: dict[tuple[str, str, int | None], RunCurves] = {}
     result = []
     for run in runs:
@@ -301,7 +304,7 @@ def _set_repeated_seeds_apart(runs: Sequence[RunCurves]) -> list[RunCurves]:
 
 
 def by_game(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
-    """Groups runs by their games. A run of an unknown game, such as from a CSV file, joins the only known one."""
+    """Groups runs by their games. A run of an unknown game, such as from a CSV file, joins the only known game."""
     if len({run.game for run in runs if run.game}) < 2:
         return {"": list(runs)}
     return {game: [run for run in runs if run.game == game] for game in sorted({run.game for run in runs})}
@@ -325,7 +328,7 @@ def title(runs: Sequence[RunCurves]) -> str:
 
 
 def crash_metrics(runs: Sequence[RunCurves]) -> list[str]:
-    """Returns the names of the shares of crashed episodes that are above 0 somewhere."""
+    """Returns the names of the crash-rate metrics that exceed 0 at some point of a run."""
     curves = [node_curve for run in runs for node_curve in run.curves]
     return [
         name for name in (CRASHED, EVAL_CRASHED) if any((node_curve.metric(name) > 0).any() for node_curve in curves)
@@ -345,9 +348,9 @@ def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
 
 
 def controller_value(run: RunCurves, metric: str | None) -> float | None:
-    """Returns the controller's value of a ``metric`` of training or evaluation, if it has one. None is the return."""
+    """Returns the controller's logged value of ``metric``, if there is one. The metric None means the return."""
     name = "return" if metric in (None, NODE_RETURN, CLUSTER_RETURN) else str(metric)
-    # Only last rows count, because the controller may have changed when the run resumed.
+    # Only each node's last row counts, because the controller may have changed when the run resumed.
     for node_curve in sorted(run.curves, key=lambda node_curve: -(node_curve.newest("cluster_env_steps") or 0)):
         last = Curve(node_curve.node, node_curve.rows[-1:])
         for candidate in (name, name.removeprefix(EVAL)):
@@ -357,7 +360,7 @@ def controller_value(run: RunCurves, metric: str | None) -> float | None:
 
 
 def mean_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector]:
-    """Averages curves (x, y) with ascending x. At every x, only those with a value there count."""
+    """Averages curves (x, y) with ascending x. At every x, only the curves that cover this x count."""
     known = [(x[~np.isnan(y)], y[~np.isnan(y)]) for x, y in points]
     known = [(x, y) for x, y in known if len(x)]
     if not known:

@@ -1,4 +1,4 @@
-"""``zpala plot --episode``: draws one episode of the agent over time, and the controller's on the same scenario."""
+"""``zpala plot --episode``: plots one episode of the agent, and the controller's episode with the same seed."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ if TYPE_CHECKING:
 
 AGENT = "agent"
 _FIRST_COLUMNS = ("player", "step")  # The CSV file begins with these columns.
-# Without --show, the picture has the first few quantities of each group.
+# Without --show, the figure has the first few quantities of each group.
 SHOWN = {"observation": 6, "action": 4, "reward": 1, "info": 4}
 PANELS_MAX = 40
-IMAGE_NUMBERS = 1_000  # An array with several axes and more numbers than this is left out, as an image.
+IMAGE_NUMBERS = 1_000  # An array with several axes and more numbers than this counts as an image, and is left out.
 PANELS_PER_COLUMN = 6
 PANEL_INCHES = (5.6, 1.45)
 
@@ -59,7 +59,7 @@ class EpisodeTrace:
     points: list[Point]
     bounds: dict[str, list[float]]
     return_: float = 0.0
-    ending: str = ""  # It is empty if the episode has ended by itself.
+    ending: str = ""  # the label's suffix for a crash or a cut-off; empty if the episode ended normally
 
 
 def draw_episode(
@@ -71,7 +71,7 @@ def draw_episode(
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> str:
-    """Draws the quantities that match the patterns ``show``, writes all as CSV, and returns a text to print."""
+    """Plots the quantities that match the patterns ``show``, writes all quantities as CSV, and returns a summary."""
     check_picture(out)
     points = points_file(out, _FIRST_COLUMNS)
     trained = load_trained(run, overrides=overrides, trust=trust)
@@ -86,7 +86,7 @@ def draw_episode(
         }
     found = dict.fromkeys(name for trace in traces.values() for point in trace.points for name in point)
     names = sorted(found, key=lambda name: list(SHOWN).index(_group(name)))
-    with writing(points) as path, path.open("w", encoding="utf-8", newline="") as file:  # The episodes were expensive.
+    with writing(points) as path, path.open("w", encoding="utf-8", newline="") as file:  # Plotting may still fail.
         writer = csv.DictWriter(file, [*_FIRST_COLUMNS, *names], lineterminator="\n")
         writer.writeheader()
         for player, trace in traces.items():
@@ -130,7 +130,7 @@ def _play(trained: TrainedModel, player: str, seed: int, limit: float) -> Episod
 
 
 def _record(steps: Iterator[PolicyStep], pool: Pool, limit: float) -> EpisodeTrace:
-    """Follows the first environment to the end of its episode. Each agent's quantities end with its name."""
+    """Records one episode of the first environment. With several agents, quantities get the agent's name as suffix."""
     suffixes = [f" of {agent}" for agent in pool.format.agents] or [""]
     row = pool.row.part(slice(len(suffixes)))
     trace = EpisodeTrace([], {})
@@ -212,13 +212,13 @@ def _matching(names: Sequence[str], pattern: str) -> list[str]:
 
 
 def _draw_panel(axes: Axes, names: Panel, traces: Mapping[str, EpisodeTrace]) -> None:
-    """Draws the first quantity in the players' colours, and each further one in a colour of its own."""
+    """Draws the first quantity in the agent's and the controller's colours, and each other one in its own colour."""
     further_colours = ((colour, colour) for colour in cycle(("black", *COLOURS[2:])))
     for name, colours in zip(names, chain([COLOURS], further_colours), strict=False):
         for colour, dashes, trace in zip(colours, ("-", "--"), traces.values(), strict=False):
             values = [point.get(name, math.nan) for point in trace.points]
             style = "steps-post" if _group(name) == "action" else "default"
-            marker = "." if np.count_nonzero(np.isfinite(values)) == 1 else ""  # Some come only with the last step.
+            marker = "." if np.count_nonzero(np.isfinite(values)) == 1 else ""  # A single point needs a marker.
             axes.plot(values, color=colour, linestyle=dashes, linewidth=1.4, drawstyle=style, marker=marker)
     if len(names) > 1:
         axes.legend(axes.lines[len(traces) :: len(traces)], names[1:], fontsize="small", frameon=False)

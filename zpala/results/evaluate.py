@@ -84,11 +84,11 @@ class Score:
         distance: Relative distance of the agent's parameters x from the mean of all nodes,
             ``||x - mean|| / ||mean||``. It is 0 for the average itself.
         metrics: Means of the environment's own metrics by name, such as ``env/is_success``.
-        crashed_share: Share of the episodes that ended with a crash of the simulator. They count
+        crashed_share: Share of the episodes that ended with a crash of the environment. They count
             with their return up to the crash.
         outcomes: One dictionary per episode, with "return", "crashed", "length" and the episode's metrics.
             With a controller, it also has the "seed" of its reset, unless the environment is a vector environment.
-            The episodes of each environment follow each other, so that those of two scores are pairs.
+            Episodes are ordered by environment, so that the outcomes of two scores pair up by index.
         human_normalized: For the 57 usual Atari games in their default mode, the mean return on a scale from random
             play (0) to a professional human tester (1), with the scores of Wang et al. 2016 (arXiv 1511.06581).
             Otherwise it is None.
@@ -126,7 +126,7 @@ class Evaluation:
             last one. The controller's score comes first.
         missing: Messages that explain why some nodes could not be evaluated.
         warning: A message that tells how many episodes were cut off, or "" if none was.
-        comparison: The verdict on the last score against the controller's, or None without a controller.
+        comparison: The paired comparison of the last score with the controller's score, or None without a controller.
         protocol: The conditions under which an Atari game was played, such as "sticky actions (0.25)", and
             those of training if they differ. It is "" for other environments.
 
@@ -216,14 +216,14 @@ def _cells(score: Score, metrics: Sequence[str]) -> dict[str, str]:
 class PlayedEpisodes:
     """The episodes of one agent so far."""
 
-    episodes: list[Episode] = field(default_factory=list)  # including those that were cut off
+    episodes: list[Episode] = field(default_factory=list)  # including episodes that were cut off
     cut_off: int = 0
-    warnings: set[str] = field(default_factory=set)  # those of the simulators
-    env_steps: int = 0  # the env_steps of these episodes, and of the running ones that will count
+    warnings: set[str] = field(default_factory=set)  # warnings from the environment instances
+    env_steps: int = 0  # the env_steps of ``episodes``, and of the running episodes that will count
 
 
 def _ignore(played: PlayedEpisodes) -> None:
-    """Stands for no ``watch``. A lambda couldn't be sent to a child process."""
+    """The no-op default of ``PlayOptions.watch``. A lambda couldn't be pickled for a child process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,9 +234,9 @@ class PlayOptions:
     stochastic: bool = False
     seed: int = 0  # for the environments and for sampled actions
     device: str = "cpu"
-    num_envs: int | None = None  # The default is that of training, as far as the cores allow.
-    instances: Sequence[Instance] = ()  # The default is temporary ones.
-    has_worked: bool = False  # If the simulator is known to work, an outage is waited out.
+    num_envs: int | None = None  # The default is the number in training, limited by the available cores.
+    instances: Sequence[Instance] = ()  # The default is temporary instances.
+    has_worked: bool = False  # If the environment is known to work, its failures count as transient and are retried.
     watch: Callable[[PlayedEpisodes], None] = _ignore  # called in every step and every wait
 
 
@@ -257,7 +257,7 @@ def evaluate_runs(
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> Evaluation:
-    """Plays with each agent that ``load_agents`` selects, and with their average.
+    """Evaluates each agent that ``load_agents`` selects, and the average of their parameters.
 
     With the runs of several seeds, only the average of each run plays, and the last score has the
     statistics over the seeds. Any controller plays the same episodes, unless ``players`` leaves it out.
@@ -343,7 +343,7 @@ def _check_device(name: str) -> None:
 
 
 def cut_off_steps(checkpoints: Sequence[Checkpoint]) -> int:
-    """Returns the length at which an episode is given up, because it may be endless without exploration."""
+    """Returns the length at which an episode is cut off, because a greedy policy may never end it."""
     return max(CUT_OFF_STEPS, CUT_OFF_FACTOR * max(map(_longest_episode, checkpoints)))
 
 
@@ -392,7 +392,7 @@ def play(
 ) -> PlayedEpisodes:
     """Plays exactly ``options.episodes`` episodes, and warns of changes since ``manifest``.
 
-    An episode without a declared end is cut off after ``limit`` env_steps.
+    If the environment has no time limit, an episode is cut off after ``limit`` env_steps.
     """
     settings = config.environment
     played = PlayedEpisodes()
@@ -408,10 +408,10 @@ def play(
     fitting = settings.num_envs if is_vector(settings) else settings.fitting(cores)
     with temporary_instances(EVALUATION_MAX, evaluation=True) as temporary:
         instances = options.instances or temporary
-        # If episodes were cut off, new simulators play those that are still missing.
+        # If episodes were cut off, new environment instances play the remaining episodes.
         while missing := options.episodes - len(played.episodes):
             count = options.num_envs or fitting
-            if not takes_num_envs(settings.id):  # The user's vector factory may have only one size.
+            if not takes_num_envs(settings.id):  # The user's vector factory may support only one size.
                 count = min(count, missing, len(instances))
             first = instances[0]
             used = numbered_instances(first.index, count, first.directory.parent, evaluation=True)
@@ -436,7 +436,7 @@ def play(
 
 
 def environment_seeds(seed: int, episodes: int, count: int) -> list[int]:
-    """Returns the seeds of ``count`` environments that start after ``episodes``, and then one for sampling actions."""
+    """Returns the seeds of ``count`` environments and one for sampling actions, after ``episodes`` played episodes."""
     *words, sampler_seed = np.random.SeedSequence([_SEED_SALT, seed, episodes]).generate_state(count + 1).tolist()
     return [*(word & 0x7FFFFFFF for word in words), sampler_seed]
 
@@ -459,7 +459,8 @@ def _play_equal_shares(
                 shares[episode.environment] -= 1
                 played.episodes.append(episode)
                 ended_steps += episode.length
-            # An episode is handed over before it begins, so its length can't bias the choice.
+            # An environment that has finished its share takes over an episode from one that is down. The episode hasn't
+            # begun yet, so its length can't bias the sample.
             debtor = next((index for index in down if shares.get(index)), None)
             is_free = shares.get(episode.environment) == 0 and episode.environment not in down
             if debtor is not None and is_free:

@@ -38,14 +38,14 @@ from zpala.system.global_state import torch_threads
 
 OBSERVATIONS = 200  # number of observations for the comparison with PyTorch
 EPISODE_STEPS = 20  # The state is reset after this many observations.
-RANGE_MAX = 1000.0  # Wider bounds of a Box say nothing about its usual values.
+RANGE_MAX = 1000.0  # A wider Box is sampled from a Gaussian, because its bounds are not typical values.
 TOLERANCE = 1e-4  # The tolerance is absolute for values below 1, and relative above.
 
 
 class OnnxPolicy(nn.Module):
     """The trained policy as a module for ONNX export: from raw observations to greedy actions.
 
-    It modifies the network of ``agent``, so don't use that elsewhere.
+    The constructor modifies the network of ``agent``, so don't use the agent afterwards.
     """
 
     def __init__(self, agent: Algorithm, format: StorageFormat) -> None:
@@ -132,7 +132,7 @@ def _controller_leaf(format: StorageFormat) -> LeafEncoder | None:
 
 
 def stored(leaf: LeafEncoder, values: Tensor) -> Tensor:
-    """Repeats ``leaf.write`` in PyTorch, so that ONNX can export it: [B, ...] to [B, *shape]."""
+    """Reimplements ``leaf.write`` in PyTorch, so that ONNX can export it: [B, ...] to [B, *shape]."""
     if isinstance(leaf, OneHotEncoder):
         columns = values.reshape(-1, math.prod(leaf.space_shape))[:, torch.from_numpy(leaf.number)]
         return (columns == torch.from_numpy(leaf.value)).to(torch.float32)
@@ -156,7 +156,7 @@ class OnnxTestCase(NamedTuple):
 @torch.no_grad()
 @torch_threads(1)  # one observation at a time gains nothing from a second thread
 def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool = False) -> str:
-    """Writes the policy of ``run`` to ``out``, and returns a text on its inputs and outputs."""
+    """Writes the policy of ``run`` to ``out``, and returns a description of its inputs and outputs."""
     try:
         import onnxruntime  # noqa: F401
         import onnxscript  # noqa: F401 - torch.onnx needs it

@@ -33,7 +33,7 @@ class GameEvaluations:
     warnings: Sequence[str]
 
     def returns_by_protocol(self) -> dict[str, dict[str, float]]:
-        """Returns the mean return of each game that has a human's score, by protocol and game."""
+        """Returns the mean return of each game that has reference scores, by protocol and game."""
         returns: dict[str, dict[str, float]] = {}
         for game, evaluation in self.evaluations.items():
             if game in reference_scores():
@@ -90,7 +90,7 @@ def evaluate_games(
         manifests[game] = manifest
     if len(by_game) < 2:
         return evaluate(runs)
-    # Loading raises for runs that don't belong together. That must not happen after an hour of playing.
+    # Load all runs first, so that incompatible runs fail now and not after an hour of evaluation.
     seeds = {game: _count_seeds(paths, node, checkpoint) for game, paths in by_game.items()}
     evaluations = {game: evaluate(by_game[game]) for game in sorted(by_game)}
     return GameEvaluations(evaluations, seeds, [*warnings, *_differences(manifests)])

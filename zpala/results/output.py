@@ -13,9 +13,9 @@ from zpala.errors import RunDirectoryError
 
 @contextmanager
 def writing(out: Path) -> Iterator[Path]:
-    """Yields a hidden path with the suffix of ``out``, and renames it if the block succeeds.
+    """Yields a temporary path with the suffix of ``out``, and renames the file to ``out`` if the block succeeds.
 
-    If the system has no writable temporary folder, ``tempfile`` uses that of ``out`` from now on,
+    If the system has no writable temporary folder, ``tempfile`` uses the folder of ``out`` from now on,
     because matplotlib and PyTorch's exporter need one.
     """
     partial = out.with_name(f".{secrets.token_hex(4)}-{out.name}")
@@ -38,7 +38,8 @@ def writing(out: Path) -> Iterator[Path]:
 def points_file(picture: Path, first_columns: Sequence[str]) -> Path:
     """Returns the path of the CSV file beside ``picture``, whose header begins with ``first_columns``.
 
-    The user has not named that file. So it raises RunDirectoryError if one with another header is there.
+    The user has not named that file. So an existing file with another header raises RunDirectoryError instead of being
+    overwritten.
     """
     points = picture.with_suffix(".csv")
     header = ",".join(first_columns).encode()

@@ -7,7 +7,7 @@ Several runs with one label are drawn as a thick line for their interquartile me
 95 % interval, and a thin line per run. A single run has a thin line per node. Its thick line is the
 mean return of the cluster's last 100 episodes, or for other metrics the mean over the nodes.
 
-Each game has its own panel. A further one has the summary of Atari games' human-normalised scores.
+Each game has its own panel. An extra panel has the summary of Atari games' human-normalised scores.
 """
 
 from __future__ import annotations
@@ -79,12 +79,12 @@ _drawing = threading.Lock()  # matplotlib's settings belong to the whole process
 
 @dataclass(frozen=True, slots=True)
 class _Panel:
-    """The lines of ``metric`` over an axis in ``AXES``. The metric None is the return."""
+    """One subplot: the curves of ``metric`` over an axis in ``AXES``. The metric None means the return."""
 
     experiments: Mapping[str, Sequence[RunCurves]]  # the runs by their label
     over: str
     metric: str | None
-    game: str = ""  # empty unless the plot has several
+    game: str = ""  # empty unless the plot has several games
 
     def run_line(self, run: RunCurves) -> tuple[Vector, Vector]:
         return mean_curve([self._line(curve, CLUSTER_RETURN) for curve in run.curves])
@@ -100,7 +100,7 @@ class _Panel:
 
 @dataclass(frozen=True, slots=True)
 class _Benchmark:
-    """The training returns of one experiment on several Atari games, as far as all of its runs reach."""
+    """The training returns of one experiment on several Atari games, over the range that all its runs cover."""
 
     label: str
     protocol: str
@@ -174,7 +174,7 @@ def _by_label(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
 
 
 def _benchmarks(panels: Sequence[_Panel]) -> list[_Benchmark]:
-    """Returns one benchmark for each label and protocol, with the games that have a human's score and a return."""
+    """Returns one benchmark for each label and protocol, with the games that have reference scores and a return."""
     lines: dict[tuple[str, str], dict[str, list[tuple[Vector, Vector]]]] = {}
     for panel in panels:
         if panel.game not in reference_scores():
@@ -237,7 +237,7 @@ def _cell(value: float | None, form: str) -> str:
 
 
 def _summary(panel: _Panel) -> list[str]:
-    """Returns a line for each repeated experiment, with its result where its shortest run ends."""
+    """Returns a line of text for each experiment with several runs, with its result at the end of the shortest run."""
     x_format = _x_format(panel.over)
     y_format = ".1f" if panel.metric is None else ".4g"
     lines = []
@@ -256,7 +256,7 @@ def _summary(panel: _Panel) -> list[str]:
 
 
 def _controllers(panel: _Panel) -> dict[str, float]:
-    """Returns the controllers' values of the panel's metric by their labels. Seeds share their mean."""
+    """Returns the controllers' values of the panel's metric by legend label, averaged over seeds."""
     values = {}
     for label, seeds in panel.experiments.items():
         if known := [value for run in seeds if (value := controller_value(run, panel.metric)) is not None]:

@@ -27,8 +27,8 @@ class Policy:
     ``reset`` at the start of every episode. If the run had ``environment.wrappers``, observations and
     actions are those of the wrapped environment.
 
-    A policy that corrects a controller runs that controller, too. With wrappers it can't, because the controller
-    needs the observation from before them. Then pass the controller's action with every observation.
+    A policy that corrects a controller runs that controller, too. If the run had wrappers, the policy can't do so,
+    because the controller needs the unwrapped observation. Then pass the controller's action with every observation.
 
     For Atari, an observation holds the last four grey frames of 84 x 84 pixels, as
     ``uint8[4, 84, 84]``. Gymnasium's ``AtariPreprocessing`` and ``FrameStackObservation`` return
@@ -39,8 +39,8 @@ class Policy:
 
     For a PettingZoo environment, observations, masks and actions are dictionaries by agent:
     ``env.step(policy({agent: observations[agent] for agent in env.agents}))``. Every agent has its
-    own memory, which is reset if the previous call had no observation of that agent. So an agent
-    that ends and stays in ``env.agents`` keeps its memory here, unlike in training.
+    own memory, which is reset if the previous call had no observation of that agent. So an agent whose episode ends but
+    that stays in ``env.agents`` keeps its memory here, unlike in training.
 
     Attributes:
         module: The PyTorch network with the trained parameters.
@@ -68,7 +68,7 @@ class Policy:
         ]
         self._restored = not self.statistics
         self.format = find_format(isolated(config.environment), evaluation=True)
-        # Each PettingZoo agent has a column (an index in the batch). Gymnasium leaves this empty.
+        # Each PettingZoo agent has a slot (an index in the batch). Gymnasium leaves this empty.
         self._slots = {name: slot for slot, name in enumerate(self.format.agents)}
         spec = self.spec = self.format.spec
         compare_with_training(config, spec, manifest)
@@ -164,7 +164,7 @@ class Policy:
         self.format.pack_mask(self._observations[slot], mask)
 
     def _choose(self, active_slots: list[int]) -> NDArray[Any]:
-        """Returns an action for each row. Rows without a new observation lose their memory."""
+        """Returns an action for each slot. Slots that are not in ``active_slots`` have their memory reset."""
         memory = self.format.memory
         if memory is not None:
             self.format.past_actions(self._observations)[self._episode_starts.numpy()] = 0.0

@@ -1,6 +1,6 @@
-"""Turns the logs of experience of a run into columns, in the units of its environment.
+"""Converts a run's experience logs into a table of transitions, in the units of its environment.
 
-It needs only the files of ``experience/files.py``, and executes nothing of the run.
+This module reads only the log files (``experience/files.py``), and executes none of the run's code.
 """
 
 from __future__ import annotations
@@ -63,7 +63,10 @@ def units_of(environment: StorageFormat) -> SpaceLayout:
 
 
 def _shortest(numbers: ArrayLike) -> list[float]:
-    """Returns the ``numbers`` as a flat list, or one of them if all are equal. JSON has no infinity."""
+    """Returns the ``numbers`` as a flat list, or one of them if all are equal.
+
+    Infinities become the largest finite floats, because JSON can't represent them.
+    """
     flat: list[float] = np.nan_to_num(np.ravel(numbers).astype(np.float64)).tolist()
     return flat if len(set(flat)) > 1 else flat[:1]
 
@@ -95,7 +98,7 @@ def _first_indices(names: NDArray[np.object_]) -> NDArray[np.int64]:
 
 
 def _tables(nodes: list[Path]) -> Iterator[Columns]:
-    """Yields the columns of each file, oldest first, without the steps that an earlier file has."""
+    """Yields the columns of each file, oldest first, without the transitions that an earlier file already has."""
     lengths: Counter[LogId] = Counter()
     for file in read_files(nodes):
         log, first, data = file.chunk
@@ -143,7 +146,7 @@ def _in_units(prefix: str, stored: NDArray[Any], arrays: list[ArrayLayout]) -> C
         dtype = np.dtype(array.stored_dtype) if stored.dtype == np.uint8 else stored.dtype
         size = array.width * dtype.itemsize
         bytes_left -= size
-        if bytes_left < 0:  # Overlapping arrays could fill the memory.
+        if bytes_left < 0:  # The header is untrusted, and overlapping arrays could exhaust memory.
             raise ValueError("the arrays are larger than their field")
         values = _decoded(rows[:, array.offset : array.offset + size].view(dtype), array)
         name = f"{prefix}.{array.name}" if array.name else prefix

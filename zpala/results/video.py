@@ -38,7 +38,7 @@ REPEATING_S = 5.0  # A video that shows no new frame for this long gets a warnin
 _log = logging.getLogger(__name__)
 
 Frame = NDArray[np.uint8]  # [height, width, 3]
-# It is called before every step, and returns None if nothing is drawn yet.
+# A function that renders a frame before every step. It returns None if the environment has drawn nothing yet.
 Render = Callable[[], Frame | None]
 
 
@@ -178,7 +178,7 @@ def _frames_per_second(simulator: EnvAdapter) -> float:
 
 
 def _draw(simulator: EnvAdapter) -> Frame | str | None:
-    """Returns the simulator's frame, None if it has none, or a description of the fault."""
+    """Returns the environment's frame, None if it has none, or a description of the error."""
     try:
         rendered = simulator.env.render()
         if isinstance(simulator.env, VectorEnv) and isinstance(rendered, tuple | list):
@@ -196,7 +196,7 @@ def _draw(simulator: EnvAdapter) -> Frame | str | None:
 
 
 class RepetitionDetector:
-    """Finds the longest stretch of frames that their episode has shown before, as when an agent waits or jitters."""
+    """Finds the longest sequence of frames that all repeat earlier frames of their episode, as with a stuck agent."""
 
     def __init__(self) -> None:
         self.longest = range(0)  # the indices of those frames

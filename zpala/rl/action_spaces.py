@@ -58,7 +58,7 @@ class MultiDiscrete:
 
 @dataclass(frozen=True, slots=True)
 class Box:
-    """A continuous action space of D numbers, flattened from the simulator's shape.
+    """A continuous action space of D numbers, flattened from the environment's shape.
 
     ``low`` and ``high`` are infinite where there is no bound.
     """
@@ -79,7 +79,7 @@ class Box:
         return f"box {len(self.low)}: {format_numbers(self.low)} to {format_numbers(self.high)}"
 
     def sample(self, rng: np.random.Generator, *size: int) -> Actions:
-        """Returns random actions [*size, D]: uniform between two bounds, and otherwise normal."""
+        """Returns random actions [*size, D]: uniform in bounded dimensions, and clipped normal in the others."""
         low, high = np.array(self.low), np.array(self.high)
         is_bounded = np.isfinite(low) & np.isfinite(high)
         shape = (*size, *self.shape)

@@ -77,6 +77,6 @@ def refuse_combinations(
 
 
 def _algorithms_with(heads: str) -> str:
-    """Returns the shipped algorithms with these ``Capabilities.heads``, such as "a2c or ppo"."""
+    """Returns the built-in algorithms with these ``Capabilities.heads``, such as "a2c or ppo"."""
     *others, last = [name for name, algorithm in ALGORITHMS.items() if heads == algorithm.CAPABILITIES.heads]
     return f"{', '.join(others)} or {last}"

@@ -25,13 +25,13 @@ def is_image(shape: Sequence[int]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ObservationPart:
-    """One array of a ``Dict`` or ``Tuple`` observation, which is stored as one row of bytes."""
+    """One array of a ``Dict`` or ``Tuple`` observation. The whole observation is stored as one row of bytes."""
 
     name: str  # the keys and indices that lead to the array, joined with dots
     shape: tuple[int, ...]
     dtype: np.dtype[Any]  # uint8 or float32
     offset: int  # the number of bytes in the row before the array
-    divisor: str = ""  # the numbers by which the array was scaled, if any, for messages
+    divisor: str = ""  # the array's scaling divisor, formatted for messages; empty if it is unscaled
 
     @property
     def nbytes(self) -> int:

@@ -1,4 +1,4 @@
-"""Finds a shipped algorithm or the user's algorithm by name, and creates it.
+"""Finds a built-in algorithm or the user's algorithm by name, and creates it.
 
 The user's algorithm is a subclass of ``Algorithm`` on this machine, in a file
 (``path/to/mine.py:Class``) or in a module (``module:Class``).
@@ -27,7 +27,7 @@ ALGORITHMS: Mapping[str, type[Algorithm]] = {"a2c": A2C, "ppo": PPO, "nstep_q": 
 
 
 def find_algorithm(name: str) -> type[Algorithm]:
-    """Returns the class of the algorithm ``name``. Raises ConfigError if it is missing or unfit."""
+    """Returns the class of the algorithm ``name``. Raises ConfigError if it is missing or invalid."""
     if name in ALGORITHMS:
         return ALGORITHMS[name]
     reference = CodeReference.parse(name)

@@ -1,4 +1,4 @@
-"""The rollout buffer of a node. Actors write their columns of it, and the learner reads all.
+"""The rollout buffer of a node. Each actor writes the columns of its environments, and the learner reads all columns.
 
 Messages between their threads determine which thread may access which rows (see
 ``environments/stepping/actor.py``).
@@ -55,7 +55,7 @@ class StepRow(NamedTuple):
     truncated: NDArray[np.bool_]  # [n]
     valid: NDArray[np.bool_]  # [n], False for a reset, a crash or an absent agent.
     final_observation: NDArray[Any]  # [n, ...], written only where terminated or truncated.
-    raw_reward: NDArray[np.float32]  # [n], before wrappers have changed it. Only valid steps have one.
+    raw_reward: NDArray[np.float32]  # [n], the reward before any wrapper. Defined only for valid steps.
 
     def part(self, columns: slice) -> StepRow:
         """Returns views of the ``columns`` of all arrays."""
@@ -68,8 +68,8 @@ class Rollout:
     """Stores T steps of N environments, from which an algorithm learns.
 
     Every tensor has a row for each step and a column for each environment. A cell is one step of
-    one environment. All tensors but those in ``extra``, which are on ``device``, are on the CPU.
-    With ``pinned``, their memory is page-locked, so that a CUDA device copies it asynchronously.
+    one environment. The tensors in ``extra`` are on ``device``, and all others are on the CPU.
+    With ``pinned``, the CPU tensors are page-locked, so that copies to CUDA are asynchronous.
 
     Attributes:
         num_steps: The number of steps, T.
@@ -80,24 +80,24 @@ class Rollout:
             f32[T, N, D].
         rewards: The rewards f32[T, N]. With ``clip_rewards``, they are clipped before the update.
         raw_rewards: The rewards f32[T, N] before any wrapper has changed them, where a step is valid.
-        terminated: Whether the step ended its episode, so that no value follows, bool[T, N].
-        truncated: Whether the column stops following the episode after this step, bool[T, N].
-            Bootstrap from the value of the final observation there. The cause is a time limit, a
-            crash in the next step, or that the column continues with another environment's steps.
+        terminated: Whether the step reached a terminal state, whose value is 0, bool[T, N].
+        truncated: Whether the trajectory is cut off after this step, bool[T, N]. Bootstrap from the value of the final
+            observation there. The cause is a time limit, a crash in the next step, or a switch of the column to another
+            environment's steps.
         valid: Whether there is a step to learn from, bool[T, N]. It is false for a reset, a crash
             or an absent agent.
         final_observations: The last observation of an episode where it terminated or was truncated,
             [T, N, ...].
-        extra: The algorithm's further tensors [T, N, ...] by name. Actors don't use them.
+        extra: The algorithm's extra tensors [T, N, ...] by name. Actors don't use them.
         predecessors: The index t * N + n of the same environment's previous step, as a NumPy array
             i64[T, N]. Steps of earlier rollouts have negative indices.
         split: Whether a step is truncated only because its episode continues in another cell or a
             later rollout, as a NumPy array bool[T, N].
-        reused: Whether an earlier update has had this step, too, bool[T, N]. Such steps lengthen
-            the pieces of many environments; see ``Algorithm.shortest_rollout``.
+        reused: Whether an earlier update has already used this step, bool[T, N]. With many environments, reused steps
+            pad each environment's fragment to the length ``Algorithm.shortest_rollout``.
         weights: The importance weights f32[T, N] that ``Algorithm.reevaluate`` has computed. They
             apply only if any step is ``reused``.
-        batch_size: The size from which the number of optimiser steps follows. It is T * N, or the
+        batch_size: The batch size, which determines the number of optimiser steps. It is T * N, or the
             number of new steps if the rollout has room for reused ones.
 
     Raises:
@@ -153,7 +153,7 @@ class Rollout:
         self.restarted()
 
     def __setattr__(self, name: str, value: object) -> None:
-        # Simulators and replay buffers use views of the first tensor, so they would never see another one.
+        # Environments and replay buffers hold views of the original tensor, so they wouldn't see a replacement.
         if name in getattr(self, "_arrays", ()) and value is not getattr(self, name):
             raise AttributeError(f"rollout.{name} can't be replaced. Change it in place: rollout.{name}[:] = ...")
         super().__setattr__(name, value)
@@ -220,7 +220,7 @@ class Rollout:
     def truncate_before_gaps(self) -> None:
         """Marks a step as truncated if its episode is unfinished but the next step is invalid.
 
-        That happens when a simulator has crashed or an agent has vanished. The step's next
+        That happens when an environment has crashed or an agent has disappeared. The step's next
         observation becomes its final observation, so that the return can bootstrap from it.
         """
         arrays = self._arrays

@@ -21,8 +21,8 @@ _REPLACEMENT = 3
 def environment_seeds(seed: int, node_index: int, count: int, start: int = 0) -> list[int]:
     """Returns a seed for each of a node's ``count`` environments.
 
-    The seeds are in [0, 2**31), because every simulator accepts an integer of 31 bits. Each number
-    ``start`` gives other seeds, and a node's first start has 0.
+    The seeds are in [0, 2**31), because every environment accepts an integer of 31 bits. ``start`` numbers the node's
+    starts from 0, and each start gets different seeds.
     """
     spawn_key = [_ENVIRONMENTS, node_index, 0]
     if start:
@@ -32,7 +32,7 @@ def environment_seeds(seed: int, node_index: int, count: int, start: int = 0) ->
 
 
 def next_seed(seed: int) -> int:
-    """Returns the seed in [0, 2**31) for the replacement of a simulator that had ``seed``.
+    """Returns the seed in [0, 2**31) for the replacement of an environment instance that had ``seed``.
 
     With the same seed, the replacement might crash in the same way.
     """

@@ -26,16 +26,16 @@ class MaskedRow(NamedTuple):
 class ControllerRow(NamedTuple):
     """The layout of a row of bytes that stores an observation, any action mask, and then the controller's action."""
 
-    observation: ObservationPart  # It includes the mask.
-    action: ObservationPart  # f32[D] in the simulator's units, or a one-hot vector for each discrete choice
-    limit: float  # the largest correction, as a share of the actions' range
+    observation: ObservationPart  # the observation, including any action mask
+    action: ObservationPart  # f32[D] in the environment's units, or a one-hot vector for each discrete choice
+    limit: float  # the largest residual action, as a fraction of the action range
 
 
 @dataclass(frozen=True, slots=True)
 class EnvironmentSpec:
     """Describes an environment: the format of its observations, its actions and its settings.
 
-    The network and the rollout are built from it, and the nodes of a run compare it.
+    The network and the rollout are built from this spec. The nodes of a run check that their specs match.
     """
 
     id: str  # the environment's name, as the user gave it
@@ -46,17 +46,17 @@ class EnvironmentSpec:
     atari: bool  # whether it is an Atari game with a stack of grey frames, and without wrappers
     protocol: str  # the name and all settings in one line, which must be equal on all nodes
     parts: tuple[ObservationPart, ...] = ()  # the arrays of a ``Dict`` or ``Tuple``
-    divisor: str = ""  # the numbers by which an observation was scaled, if any, for messages
+    divisor: str = ""  # the observation's scaling divisor, formatted for messages; empty if it is unscaled
     masked: MaskedRow | None = None  # None without action masks
     controller: ControllerRow | None = None  # None unless the policy corrects a controller
-    # A description of each of the simulator's spaces with its bounds, by name.
+    # A description of each of the environment's spaces with its bounds, by name.
     spaces: Mapping[str, str] = field(default_factory=dict, compare=False)
-    agents: int = 1  # the possible agents in one environment, each with its column in the rollout
+    agents: int = 1  # the number of possible agents in one environment; each agent has its own slot
     parallel: bool = False  # whether it is a ``pettingzoo.ParallelEnv``, perhaps with one agent
     action_memory: bool = False  # whether the last of the ``parts`` has averages of the past actions
 
     def num_slots(self, num_envs: int) -> int:
-        """Returns the batch size for ``num_envs`` environments: ``num_envs`` times their agents."""
+        """Returns the number of slots of ``num_envs`` environments, with one slot per agent."""
         return num_envs * self.agents
 
     def with_masks(self) -> EnvironmentSpec:
@@ -92,7 +92,7 @@ class EnvironmentSpec:
         return np.stack([block.argmax(axis=1) for block in blocks], axis=1).reshape(len(rows), *self.actions.shape)
 
     def store_controller_actions(self, rows: NDArray[Any], actions: Actions) -> None:
-        """Writes ``actions``, as a rollout has them, into the stored observations ``rows`` [N, ...]."""
+        """Writes ``actions``, which are in the rollout's format, into the stored observations ``rows`` [N, ...]."""
         if not isinstance(self.actions, Box):
             choices = zip(actions.reshape(-1, len(self.actions.sizes)).T, self.actions.sizes, strict=True)
             actions = np.hstack([np.equal.outer(choice, np.arange(size)) for choice, size in choices])
@@ -104,7 +104,7 @@ class EnvironmentSpec:
 
     @property
     def bare_part(self) -> ObservationPart | None:
-        """The observation itself in a row that also has a mask or the controller's action, and otherwise None."""
+        """The observation's part of a row that also stores a mask or the controller's action, or else None."""
         row = self.masked or self.controller
         return None if row is None else row.observation
 

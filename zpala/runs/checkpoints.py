@@ -5,16 +5,16 @@
     checkpoints/best/       the model with the best evaluation during training (evaluation.json),
                             without the files for resuming
     checkpoints/final-N/    the model of a finished run with the budget N, after that run was extended
-    checkpoints/best-N/     the best model at N env_steps, after the task or the measure has changed
+    checkpoints/best-N/     the best model at N env_steps, after the task or the score metric has changed
 
-The numbered checkpoints thin out with age, see ``retention``. The last two kinds are the archive,
-which zpala never deletes.
+Older numbered checkpoints are kept at growing intervals, see ``retention``. The folders final-N and best-N form the
+*archive*, which zpala never deletes.
 
 Each of these folders holds:
 
-    manifest.json           the format's version, and the xxh3 digests of the next six files
+    manifest.json           the format's version, and the list of checksums (xxh3) of the next six files
     state.json              counters and episode statistics
-    record.toml             the settings and code that the model was trained with, see ``manifest``
+    record.toml             the run's manifest: the model's training settings and code, see ``manifest``
     model.safetensors       the network's parameters by name
     learned.json            the state of wrappers such as NormalizeReward, if any has state
     optimizer.safetensors   the optimiser's state
@@ -23,11 +23,11 @@ Each of these folders holds:
                             can't take the disk space that the model needs.
     replay.xxh3             the buffer's digest; the buffer is valid once this file exists
 
-No folder is ever renamed, because a mounted bucket can rename only files. The first file in a new
-folder is manifest.unfinished. When the other files are on the disk, it is renamed to manifest.json,
-and the checkpoint exists. Removal takes these steps in reverse. If the process is killed meanwhile,
-the other checkpoints stay, and the next process removes the unfinished folder. A checkpoint that
-can't be read is skipped with a warning, and the one before it is used.
+No folder is ever renamed, because a mounted bucket can rename only files. The first file in a new folder is
+manifest.unfinished. When the other files are on the disk, it is renamed to manifest.json, which commits the
+checkpoint. Removal takes these steps in reverse. If the process is killed meanwhile, the other checkpoints stay,
+and the next process removes the unfinished folder. A checkpoint that can't be read is skipped with a warning, and
+the one before it is used.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ EVALUATION = "evaluation.json"  # the output of ``zpala eval --json``, beside th
 ARCHIVED = rf"({FINAL}|{BEST})-[0-9]{{1,19}}(-[0-9]{{1,6}})?"  # the pattern of the names in the archive
 _NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is rewritten
 _OWN_FOLDERS = rf"[0-9]+|{FINAL}|{BEST}|{_NEXT_BEST}|{ARCHIVED}"
-_UNFINISHED = "manifest.unfinished"  # the manifest's name while a checkpoint is written or removed
+_UNFINISHED = "manifest.unfinished"  # the name of manifest.json while a checkpoint is written or removed
 _RUN_MANIFEST = "record.toml"
 _REPLAY_DIGEST = "replay.xxh3"
 _MANIFEST = "manifest.json"
@@ -77,7 +77,7 @@ _WRAPPER_STATES = "learned.json"
 _OPTIMIZER = "optimizer.safetensors"
 _LOCAL = "local.safetensors"
 _ESSENTIAL = (_STATE, _RUN_MANIFEST, _MODEL)  # Without these files, a checkpoint is useless.
-# A manifest can list these files.
+# The checkpoint's list of checksums may name only these files.
 _VERIFIED = (*_ESSENTIAL, _WRAPPER_STATES, _OPTIMIZER, _LOCAL)
 # Reading a damaged file can raise these errors.
 _UNREADABLE = (
@@ -98,7 +98,7 @@ _log = logging.getLogger(__name__)
 
 
 class CheckpointSummary(BaseModel, strict=True, frozen=True):
-    """The entries of state.json that commands compute with. Another machine may have written it."""
+    """The validated entries of state.json that commands use. The file may come from another machine."""
 
     class Report(BaseModel, strict=True, frozen=True):
         time_s: float = 0.0  # training time of the node, across resumes
@@ -121,13 +121,13 @@ class CheckpointSummary(BaseModel, strict=True, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class CheckpointContent:
-    """The data that a checkpoint saves. The module's head describes the file of each field."""
+    """The data that a checkpoint saves. The module's docstring describes the file of each field."""
 
     model: Tensors  # float32
     optimizer: Tensors  # flat float32 vectors
     state: Mapping[str, Any]  # serialisable as JSON, with the entries of ``CheckpointSummary`` and more
     local: Tensors = field(default_factory=dict)
-    replay: Tensors = field(default_factory=dict)  # Reading leaves it empty: ``verified_replay``.
+    replay: Tensors = field(default_factory=dict)  # It is empty after reading; use ``verified_replay``.
     wrapper_states: Sequence[Any] = ()  # one per environment, serialisable as JSON
     manifest: str = ""  # TOML
 
@@ -168,14 +168,14 @@ class CheckpointFolder:
     def write(self, content: CheckpointContent, *, final: bool = False) -> Path:
         """Writes one checkpoint, removes those that are no longer needed, and returns its folder.
 
-        A process's ``final`` checkpoint keeps its model if the disk becomes full after that. After
-        an error, earlier checkpoints remain, but an earlier "final" may have got a number.
+        A process's ``final`` checkpoint keeps its model if the disk becomes full after that. After an error,
+        earlier checkpoints remain, but an earlier "final" may have become a numbered checkpoint.
         """
-        # ``final`` must be the newest checkpoint, so that of an earlier process gets a number.
+        # "final" must be the newest checkpoint, so an earlier process's "final" becomes a numbered one.
         if is_checkpoint(self._path / FINAL):
             self._archive_finished()
             _move(self._path / FINAL, self._path / self._next_name())
-        _remove(self._path / FINAL)  # a folder without a manifest may be left
+        _remove(self._path / FINAL)  # a folder without manifest.json may be left
         target = self._path / (FINAL if final else self._next_name())
         with _creating(target):
             _write_files(target, content, self._node, allow_partial=final)
@@ -197,9 +197,10 @@ class CheckpointFolder:
         return path
 
     def keep_as_best(self, path: Path) -> None:
-        """Moves the checkpoint ``path`` to the folder "best", in place of the previous one.
+        """Moves the checkpoint ``path`` to the folder "best", replacing the previous best model.
 
-        The previous one is archived if the two can't be compared, because then it has not been beaten.
+        The previous model is archived if its evaluation task or score metric differs, because then it has not been
+        beaten.
         """
         best = self._path / BEST
         next_best = self._path / _NEXT_BEST
@@ -213,13 +214,13 @@ class CheckpointFolder:
         _move(next_best, best)
 
     def install(self, copy: Path, name: str) -> None:
-        """Makes the folder ``copy`` from another machine the checkpoint ``name``.
+        """Installs the folder ``copy``, fetched from another machine, as the checkpoint ``name``.
 
         It raises RunDirectoryError if the copy is incomplete or damaged.
         """
         # The files for resuming are missing if the node's disk was full.
         _read(copy, complete=_read_state(copy) is not None)
-        if name == FINAL:  # The machine may fail before its own archive has been fetched.
+        if name == FINAL:  # The remote machine may fail before its archive has been fetched.
             self._archive_finished()
         if name == BEST:
             self.keep_as_best(copy)
@@ -233,13 +234,13 @@ class CheckpointFolder:
                 _remove(path)
 
     def _archive_finished(self) -> None:
-        """Archives "final" if a run has finished with it. The budget gives it the same name on all nodes."""
+        """Archives "final" as final-BUDGET if it ends a finished run, so the name is the same on all nodes."""
         state = _read_summary(self._path / FINAL)
         if state is not None and state.finish_reason in FINISH_REASONS:
             self._archive(self._path / FINAL, state.budget, "the model of the finished run")
 
     def _archive(self, source: Path, number: int, description: str) -> None:
-        """Copies the checkpoint ``source`` to a folder with ``number`` in its name, unless its model is there."""
+        """Copies the checkpoint ``source`` to the archive as NAME-``number``, unless that has the same model."""
         name = f"{source.name}-{number}"
         target = self._path / name
         copies = 1
@@ -264,8 +265,8 @@ class CheckpointFolder:
     def _remove_superseded(self) -> None:
         """Deletes old checkpoints to free disk space. Ignores failures.
 
-        The one with the replay buffer and the newest one stay in any case. Nothing is deleted while
-        fewer than ``NEWEST`` have all their files.
+        The newest checkpoint and the checkpoint with the replay buffer are always kept. Nothing is deleted while
+        fewer than ``NEWEST`` checkpoints are complete.
         """
         paths = checkpoint_paths(self._path)
         next_name = self._next_name()
@@ -324,8 +325,9 @@ def newest_state(node: Path) -> CheckpointSummary | None:
 def best_checkpoint(nodes: Iterable[Path], measure: ScoreMetric | None = None, like: Path | None = None) -> Path | None:
     """Returns the checkpoint in the directories ``nodes`` whose evaluation scored best, if any.
 
-    Only models with the ``evaluation_task`` of the checkpoint ``like`` count, by default of the newest, because
-    other evaluations can't be compared. The default ``measure`` is that checkpoint's ``run.best_by``.
+    Only models with the same ``evaluation_task`` as the checkpoint ``like`` are ranked, because other evaluations
+    aren't comparable. ``like`` defaults to the newest checkpoint, and ``measure`` to the ``run.best_by`` of
+    ``like``.
     """
     folders = [node / "checkpoints" for node in nodes]
     paths = [path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder))]
@@ -375,7 +377,7 @@ def portable_files(path: Path) -> list[Path]:
     manifest.json comes last, because it marks a checkpoint as complete.
     """
     files = [path / name for name in (*_VERIFIED, EVALUATION, _MANIFEST)]
-    # A link in a stranger's run could name any file of the user.
+    # A symlink in an untrusted run could point to any file of the user.
     existing = [file for file in files if file.exists() and not file.is_symlink()]
     return existing if is_checkpoint(path) else []
 
@@ -517,7 +519,7 @@ def _load(file: Path) -> Any:
 
 @contextmanager
 def _creating(path: Path) -> Iterator[None]:
-    """Gives the block an empty folder ``path``, and afterwards marks it as a valid checkpoint.
+    """Creates the empty folder ``path``, and commits it as a checkpoint if the block succeeds.
 
     The block must write the files, and their checksums into manifest.unfinished.
     """
@@ -537,7 +539,7 @@ def _creating(path: Path) -> Iterator[None]:
 
 
 def _move(source: Path, target: Path) -> None:
-    """Replaces ``target`` with ``source``, which stays until then, in case of a crash."""
+    """Replaces ``target`` with ``source``. For crash safety, ``source`` is removed only after the copy is committed."""
     _copy(source, target)
     _remove(source)
 
@@ -564,7 +566,7 @@ def _link_or_copy(file: Path, copy: Path) -> None:
 
 
 def _remove(path: Path) -> None:
-    """Deletes a checkpoint, which it first marks so that a half-deleted one is never loaded."""
+    """Deletes a checkpoint, after marking it as unfinished so that a half-deleted one is never loaded."""
     if is_checkpoint(path):
         os.replace(path / _MANIFEST, path / _UNFINISHED)
     for file in _files_in(path):

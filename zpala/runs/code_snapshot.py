@@ -1,4 +1,4 @@
-"""Freezes the user's code in the run directory, for jobs that start hours after their launch.
+"""Keeps a snapshot of the user's code in the run directory, for jobs that start hours after their launch.
 
 The copy of /home/me/env.py is RUN/code/home/me/env.py. A node imports the text of the copy in place
 of the original's. So ``__file__`` and the working directory are as at the launch, and the code
@@ -23,7 +23,7 @@ FOLDER = "code"
 
 
 def freeze(run: Path, manifest: Manifest) -> None:
-    """Replaces the frozen code of ``run`` with the source files and the topology of ``manifest``. Raises OSError."""
+    """Replaces the code snapshot of ``run`` with the sources and the topology of ``manifest``. Raises OSError."""
     if (run / FOLDER).is_symlink():
         (run / FOLDER).unlink()
     shutil.rmtree(run / FOLDER, ignore_errors=True)
@@ -45,7 +45,7 @@ def protect(run: Path) -> None:
 
 
 def frozen_variables(run: Path) -> dict[str, str]:
-    """Returns the environment variables with which a node runs the frozen code of ``run``.
+    """Returns the environment variables with which a node runs the code snapshot of ``run``.
 
     It raises SecurityError if another user could have written the code or the settings, and OSError
     if a file is missing.
@@ -60,7 +60,7 @@ def frozen_variables(run: Path) -> dict[str, str]:
 
 
 def load_frozen_objects() -> None:
-    """Makes the run's stored objects, such as lambdas, loadable if this node runs frozen code."""
+    """Makes the run's stored objects, such as lambdas, loadable if this node runs a code snapshot."""
     if root := os.environ.get(FROZEN_VARIABLE):
         manifest = _checked_manifest(Path(root).parent)
         add_pickles(manifest.pickles())

@@ -3,13 +3,13 @@
 RUN/
   run.json config.toml hosts.txt    written by the first node, or by zpala launch
   launch.json                       how the run was launched, see ``RunFacts``
-  records/                          only with launch --peers or --slurm: the launcher's record
-  unfetched                         the nodes on other machines whose end no launcher has seen
+  records/                          only with launch --peers or --slurm: the launcher's manifest
+  unfetched                         the remote nodes that may still run, or whose files are not fetched yet
   rendezvous/                       only if no hosts.txt lists the nodes, see ``rendezvous``
   code/  slurm/                     only with launch --slurm, see ``code_snapshot`` and ``cluster.slurm``
   stop                              written by zpala stop, for a launcher that watches the run
   nodes/<name>/
-    run.json                        command, versions, host, start and end, see ``node_state``
+    run.json                        command, versions, host, start and end, see ``process_status``
     config.toml                     the node's resolved settings
     records/                        see ``zpala.runs.manifest``
     metrics.jsonl  tb/  log.txt
@@ -48,18 +48,18 @@ from zpala.errors import RunDirectoryError, list_names
 from zpala.system.paths import flush_to_disk
 from zpala.version import exact_version
 
-FORMAT_VERSION = 4  # run.json, records and checkpoints carry this number.
+FORMAT_VERSION = 4  # run.json, manifests and checkpoints carry this number.
 # run.json records only these environment variables, because others may hold secrets.
 RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")
 RUNS = Path("runs")
 LAUNCH_FILE = "launch.json"
-# In a run on other machines, this file names the nodes that may run, or have files that are not
+# In a run on other machines, this file names the nodes that may still be running, or have files that are not
 # fetched yet. It doesn't exist if there are none.
 UNFETCHED = "unfetched"
 STOP_REQUEST = "stop"
 EVALUATION_LOG = "evaluation.txt"  # the output of a node's last evaluation
 REPLAY_FILE = "replay.safetensors"  # A checkpoint may hold its replay buffer in this file.
-LOCK_S = 1.0  # time for which a node tries to get its lock
+LOCK_S = 1.0  # timeout for acquiring a directory's lock
 _log = logging.getLogger(__name__)
 _PACKAGES = ("torch", "numpy", "pyzmq", "msgpack", "gymnasium", "ale-py")
 
@@ -86,14 +86,15 @@ class RunFacts(BaseModel, frozen=True):
     """The content of a run's launch.json. A run without that file has the defaults."""
 
     launcher: Launcher = Launcher.MANUAL
-    # It names the launcher's ``LaunchPlan``, once that is saved. In a meeting, it is also the protocol's run id.
+    # The id of the launcher's ``LaunchPlan``, once that is saved. With a rendezvous, it is also the protocol's run
+    # id.
     id: str = Field("", pattern="^([0-9a-f]{16})?$")
     nodes: int = Field(0, ge=0, le=2**16)  # the number of nodes that zpala launch has started
 
 
 @dataclass(frozen=True, slots=True)
 class NodeDirectory:
-    """The paths of the files of ``node``, whose directory is ``path``, in the directory ``run``."""
+    """The file paths of one node. ``path`` is the node's directory inside the run directory ``run``."""
 
     run: Path
     path: Path
@@ -197,9 +198,9 @@ def create_node_directory(
 ) -> NodeDirectory:
     """Creates a node's directory, with the run's shared files, and locks it until the process ends.
 
-    ``hosts_text`` is "" if the nodes meet in ``run``. Nothing is locked then, because the meeting
-    gives each name to one process. Only with ``resume`` may the directory exist; its logs and
-    metrics then continue.
+    ``hosts_text`` is "" if the nodes find each other through the rendezvous in ``run``. Nothing is locked then,
+    because the rendezvous assigns each node name to one process. Only with ``resume`` may the directory exist; its
+    logs and metrics then continue.
     """
     # Resolve the path now: an environment may change the working directory, and a new run changes
     # runs/latest.
@@ -255,7 +256,7 @@ def _log_checkpoints_of_other_nodes(run: Path, node: str) -> None:
 def refuse_links(node: Path) -> None:
     """Raises RunDirectoryError if the node's directory has links where a node writes its files.
 
-    In a run that somebody else has sent, a link could make the node overwrite any file.
+    In an untrusted run directory, a symlink could make the node overwrite any file.
     """
     paths = [
         node.parent,
@@ -307,7 +308,7 @@ def is_locked(path: Path) -> bool:
 
 
 def _try_lock(descriptor: int, operation: int) -> bool:
-    """Returns False if somebody else holds the lock, and doesn't wait."""
+    """Tries to lock without blocking. Returns False if another process holds the lock."""
     try:
         fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -395,7 +396,7 @@ def _point_latest(run: Path) -> None:
 
 
 def _now() -> str:
-    # The launcher tells two processes of a node apart by their starts, which may be in the same second.
+    # The launcher tells two processes of a node apart by their start times, which may be in the same second.
     return datetime.now(UTC).isoformat(timespec="milliseconds")  # noqa: TID251
 
 
@@ -415,7 +416,7 @@ def process_facts() -> dict[str, object]:
 
 
 def _without_secrets(command: list[str]) -> list[str]:
-    """Hides the values of ``--export NAME=VALUE`` and ``--setup``, because runs are passed on."""
+    """Hides the values of ``--export NAME=VALUE`` and ``--setup``, because users share run directories."""
     text = re.sub(r"(\0--export[=\0]\w+=|\0--setup[=\0])[^\0]*", r"\1...", "\0".join(command))
     return text.split("\0") if command else []
 

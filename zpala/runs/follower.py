@@ -10,10 +10,10 @@ from zpala.runs.log_file import LogLine, parse_log_line
 from zpala.runs.metrics_log import parse_rows
 from zpala.system.line_buffer import LineSplitter
 
-# After a long absence, only this many of a file's new bytes are read. No line is longer.
+# A reader that has fallen behind reads only the last this many bytes. It also limits the length of a line.
 BACKLOG_BYTES = 4_000_000
 TAIL_BYTES = 32_768
-NUMBER_MAX = 1e18  # A larger metric is ignored. It may come from a machine that lies.
+NUMBER_MAX = 1e18  # A larger metric is ignored. Metrics from other machines are untrusted.
 
 
 class NodeFollower:
@@ -37,7 +37,7 @@ class NodeFollower:
 
 
 def last_lines(path: Path) -> list[str]:
-    """Returns the lines in the last ``TAIL_BYTES`` of a file, of which the first may be cut, or none without a file."""
+    """Returns the lines in the last ``TAIL_BYTES`` of a file, or [] if it is unreadable. The first may be partial."""
     try:
         with path.open("rb") as file:
             file.seek(max(0, path.stat().st_size - TAIL_BYTES))
@@ -47,7 +47,7 @@ def last_lines(path: Path) -> list[str]:
 
 
 def last_row(directory: Path) -> dict[str, float]:
-    """Returns the newest value of each number in the last rows of the metrics in a node's ``directory``."""
+    """Returns the newest value of each numeric metric in the tail of a node's metrics.jsonl."""
     rows = parse_rows(last_lines(directory / "metrics.jsonl"))
     return {
         name: value

@@ -1,9 +1,8 @@
-"""The record of a run: its settings, spaces, user code, data and package versions.
+"""The manifest of a run: its settings, spaces, user code, data and package versions.
 
-A node keeps the revisions of its record in ``records/``, and adds one whenever it resumes with a
-change. Every checkpoint contains the revision that it was trained with, so it can be copied without
-its run. Reading a record executes nothing; ``trust`` decides whether the code that it names may
-run.
+A node keeps the revisions of its manifest in ``records/``, and adds one whenever it resumes with a change. Every
+checkpoint contains the revision that it was trained with, so it can be copied without its run. Reading a manifest
+executes nothing; ``trust`` decides whether the code that it names may run.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ Differences = dict[str, tuple[object, object]]  # name -> (old value, new value)
 
 _RECORDS = "records"  # the folder in a node's directory
 _REVISIONS = f"{_RECORDS}/[0-9]*.toml"
-# The settings whose names begin like these don't affect learning.
+# Settings with these prefixes don't affect learning.
 _LOCAL_SETTINGS = (
     "run.directory",
     "run.checkpoint_",
@@ -51,7 +50,7 @@ _LOCAL_SETTINGS = (
     "gossip.start_timeout_s",
 )
 _CONTROLLER = ("controller", "compare_only", "max_correction")
-# These settings of the environment don't affect the result of an action, so earlier steps stay valid.
+# These settings of the environment don't affect the result of an action, so earlier transitions stay valid.
 _STEPPING_SETTINGS = tuple(
     f"environment.{name}" for name in ("num_envs", "workers", "cores", "timeout_s", "action_memory", *_CONTROLLER)
 )
@@ -87,8 +86,8 @@ class Manifest(BaseModel, frozen=True):
 
     format_version: int = FORMAT_VERSION
     revision: int = 0  # its number in the node's directory, from 1, or 0 before it is written
-    task: str  # the ``task_checksum``: the steps and returns of training stay valid while it is equal
-    controller: str = ""  # the checksum of a controller that the policy corrects, and so depends on
+    task: str  # the ``task_checksum``; stored transitions and returns stay valid while it is unchanged
+    controller: str = ""  # the checksum of the controller that a residual policy depends on, or ""
     settings: dict[str, Any]  # by dotted name, including those that are None
     workers: int = 0  # the number of worker processes, also if the setting is "auto"
     spaces: dict[str, str]  # see ``EnvironmentSpec.spaces``
@@ -118,10 +117,10 @@ class Manifest(BaseModel, frozen=True):
         return {name: file.checksum for name, file in (self.data | self.sources).items()}
 
     def differences(self, now: Manifest) -> Differences:
-        """Returns (old, new) for each entry of ``learning`` that differs in the record ``now``.
+        """Returns (old, new) for each entry of ``learning`` that differs in the manifest ``now``.
 
-        A setting that only one record has doesn't count, so a run continues with a later version
-        of zpala that has more settings.
+        A setting that only one manifest has doesn't count, so a run continues with a later version of zpala that
+        has more settings.
         """
         one_sided = self.settings.keys() ^ now.settings.keys()
         if not (self.spaces and now.spaces):
@@ -150,15 +149,15 @@ class Manifest(BaseModel, frozen=True):
 
 
 def make_manifest(config: Config, spec: EnvironmentSpec | None) -> Manifest:
-    """Describes a run whose code has been imported. On any machine, it has the launcher's paths.
+    """Builds the manifest of a run whose code has been imported. Paths are the launcher's, on every machine.
 
-    The record of a launcher that has not tried the environment has no spaces.
+    ``spec`` is None if the launcher has run no preflight check. The manifest then has no spaces.
     """
     names = config.user_code_names()
     return Manifest(
         task=task_checksum(config),
         controller=_controller_checksum(config) if config.environment.is_corrected else "",
-        # A launch has new keys each time, which don't make a new revision.
+        # Every launch generates new keys, which must not cause a new revision.
         settings={name: _at_origin(value) for name, value in config.values().items()} | {"node.key": None},
         workers=config.environment.worker_count,
         spaces={name: shortened(space) for name, space in (spec.spaces if spec else {}).items()},
@@ -169,10 +168,10 @@ def make_manifest(config: Config, spec: EnvironmentSpec | None) -> Manifest:
 
 
 def parse_manifest(text: str, place: Path) -> Manifest:
-    """Parses the TOML of a record, or raises a RunDirectoryError that names ``place``."""
+    """Parses the TOML of a manifest, or raises a RunDirectoryError that names ``place``."""
     try:
         tables: Any = toml_tables(text)
-        with suppress(LookupError, TypeError):  # The validation names these faults.
+        with suppress(LookupError, TypeError):  # ``model_validate`` reports missing or mistyped keys.
             check_format(place, tables["format_version"], tables["versions"]["zpala"])
         return Manifest.model_validate(tables)
     except (ValueError, RecursionError) as error:
@@ -183,12 +182,12 @@ def parse_manifest(text: str, place: Path) -> Manifest:
 
 
 def read_revisions(node: Path) -> list[Manifest]:
-    """Returns the records in a node's directory, oldest first."""
+    """Returns the manifest's revisions in a node's directory, oldest first."""
     return [_read(file) for file in sorted(node.glob(_REVISIONS))]
 
 
 def newest_manifest(node: Path) -> Manifest | None:
-    """Returns the last record in a node's directory, if any. May raise RunDirectoryError."""
+    """Returns the newest manifest in a node's directory, if any. May raise RunDirectoryError."""
     files = sorted(node.glob(_REVISIONS))
     return _read(files[-1]) if files else None
 

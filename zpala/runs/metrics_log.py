@@ -23,9 +23,10 @@ Row = Mapping[str, Value]
 EVAL = "eval/"  # names with this prefix are only in the one row that reports an evaluation
 EVAL_RETURN = "eval/return"
 EVAL_CRASHED = "eval/crashed_share"
-CONTROLLER_METRICS = "controller/"  # the prefix of the controller's results; with run.eval_args, EVAL follows it
+CONTROLLER_METRICS = "controller/"  # prefix of the controller's metrics; EVAL follows it with run.eval_args
 EVAL_ENV_STEPS = "eval/cluster_env_steps"  # the env_steps at which the model was copied
-# The mean return and the share of crashed episodes. The run's are "the training return" in all output.
+# The metrics for the mean return and the share of crashed episodes. All output calls the run-wide mean "the
+# training return".
 _OF_RUN = ("charts/cluster_return", "charts/cluster_crashed_share")
 _OF_NODE = ("charts/episodic_return", "charts/crashed_share")
 
@@ -35,9 +36,9 @@ _log = logging.getLogger(__name__)
 class MetricsLog:
     """Writes one node's metrics to metrics.jsonl and TensorBoard, from one thread.
 
-    A full disk or an error of TensorBoard never ends a run, and only the first failure is logged.
-    TensorBoard shows the text ``hyperparameters``, and discards the points after ``env_steps``, at
-    which the node resumes.
+    A full disk or an error of TensorBoard never ends a run, and only the first failure is logged. TensorBoard shows
+    the text ``hyperparameters``. ``env_steps`` is the step at which the node resumes, and TensorBoard discards all
+    later points.
     """
 
     def __init__(
@@ -182,9 +183,10 @@ def format_number(row: Row, key: str, form: str = ",.0f") -> str:
 
 
 def _format_peers(row: Row) -> str:
-    """Counts the peers of recent exchanges, and all live peers.
+    """Formats the number of peers in recent exchanges and the number of live peers, as in "3/7 peers".
 
-    The text is empty for the only node of a run, and for one that copies its model or has only just met its peers.
+    The text is empty for the only node of a run, and for a node that is loading a peer's state or has only just
+    connected.
     """
     if row.get("gossip/averaged") and row.get("gossip/live"):
         return f"{format_number(row, 'gossip/averaged')}/{format_number(row, 'gossip/live')} peers"

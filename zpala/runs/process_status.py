@@ -11,16 +11,16 @@ from zpala.runs.directory import is_locked
 
 
 class ProcessFacts(BaseModel, frozen=True):
-    """The place, start and end of a node's latest process, according to its run.json."""
+    """The host, start time and exit status of a node's latest process, according to its run.json."""
 
     host: str = ""
-    directory: Path | None = None  # A copy of the run has another one.
+    directory: Path | None = None  # It differs from the actual path if the run was copied.
     started: str = ""  # ISO 8601
-    answers: bool = False  # whether it has started its simulators, and answers on its port
+    answers: bool = False  # whether it has started its environment instances, and answers on its port
     run: str = Field("", pattern="^([0-9a-f]{16})?$")  # the run's id, once the process knows it
     reason: EndReason | None = None
     exit_code: int | None = None  # None if it still runs or was killed
-    why_no_log: str = ""  # It is "" if the process logs its steps.
+    why_no_log: str = ""  # why the process keeps no experience log, or "" if it keeps one
     alive: bool = False  # whether it holds its lock, which may be invisible from another machine
 
 

@@ -1,4 +1,4 @@
-"""Compares the evaluations of models, so that crashes of the simulator can't help a model.
+"""Ranks models by their evaluations, in such a way that environment crashes can't improve a model's rank.
 
 A crash shortens an episode, which raises a negative return. Leaving the episode out would favour a
 model that crashes in hard situations. So a crashed episode counts as the worst episode of the

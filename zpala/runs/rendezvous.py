@@ -1,14 +1,14 @@
-"""The folder of a run directory in which nodes meet if no hosts.txt lists their addresses.
+"""The rendezvous: a shared folder through which nodes find each other if no hosts.txt lists their addresses.
 
     rendezvous/n3.2         the ``RendezvousEntry`` of the second process of the node n3
     rendezvous/n3.2.stop    written by zpala stop, to end that process
     rendezvous/finished-GOAL   written when the run has reached its budget or target
 
-The folder may be on NFS. So nothing here uses a lock, a modification time or a host name, and a
-file may become visible late. Only the exclusive creation of a file must be atomic. The names tell
-which processes exist, so a node that has peers only lists the folder, and reads each entry once.
+The folder may be on NFS. So nothing here uses a lock, a modification time or a host name, and a file may become
+visible late. Only the exclusive creation of a file must be atomic. The file names show which processes exist, so a
+node that has peers only lists the folder, and reads each entry once.
 
-Whoever can write the folder can join the run, so nodes refuse it unless only its owner can.
+Write access to the folder is enough to join the run, so nodes reject a folder that other users can write.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from zpala.runs.directory import Launcher, RunFacts, read_facts, reserve_run, wr
 FOLDER = "rendezvous"
 RANKS_MAX = 4096
 VISIBLE_S = 120.0  # NFS may hide a new file for a minute.
-BEAT_S = 6.0  # interval between two signs of life of a node
+BEAT_S = 6.0  # interval between two heartbeats of a node
 _NAME = r"n(0|[1-9][0-9]{0,3})"
 _ENTRY = re.compile(rf"{_NAME}\.([1-9][0-9]{{0,8}})")
 _FINISHED = "finished-"
@@ -41,19 +41,19 @@ _ENTRY_BYTES_MAX = 100_000
 
 
 class RendezvousEntry(BaseModel, frozen=True):
-    """The facts that one process of a node tells the others. None of them is secret."""
+    """The entry that one process of a node publishes in the rendezvous. It contains no secrets."""
 
     rank: int = Field(ge=0, lt=RANKS_MAX)
-    start: int  # the number of this process among those of its node, from 1
-    arrival: int  # the number of processes of all nodes that it found in the folder
-    key: str = Field(pattern="^[0-9a-f]{64}$")  # public; the secret key exists only in its memory
+    start: int  # the incarnation number of this process within its node, from 1
+    arrival: int  # the number of processes, of all nodes, that were registered when this one arrived
+    key: str = Field(pattern="^[0-9a-f]{64}$")  # public key; the secret key is only in the process's memory
     addresses: tuple[IPvAnyAddress, ...] = Field(min_length=1)
     port: int = Field(ge=1, le=65_535)
-    machine: str  # Nobody connects to this name.
+    machine: str  # the machine's name, which is never used for connecting
     job: str = ""  # the id of its Slurm job
     restarts: int = 0  # the number of times that Slurm had requeued that job
-    beat: int = 0  # a counter that grows every ``BEAT_S`` seconds
-    answers: bool = False  # whether it has started its simulators, and answers on its port
+    beat: int = 0  # heartbeat counter, incremented every ``BEAT_S`` seconds
+    answers: bool = False  # whether it has started its environment instances, and answers on its port
     has_met: bool = False  # whether it has ever been connected to a peer
     env_steps: int = 0  # the steps that this process has made itself
     cluster_env_steps: int = 0  # including the steps in its log that await an update
@@ -128,7 +128,7 @@ class Rendezvous:
         return None
 
     def newest(self, rank: int) -> RendezvousEntry | None:
-        """Returns the entry of the node's newest process. No file has the start 0."""
+        """Returns the entry of the newest process of the node ``rank``, or None. No entry has ``start`` 0."""
         return self.read(rank, self.listing().starts.get(rank, 0))
 
     def create(self, entry: RendezvousEntry) -> bool:
@@ -151,7 +151,7 @@ class Rendezvous:
         (self.path / f"{_FINISHED}{goal}").touch(0o644)
 
     def reopen(self) -> None:
-        """Forgets that the run has finished, so that nodes train further."""
+        """Removes the finished-GOAL markers, so that nodes continue to train."""
         for path in self.path.glob(f"{_FINISHED}*"):
             path.unlink()
 
@@ -161,13 +161,13 @@ def new_facts(launcher: Launcher, nodes: int = 0) -> RunFacts:
 
 
 def facts_of(run: Path) -> RunFacts | None:
-    """Returns the facts of ``run`` if its nodes meet in its directory, and otherwise None."""
+    """Returns the launch facts of ``run`` if its nodes use the rendezvous, and otherwise None."""
     facts = read_facts(run)
     return facts if facts.launcher in (Launcher.DIRECTORY, Launcher.SLURM) else None
 
 
 def open_rendezvous(run: Path) -> RunFacts:
-    """Creates the directory ``run`` and its folder unless they exist, and returns its facts.
+    """Creates the directory ``run`` and its rendezvous folder unless they exist, and returns the launch facts.
 
     Its hosts.txt is empty. It raises SecurityError if another user could write the folder.
     """
@@ -189,7 +189,7 @@ def open_rendezvous(run: Path) -> RunFacts:
 
 @contextmanager
 def written_by_owner() -> Iterator[None]:
-    """Keeps the group from writing the files that this process and its jobs create in the block."""
+    """Sets the umask in the block, so that only the owner can write files that this process or its jobs create."""
     umask = os.umask(0o077)
     os.umask(umask | 0o022)
     try:
@@ -223,7 +223,7 @@ def rank_of(name: str) -> int | None:
 
 
 def hosts_of(entries: Collection[RendezvousEntry], size: int) -> tuple[Host, ...]:
-    """Returns a host for each rank below ``size``. One without an entry has no address or key."""
+    """Returns a host for each rank below ``size``. A rank without an entry has no address or key."""
     known = {entry.rank: entry.host for entry in entries}
     return tuple(known.get(rank) or Host(rank, node_name(rank), "", 0, "", 0) for rank in range(size))
 

@@ -32,7 +32,7 @@ from zpala.runs.rendezvous import facts_of, started_runs
 from zpala.runs.trust import settings_of_agent
 from zpala.transport.discovery import read_hosts
 
-LATE_S = 600.0  # a checkpoint may be this much later than planned, besides the wait for an update
+LATE_S = 600.0  # tolerated delay of a checkpoint, in addition to the wait for an update
 Parameters = Mapping[str, NDArray[np.float32]]
 
 _log = logging.getLogger(__name__)
@@ -89,7 +89,7 @@ def load_agents(
     folders = _select(runs, node, checkpoint)
     checkpoints, missing = _load_current(list(folders.values()))
     whole_runs = [run for run in runs if (run / "nodes").is_dir()]
-    if whole_runs and all(map(facts_of, whole_runs)):  # Their nodes come and go.
+    if whole_runs and all(map(facts_of, whole_runs)):  # With a rendezvous, membership is dynamic.
         return checkpoints, []
     if node is not None or checkpoint == BEST:
         return checkpoints, missing
@@ -118,7 +118,7 @@ def are_separate_runs(runs: Sequence[Path]) -> bool:
 def load_seeds(
     runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
 ) -> tuple[dict[int, list[Checkpoint]], list[str]]:
-    """Does ``load_agents`` for runs that differ only in their seeds, and sorts them by seed."""
+    """Calls ``load_agents`` for runs that differ only in their seeds, and sorts them by seed."""
     by_seed: dict[int, list[Checkpoint]] = {}
     runs, missing = started_runs(runs, "checkpoints/*")
     first: Manifest | None = None
@@ -143,7 +143,7 @@ def load_seeds(
 
 
 def manifest_of(*checkpoints: Checkpoint) -> Manifest:
-    """Returns the record of the checkpoint with the most env_steps."""
+    """Returns the manifest of the checkpoint with the most env_steps."""
     newest = max(checkpoints, key=_cluster_env_steps)
     return parse_manifest(newest.manifest, newest.path)
 
@@ -272,7 +272,7 @@ def _load_current(folders: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]
     for checkpoint in checkpoints:
         state = checkpoint.summary
         behind = newest.summary.cluster_env_steps - state.cluster_env_steps
-        # A node saves only after an update, and then knows its peers' steps up to their last one.
+        # A node saves only after an update, and its count of a peer's env_steps may lag by another update.
         update_s = state.report.time_s / state.updates if state.updates else 0.0
         recent_s = interval_s + LATE_S + 2 * update_s
         # Each machine may have its own hosts.txt, and that of a removed node still lists it.

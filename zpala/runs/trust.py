@@ -1,9 +1,9 @@
 """Loads the settings that a run directory has stored, and decides first whether they may run code.
 
-Settings can name any function and its arguments, so loading those of a stranger's run could execute
-anything. Such a setting is loaded only if the current command gives it itself, if the user gives
-``--trust``, or if this user has trained with it on this machine. To remember that, training notes
-checksums outside the run directory, as empty files in ``$XDG_STATE_HOME/zpala/trusted``.
+Settings can name any function and its arguments, so loading the settings of an untrusted run could execute
+arbitrary code. Such a setting is loaded only if the current command supplies it, if the user passes ``--trust``, or
+if this user has trained with it on this machine. Training records the checksums of trusted settings and code
+outside the run directory, as empty files in ``$XDG_STATE_HOME/zpala/trusted``.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ from zpala.system.user_code.sources import source_files
 from zpala.transport.topology_files import shipped_topologies
 
 _ADVICE = "If you trust the run and its files, add --trust, or trust=True in Python."
-# A trained agent needs only the settings whose names begin like these.
+# A trained agent needs only the settings with these prefixes.
 _PLAYING_SETTINGS = ("environment.", "network.", "algorithm.", "run.seed")
 _CODE_SUFFIXES = tuple(all_suffixes())
-_FOLDERS_MAX = 10_000  # A folder with more subfolders is not searched, and counts as unknown.
+_FOLDERS_MAX = 10_000  # A folder with more subfolders is not searched, and counts as untrusted.
 
-# The checksums that this process has noted, in case it can't write them to files.
+# The checksums that this process trusts, kept in memory in case it can't write them to files.
 _noted: set[str] = set()
 _log = logging.getLogger(__name__)
 
@@ -82,9 +82,9 @@ def settings_for_playing(manifest: Manifest, place: Path, overrides: Mapping[str
 
 
 def settings_of_agent(manifest: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
-    """Returns ``settings_for_playing`` with the controller that the policy corrects, whatever ``overrides`` says.
+    """Returns ``settings_for_playing`` with the residual policy's own controller, which can't be overridden.
 
-    A policy that acts alone gets none, so a baseline's code needs no trust.
+    Any other policy gets no controller, so the code of a baseline controller needs no trust.
     """
     overrides = {name: value for name, value in overrides.items() if name != "environment.controller"}
     if not manifest.controller:
@@ -107,8 +107,8 @@ def settings_for_resuming(run: Path, overrides: Mapping[str, object], *, trust: 
     """Returns the config.toml of ``run``, changed by ``overrides``."""
     check_run_format(run)
     source = file_source(run / "config.toml")
-    # zpala launch --peers keeps a record in the run directory itself. Otherwise any node's record
-    # will do, because all nodes have the same code.
+    # zpala launch --peers keeps a manifest in the run directory itself. Otherwise any node's manifest will do,
+    # because all nodes have the same code.
     directories = [run, *sorted(run.glob("nodes/*"))]
     manifest = next(filter(None, map(newest_manifest, directories)), None)
     settings = _admitted(source.values, manifest, overrides, run, trust)
@@ -125,8 +125,8 @@ def _admitted(
 ) -> dict[str, Any]:
     """Returns the ``stored`` settings with these ``prefixes``, and makes their code loadable.
 
-    ``given`` has the settings of the current command. Without ``trust``, it raises
-    RunDirectoryError if the others could execute code that this user has not trained with here.
+    ``given`` has the settings of the current command. Without ``trust``, it raises RunDirectoryError if the other
+    settings could execute code that this user has not trained with here.
     """
     settings = {name: value for name, value in stored.items() if name.startswith(prefixes)}
     if not trust and not _was_trained_here(stored, manifest):
@@ -152,12 +152,12 @@ def _without_code(settings: Mapping[str, Any], given: Mapping[str, object], plac
 
 
 def _refuse_unknown_files(settings: Mapping[str, Any], given: Mapping[str, object], place: Path) -> None:
-    """Raises RunDirectoryError if ``settings`` may import code that this user doesn't know.
+    """Raises RunDirectoryError if ``settings`` may import code that this user has not trained with.
 
-    A setting such as ``env:make`` may equal one that the user has trained with, and still import a
-    stranger's env.py from the working directory, or any module that a library tries to import. So
-    each folder that is searched must be one that the user has trained from, or have no unknown
-    code. The user's own settings for this command, ``given``, are not checked.
+    A setting such as ``env:make`` may equal one that the user has trained with, and still import an untrusted
+    env.py from the working directory, or any module that a library tries to import. So each folder that is searched
+    must be one that the user has trained from, or contain only trusted code. The user's own settings for this
+    command, ``given``, are not checked.
     """
     names: list[str] = []
     for setting, value in _needing_trust(settings).items():
@@ -174,7 +174,7 @@ def _refuse_unknown_files(settings: Mapping[str, Any], given: Mapping[str, objec
 
 
 def _unknown_code(root: Path) -> Path | None:
-    """Returns a file below ``root`` that Python could import and that the user doesn't know."""
+    """Returns a file below ``root`` that Python could import and that is not trusted, or None."""
     for number, (folder, _, names) in enumerate(os.walk(root, followlinks=True)):
         if number > _FOLDERS_MAX:
             return root
@@ -255,7 +255,8 @@ def _is_trusted(checksum: str) -> bool:
 def _trusted_folder() -> Path:
     """Returns the folder with one empty file per checksum of trusted settings or code.
 
-    On a machine of a launch, it goes away with the run. Raises OSError without a home directory.
+    On a remote machine of a launch, the folder is removed with the shipped run. Raises OSError without a home
+    directory.
     """
     shipped = os.environ.get(SHIPPED_VARIABLE)
     return (Path(shipped).parent if shipped else state_folder()) / "trusted"
@@ -297,7 +298,7 @@ def _with_recorded_code(settings: Mapping[str, Any], manifest: Manifest, place: 
 
 
 def _write_copies(manifest: Manifest, place: Path) -> dict[str, Path]:
-    """Writes the recorded files to a new folder on ``sys.path``. The keys are the originals."""
+    """Writes the manifest's sources to a new folder on ``sys.path``. Returns each copy by its original path."""
     copies = {}
     try:
         folder = Path(tempfile.mkdtemp(prefix="zpala-sources-")).resolve()

@@ -132,7 +132,8 @@ class WandbUpload:
 def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, float]]]:
     """Yields (env_steps, metrics) with increasing steps, because W&B ignores all others.
 
-    Repeated steps, as after a crash, are dropped. Their evaluations get the previous step plus 1.
+    Rows with repeated steps, as after a crash, are dropped. An evaluation in such a row is logged at the previous
+    step plus 1.
     """
     step = -1
     for row in rows:

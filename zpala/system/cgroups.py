@@ -49,7 +49,7 @@ def cpu_quota(root: Path = Path("/")) -> float | None:
 def group_folders(controller: str, root: Path = Path("/")) -> Iterator[Path]:
     """Yields the folders that may hold the limits of the ``controller`` "cpu" or "memory".
 
-    They belong to the control groups of the process and to all their ancestors, and may not exist.
+    The folders belong to the process's control groups and to all their ancestors. Some may not exist.
     """
     mounts = {"", "unified", controller}
     groups = {"/"}

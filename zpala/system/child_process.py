@@ -1,4 +1,4 @@
-"""Starts and ends all child processes: nodes, workers, evaluations and checks of environments.
+"""Starts and ends all child processes: nodes, workers, evaluations and preflight checks.
 
 ``multiprocessing`` creates the process with one of two start methods:
 
@@ -6,13 +6,13 @@
 * ``"forkserver"`` forks a server that has imported PyTorch already, so many children start at once.
   See ``start_fork_server``.
 
-A child inherits the pickles of stored objects (see ``user_code/objects.py``), so the names in its
-settings mean what they mean in its parent.
+A child inherits the pickles of stored objects (see ``user_code/objects.py``), so the ``object:...`` names in
+its settings resolve to the same objects as in its parent.
 
 Every child runs in a process group of its own, together with everything that it starts. So the
 terminal's Ctrl-C doesn't reach a child: its parent decides when it ends. The leader of the group is
 ``watchdog.py``, which ends the group when the parent is killed. Programs that leave the group are
-recognised by a mark in their environment variables, and end with the group.
+recognised by a random token (``mark``) in an environment variable, and are killed with the group.
 """
 
 from __future__ import annotations
@@ -64,13 +64,13 @@ _children: set[ChildProcess] = set()  # the children that are not closed yet
 class ChildProcess:
     """A process that runs ``function(connection, *arguments)``, until ``close`` ends it.
 
-    ``function`` must be picklable, and gets the other end of ``connection``. ``stdout``, ``stderr``
-    and ``cwd`` work as in ``subprocess.Popen``. The child gets the environment ``variables`` in
-    addition to the inherited ones, but not ``ZPALA_*``, because its arguments have all settings. If
-    this process is killed, the child gets SIGTERM and ``grace_s`` seconds to end.
+    ``function`` must be picklable, and gets the other end of the pipe ``self.connection``. ``stdout``, ``stderr``
+    and ``cwd`` work as in ``subprocess.Popen``. ``variables`` are added to the inherited environment variables.
+    ``ZPALA_*`` variables are not inherited, because the child's arguments contain all settings. If the parent is
+    killed, the child gets SIGTERM, and SIGKILL ``grace_s`` seconds later.
 
     Raises:
-        OSError: The system refuses another process, or it doesn't start within ``START_LIMIT_S``.
+        OSError: The system can't create another process, or the child doesn't start within ``START_LIMIT_S``.
     """
 
     def __init__(
@@ -132,7 +132,7 @@ class ChildProcess:
         return code
 
     def wait(self, limit_s: float) -> int | None:
-        """Waits at most ``limit_s`` seconds. Returns the exit status, or None if it still runs."""
+        """Waits at most ``limit_s`` seconds. Returns the exit status, or None if the child still runs."""
         deadline = time.monotonic() + limit_s
         while self.poll() is None and time.monotonic() < deadline:
             # ``Process.join`` would also wait for the processes that the child has started.
@@ -147,7 +147,7 @@ class ChildProcess:
 
     def kill(self) -> None:
         """Kills the child and all processes that it has started. Any thread may call this."""
-        # Until ``close`` has waited for the watchdog, no other process group can get its id.
+        # The process group's id can't be reused until ``close`` has reaped the watchdog.
         if self._watchdog.returncode is None:
             with suppress(ProcessLookupError):
                 os.killpg(self._watchdog.pid, signal.SIGKILL)
@@ -165,7 +165,7 @@ class ChildProcess:
         _children.discard(self)
 
     def _open_stream(self, target: int, child_ends: ExitStack) -> tuple[BinaryIO | None, Connection]:
-        """Returns the reading end if ``target`` asks for a pipe, and the end for the child."""
+        """Returns the parent's reading end (None unless ``target`` is PIPE) and the child's writing end."""
         reader = None
         if target == subprocess.PIPE:
             reading, writing = os.pipe()
@@ -177,14 +177,14 @@ class ChildProcess:
         return reader, child_ends.enter_context(Connection(writing))
 
     def _send_function(self, function: Callable[..., object], arguments: Sequence[object]) -> None:
-        """Waits until the child is ready, and sends it its work.
+        """Waits until the child is ready, then sends it the function, its arguments and the stored objects.
 
         Sending the function this late delays the slow import of its module until the child is in
         its process group and handles signals.
         """
         if not self.connection.poll(START_LIMIT_S):
             raise TimeoutError(f"a child process did not start within {START_LIMIT_S:g} s")
-        with suppress(EOFError, ConnectionError):  # the child was killed, and ``poll`` tells so
+        with suppress(EOFError, ConnectionError):  # the child was killed, which ``poll`` will report
             self.connection.recv_bytes()
             self.connection.send((function, arguments, known_pickles()))
 
@@ -194,7 +194,7 @@ def end_programs_with_this_process() -> None:
     if MARK not in os.environ:  # A ``ChildProcess`` has a watchdog already.
         mark = secrets.token_hex(8)
         watchdog: Any = _start_watchdog(0.0, mark)
-        # See ``_close_parent_ends``. The hook also keeps a reference, so the pipe stays open here.
+        # See ``_close_parent_ends``. The hook's reference to ``watchdog`` also keeps the pipe open in this process.
         os.register_at_fork(after_in_child=lambda: watchdog.stdin.close())
         os.environ[MARK] = mark
 
@@ -208,10 +208,10 @@ def run_command(connection: Connection, arguments: Sequence[str]) -> None:
 
 
 def start_fork_server(*modules: str) -> StartMethod:
-    """Starts the fork server unless it runs, and returns the start method to use.
+    """Starts the fork server if it isn't running yet, and returns the start method to use.
 
     The server imports ``modules`` in the background, so that its children don't have to. The result
-    is "spawn" if there can't be a server, for example without a folder for temporary files.
+    is "spawn" if the server can't be started, for example without a folder for temporary files.
     """
     if not CAN_FORK:
         return "spawn"
@@ -299,7 +299,7 @@ def _start(start_method: StartMethod, setup: _Setup, connection: Connection) -> 
 def _with_signals_blocked(start: Callable[[], Any]) -> Any:
     """Calls ``start`` in a thread that blocks Ctrl-C and SIGTERM, waits, and returns its result.
 
-    ``start`` starts a process. The process inherits the blocked signals, so Ctrl-C doesn't end it
+    ``start`` starts a process. That process inherits the signal mask, so Ctrl-C doesn't end it
     before it has installed its handlers.
     """
     result: Future[Any] = Future()
@@ -328,7 +328,7 @@ def _main_script_hidden() -> Iterator[None]:
     * run the script again, which may train;
     * look for the script's start method, which joblib may have replaced;
     * import from the working directory first, which may have a random.py;
-    * inherit the variable STARTED_BY_ZPALA, by which this process's watchdog would kill them.
+    * inherit the variable STARTED_BY_ZPALA, so that this process's watchdog would kill them.
     """
     script = sys.modules["__main__"]
     without_file = ModuleType("__main__")
@@ -373,7 +373,7 @@ def _close_children() -> None:
 
 
 def _close_parent_ends() -> None:
-    """Closes a fork's copies of the pipes by which children notice their parent's end."""
+    """Closes the parent's pipe ends in a forked process, or children would not see EOF when the parent dies."""
     while _children:
         _children.pop()._parent_ends.close()  # noqa: SLF001  # the class belongs to this module
 

@@ -1,6 +1,6 @@
-"""Chooses a node's device. A GPU counts only after a trial kernel has run on it.
+"""Chooses a node's device. A GPU is used only after a test kernel has run on it.
 
-PyTorch's own answers are not enough: ``device_count`` includes GPUs whose driver is too old, and
+PyTorch's own checks are not enough: ``device_count`` includes GPUs whose driver is too old, and
 ``is_available`` accepts GPUs for which this build has no kernels.
 """
 
@@ -18,15 +18,15 @@ _CPU = torch.device("cpu")
 
 
 class DeviceChoice(NamedTuple):
-    """A node's device, and the reason if "auto" has taken the CPU."""
+    """A node's device, and the reason if "auto" has fallen back to the CPU."""
 
     device: torch.device
     why_no_gpu: str = ""
-    has_failed: bool = False  # whether there are GPUs, but all have failed their trial
+    has_failed: bool = False  # whether there are GPUs, but the test kernel has failed on all of them
 
 
 def choose_device(name: str, node: int) -> DeviceChoice:
-    """Chooses the device of the ``node``-th node on this machine, and makes it the current one.
+    """Chooses the device of the ``node``-th node on this machine, and makes it the current CUDA device.
 
     Raises Error if ``name``, the value of ``node.device``, asks for a GPU that doesn't work.
     """
@@ -45,7 +45,7 @@ def choose_device(name: str, node: int) -> DeviceChoice:
 
 
 def try_device(device: torch.device) -> str:
-    """Runs a kernel on ``device`` if it is a GPU. Returns why that has failed, in one sentence, or ""."""
+    """Runs a test kernel if ``device`` is a GPU. Returns a one-sentence reason if that fails, otherwise ""."""
     if device.type != "cuda":
         return ""
     if (device.index or 0) >= torch.cuda.device_count():
@@ -65,7 +65,7 @@ def why_gpu_is_missing() -> str:
 
 
 def _choose_automatically(node: int) -> DeviceChoice:
-    """Gives the nodes of a machine its GPUs in turn. A node whose GPU fails tries the next one."""
+    """Assigns a machine's GPUs to its nodes round-robin. A node whose GPU fails tries the next one."""
     count = torch.cuda.device_count()
     if not count:
         return DeviceChoice(_CPU, why_gpu_is_missing())

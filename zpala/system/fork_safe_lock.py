@@ -7,7 +7,7 @@ import threading
 
 
 class ForkSafeLock:
-    """A reentrant lock that is free in a forked child, where its holder's thread doesn't exist."""
+    """A reentrant lock that is reset in a forked child, where the thread that held it doesn't exist."""
 
     def __init__(self) -> None:
         self._renew()

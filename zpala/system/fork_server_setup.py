@@ -2,7 +2,7 @@
 
 The server inherits blocked signals, so it outlives a Ctrl-C or a SIGTERM to all processes of a job,
 and can still report how its children ended. The calling program may start processes of its own with
-the same server, so the server's children get the usual state back.
+the same server, so the signal mask and the normal interpreter shutdown are restored in the server's children.
 """
 
 import atexit

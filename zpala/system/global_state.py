@@ -1,9 +1,9 @@
 """Protects the global state of the process.
 
-Environments must not change it for zpala, and zpala must not change it for the user's program.
+An environment's changes to that state must not affect zpala, and zpala's changes must not affect the user's program.
 
-PyTorch's default dtype is not restored, because a model inside a simulator needs it in every step.
-So all of zpala's code names its dtypes.
+PyTorch's default dtype is not restored, because a model inside an environment may need it in every step.
+So zpala's code always passes dtypes explicitly.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from zpala.system.fork_safe_lock import ForkSafeLock
 from zpala.system.logging_guard import restore_loggers
 from zpala.system.search_path import note_added_folders
 
-# Hold this lock while building a network: PyTorch draws weights from the process's one generator.
+# Hold this lock while building a network: PyTorch draws initial weights from its global random generator.
 network_lock = ForkSafeLock()
 _lock = threading.Lock()
 # The working directory that the user's code has changed to, if any.
@@ -36,7 +36,7 @@ _directory_of_environments: str | None = None
 def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
     """Undoes the changes that the user's code makes to process-wide state in the ``with`` block.
 
-    Unless the block is ``importing`` a module, it starts in the directory that the user's code last
+    Unless ``importing`` is set, the block starts in the working directory that the user's code last
     changed to, so that an environment's constructor finds its files.
     """
     global _directory_of_environments
@@ -45,8 +45,8 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
     folder = os.getcwd()
     search_path = list(sys.path)
     locale_name = locale.setlocale(locale.LC_ALL)
-    # The first call in a thread fixes how many threads PyTorch uses there. So it must not see the
-    # number that ``torch_threads`` sets for a moment.
+    # A thread's first call of ``get_num_threads`` fixes PyTorch's thread count for that thread. The lock
+    # keeps this call from seeing the temporary count that ``torch_threads`` sets.
     with _lock:
         threads = torch.get_num_threads()
     device = _default_device()
@@ -89,7 +89,7 @@ def _default_device() -> torch.device:
 
 
 class _RandomStates:
-    """Restores the global generators of Python and NumPy when the last thread leaves its ``with`` block."""
+    """Restores the global random generators of Python and NumPy when the last thread leaves its ``with`` block."""
 
     def __init__(self) -> None:
         self._lock = ForkSafeLock()
@@ -118,8 +118,8 @@ def torch_threads(count: int) -> Iterator[None]:
     with _lock:
         before = torch.get_num_threads()
         torch.set_num_threads(count)
-        # A new thread starts with the number that any thread has set last. So another thread sets
-        # the old number again.
+        # New threads inherit the count that any thread has set last. A helper thread therefore sets the
+        # old count again, which leaves the calling thread's count unchanged.
         other = threading.Thread(target=torch.set_num_threads, args=(before,))
         other.start()
         other.join()

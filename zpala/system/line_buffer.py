@@ -1,4 +1,4 @@
-"""Limits the displayed output of a child process, and keeps its last lines for errors."""
+"""Rate-limits the displayed output of a child process, and keeps the last suppressed lines for error messages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ INTERVAL_S = 10.0
 
 
 class LineSplitter:
-    """Splits a stream of bytes into lines. An unfinished line ends after ``longest`` bytes."""
+    """Splits a stream of bytes into lines. An unfinished line is emitted once it exceeds ``longest`` bytes."""
 
     def __init__(self, longest: int) -> None:
         self._longest = longest
@@ -29,7 +29,7 @@ class LineSplitter:
 
 
 class ProcessOutput:
-    """Splits a child's output into lines, of which ``SHOWN_LINES`` pass every ``INTERVAL_S``."""
+    """Splits a child's output into lines, and rate-limits them to ``SHOWN_LINES`` per ``INTERVAL_S``."""
 
     def __init__(self) -> None:
         self._lines = LineSplitter(LINE_MAX)
@@ -38,7 +38,7 @@ class ProcessOutput:
         self._hidden: deque[str] = deque(maxlen=KEPT_LINES)
 
     def take(self, data: bytes, now: float) -> list[str]:
-        """Returns the lines to show after ``data``. Empty data mean that the stream has ended."""
+        """Adds ``data`` to the stream, and returns the lines to show. Empty ``data`` means end of stream."""
         if now - self._interval_start >= INTERVAL_S:
             self._interval_start = now
             self._line_count = 0

@@ -13,7 +13,7 @@ _handlers: tuple[logging.Handler, ...] = ()  # the handlers of the running node
 
 
 def set_handlers(*handlers: logging.Handler) -> None:
-    """Sends zpala's messages from INFO upwards to ``handlers``, or again to the root logger."""
+    """Sends zpala's messages from INFO upwards to ``handlers``. Without handlers, they go to the root logger again."""
     global _handlers
     before = _handlers
     _handlers = handlers

@@ -13,8 +13,8 @@ from zpala.system.cgroups import group_folders
 from zpala.system.slurm_allocation import allocated_bytes
 
 POLL_INTERVAL_S = 1.0
-STOP_SHARE = 0.9  # fraction of the available memory that may be used without a limit in MB
-# The most bytes to keep free. On a large machine, the last checkpoints need less than 10 %.
+STOP_SHARE = 0.9  # fraction of the available memory that may be used if ``node.max_memory_mb`` is "auto"
+# Upper bound on the bytes kept free. On a large machine, writing the final checkpoints needs less than 10 % of the RAM.
 RESERVE_MAX = 2 * 10**9
 WARN_SHARE = 0.8  # fraction of the limit above which the node warns
 # For cgroup v2 and v1: the file with the limit, the file with the usage, and the prefix of the
@@ -64,8 +64,8 @@ class MemoryLimit:
     """Decides when a node has to stop for lack of memory.
 
     ``limit_mb`` is in units of 10^6 bytes. With "auto", the node stops when the free memory falls
-    below 10 % of the ``available`` bytes, below 2 GB, and also below the node's own size. So the
-    largest nodes stop first.
+    below min(10 % of the ``available`` bytes, 2 GB, the node's resident memory). So the largest
+    nodes stop first.
     """
 
     def __init__(self, limit_mb: int | str, available: int) -> None:
@@ -76,14 +76,14 @@ class MemoryLimit:
         self._next_check_at = 0.0
 
     def exceeded(self, now: float) -> bool:
-        """Returns whether memory has ever been too low. It measures every ``POLL_INTERVAL_S``."""
+        """Returns whether the limit has ever been exceeded. Memory is measured at most once per ``POLL_INTERVAL_S``."""
         if now >= self._next_check_at and not self._exceeded:
             self._next_check_at = now + POLL_INTERVAL_S
             self._measure()
         return self._exceeded
 
     def _measure(self) -> None:
-        """Sets ``_exceeded``, and warns when the limit is exceeded or first comes near."""
+        """Sets ``_exceeded``, and warns when the limit is exceeded or is approached for the first time."""
         used = used_bytes()
         text = f"this node's memory is {used / 1e6:.0f} MB; "
         if self._limit is not None:

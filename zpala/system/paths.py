@@ -1,4 +1,4 @@
-"""Reads paths and text files as users write them, and verifies and flushes files.
+"""Reads paths and text files as users write them, computes checksums of files, and flushes files to disk.
 
 Paths may begin with ``~``. Text files may have a byte order mark and any line ending.
 """
@@ -51,7 +51,7 @@ def file_digest(file: Path) -> str:
 
 
 def flush_to_disk(path: Path) -> None:
-    """Waits until the file or folder ``path`` is on the disk, if its file system can tell."""
+    """Calls ``fsync`` on the file or folder ``path``. Does nothing if its file system doesn't support that."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

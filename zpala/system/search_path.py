@@ -1,4 +1,4 @@
-"""Remembers the folders that the user's code adds to ``sys.path``, and when it has added them."""
+"""Remembers the folders that the user's code adds to ``sys.path``, and whether it did so at import time."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ _added_by_import: dict[str, bool] = {}
 
 
 def note_added_folders(before: list[str], *, importing: bool) -> None:
-    """Remembers the folders that were added since ``sys.path`` was ``before``."""
+    """Remembers the entries of ``sys.path`` that its earlier copy ``before`` lacks."""
     for entry in sys.path:
         if entry not in before:
             _added_by_import.setdefault(os.path.realpath(entry), importing)
 
 
 def added_after_import(folder: str) -> bool:
-    """Returns whether code that runs after its import, such as a constructor, has added ``folder``."""
+    """Returns whether the user's code added ``folder`` to ``sys.path`` after import time, such as in a constructor."""
     return not _added_by_import.get(os.path.realpath(folder), True)

@@ -33,9 +33,9 @@ def exit_status_after(number: int) -> int:
 
 
 def end_on_signals(numbers: Sequence[int] = (), before: Callable[[], None] = lambda: None) -> None:
-    """Makes the signals ``numbers``, by default the ending ones, exit without Python's cleanup.
+    """Installs handlers that exit without Python's cleanup, for ``numbers`` or by default for ``ending_signals()``.
 
-    ``before`` is called before the exit. It must neither wait nor raise.
+    ``before`` is called before the exit. It must neither block nor raise.
     """
 
     def end(number: int, frame: object) -> None:

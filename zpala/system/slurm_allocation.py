@@ -6,8 +6,8 @@ import os
 import re
 from collections.abc import Mapping, MutableMapping
 
-# With these, a program that is linked with MPI takes itself for a task of the job, and mpirun and
-# srun start as many ranks as the job has tasks. srun needs only SLURM_JOB_ID, which stays.
+# These variables describe the job's task layout. If they are set, an MPI program assumes that it is a task of the
+# job, and mpirun and srun start as many ranks as the job has tasks. srun needs only SLURM_JOB_ID, which is kept.
 _LAYOUT = re.compile(
     r"SLURM_(JOBID|(JOB_)?NODELIST|NNODES|JOB_NUM_NODES|NPROCS|NTASKS.*|TASKS_PER_NODE|STEP.*|"
     r"NODEID|GTIDS|(CPU|MEM)_BIND.*|(CPUS|TRES)_PER_TASK|SRUN_.*|DISTRIBUTION|MPI_TYPE|PMI.*|"
@@ -18,9 +18,9 @@ _MEMORY_MB = "SLURM_MEM_PER_NODE"
 
 
 def hide_job_layout(environ: MutableMapping[str, str] = os.environ) -> None:
-    """Makes the programs that this process starts run as they do outside a Slurm job.
+    """Removes Slurm's task layout from ``environ``, so that subprocesses behave as they do outside a job.
 
-    The variables for cores and memory have this task's share afterwards.
+    The variables for cores and memory are divided by the number of tasks on this machine.
     """
     if "SLURM_JOB_ID" not in environ:
         return
@@ -45,7 +45,7 @@ def allocated_bytes(environ: Mapping[str, str] = os.environ) -> int | None:
 
 
 def lacks_gpu(environ: Mapping[str, str] = os.environ) -> bool:
-    """Returns whether this is a Slurm job without a GPU. It may still see those of other jobs."""
+    """Returns whether this is a Slurm job without a GPU. Such a job may still see the GPUs of other jobs."""
     names = {"SLURM_JOB_GPUS", "SLURM_GPUS_ON_NODE", "CUDA_VISIBLE_DEVICES"}
     return _CORES in environ and names.isdisjoint(environ)
 

@@ -2,7 +2,7 @@
 
 Environments print, too: with Python's ``print``, with C's ``printf``, from processes that they
 start, and even at the process's exit. They also close and replace ``sys.stdout`` and
-``sys.stderr``. ``separate_output`` keeps copies of both streams for zpala, and sends all other
+``sys.stderr``. ``separate_output`` duplicates both file descriptors for zpala, and sends all other
 output to stderr. Any thread may print.
 """
 
@@ -54,7 +54,7 @@ def separate_output() -> None:
         # Buffer and encode as stderr does. This call seeks in a file, so it must precede dup2.
         sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
     os.dup2(STDERR, STDOUT)
-    if logging.lastResort is not None:  # It prints the warnings of all commands but ``node``.
+    if logging.lastResort is not None:  # This handler prints the warnings of all commands except ``node``.
         logging.lastResort.setFormatter(_PlainFormatter())
     if not faulthandler.is_enabled():
         faulthandler.enable(_own.stderr, all_threads=False)
@@ -126,7 +126,7 @@ def _print(stream: IO[str], text: str) -> bool:
 
 
 def _open_if_closed(descriptor: int) -> None:
-    """Points a closed descriptor (``>&-``) to /dev/null, or the next file would get its output."""
+    """Points a closed descriptor (``>&-``) to /dev/null. Otherwise the next opened file would receive its output."""
     try:
         os.fstat(descriptor)
     except OSError:
@@ -137,7 +137,7 @@ def _open_if_closed(descriptor: int) -> None:
 
 
 def _open(descriptor: int, like: IO[str] | None) -> IO[str]:
-    """Opens a line-buffered stream that escapes what the encoding of ``like`` lacks."""
+    """Opens a line-buffered stream with the encoding of ``like``, which escapes characters that it can't encode."""
     _open_if_closed(descriptor)
     encoding = getattr(like, "encoding", "utf-8")
     return open(descriptor, "w", buffering=1, encoding=encoding, errors="backslashreplace", closefd=False)
@@ -149,7 +149,7 @@ def printable(text: str) -> str:
 
 
 def _without_controls(text: str) -> str:
-    """Removes the characters that control a terminal. Names in a stranger's run may have them."""
+    """Removes terminal control characters, which names in an untrusted run directory may contain."""
     return "".join(
         character
         for character in text.encode(errors="backslashreplace").decode()

@@ -1,7 +1,7 @@
-"""Tracks which simulator has started which programs, to kill the programs of a crashed one.
+"""Tracks the subprocesses of each environment instance, so that they can be killed after the instance crashes.
 
-Several simulators can share a thread, and Linux lists the children of every thread. On other
-systems no program is found, and the simulator's ``close`` must end its programs.
+Linux lists child processes per thread, but several instances can share a thread. So the list is compared before
+and after an instance's call. On other systems no subprocess is found, and the instance's ``close`` must end them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import psutil
 
 
 class SubprocessTracker:
-    """The subprocesses of ``count`` simulators. Only the thread that calls them may use it."""
+    """Tracks the subprocesses of ``count`` environment instances. Only the thread that steps them may use it."""
 
     def __init__(self, count: int) -> None:
         self.any_started = False
@@ -37,8 +37,8 @@ class SubprocessTracker:
     def killed_after(self, simulator: int) -> Iterator[None]:
         """Kills the subprocesses of ``simulator`` and their descendants after the block.
 
-        If it has more subprocesses than each other simulator, one of them may serve all, such as a
-        display server. Then none is killed.
+        If this instance has more subprocesses than every other instance, none is killed. One of them may be shared
+        by all instances, such as a display server.
         """
         programs = self._started[simulator] & _children_of_this_thread()
         other_counts = [len(started) for number, started in enumerate(self._started) if number != simulator]

@@ -16,7 +16,7 @@ from zpala.system.stdio import own_stderr, own_stdout, print_error
 from zpala.system.waiting import printers, reminders
 
 WIDTH = 160  # columns of text if there is no terminal
-METRICS_SHOWN = 4  # the most metrics of the environment that get a column in a table
+METRICS_SHOWN = 4  # maximum number of environment metrics that get a column in a table
 
 
 def in_notebook() -> bool:
@@ -45,7 +45,7 @@ def render_table(table: Table) -> str:
 
 @contextmanager
 def progress(text: str) -> Iterator[Callable[[float], None]]:
-    """Shows the progress of the work ``text`` on stderr, as a bar or as a line twice a minute.
+    """Shows a progress bar with the label ``text`` on stderr, or without a terminal a line twice a minute.
 
     It yields a function that takes the fraction of the work that is done.
     """

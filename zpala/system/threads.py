@@ -1,4 +1,4 @@
-"""Threads that report their start, stop on request, and pass their exceptions on."""
+"""Background threads that signal readiness, stop on request, and propagate their exceptions to a supervisor."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class BackgroundThread:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self, limit_s: float = 10.0) -> None:
-        """Starts the thread, and waits until it is ready. Raises an Error if it fails before."""
+        """Starts the thread, and waits until it is ready. Raises an Error if it fails or times out first."""
         self._thread.start()
         if not self._started.wait(limit_s):
             self.stopping.set()
@@ -54,7 +54,7 @@ class BackgroundThread:
             raise self._start_error
 
     def ready(self) -> None:
-        """Lets ``start`` return."""
+        """Signals that the thread is ready, which unblocks ``start``."""
         self._started.set()
 
     def join(self, limit_s: float = 10.0) -> None:

@@ -17,7 +17,7 @@ def torch_variables() -> dict[str, str]:
     * Waiting OpenMP threads sleep instead of spinning. Otherwise nodes on one machine block each
       other's cores (two nodes with two threads each on two cores learned 20 to 140 times slower).
     * Large tensors use pages of 2 MB. This saves 2 to 9 % of an update of PPO with images.
-    * A container or Slurm job limits the number of threads, because OpenMP and BLAS ignore both.
+    * The thread count follows the CPU limit of a container or Slurm job, which OpenMP and BLAS would ignore.
     """
     variables = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "0", "THP_MEM_ALLOC_ENABLE": "1"}
     if cpu_quota() is not None or allocated_cores() is not None:

@@ -26,8 +26,8 @@ _TUNED_BY_USER = ("GLIBC_TUNABLES", "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRES
 def prepare_process(threads: int, *, deterministic: bool = False) -> None:
     """Tunes this process for training. Call it before PyTorch's first parallel operation.
 
-    With ``deterministic``, PyTorch uses only operations that give the same bits every time, and
-    raises an error if a CUDA device has no such version of one.
+    With ``deterministic``, PyTorch uses only bitwise reproducible operations, and raises an error
+    if a CUDA operation has no deterministic implementation.
     """
     if deterministic:
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # read by cuBLAS when it starts
@@ -44,7 +44,7 @@ def prepare_process(threads: int, *, deterministic: bool = False) -> None:
 
 def flush_denormals() -> None:
     """Makes this thread treat denormal numbers as 0, because arithmetic on them is tens of times slower."""
-    torch.set_flush_denormal(False)  # The thread may have inherited it.
+    torch.set_flush_denormal(False)  # The thread may have inherited the flag.
     for dtype in (np.float32, np.float64):
         np.finfo(dtype)  # Older versions of NumPy compute these limits once, and warn if a denormal one is 0.
     torch.set_flush_denormal(True)

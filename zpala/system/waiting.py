@@ -13,17 +13,17 @@ from zpala.system.stdio import print_error
 
 FIRST_NOTICE_S = 5.0  # A shorter wait is not mentioned.
 NOTICE_INTERVAL_S = 30.0
-NOTICE_PREFIX = "waiting for "  # ``zpala launch`` recognises the notices of its nodes by it.
+NOTICE_PREFIX = "waiting for "  # ``zpala launch`` recognises the notices of its nodes by this prefix.
 
 _log = logging.getLogger(__name__)
-# The last function prints the notices. A progress bar adds one that prints above the bar.
+# A stack of print functions; the top one prints the notices. A progress bar pushes one that prints above the bar.
 printers: list[Callable[[str], None]] = [print_error]
 
 
 class WaitNotices:
     """Logs "waiting for ..." once a wait has lasted five seconds, and then twice a minute."""
 
-    # The time of this process's last notice, which makes a more general reminder superfluous.
+    # The time of the last notice of any instance. A recent notice suppresses the less specific ``reminders``.
     last_told_at = -math.inf
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class WaitNotices:
 
 
 def tell(subject: str) -> None:
-    """Logs "waiting for ``subject``", or prints it on stderr if no log takes INFO messages."""
+    """Logs "waiting for ``subject``", or prints it on stderr if INFO messages are not logged."""
     if _log.isEnabledFor(logging.INFO) and _log.hasHandlers():
         _log.info("%s%s", NOTICE_PREFIX, subject)
     else:
@@ -56,7 +56,7 @@ def waiting_for(subject: str) -> AbstractContextManager[None]:
 def reminders(remind: Callable[[float], None]) -> Iterator[None]:
     """Calls ``remind`` in a thread once the block has lasted five seconds, then twice a minute.
 
-    ``remind`` gets the seconds since the block began. It isn't called while ``WaitNotices`` are told.
+    ``remind`` gets the seconds since the block began. It isn't called while ``WaitNotices`` logs its own notices.
     """
     began = time.monotonic()
     ended = threading.Event()

@@ -2,11 +2,11 @@
 
 The watchdog leads that group. Only the parent holds the pipe on the watchdog's stdin. The parent
 writes the child's process id to it, and the kernel closes it when the parent ends, even after
-``kill -9``. A thread in the child couldn't do this job, because a hanging simulator may hold the
+``kill -9``. A thread in the child couldn't do this job, because a hung environment may hold the
 GIL. The watchdog imports nothing of zpala, so it starts within milliseconds. It inherits blocked
 signals, so it outlives a SIGTERM that a scheduler sends to all processes.
 
-Programs may leave the group, for example simulators that are started with ``setsid``. They still
+Programs may leave the group, for example if an environment starts them with ``setsid``. They still
 inherit the environment variable ``MARK``, by which ``kill_marked`` finds them on Linux.
 """
 
@@ -18,7 +18,7 @@ from contextlib import suppress
 
 POLL_S = 0.05
 MARK = "STARTED_BY_ZPALA"
-_SEARCHES_MAX = 20  # a program may start another between the search and its own end
+_SEARCHES_MAX = 20  # a process may start another one between the search and the kill
 
 
 def kill_marked(mark: str) -> None:
@@ -43,7 +43,7 @@ def _variables_of(pid: str) -> list[bytes]:
 
 
 def watch(grace_s: float, mark: str) -> None:
-    """Waits for the parent's end, gives the child ``grace_s`` seconds, and kills what is left."""
+    """Waits until the parent exits, sends SIGTERM to the child, and kills the group within ``grace_s`` seconds."""
     try:
         with suppress(OSError, ValueError):  # the child has ended, or there is none
             child = int(sys.stdin.buffer.read())

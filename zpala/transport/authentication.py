@@ -22,8 +22,8 @@ _log = logging.getLogger(__name__)
 class HandshakeFailures:
     """Counts the failed handshakes of a node's connections, and logs each reason once.
 
-    With ``are_normal``, they are logged only for debugging. In a meeting, a node rejects a new
-    peer until it has read its key, and some of a peer's addresses lead to other machines.
+    With ``are_normal``, failures are logged at debug level. With a rendezvous they are expected: a node rejects a new
+    peer until it has read that peer's key, and some of a peer's addresses lead to other machines.
     """
 
     def __init__(self, *, are_normal: bool = False) -> None:

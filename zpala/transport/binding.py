@@ -148,7 +148,7 @@ def _nodes_on_this_machine(hosts: HostList, machine: LocalMachine) -> list[_Cand
 
 
 def _no_line_error(hosts: HostList, machine: LocalMachine) -> NetworkError:
-    """Returns the error for a machine that has found no line, which denies only the addresses that it could test."""
+    """Returns the error for a machine that matches no line of hosts.txt. Unresolved names are reported separately."""
     addresses = machine.look_up(tuple(host.address for host in hosts))
     findings = []
     if tested := [host for host in hosts if addresses.get(host.address)]:
@@ -208,7 +208,7 @@ def _listening_address(host: Host, local_addresses: list[str], machine: LocalMac
 
 
 def _apply_listen_option(candidates: list[_Candidate], listen: str) -> _Candidate:
-    """Applies ``--listen``, whose port chooses a candidate and replaces the node's port."""
+    """Applies ``--listen``: its port selects among the candidates, and overrides the port in hosts.txt."""
     address, port = _parse_listen(listen)
     hosts = [host for host, _ in candidates]
     chosen = [host for host in hosts if host.port == port] or hosts

@@ -1,4 +1,4 @@
-"""Interprets the option ``--peers``, which names a hosts.txt or a place where the nodes meet."""
+"""Interprets the option ``--peers``, which names a hosts.txt or a rendezvous."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ def read_hosts(path: Path) -> tuple[str, HostList]:
 
 
 def rendezvous_folder(peers: Path, run: Path | None, settings: str, environ: Mapping[str, str]) -> Path | None:
-    """Returns the run directory if ``--peers`` says that the nodes meet there, and otherwise None.
+    """Returns the run directory if ``--peers`` selects a rendezvous in it, and otherwise None.
 
-    That is the PATH of ``dir:PATH``. For ``slurm:``, it is the setting ``run``, or else a directory
+    The directory is the PATH of ``dir:PATH``. For ``slurm:``, it is the setting ``run``, or else a directory
     that is named after the job and a digest of the ``settings``, because one job may make several
     runs. Raises ConfigError if the directory is missing or named twice.
     """

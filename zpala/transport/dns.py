@@ -1,7 +1,7 @@
 """Resolves host names in separate threads, so that a silent DNS server blocks no other work.
 
 libzmq would resolve them in its I/O threads and block all sockets meanwhile (libzmq#3243, #2961),
-so it gets only numeric addresses.
+so libzmq gets only numeric addresses.
 """
 
 from __future__ import annotations

@@ -71,8 +71,8 @@ class HostsWatcher:
     def _parse(self) -> HostsChange | None:
         """Returns the nodes and topology of hosts.txt, or None if no node has changed.
 
-        Raises ConfigError if the file is invalid, doesn't continue the known nodes, or has a number
-        of nodes that the topology doesn't fit.
+        Raises ConfigError if the file is invalid, is no extension of the known list of nodes, or has a number
+        of nodes that the topology doesn't support.
         """
         _, hosts = read_hosts(self._path)
         problem = self._hosts.discontinued(hosts, str(self._path))

@@ -1,7 +1,7 @@
 """Creates, saves and loads key pairs.
 
 A CURVE key pair authenticates a node. The public key, 64 hex digits, is on the node's line of
-hosts.txt. The secret key is in a file on the node's machine. There it has a prefix that public keys
+hosts.txt. The secret key is in a file on the node's machine. In that file it has a prefix that public keys
 lack, so that the two can't be confused. Secret keys are never logged or printed.
 """
 

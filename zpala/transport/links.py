@@ -35,7 +35,7 @@ FAILED_HANDSHAKES_MAX: Final = 5
 class _Link:
     """The state of the outgoing connection to one peer."""
 
-    lookup: Future[tuple[str, ...]] | None  # None once its addresses have been used
+    lookup: Future[tuple[str, ...]] | None  # the DNS lookup; None once its addresses have been used
     # One socket for each address, until a message has been sent over one of them.
     dealers: list[sockets.NetworkSocket] = field(default_factory=list)
     hello: bytes | None = None  # a HELLO that waits for the connection

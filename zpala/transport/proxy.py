@@ -51,7 +51,7 @@ class Proxy:
     """The thread that owns a node's network sockets, and exchanges its messages with the peers.
 
     After ``start()``, only this thread may use ``protocol`` and its buffers, except for the buffers
-    that one of its ``events`` lends to the training thread. It takes over the socket of ``claim``.
+    that one of its ``events`` lends to the training thread. The proxy takes over the socket of ``claim``.
     ``dead_link_s`` must be longer than the longest exchange of parameters. When ``zpala stop``
     stops the node, the thread calls ``terminate``, which ends the process as SIGTERM does.
     """
@@ -105,7 +105,7 @@ class Proxy:
         self._wake()
 
     def _wake(self) -> None:
-        with suppress(BlockingIOError):  # a full pipe wakes it, too
+        with suppress(BlockingIOError):  # a full pipe wakes the proxy thread, too
             os.write(self._wake_writer, b"\0")
 
     def change_hosts(self, hosts: HostList, topology: Topology) -> None:
@@ -113,11 +113,11 @@ class Proxy:
         self._calls.append((self._on_hosts, (hosts, topology)))
 
     def show_returns(self, returns: dict[str, float]) -> None:
-        """Queues the returns for the node's status. Any thread may call this, also after ``stop``."""
+        """Queues the episode returns to report in the node's status. Any thread may call this, also after ``stop``."""
         self._calls.append((self._protocol.on_returns, (returns,)))
 
     def cached_status(self) -> CachedStatus | None:
-        """Returns the node's state at the last call, or None at first. Any thread may call it."""
+        """Returns the cached status, or None at first, and queues a refresh for the next call. It is thread-safe."""
         self._calls.append((self._refresh_status, ()))
         return self._cached_status
 

@@ -181,7 +181,7 @@ def thread_socket(address: str, *, bind: bool, timeout_s: float) -> Socket:
     """
     new_socket: Socket = zmq.Context.instance().socket(zmq.PAIR)
     new_socket.setsockopt(zmq.LINGER, 0)
-    # No message may be lost while the other thread waits for a simulator.
+    # No message may be lost while the other thread waits for an environment instance.
     new_socket.setsockopt(zmq.SNDHWM, 0)
     new_socket.setsockopt(zmq.RCVTIMEO, int(1000 * timeout_s))
     if bind:

@@ -55,7 +55,7 @@ class StatusReply:
 
     @property
     def is_absent(self) -> bool:
-        """Whether the port has shown that no node is behind it. Silence doesn't show that."""
+        """Whether a probe has proved that no node listens on the port. A timeout doesn't prove that."""
         return self.problem in (NoReplyReason.PORT_CLOSED, NoReplyReason.OTHER_PROGRAM)
 
 
@@ -76,8 +76,8 @@ def ask_node(
 ) -> StatusReply:
     """Returns one node's status, or the reason why none of its addresses gave one.
 
-    It waits ``answer_s`` seconds at each address. ``stop`` is the id of a run whose node shall
-    stop, or empty for any run: the node answers first, and then ends as after SIGTERM.
+    It waits ``answer_s`` seconds at each address. With ``stop``, the node answers and then ends as after SIGTERM.
+    ``stop`` is the id of the run that the node must belong to, or empty for any run.
     """
     if host.key is not None and key is None:
         advice = "no secret key of a line in hosts.txt; give --key, or run this on a node's machine"
@@ -99,7 +99,7 @@ def ask_node(
 
 
 def _most_informative(failures: Sequence[StatusReply]) -> StatusReply:
-    """Prefers an address that may have a node to one that has none, and that to an unreachable one."""
+    """Picks the failure to report. An address that may have a node comes first, and an unreachable one last."""
     return min(failures, key=lambda answer: (answer.problem is NoReplyReason.UNREACHABLE, answer.is_absent))
 
 
@@ -153,7 +153,8 @@ def _converse(
                 silence = StatusReply(host, problem=NoReplyReason.KEY_MISMATCH, advice=advice)
     if asked_at is None:
         return silence
-    # ZeroMQ takes any program's first bytes for an old version of its protocol, so a sent question proves nothing.
+    # ZeroMQ mistakes any program's first bytes for an old version of its protocol, so a successful send doesn't prove
+    # that a node is listening.
     return _probe(host, address, answer_s) or silence
 
 
@@ -176,8 +177,8 @@ def _addresses_of(host: Host) -> tuple[str, ...]:
 def _probe(host: Host, address: str, wait_s: float) -> StatusReply | None:
     """Connects to the node's port, and waits ``wait_s`` seconds for the first byte. Returns the problem, or None.
 
-    An accepted connection doesn't show a node, because a port forwarder accepts before it connects onwards. A node
-    greets as ZeroMQ does, or is silent while it starts or ends. It never hangs up first.
+    An accepted connection doesn't prove that a node runs, because a port forwarder accepts before it connects onwards.
+    A node sends ZeroMQ's greeting, or is silent while it starts or ends. It never closes the connection first.
 
     Use this only for silent nodes, because a node counts the attempt as a failed handshake.
     """

@@ -92,7 +92,7 @@ def _find(name_or_path: str) -> Path:
     path = user_path(name_or_path).absolute()  # an environment may change the working directory
     if path.suffix in FILE_SUFFIXES:
         frozen = Path(f"{os.environ.get(FROZEN_VARIABLE, '')}{path}")
-        # ``import_file`` itself takes the frozen text of a Python file that still exists.
+        # ``import_file`` itself reads a Python file from the code snapshot, if the original still exists.
         if frozen.is_file() and not (path.suffix == ".py" and path.is_file()):
             return frozen
         if not path.is_file():
@@ -109,8 +109,8 @@ def _find(name_or_path: str) -> Path:
 def _load_function(path: Path) -> _Neighbours:
     """Executes a topology's Python file, and returns its ``neighbours`` function."""
     try:
-        # Importing adds the working directory to ``sys.path``. A shipped topology mustn't, because
-        # a stranger's run may name it.
+        # Importing adds the working directory to ``sys.path``. Loading a shipped topology must not do that, because an
+        # untrusted run may name it.
         names = vars(import_file(path)) if belongs_to_user(path) else runpy.run_path(str(path))
     except (Exception, SystemExit) as error:  # any exception is an error in the file
         where = f":{error.lineno}" if isinstance(error, SyntaxError) and error.lineno else ""

@@ -1,7 +1,7 @@
 "use strict";
 
 const COLOURS = 7; // --c0 to --c6 in page.css
-const NAMES = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"; // of runs, if there are several
+const NAMES = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"; // labels of the runs, if there are several
 const CHARTS = [
   { key: "return", title: "Training return", about: "last 100 episodes; thin: the node's return; bold: of all nodes together" },
   { key: "metric", title: "Metric", about: "env/: last 100 episodes, eval/: evaluations, such as the evaluation return; bold: mean" },
@@ -111,7 +111,7 @@ const several = () => shown.lines.some((line) => line.run > 0);
 const label = (line) => (several() ? `run ${NAMES[line.run % NAMES.length]}` : line.node || "all nodes");
 const title = (line) => (several() ? `${NAMES[line.run % NAMES.length]} ${line.node}`.trim() : line.node || "all nodes");
 
-function colour(line) { // of one run, every node has its own; of several, every run
+function colour(line) { // one colour per node if a single run is shown, otherwise one per run
   if (several()) return `c${line.run % COLOURS}`;
   return line.node ? `c${shown.lines.indexOf(line) % COLOURS}` : "text";
 }
@@ -136,7 +136,7 @@ function values(chart) { // the chart as a table, while it is open
     rows.map((i) => [number(shown.x[i]), ...shown.lines.map((line) => number(line[chart.key][i]))])));
 }
 
-const decades = (_, low, high) => { // at most four: two nodes that have just averaged are almost equal
+const decades = (_, low, high) => { // The log axis spans at most four decades, because two nodes that have just averaged are almost equal
   const top = Math.ceil(Math.log10(high));
   return [10 ** Math.max(Math.floor(Math.log10(low)), top - 4), 10 ** top];
 };
@@ -148,7 +148,7 @@ const powers = (_, axis, low, high) => {
 function plot(chart, data) {
   const axis = { stroke: () => css("--soft"), grid: { stroke: () => css("--rule"), width: 1 }, ticks: { stroke: () => css("--rule"), width: 1 } };
   const format = (_, splits) => splits.map((value) => (value == null ? "" : number(value)));
-  const stroke = (name, alpha) => () => css(`--${name}`) + alpha; // asked for again when the colour scheme changes
+  const stroke = (name, alpha) => () => css(`--${name}`) + alpha; // evaluated again when the colour scheme changes
   const series = shown.lines.map((line) => ({
     stroke: stroke(colour(line), several() && line.node ? "80" : ""),
     width: line.node ? 1.3 : 2.6,
@@ -187,7 +187,7 @@ function showLines(data) {
   }
 }
 
-function showMetrics(names) { // to choose from
+function showMetrics(names) { // fills the menu from which the user chooses a metric
   const select = find("metric");
   if (names.join(" ") === [...select.options].map((option) => option.value).join(" ")) return;
   const chosen = select.value;
@@ -222,7 +222,7 @@ for (const chart of CHARTS) {
   new ResizeObserver(() => chart.plot?.setSize({ width: chart.place.clientWidth, height: 240 })).observe(chart.place);
 }
 
-// ---- news ------------------------------------------------------------------------------------------------------------------------
+// ---- polling ---------------------------------------------------------------------------------------------------------------------
 
 async function load(address, show) {
   let text = "live";

@@ -52,28 +52,28 @@ from zpala.system.line_buffer import ProcessOutput
 from zpala.system.stdio import printable
 from zpala.system.waiting import NOTICE_PREFIX
 
-# The longest silence of a node that checks its machine. Importing PyTorch from a network drive
-# takes minutes. A node that waits for its simulator prints notices, and has its own timeouts.
+# The longest time without a progress notice during a node's preflight check. Importing PyTorch from a network drive
+# takes minutes. A node that waits for its environment prints notices, and has its own timeouts.
 CHECK_S = 600.0
 TRANSFER_S = 300.0  # time for one message with file content, on a slow link that all nodes share
 DIGEST_BYTES_PER_S = 10_000_000  # speed at which a slow disk is read, to verify its files
-SHOWN_LINES = 12  # number of output lines to show of a node whose checks have failed
+SHOWN_LINES = 12  # number of output lines to show of a node whose preflight check has failed
 
 T = TypeVar("T")
 
 
 class SshBackend:
-    """Starts, signals and observes the node ``host``, and fetches its files into ``run``.
+    """Starts, signals and observes the node ``host`` over ssh, and fetches its files into ``run``.
 
-    Only a command that has locked the run directory ``fetches``. If ``answer_s`` is given,
-    ``observe`` also asks the node for its status until it gets a signal, and waits that many seconds.
+    Only a command that has locked the run directory may set ``fetches``. If ``answer_s`` is not 0, ``observe`` also
+    queries the node's status with that timeout, until the node is sent a signal.
     """
 
     poll_s = 0.4
 
     def __init__(self, plan: LaunchPlan, host: Host, run: Path, *, fetches: bool = True, answer_s: float = 0.0) -> None:
         self.host = host
-        self.output: deque[str] = deque(maxlen=1000)  # lines of stderr that nobody has taken yet
+        self.output: deque[str] = deque(maxlen=1000)  # lines of stderr that have not been shown yet
         self._plan = plan
         self._fetches = fetches
         self._answer_s = answer_s
@@ -83,7 +83,7 @@ class SshBackend:
         self._closed = False
         self._limiter = ProcessOutput()
         self._output_size: int | None = None  # None skips the output of an earlier command.
-        # While the process checks its machine: its last lines, and the time of its last notice.
+        # During the preflight check: the process's last lines, and the time of its last notice.
         self._check: tuple[deque[str], float] | None = None
         self._failure: Error | None = None
 
@@ -109,9 +109,9 @@ class SshBackend:
                     self.output.extend(self._check[0] if self._check else ())
                     self._check = None
                 case SignalNode(number=number):
-                    self._check = None  # Its end is no failure of its checks.
+                    self._check = None  # The signalled process has not failed its preflight check.
                     self.call(type(None), "signal", number=number)
-                    self._answer_s = 0.0  # A node that ends may take a question, and never answer it.
+                    self._answer_s = 0.0  # An exiting node may accept a query and never reply.
                 case FetchFiles():
                     self._fetch()
 
@@ -123,7 +123,7 @@ class SshBackend:
             return printable(self._open()[1].folder) if has_files else ""
 
     def close(self) -> None:
-        """Ends the connection. A node that trains goes on, and one that waits is killed."""
+        """Closes the connection. A training node continues, and a node that is not released yet is killed."""
         self._closed = True
         self._disconnect()
 
@@ -133,7 +133,7 @@ class SshBackend:
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
-        """Closes a broken connection, so that the next call reconnects, and names a bad file."""
+        """Closes a broken connection, so that the next call reconnects, and converts file errors to ``Error``."""
         try:
             yield
         except Unreachable:
@@ -172,7 +172,7 @@ class SshBackend:
             connection.close()
 
     def _view(self) -> NodeSnapshot:
-        """Returns a snapshot from the machine, and takes its new output and any failed check."""
+        """Returns a snapshot of the node, and records its new output and any failure of its preflight check."""
         launch = self._plan.launch
         view = self.call(NodeSnapshot, "view", launch=launch, output_size=self._output_size or 0)
         now = time.monotonic()
@@ -186,7 +186,7 @@ class SshBackend:
         if (check := self._check) is None:
             self.output.extend(lines)
             return view
-        # The other lines of a check are shown with its error, or once the node trains.
+        # The other lines of a preflight check are shown with its error, or once the node trains.
         notices = [line for line in lines if line.startswith(NOTICE_PREFIX)]
         self.output.extend(notices)
         kept, heard_at = check
@@ -223,12 +223,12 @@ class SshBackend:
         return view
 
     def _start(self) -> None:
-        """Ships the run, with the logs and checkpoints that the machine lacks, and starts it."""
+        """Ships the run, with the logs and checkpoints that the machine lacks, and starts the node."""
         plan = self._plan
         self._failure = None
         address = toml_tables(plan.config)["node"].get("listen")
         self.call(type(None), "listen", hosts_text=self._lines(), address=address)
-        view = self._fetch()  # first, so that nothing older replaces a file there
+        view = self._fetch()  # Fetch first, so that the upload can't replace a newer file with an older one.
         if self._mirror.is_ahead_of(view):
             self.call(type(None), "set_aside")
         elif not self._mirror.is_complete(self._view()):
@@ -260,7 +260,7 @@ class SshBackend:
             )
 
     def _failed_check(self, exit_code: int | None, text: str) -> ConfigError:
-        """Returns the error for a node that ended during its checks with the stderr ``text``."""
+        """Returns the error for a node that ended during its preflight check with the stderr ``text``."""
         # Python's warnings, each with its line of code, would be mistaken for the cause.
         text = re.sub(r"^.*:\d+: \w*Warning: .*\n(  .*\n)?", "", text, flags=re.MULTILINE)
         text = text.replace("\n", "\n  ")

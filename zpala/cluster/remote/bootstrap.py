@@ -1,8 +1,8 @@
-"""The program that the helper starts: it checks the machine, waits, and then is ``zpala node``.
+"""The program that the helper starts: it runs the preflight check, waits, and then becomes ``zpala node``.
 
-Only importing the user's code and creating the environment tells whether a machine can train.
-That takes as long as the start of a node, so the node does it in its own process and keeps the
-result. It writes a line to stdout when the checks have passed, and goes on after a line on stdin.
+Only importing the user's code and creating the environment shows whether a machine can train. That takes as long as the
+start of a node, so the check runs in the node's own process, and the node reuses the result. The program writes a line
+to stdout when the check has passed, and continues after it has read a line from stdin.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def _refuse_other_code(shipped: Manifest, here: Manifest) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Runs ``zpala <arguments>`` after the checks and a line on stdin. It dies if stdin closes."""
+    """Runs ``zpala <arguments>`` after the preflight check and a line on stdin. It dies if stdin closes."""
     end_on_signals()
     end_programs_with_this_process()
     prepare_import()
@@ -85,7 +85,7 @@ def main(arguments: list[str]) -> None:
     with suppress(BrokenPipeError):  # the helper may have released this node and ended
         os.write(to_helper, b"\n")
     if not os.read(from_helper, 1):
-        os.killpg(0, signal.SIGKILL)  # with the shell, so that this start leaves no exit status
+        os.killpg(0, signal.SIGKILL)  # This kills the parent shell too, so no exit status is recorded.
     os.close(from_helper)
     os.close(to_helper)
     sys.stdout.flush()

@@ -40,7 +40,7 @@ ANSWER_S = 60.0  # timeout of a call that copies no files; ssh notices a dead li
 _SSH_OPTIONS = (
     "BatchMode=yes",
     "ConnectTimeout=10",
-    "ControlMaster=no",  # the end of this connection must not end those of the user
+    "ControlMaster=no",  # closing this connection must not close the user's other connections
     "ForwardAgent=no",  # With the agent, a machine could log in elsewhere as the user.
     "ServerAliveInterval=5",
     "ServerAliveCountMax=3",
@@ -51,8 +51,8 @@ _SSH_FAILED = 255
 _SETUP_FAILED = 125
 _NO_PYTHON = 127
 _LOGGED_IN = "zpala-logged-in"
-# The arguments are the set-up command and the Pythons to try, as shell code. The first one that has zpala runs the
-# helper. If none has, the first one that exists says so.
+# The script's arguments are the set-up command and the candidate Pythons, as shell code. The first Python that has
+# zpala runs the helper. If none has zpala, the first that exists is run to produce the import error.
 _HELPER = 'eval "exec $python -P -m zpala.cluster.remote.helper"'
 _SCRIPT = (
     f'echo {_LOGGED_IN}; setup=$1; shift; load() {{ eval "$setup"; }}; exists() {{ command -v "$1"; }}; '
@@ -61,7 +61,7 @@ _SCRIPT = (
     f'for python; do eval "exists $python" >/dev/null && {_HELPER}; done; exit {_NO_PYTHON}'
 )
 _NAME_PYTHON = "Name the Python that has zpala with --python, or with python=PATH in hosts.txt"
-_BUSY = "kex_exchange_identification"  # sshd drops connections while more than ten log in
+_BUSY = "kex_exchange_identification"  # sshd drops connections while more than ten logins are in progress
 
 T = TypeVar("T")
 
@@ -108,7 +108,7 @@ class SshConnection:
         """Calls ``Helper.<method>``, which may take ``ANSWER_S`` plus ``extra_s`` seconds.
 
         Raises:
-            Unreachable: The connection has ended, or the answer isn't a ``result``. Close it then.
+            Unreachable: The connection has ended, or the answer isn't a ``result``. The caller must then close it.
             Error: The method has failed.
         """
         stream: Any = self._socket
@@ -150,7 +150,7 @@ class SshConnection:
         deadline = time.monotonic() + (IMPORT_S if self._is_local else LOGIN_S)
         while True:
             stream, process = self._start()
-            errors: deque[bytes] = deque(maxlen=100)  # A machine may write without end.
+            errors: deque[bytes] = deque(maxlen=100)  # bounded, because the machine is untrusted
             reader = threading.Thread(target=_follow_errors, args=(stream, process, errors), daemon=True)
             reader.start()
             try:
@@ -158,7 +158,7 @@ class SshConnection:
             except (OSError, EOFError) as error:
                 timed_out = isinstance(error, TimeoutError)
             _end(stream, process)
-            reader.join(1.0)  # A program that ssh has started may still hold the pipe.
+            reader.join(1.0)  # A program that ssh has started may still keep the pipe open.
             output = printable(b"".join(errors.copy()).decode(errors="replace")).strip()
             if _BUSY not in output or time.monotonic() > deadline - CLOSE_S:
                 raise self._start_error(None if timed_out else process.returncode, output)
@@ -199,14 +199,14 @@ class SshConnection:
         return stream, self._process
 
     def _ping(self, stream: socket.socket) -> None:
-        """Keeps the helper serving while the connection is idle."""
+        """Sends keepalive pings, so that the helper's idle timeout doesn't expire."""
         with suppress(OSError):
             while not self._closed.wait(messages.PING_S):
                 with self._sending:
                     stream.sendall(messages.PING)
 
     def _start_error(self, status: int | None, output: str) -> Error:
-        """Explains a failed start by ssh's exit ``status``, None after a timeout, and stderr."""
+        """Returns the error for a failed start, given ssh's exit ``status`` (None after a timeout) and its stderr."""
         last_line = output.rpartition("\n")[2]
         if status == _SSH_FAILED:
             return _ssh_failure(self._login, output)
@@ -236,7 +236,7 @@ class SshConnection:
 
 
 def with_real_address(host: Host) -> Host:
-    """Returns ``host`` with the address behind its name, if only ssh's settings know that name."""
+    """Returns ``host`` with its real address, if its address is an alias that only the ssh configuration knows."""
     if is_numeric(host.address) or look_up_all([host.address]).get(host.address):
         return host
     with suppress(OSError, subprocess.SubprocessError, ConfigError):
@@ -273,9 +273,9 @@ def _ssh_failure(address: str, output: str) -> Error:
 def _pythons(python: str | None, *, has_setup: bool) -> list[str]:
     """Returns the shell code of the Python interpreters to try on another machine.
 
-    None stands for this interpreter's path and python3, which comes first if a set-up command may
-    have chosen it. A path in the home folder is also tried with ~, because that folder may differ.
-    Several words are tried as a path, and then as a command with arguments.
+    If ``python`` is None, the candidates are this interpreter's path and python3. With a set-up command, python3 comes
+    first, because the set-up may have selected it. A path in the home folder is also tried with ~, because that folder
+    may differ. A value with several words is tried as a path, and then as a command with arguments.
     """
     pythons = [python or sys.executable]
     home = os.path.expanduser("~")
@@ -321,7 +321,7 @@ def _read_greeting(stream: socket.socket, deadline: float) -> tuple[str, str]:
 
 
 def _follow_errors(stream: socket.socket, process: subprocess.Popen[bytes], lines: deque[bytes]) -> None:
-    """Adds the stderr of ``process`` to ``lines``, and hangs up when the helper only waits for its node."""
+    """Appends the stderr of ``process`` to ``lines``, and disconnects when the helper writes ``FAREWELL``."""
     pipe: Any = process.stderr
     with pipe:
         while line := pipe.readline(1000):
@@ -341,7 +341,7 @@ def _end(stream: socket.socket, process: subprocess.Popen[bytes]) -> None:
         process.wait(CLOSE_S)
     except subprocess.TimeoutExpired:
         with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)  # with the ssh to a jump host
+            os.killpg(process.pid, signal.SIGKILL)  # This also kills the ssh to a jump host.
         process.wait(CLOSE_S)
     with suppress(OSError):
         stream.shutdown(socket.SHUT_RD)

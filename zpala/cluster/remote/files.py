@@ -1,7 +1,7 @@
-"""Copies files by digest, to a node's machine and from it, with one function.
+"""Copies files to and from a node's machine, and skips those whose digests already match.
 
-A file with a digest gets its name only when it is complete and has that digest. A log has none: it
-only grows, so only its new bytes are copied.
+A file with a digest is written under a temporary name, and renamed once it is complete and verified. An append-only log
+has no digest, and only its new bytes are copied.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ CHUNK_BYTES = 1 << 20  # amount of file content in one message
 FILES_PER_MESSAGE = 1_000
 RESERVE_BYTES = 100_000_000  # disk space to keep free for checkpoints and logs
 PARTIAL = ".partial-"  # An incomplete file's name begins like this.
-OVERLAP_BYTES = 256  # A copy of steps continues only if this many of its last bytes are the source's.
+OVERLAP_BYTES = 256  # The copy of an experience log is resumed only if this many final bytes match the source.
 # These files of a node's directory are fetched. Replay buffers of images are too large.
 STEPS = r"steps/[0-9]{20}-[0-9]{15}\.steps"
 GROWING = rf"metrics\.jsonl|log\.txt|tb/events\.out\.tfevents\.[\w.-]{{1,200}}|{STEPS}"
@@ -34,7 +34,7 @@ CHECKPOINT = rf"checkpoints/(best|final|{ARCHIVED}|[0-9]{{6,12}})/[a-z]{{1,20}}\
 
 
 class FileInfo(NamedTuple):
-    """A file's size in bytes, its ``file_digest`` or "" for a log, and whether it is a program."""
+    """A file's size in bytes, its ``file_digest`` or "" for a log, and whether it is executable."""
 
     size: NonNegativeInt
     digest: Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")]
@@ -43,7 +43,7 @@ class FileInfo(NamedTuple):
 
 Listing = Mapping[str, FileInfo]  # The keys are relative paths.
 Range = tuple[str, int, int]  # a file's name, an offset and a number of bytes
-FileChunk = tuple[str, FileInfo, int, bytes]  # a file's name and entry, an offset and the bytes there
+FileChunk = tuple[str, FileInfo, int, bytes]  # a file's name and info, an offset and the bytes there
 
 
 class FileChanged(RunDirectoryError):
@@ -63,10 +63,10 @@ class FileStore(Protocol):
 
 
 def copy(source: FileStore, target: FileStore, files: Listing) -> None:
-    """Gives ``target`` those of the ``files`` of ``source`` that it doesn't have yet, in order.
+    """Copies the ``files`` that ``target`` lacks from ``source``, in order.
 
     Raises:
-        Changed: A file of ``source`` differs from its entry. The target keeps its earlier version.
+        FileChanged: A file of ``source`` differs from its ``FileInfo``. The target keeps its earlier version.
         RunDirectoryError: The target's disk has no room.
     """
     offsets = target.missing(files)
@@ -88,7 +88,7 @@ def copy(source: FileStore, target: FileStore, files: Listing) -> None:
 
 
 def _rewritten(source: FileStore, target: FileStore, offsets: Mapping[str, int]) -> list[str]:
-    """Returns the files of steps whose copies are not the beginnings of the ``source``'s."""
+    """Returns the experience log files whose partial copies in ``target`` are not prefixes of the ``source``'s."""
     ends = [
         (name, max(0, offset - OVERLAP_BYTES), min(offset, OVERLAP_BYTES))
         for name, offset in offsets.items()
@@ -118,8 +118,8 @@ def _batches(files: Listing, offsets: Mapping[str, int]) -> Iterator[list[Range]
 class LocalFolder:
     """The files below ``root`` on this machine. The methods raise OSError.
 
-    With ``private``, only this user may read the files that it writes, as a secret key needs. It
-    reads the names in ``contents`` from other files or from memory instead.
+    With ``private``, written files are readable only by this user, as a secret key requires. ``contents`` maps file
+    names to other paths or to bytes, which are read instead of the files below ``root``.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class LocalFolder:
         self._contents = contents or {}
 
     def missing(self, files: Listing) -> dict[str, int]:
-        """Returns the offset from which it needs each of the ``files`` that it lacks."""
+        """Returns, for each of the ``files`` that is missing, outdated or incomplete here, the offset to copy from."""
         offsets = {}
         for name, (size, digest, _) in files.items():
             path = self._root / name
@@ -150,7 +150,7 @@ class LocalFolder:
         return [self._read(*chunk) for chunk in ranges]
 
     def write(self, chunks: Sequence[FileChunk]) -> str | None:
-        """Writes the ``chunks``. If a file gets another digest than listed, it returns its name."""
+        """Writes the ``chunks``, and returns the name of the first completed file with a wrong digest, or None."""
         for name, (size, digest, executable), offset, data in chunks:
             path = self._root / name
             path.parent.mkdir(parents=True, exist_ok=True)

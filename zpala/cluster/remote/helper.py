@@ -1,8 +1,8 @@
-"""The program that serves the launcher on the machine of one node, over stdin and stdout.
+"""The RPC server that the launcher runs on the machine of one node, over stdin and stdout.
 
-It stops serving when the connection closes or stays silent. The node runs in a session of its own, so it
-outlives the connection. A shell waits for the node and writes down its exit status. If the machine
-goes down, the shell ends first, so a node without an exit status has not ended by itself.
+It stops serving when the connection closes or is idle for too long. The node runs in its own session, so it outlives
+the connection. A shell waits for the node and records its exit status. If the machine goes down, the shell ends first,
+so a missing exit status means that the node has not ended by itself.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ _SHIPPED = "shipped.json"
 _LAUNCH = "launch"  # The file exists once the process is released, and names its launch.
 _STATUS = "exit-status"
 _START = "start.sh"
-# ``tidy`` deletes these files although they are not fetched: the launcher has its own, or they hold no results.
+# ``tidy`` deletes these files although they are not fetched: the launcher has copies, or they contain no results.
 _HELPER_FILES = (
     _OUTPUT,
     _PID,
@@ -78,7 +78,7 @@ echo $? > {status}
 
 
 class Helper:
-    """Executes the launcher's calls. Each public method is one, and ``open`` must be the first."""
+    """Executes the launcher's remote calls. Each public method is a call, and ``open`` must be called first."""
 
     def __init__(self) -> None:
         self._folder = Path()
@@ -86,7 +86,7 @@ class Helper:
         self._is_new = False  # This helper has created the folder, and has released no node.
         self._listener: socket.socket | None = None
         self._held: Any = None  # the ``Popen`` of a node that waits for ``release``
-        self.reaper: threading.Thread | None = None  # It ends with the last node that this helper has released.
+        self.reaper: threading.Thread | None = None  # the thread that waits for the node released last
 
     def open(self, run: str, name: str) -> RemotePaths:
         """Sets the node that later calls refer to. Its folder is not created yet."""
@@ -95,10 +95,10 @@ class Helper:
         return RemotePaths(folder=str(self._folder), python=sys.executable)
 
     def view(self, launch: str, output_size: int) -> NodeSnapshot:
-        """Returns the node's process and files, and its stderr after ``output_size`` bytes.
+        """Returns a snapshot of the node's process and files, with its stderr from the offset ``output_size`` on.
 
-        ``launch`` is a digest of the run and a word for its launch. The exit status of another
-        launch is ignored, and a process of a run with another digest is outdated.
+        ``launch`` is a digest of the run and a nonce of the launch. The exit status of another launch is ignored, and a
+        process of a run with another digest is outdated.
         """
         stage = self._stage(launch)  # first, so that the files of an ended node are complete
         has_ended = stage is ProcessStage.ENDED or (stage is ProcessStage.IDLE and self._held is not None)
@@ -151,7 +151,7 @@ class Helper:
             (self._folder / messages.RUN).rename(Path(folder, messages.RUN))
 
     def listen(self, hosts_text: str, address: str | None) -> None:
-        """Holds the node's port until ``release``, so that other machines can test reaching it."""
+        """Listens on the node's port until ``release``, so that other machines can test whether they reach it."""
         self._stop_listening()
         hosts = parse_hosts(hosts_text, messages.HOSTS)
         try:
@@ -175,7 +175,7 @@ class Helper:
         return list(filter(None, reasons))
 
     def start(self, cwd: str, variables: Mapping[str, str]) -> None:
-        """Starts the node's process. It checks this machine, and trains after ``release``."""
+        """Starts the node's process. It runs the preflight check, and trains after ``release``."""
         folder = self._folder
         command = [sys.executable, "-P", "-m", "zpala.cluster.remote.bootstrap", "zpala", "node"]
         command += ["--peers", str(folder / messages.HOSTS), str(folder / messages.CONFIG)]
@@ -215,7 +215,7 @@ class Helper:
     def release(self, launch: str) -> None:
         """Lets the node that ``start`` has started train. From now on, it outlives the connection."""
         node = self._held
-        if node is None:  # It was started by an earlier connection, and has ended with that.
+        if node is None:  # An earlier connection started the node, and the node has ended with that connection.
             return
         self._stop_listening()
         (self._folder / _LAUNCH).write_text(launch)
@@ -248,7 +248,7 @@ class Helper:
         return RelayedStatus(phase=observed_status.phase, status=status, round_trip_s=observed_status.round_trip_s)
 
     def tidy(self, fetched: Mapping[str, Sequence[object]]) -> bool:
-        """Deletes what was shipped or ``fetched``, and zpala's own notes. Returns whether other files remain.
+        """Deletes what was shipped or ``fetched``, and zpala's bookkeeping files. Returns whether others remain.
 
         ``fetched`` is ``node_files`` of the launcher's copy. The files that remain are replay buffers in
         checkpoints, and those that the user's code has written.
@@ -323,7 +323,7 @@ class Helper:
         return None
 
     def _token(self, rank: int) -> bytes:
-        """Returns what the port of ``rank`` answers in the test, to show that it is the node's."""
+        """Returns the token that the port of ``rank`` sends in the connectivity test, which identifies the node."""
         return f"{self._folder.parent.name} {rank}\n".encode()
 
     def _stop_listening(self) -> None:
@@ -349,7 +349,7 @@ def _environment(variables: Mapping[str, str]) -> dict[str, str]:
     ignored = ("ZPALA_", MARK)
     inherited = {name: text for name, text in os.environ.items() if not name.startswith(ignored)}
     environment = {**inherited, **variables}
-    programs = os.path.dirname(sys.executable)  # packages install their simulators there
+    programs = os.path.dirname(sys.executable)  # packages install their simulator programs there
     environment["PATH"] = programs + os.pathsep + environment.get("PATH", os.defpath)
     if "PYTHONPATH" in inherited and "PYTHONPATH" in variables:
         environment["PYTHONPATH"] += os.pathsep + inherited["PYTHONPATH"]
@@ -415,7 +415,7 @@ def _serve(helper: Helper, method: str, arguments: Mapping[str, Any]) -> RpcRepl
 
 
 def _wait_for_node(reaper: threading.Thread) -> None:
-    """Tells the launcher to hang up, and waits for as long as the node runs.
+    """Tells the launcher to disconnect, and waits for as long as the node runs.
 
     If ``--python`` starts a container, the node runs in the same one. That container ends with this process.
     """

@@ -1,8 +1,8 @@
 """The messages between the launcher and the helper, and the names of the files that both use.
 
-A message is MessagePack with its length in front. The launcher sends the name of a method of
-``Helper`` with its arguments, and the helper answers. The launcher doesn't trust a machine, so it
-limits the size of every answer and validates it with the classes below.
+A message is length-prefixed MessagePack. The launcher sends the name of a method of ``Helper`` with its arguments, and
+the helper replies. A machine is untrusted, so the launcher limits the size of every reply and validates it with the
+classes below.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pydantic import BaseModel, Field, NonNegativeInt
 from zpala.cluster.reconciler import ProcessStage
 from zpala.cluster.remote.files import CHECKPOINT, CHUNK_BYTES, GROWING, REPLACED, FileInfo
 
-GREETING: Final = b"zpala-helper "  # the helper's first line, which goes on with its version
+GREETING: Final = b"zpala-helper "  # the prefix of the helper's first line, before its version
 FAREWELL: Final = b"zpala-helper waits for its node\n"  # The helper writes this to stderr when it stops serving.
 PING: Final = bytes(4)  # a message of length 0, which has no answer
 PING_S: Final = 5.0
@@ -28,7 +28,7 @@ HOSTS: Final = "hosts.txt"
 CONFIG: Final = "config.toml"
 MANIFEST: Final = "record.toml"
 KEY: Final = "node.key"
-FILES: Final = "files"  # the user's code and data, each file below the path that the launcher has
+FILES: Final = "files"  # the user's code and data, each file under its absolute path on the launcher's machine
 RUN: Final = "run"  # the node's run directory
 
 _FileName = Annotated[str, Field(pattern=f"^({GROWING}|{REPLACED}|{CHECKPOINT})$")]
@@ -48,7 +48,7 @@ class NodeSnapshot(BaseModel, frozen=True):
     exit_code: Annotated[int, Field(ge=0, le=255)] | None  # also after a failed check
     has_reason: bool  # The node's run.json says why its training has ended.
     listens: bool
-    output: bytes  # the new bytes of its stderr, or the last of them if they are many
+    output: bytes  # the new bytes of its stderr, truncated to the last ``OUTPUT_BYTES``
     output_size: NonNegativeInt  # the length of its stderr so far
     files: dict[_FileName, FileInfo] = Field(max_length=20_000)
     env_steps: int | None  # the node's count in its newest checkpoint, or None without one

@@ -1,6 +1,6 @@
 """Keeps a copy of a node's directory in the launcher's run directory.
 
-A checkpoint is fetched into a hidden folder, and gets its name only after it has been verified.
+A checkpoint is fetched into a hidden folder, and is renamed only after it has been verified.
 """
 
 from __future__ import annotations
@@ -28,14 +28,15 @@ from zpala.errors import RunDirectoryError
 from zpala.runs.checkpoints import ARCHIVED, BEST, CheckpointFolder, checkpoint_paths, newest_state
 from zpala.runs.directory import refuse_links
 
-DOCUMENT_MAX = 256_000_000  # maximum bytes of a file read into memory; records may hold pickles
-# While a node trains, one fetch takes this many bytes of steps, if the disk keeps room for checkpoints.
+DOCUMENT_MAX = 256_000_000  # maximum bytes of a file read into memory; manifests may contain pickles
+# While a node trains, one fetch downloads at most this many bytes of its experience log, and only if the disk has the
+# reserve for checkpoints.
 STEPS_BYTES = 16_000_000
 STEPS_RESERVE_BYTES = 10 * RESERVE_BYTES
 
 
 class Mirror:
-    """The copy in ``directory``. Only the process that has locked the run directory may use it."""
+    """The local copy of a remote node's directory. Only the process that has locked the run directory may use it."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -62,10 +63,10 @@ class Mirror:
         return not lacks_files and not self._superseded(checkpoints)
 
     def fetch(self, source: Callable[[str], FileStore], view: NodeSnapshot) -> list[str]:
-        """Downloads the new files in ``view``, and deletes the checkpoints that are gone there.
+        """Downloads the new files in ``view``, and deletes the checkpoints that the machine no longer has.
 
-        While the node trains, it downloads only one checkpoint and some steps, so that a signal needn't
-        wait long. ``source`` returns a folder on the machine, by its path within the node's directory.
+        While the node trains, it downloads only one checkpoint and a part of the experience log, so that a pending
+        signal needn't wait long. ``source`` returns a folder on the machine, by its path within the node's directory.
         The result has a message for each damaged checkpoint.
         """
         refuse_links(self.directory)
@@ -91,9 +92,9 @@ class Mirror:
         return messages
 
     def _fetch_steps(self, source: FileStore, files: Listing, stage: ProcessStage) -> None:
-        """Deletes the files of steps that are older than the machine's ``files``, and downloads new bytes.
+        """Deletes the experience log files that are older than the machine's ``files``, and downloads new bytes.
 
-        A newer file stays, because a machine that has replaced another may not have got it yet.
+        A newer local file is kept, because a replacement machine may not have received it yet.
         """
         oldest = self.directory / min(files)
         for path in oldest.parent.glob("*.steps"):

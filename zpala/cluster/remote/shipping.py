@@ -1,7 +1,7 @@
 """Decides which files a machine gets for its node, and sends them.
 
 A file /home/me/env.py becomes FOLDER/files/home/me/env.py there, and the node works in the copy of
-the launcher's working directory. So imports and relative paths mean the same as at home.
+the launcher's working directory. So imports and relative paths resolve as on the launcher's machine.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from zpala.runs.manifest import DataFile, Manifest, parse_manifest
 from zpala.system.user_code.files import SHIPPED_VARIABLE, import_root
 from zpala.system.user_code.references import CodeReference
 
-# A file holds a secret key if its first bytes have one of these. Names don't tell: the input files
-# of some simulators end in .key.
+# A file is a secret key if its first bytes contain one of these markers. File names are unreliable: the input files of
+# some simulator programs end in .key.
 _KEY_MARKS = (b"PRIVATE KEY", b"zpala-secret-key", b"PuTTY-User-Key-File")
 
 
@@ -41,7 +41,7 @@ class UploadBundle:
         self._folder = folder
         self._root = f"{folder}/{messages.FILES}"
         self._manifest = parse_manifest(plan.manifest, plan.run)
-        # These files may be gone when a node joins late. It gets the weights and steps from its peers then.
+        # These files may be gone when a node joins late. It gets the weights and transitions from its peers then.
         self._init_files = plan.init_files if all(map(os.path.exists, plan.init_files)) else []
         self._step_files = plan.step_files if all(map(os.path.exists, plan.step_files)) else []
         self.cwd = f"{self._root}{plan.cwd}"
@@ -49,7 +49,7 @@ class UploadBundle:
     def send(self, target: FileStore) -> dict[str, str]:
         """Copies data, code, settings, hosts.txt and key to ``target``, and returns their digests.
 
-        Raises the errors of ``copy``. Data must still have the digests in the run's record.
+        Raises the errors of ``copy``. Data must still have the digests in the run's manifest.
         """
         plan = self._plan
         manifest = self._manifest

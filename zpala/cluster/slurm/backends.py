@@ -1,7 +1,7 @@
-"""The backends for nodes that meet in the run directory, with and without a job of the launcher.
+"""The backends for nodes that use the rendezvous in the run directory, with or without a launcher's Slurm job.
 
-They connect to no node, because a login machine may not reach the others. A node leaves its status
-in the meeting, and Slurm tells the rest.
+These backends connect to no node, because a login machine may not reach the compute machines. Each node writes its
+status into the rendezvous, and Slurm reports the state of its job.
 """
 
 from __future__ import annotations
@@ -50,15 +50,15 @@ _BLOCKED = (
     "JobHoldMaxRequeue",
     "requeued held",
 )
-# Only a job that has run its node ends with one of these.
+# Only a job that has run its node ends with one of these exit statuses.
 _REPORTED = (ExitCode.STOPPED, ExitCode.TARGET_MISSED, ExitCode.NETWORK, ExitCode.NUMERICAL)
-# Slurm writes one of these into the output of a job that exceeds its memory: without and with cgroups.
+# Slurm writes one of these errors into the output of a job that exceeds its memory: without and with cgroups.
 _OUT_OF_MEMORY = re.compile(r"error: .*(exceeded (\w+ )?memory limit|oom.kill event)", re.IGNORECASE)
 _QUOTED_LINES = 10  # The error of the command "module" has several lines.
 
 
 class RendezvousBackend:
-    """Observes and stops a node of ``run`` that the user has started, by its files alone."""
+    """Observes and stops a node of ``run`` that the user has started, through the rendezvous files alone."""
 
     poll_s = 2.0
 
@@ -66,14 +66,14 @@ class RendezvousBackend:
         self.host = host
         self._run = run
         self._rendezvous = Rendezvous(run)
-        self._beat: tuple[int, int] | None = None  # the last start and sign of life that was read
+        self._beat: tuple[int, int] | None = None  # the start number and heartbeat counter that were read last
         self._beat_at = 0.0
 
     def observe(self) -> ObservedStatus:
         is_first = self._beat is None
         entry = self._entry()
         first_at = self._beat_at
-        # Only a change shows that the process lives.
+        # Only a change of the heartbeat counter shows that the process is alive.
         while is_first and self._beat_at == first_at and self._silence_s(entry) < 2 * BEAT_S:
             time.sleep(0.2)
             entry = self._entry()
@@ -121,7 +121,7 @@ class SlurmBackend(RendezvousBackend):
 
     def __init__(self, run: Path, host: Host, queue: Queue) -> None:
         super().__init__(run, host)
-        self.output: deque[str] = deque(maxlen=1000)  # lines that nobody has taken yet
+        self.output: deque[str] = deque(maxlen=1000)  # lines of the job's output that have not been shown yet
         self._queue = queue
         self._output_file = GrowingFile(job_file(run, host.rank, ".out"))
         self._history = JobHistory()
@@ -137,7 +137,7 @@ class SlurmBackend(RendezvousBackend):
             return self._in_queue(job)
         if job is None or history.job not in ("", job.id):
             by_files = super().observe()
-            if by_files.stage is ProcessStage.TRAINING and by_files.failure is None:  # Its sign of life changes.
+            if by_files.stage is ProcessStage.TRAINING and by_files.failure is None:  # Its heartbeat advances.
                 return replace(by_files, job=printable(history.job))
         is_finished = False
         with suppress(OSError):
@@ -147,7 +147,7 @@ class SlurmBackend(RendezvousBackend):
         if job is not None and history.job not in ("", job.id):
             history = JobHistory()
         observed_status = self._ended(job, history)
-        if is_finished and observed_status.exit_code == ExitCode.STOPPED:  # It was waiting at the end.
+        if is_finished and observed_status.exit_code == ExitCode.STOPPED:  # It was queued when the run ended.
             return ObservedStatus(ProcessStage.ENDED, ExitCode.FINISHED)
         if observed_status.exit_code not in FINISHED_CODES and self._lacked_memory(job, history):
             failure = Error(f"its job has needed more memory than Slurm had given it. {memory_advice(history)}")
@@ -174,7 +174,7 @@ class SlurmBackend(RendezvousBackend):
             raise
         finally:
             self._queue.forget()
-        if not job.is_running:  # It can't write its own note, and Slurm will soon forget it.
+        if not job.is_running:  # A queued job can't write its own history, and Slurm will soon forget it.
             with suppress(OSError):
                 history = JobHistory(job=job.id, exit_code=ExitCode.STOPPED, is_stopped=True)
                 write_history(self._run, self.host.rank, history)
@@ -190,8 +190,11 @@ class SlurmBackend(RendezvousBackend):
         return job, None
 
     def _lacked_memory(self, job: Job | None, history: JobHistory) -> bool:
-        """Returns whether Slurm has ended the job for its memory. The output says so even after Slurm forgets it."""
-        if history.is_stopped or history.exit_code in FINAL_CODES:  # The job has outlived any kill.
+        """Returns whether Slurm has killed the job for exceeding its memory limit.
+
+        The job's output still shows this after Slurm has forgotten the job.
+        """
+        if history.is_stopped or history.exit_code in FINAL_CODES:  # The supervisor ended the job itself.
             return False
         if job is not None and job.state == "OUT_OF_MEMORY":
             return True
@@ -202,7 +205,7 @@ class SlurmBackend(RendezvousBackend):
         return "\n".join(last_lines(job_file(self._run, self.host.rank, ".out")))
 
     def _failure_in_output(self) -> Error | None:
-        """Returns why a job has ended without writing the reason into its note, if its output tells."""
+        """Infers from a job's output why it has ended without recording a reason in its history, or returns None."""
         _, announcement, output = self._last_output().rpartition(PREPARES)
         if "DUE TO TIME LIMIT" in output:
             return Error("its job has not come back after its time limit. Repeat the command.", ExitCode.STOPPED)
@@ -242,7 +245,7 @@ class SlurmBackend(RendezvousBackend):
                 else ObservedStatus(ProcessStage.IDLE)
             )
         observed_status = ObservedStatus(ProcessStage.ENDED, job.exit_code or None, job=job.id, machine=job.machine)
-        if job.state == "COMPLETED":  # Its note may be late.
+        if job.state == "COMPLETED":  # Its history file may not be visible yet.
             return replace(observed_status, exit_code=ExitCode.FINISHED)
         if not job.has_failed:
             return replace(observed_status, exit_code=ExitCode.STOPPED)
@@ -258,7 +261,7 @@ class SlurmBackend(RendezvousBackend):
 
 
 def _training(entry: RendezvousEntry) -> ObservedStatus:
-    """Returns the sighting of a living process, with the status that it has left."""
+    """Returns the observed status of a live process, with the ``Status`` from its rendezvous ``entry``."""
     status = None
     with suppress(codec.ProtocolError):
         status = codec.decode_down(bytes.fromhex(entry.status)) if entry.answers else None
@@ -266,14 +269,14 @@ def _training(entry: RendezvousEntry) -> ObservedStatus:
     if not isinstance(status, Status):
         phase = Phase.LEAVING if entry.cluster_env_steps and not entry.answers else ""
         return ObservedStatus(ProcessStage.TRAINING, phase=phase, machine=machine)
-    # Nodes come and go here, so only the live ones count as peers.
+    # Membership is elastic here, so only the live nodes count as peers.
     live = tuple(peer for peer in status.peers if peer.liveness == Liveness.ALIVE)
     status = replace(status, peers=live)
     return ObservedStatus(ProcessStage.TRAINING, phase=status.reported_state.phase, status=status, machine=machine)
 
 
 def queue_of(run: Path) -> Queue:
-    """Returns the queue to which this user has submitted the jobs of ``run``, or else that of this shell."""
+    """Returns the queue to which this user has submitted the jobs of ``run``, or else this shell's queue."""
     with suppress(RunDirectoryError):  # A copy of a run has no jobs.
         if (plan := find_plan(run)) is not None and plan.site is not None:
             return Queue(run, SlurmClient(plan.site))
@@ -281,7 +284,7 @@ def queue_of(run: Path) -> Queue:
 
 
 class Backends:
-    """The backends of all nodes of ``run``, by rank. ``update`` adds those of new nodes."""
+    """The backends of all nodes of ``run``, by rank. ``update`` adds backends for new nodes."""
 
     def __init__(self, run: Path) -> None:
         self.nodes: list[RendezvousBackend] = []
@@ -289,11 +292,11 @@ class Backends:
         self._queue = queue_of(run)
 
     def update(self) -> list[RendezvousBackend]:
-        """Returns the backends."""
+        """Adds backends for nodes that were submitted or started since the last call, and returns all backends."""
         facts = facts_of(self._run)
         submitted = set(range(facts.nodes if facts else 0))
         if submitted:  # An earlier command may have submitted more.
-            with suppress(SlurmStateUnknown):  # The nodes report it.
+            with suppress(SlurmStateUnknown):  # The backends report this error.
                 submitted |= self._queue.living().keys()
         started: set[int] = set()
         with suppress(OSError):

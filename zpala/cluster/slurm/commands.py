@@ -1,8 +1,8 @@
-"""Calls Slurm's own commands, and reads their output.
+"""Calls Slurm's own commands, and parses their output.
 
-No file holds the ids of a run's jobs. squeue lists each job with the paths of its script and its
-output. So a copy of a run directory has no jobs, and a job is found even if its launcher was
-killed, or a site's sbatch has copied the script.
+No file lists the ids of a run's jobs. Instead, a job is identified by the paths of its script and its output, which
+squeue reports. So a copy of a run directory has no jobs. A job is also found if its launcher was killed, or if a site's
+sbatch has copied the script.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from zpala.system.stdio import printable
 from zpala.system.torch_variables import torch_variables
 
 FOLDER = "slurm"
-CLUSTER_FILE = f"{FOLDER}/cluster"  # It has the ClusterName of the Slurm that has got the run's jobs.
+CLUSTER_FILE = f"{FOLDER}/cluster"  # the ClusterName of the cluster to which the run's jobs were submitted
 LIMIT_S = 120.0  # longest wait for Slurm; a busy controller makes sbatch try again for this long
-# Sites ask programs to call squeue rarely, so the pause grows while nothing happens.
+# Sites ask programs to call squeue rarely, so polling backs off from the first to the second value while idle.
 PAUSES_S = (1.0, 30.0)
 _FIELDS = "JobID State Reason BatchHost Requeue exit_code PreemptTime TimeLimit TimeLeft Command StdOut"
 _FORMAT = ",".join(f"{field}:0\t" for field in _FIELDS.split())  # The width 0 cuts nothing off.
@@ -35,9 +35,10 @@ _RUNNING = frozenset({"RUNNING", "CONFIGURING", "RESIZING", "SIGNALING"})
 _ENDING = frozenset({"COMPLETING", "STAGE_OUT"})
 _FAILED = frozenset({"FAILED", "BOOT_FAIL", "NODE_FAIL", "OUT_OF_MEMORY"})
 _ENDED = _FAILED | {"COMPLETED", "CANCELLED", "DEADLINE", "PREEMPTED", "REVOKED", "TIMEOUT"}
-# These variables choose the cluster, and the defaults of sbatch. The exceptions would hide the jobs or their output.
+# These variables choose the cluster and the defaults of sbatch. The excluded ones would hide the jobs or their output.
 _SITE = re.compile(r"SBATCH_(?!(WAIT|ARRAY_INX|OUTPUT|ERROR|OPEN_MODE)$)|SLURM_(CONF|CLUSTERS)$")
-# The user's defaults would hide jobs or ask questions, and a job's variables describe that job.
+# These variables are removed for Slurm's commands. The user's defaults could hide jobs or cause prompts, and the
+# variables of an enclosing job apply only to that job.
 _HIDDEN = re.compile(r"ZPALA_|SBATCH_|SQUEUE_|SCANCEL_|SLURM_(?!CONF_SERVER|JWT)")
 _BUSY = re.compile(r"(?i)timed out|unable to contact|temporarily|zero bytes|connection|communication|standby")
 
@@ -50,7 +51,7 @@ class Job(NamedTuple):
     """A line of squeue."""
 
     id: str
-    state: str  # Slurm's word, such as PENDING
+    state: str  # Slurm's job state, such as PENDING
     reason: str  # Slurm's reason for that state, such as Priority, or ""
     machine: str
     may_requeue: bool
@@ -82,10 +83,10 @@ class Job(NamedTuple):
 
 
 class SlurmClient:
-    """Calls the commands of one cluster.
+    """Calls the Slurm commands of one cluster.
 
-    ``site`` has the environment variables that choose it, and the defaults of sbatch. They replace those of this
-    process, so that a later shell finds the jobs of an earlier one.
+    ``site`` has the environment variables that choose the cluster and the defaults of sbatch. They replace this
+    process's variables, so that a later shell finds the jobs of an earlier one.
     """
 
     def __init__(self, site: Mapping[str, str] | None = None) -> None:
@@ -93,7 +94,10 @@ class SlurmClient:
 
     @classmethod
     def of_this_shell(cls, cluster: str = "", earlier: Mapping[str, str] | None = None) -> SlurmClient:
-        """Returns the Slurm that the option -M names as ``cluster``, or else this process, or an ``earlier`` site."""
+        """Returns a client for ``cluster`` (the option -M), or else for the cluster that this shell's variables name.
+
+        The site variables of an ``earlier`` command are the defaults.
+        """
         site = {**(earlier or {}), **{name: value for name, value in os.environ.items() if _SITE.match(name)}}
         if cluster := cluster or site.get("SBATCH_CLUSTERS") or site.get("SLURM_CLUSTERS", ""):
             site["SLURM_CLUSTERS"] = cluster
@@ -105,8 +109,8 @@ class SlurmClient:
 
         Raises:
             ConfigError: There is no such command.
-            Unanswered: The controller has not answered.
-            NetworkError: The command has failed, and the message has its words.
+            SlurmUnanswered: The controller has not answered.
+            NetworkError: The command has failed, and the message has its stderr.
         """
         result = self._execute(command)
         words = "\n".join(map(printable, result.stderr.strip().splitlines()))
@@ -118,7 +122,7 @@ class SlurmClient:
         return result.stdout, words
 
     def jobs(self, selection: str) -> list[Job]:
-        """Returns the jobs that an option of squeue selects, also those that have just ended."""
+        """Returns the jobs that an option of squeue selects, including jobs that have just ended."""
         lines, _ = self.call("squeue", "--noheader", "--all", "--states=all", selection, f"-O{_FORMAT}")
         return [job for job in map(parse_job, lines.splitlines()) if job is not None]
 
@@ -133,7 +137,7 @@ class SlurmClient:
         return match[1] if match else ""
 
     def exclude_machine(self, job: str, machine: str) -> None:
-        """Keeps the waiting job with the id ``job`` off one more ``machine``."""
+        """Adds ``machine`` to the excluded machines of the pending job with the id ``job``."""
         before, _ = self.call("squeue", "--noheader", f"--jobs={job}", "--format=%x")
         machines = [*before.splitlines()[-1:], machine]
         self.call("scontrol", "update", f"JobId={job}", f"ExcNodeList={','.join(filter(None, machines))}")
@@ -141,7 +145,7 @@ class SlurmClient:
     def stop_job(self, job: Job, rendezvous: Rendezvous, entry: RendezvousEntry | None) -> None:
         """Ends a job, with a checkpoint if its node's ``entry`` says that it runs."""
         if job.is_running and entry is not None and (entry.job, entry.exit_code) == (job.id, None):
-            # A job that is cancelled has only Slurm's KillWait, which is too short for a replay buffer.
+            # A cancelled job gets only Slurm's KillWait as grace period, which is too short to save a replay buffer.
             self.call("scancel", "--batch", "--state=RUNNING", "--signal=INT", job.id)
             with suppress(OSError):  # A wrapper in --python may not pass the signal on.
                 rendezvous.request_stop(entry)
@@ -178,7 +182,10 @@ class SlurmClient:
 
 
 def call_patiently(attempt: Callable[[], T], limit_s: float, check: Callable[[], None]) -> T:
-    """Repeats ``attempt`` while it raises Unanswered, for up to ``limit_s``. ``check`` may raise in the pauses."""
+    """Retries ``attempt`` with exponential backoff while it raises SlurmUnanswered, for up to ``limit_s``.
+
+    ``check`` is called during the pauses, and may raise to cancel the retries.
+    """
     began = time.monotonic()
     pause_s, longest_s = PAUSES_S
     while True:
@@ -229,12 +236,12 @@ def _seconds(duration: str) -> int | None:
 
 
 def job_file(run: Path, rank: int, suffix: str) -> Path:
-    """Returns the absolute path of a job's script (".sh"), output (".out") or note (".json")."""
+    """Returns the absolute path of a job's script (".sh"), output (".out") or history (".json")."""
     return run.resolve() / FOLDER / f"{node_name(rank)}{suffix}"
 
 
 class Queue:
-    """The jobs of the run directory ``run``. Several threads share one call of squeue."""
+    """A cached view of the Slurm jobs of the run directory ``run``. Several threads share one call of squeue."""
 
     def __init__(self, run: Path, slurm: SlurmClient) -> None:
         self.slurm = slurm
@@ -249,7 +256,10 @@ class Queue:
         self._changed_at = time.monotonic()
 
     def all_jobs(self) -> list[Job]:
-        """Asks Slurm for the jobs now. Raises Unknown if it doesn't list them, or is another cluster."""
+        """Queries the run's jobs, bypassing the cache.
+
+        Raises SlurmStateUnknown if squeue fails, or if the jobs were submitted to another cluster.
+        """
         try:
             jobs = [job for job in self.slurm.jobs(f"--user={self._owner}") if self.rank_of(job) >= 0]
         except SlurmUnanswered:
@@ -267,9 +277,9 @@ class Queue:
         return jobs
 
     def by_rank(self) -> dict[int, Job]:
-        """Returns each node's job that hasn't ended, if possible no held one, or else its newest.
+        """Returns one job per rank: preferably one that hasn't ended, then one that isn't held, then the newest.
 
-        The result may be seconds old.
+        The result is cached, and may be seconds old.
         """
         with self._lock:
             now = time.monotonic()
@@ -290,11 +300,11 @@ class Queue:
         return [job.id for job in self._jobs if job.is_held and self.rank_of(job) == rank]
 
     def expect_change(self) -> None:
-        """Makes the next calls ask Slurm more often, because a job is about to change its state."""
+        """Resets the polling backoff, because a job is about to change its state."""
         self._changed_at = time.monotonic()
 
     def forget(self) -> None:
-        """Makes the next call ask Slurm, because this process has changed the jobs."""
+        """Invalidates the cache, because this process has changed the jobs."""
         self.expect_change()
         self._asked_at = float("-inf")
 

@@ -1,15 +1,16 @@
-"""The program in a Slurm job: it runs one node, and sees to it that the node comes back.
+"""The supervisor in a Slurm job: it runs one node, and restarts the node or requeues the job when needed.
 
-A node that is killed or fails is started again in the same job; ``restart_policy`` sets the limit.
-Before the time limit, the node is stopped with a checkpoint, and the job requeues itself.
-Slurm requeues a job that loses its machine.
-A job whose node can't train where others can goes to another machine, once. One whose port is taken does so, too.
-This program imports no PyTorch, so the system doesn't choose it when memory runs out.
+A node that is killed or fails is restarted in the same job; ``restart_policy`` sets the limit. Shortly before the time
+limit, the node is stopped with a checkpoint, and the job requeues itself. Slurm requeues a job that loses its machine.
+If the node keeps failing while nodes on other machines work, the job is requeued on another machine, once. The job is
+also requeued on another machine if its port is in use.
 
-It takes these signals:
+This program doesn't import PyTorch, so it stays small, and the OOM killer doesn't choose it.
 
-* SIGINT is ``zpala stop``: the job ends for good.
-* SIGTERM and SIGUSR1 make the job come back, unless Slurm says that it was cancelled.
+It handles these signals:
+
+* SIGINT comes from ``zpala stop``: the job ends permanently.
+* SIGTERM and SIGUSR1 requeue the job, unless Slurm says that it was cancelled.
 """
 
 from __future__ import annotations
@@ -43,18 +44,18 @@ from zpala.system.signals import ending_signals
 from zpala.system.slurm_allocation import allocated_bytes
 from zpala.system.stdio import print_error
 
-MOVES_MAX = 8  # the most machines in a row that a job leaves because its port is taken
+MOVES_MAX = 8  # maximum number of consecutive moves to another machine because the port is in use
 STARTS = "starts the node on"  # Each start of the node puts these words into the job's output.
 RESTART_S = 2.0  # Slurm's own signal may arrive this long after the node's end, which is then no crash.
-ASK_S = 600.0  # pause between two questions for the time limit, which may be changed
+ASK_S = 600.0  # interval between queries of the job's time limit, which may be changed
 RETRY_S = 10.0
 REQUEUE_S = 600.0  # longest time for which a requeue is tried while Slurm doesn't answer
-# Another start would end in the same way.
+# A node that ends with one of these exit statuses is not restarted, because it would fail again.
 FINAL_CODES = (ExitCode.NETWORK, ExitCode.NUMERICAL)
 
 
 class JobHistory(BaseModel):
-    """What a node's job remembers across its starts, and tells the user."""
+    """The state that a node's job persists across restarts and requeues, and from which the launcher reports."""
 
     job: str = ""
     attempts: int = 0  # see ``plan_restart``
@@ -64,12 +65,12 @@ class JobHistory(BaseModel):
     memory_mb: int = 0  # the job's memory, or 0 if Slurm hasn't told it
     is_stopped: bool = False  # ``zpala stop`` has ended the job.
     last_end: str = ""  # the way in which the last start has ended
-    exit_code: int | None = None  # the job's exit status, once it has ended for good
-    problem: str = ""  # the reason why it has ended before the run, with advice
+    exit_code: int | None = None  # the job's exit status, once it has ended permanently
+    problem: str = ""  # the reason why the job has ended before the end of the run, with advice
 
 
 def read_history(run: Path, rank: int) -> JobHistory:
-    """Returns the note of a node's job, or an empty one if it has not written any."""
+    """Returns the history of a node's job, or an empty one if it has not written any."""
     with suppress(OSError, ValidationError):
         return JobHistory.model_validate_json(job_file(run, rank, ".json").read_bytes())
     return JobHistory()
@@ -94,14 +95,14 @@ def _describe_failures(history: JobHistory) -> str:
 
 
 def is_cancelled(job: Job) -> bool:
-    """Returns whether a job that got a signal was ended by somebody, or is requeued already."""
+    """Returns whether a job that got a signal was cancelled, or is already requeued."""
     return not (job.is_running or job.is_preempted or job.reason == "TimeLimit")
 
 
 def lead_s(node: Path, checkpoint_s: float, limit_s: float) -> float:
     """Returns how long before the time limit the node with the directory ``node`` is stopped.
 
-    The job doesn't train in that time, so only a node whose checkpoints hold a replay buffer gets all of
+    The job doesn't train in that time, so only a node whose checkpoints include a replay buffer gets all of
     ``checkpoint_s``.
     """
     if not any(node.glob(f"checkpoints/*/{REPLAY_FILE}")):
@@ -134,17 +135,17 @@ class JobSupervisor:
         self._comes_back = True
         self._is_requeued = False
         self._has_warned = False
-        self._problem = ""  # the reason why a job doesn't come back although it should
+        self._problem = ""  # the reason why the job isn't requeued although it should be
 
     def run(self) -> int:
-        """Runs the node until it has ended for good or must leave, and returns the exit status."""
+        """Runs the node until the job ends permanently or is requeued, and returns the exit status."""
         for number in ending_signals():
             signal.signal(number, lambda received, frame: self._signals.append(received))
         failures = 0
         while True:
             try:
                 return self._supervise()
-            except OSError as error:  # A file may be late, and a file server may restart.
+            except OSError as error:  # A shared file system may show a file late, and its server may restart.
                 failures += 1
                 is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
                 if is_full or self._signals or failures * RETRY_S > VISIBLE_S:
@@ -203,7 +204,7 @@ class JobSupervisor:
         return self._requeue() if self._comes_back else self._end(ExitCode.STOPPED, self._problem)
 
     def _give_up(self, exit_code: int, problem: str) -> int:
-        """Ends the job, unless the cause may be its machine, which would spoil job after job."""
+        """Ends the job, or moves it once if its machine may be the cause: a faulty machine fails job after job."""
         starts = self._rendezvous.listing().starts
         entries = [self._rendezvous.read(rank, start) for rank, start in starts.items()]
         if self._history.moves or not any(map(_works_elsewhere, filter(None, entries))):
@@ -227,7 +228,7 @@ class JobSupervisor:
         command = [sys.executable, "-P", "-m", "zpala", "node", str(self._run / "config.toml")]
         command += ["--peers", f"dir:{self._run}", "--name", name]
         self._say(f"job {self._id} {STARTS} {os.uname().nodename}")
-        # Its rows are in metrics.jsonl, and its log is in log.txt.
+        # The node's stdout is discarded: its rows are in metrics.jsonl, and its log is in log.txt.
         with subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as node:
             kill_at = None
             while node.poll() is None:
@@ -288,7 +289,10 @@ class JobSupervisor:
             self._watch_time_limit()
 
     def _watch_time_limit(self) -> None:
-        """Leaves by Slurm's last answer. It doesn't ask shortly before, because a busy controller would delay it."""
+        """Begins to stop the node shortly before the job's time limit, which it queries periodically.
+
+        There is no query within ``LIMIT_S`` of that moment, because a busy Slurm controller could delay the stop.
+        """
         now = time.monotonic()
         if now >= self._leave_at:
             self._leave("met the job's time limit too early. Give the jobs more time with -t")
@@ -320,7 +324,7 @@ class JobSupervisor:
     def _requeue(self, problem: str = "") -> int:
         self._save()
         self._say("the job goes back into the queue")
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Slurm's answer must not end its commands.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The requeue's SIGTERM must not kill Slurm's commands.
         deadline = time.monotonic() + REQUEUE_S
         while signal.SIGINT not in self._signals:
             try:
@@ -346,7 +350,7 @@ class JobSupervisor:
         self._is_requeued = True
 
     def _finish(self, exit_code: int) -> int:
-        """Cancels the run's jobs that wait. If that fails, each ends as soon as it starts."""
+        """Cancels the run's pending jobs, and ends this job. A job that isn't cancelled ends as soon as it starts."""
         with suppress(Error):
             jobs = Queue(self._run, self._slurm).all_jobs()
             if waiting := [job.id for job in jobs if not (job.is_running or job.has_ended)]:
@@ -359,7 +363,7 @@ class JobSupervisor:
         self._history.problem = problem
         try:
             self._save()
-            level = logging.INFO  # A launcher shows the problem in the note.
+            level = logging.INFO  # A launcher shows the problem from the job history.
         except OSError:
             level = logging.ERROR
         self._say(problem or f"the job ends with exit status {exit_code}", level)

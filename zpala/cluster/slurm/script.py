@@ -1,8 +1,9 @@
-"""The batch script of a node, and the way in which the job's Python calls Slurm through it.
+"""The batch script of a node, and the client through which the job's Python calls Slurm.
 
-That Python may run in a container, which has neither Slurm's commands nor its configuration. So the script leaves a
-shell outside, which executes these commands. It is connected to the Python's stdin and stdout, because these
-reach into every kind of container. The script passes its signals on to the Python, and waits for it.
+That Python may run in a container, which has neither Slurm's commands nor its configuration. So the script keeps a
+shell outside the container, which executes these commands. The shell is connected to the Python's stdin and stdout,
+because every kind of container passes these streams through. The script forwards its signals to the Python, and waits
+for it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from contextlib import suppress
 from zpala.cluster.slurm.commands import LIMIT_S, SlurmClient
 from zpala.errors import ConfigError, Error, SlurmUnanswered
 
-# A container may begin with an empty environment, so the job's Python asks the script for these.
+# A container may begin with an empty environment, so the job's Python asks the script for these variables.
 JOB_VARIABLES = (
     "SLURM_JOB_ID",
     "SLURM_RESTART_COUNT",
@@ -38,7 +39,10 @@ ANNOUNCEMENT = f"TZ=UTC printf '%(%FT%T)T.000Z INFO [script] job %s {PREPARES}\\
 
 
 def _slurm_defaults() -> str:
-    """Returns a line that undoes a set-up's effects on Slurm's commands. The Python must not inherit it."""
+    """Returns a shell line that undoes the effects of ``--setup`` on Slurm's commands.
+
+    The job's Python must not inherit the changes that this line makes.
+    """
     folder = shlex.quote(os.path.dirname(shutil.which("squeue") or "/usr/bin/squeue"))
     variables = 'SLURM_CLUSTERS SLURM_TIME_FORMAT "${!SQUEUE_@}" "${!SCANCEL_@}"'
     return f"PATH=$PATH:{folder}:/usr/bin:/bin; unset {variables}"
@@ -47,9 +51,9 @@ def _slurm_defaults() -> str:
 def server_lines() -> str:
     """Returns the lines that start the shell outside the container.
 
-    A request is a line with the words of a command, each after a separator. An answer is "STATUS OUTPUT" with a zero
-    byte. Without a timeout of its own, ``read`` would end after a site's TMOUT.
-    The commands must survive the SIGTERM that follows a requeue, which they wouldn't under the program ``timeout``.
+    A request is a line with the words of a command, each after a separator. A reply is "STATUS OUTPUT", terminated by a
+    zero byte. Without its own timeout, ``read`` would end after a site's TMOUT. The commands must survive the SIGTERM
+    that follows a requeue, which they wouldn't under the program ``timeout``.
     """
     return rf"""set +eu +o posix; trap - ERR EXIT  # A set-up may have changed these.
 # This shell calls Slurm for zpala, which may run in a container.
@@ -108,12 +112,15 @@ def shell_line(setup: str | None) -> str:
 
 
 def fixed_variables(variables: Mapping[str, str]) -> dict[str, str]:
-    """Returns the variables of ``--export`` that a set-up can't change. A module must be able to extend a path."""
+    """Returns the variables of ``--export`` that override ``--setup``.
+
+    Search paths are left out, because an environment module must be able to extend them.
+    """
     return {name: value for name, value in variables.items() if not name.endswith("PATH")}
 
 
 def preparation_lines(variables: Mapping[str, str], setup: str | None) -> list[str]:
-    """Returns the lines for ``--export`` and ``--setup``. No option of sbatch can hold these variables back."""
+    """Returns the shell lines for ``--export`` and ``--setup``. No option of sbatch can filter these variables."""
     lines = _export_lines(variables)
     if setup:
         lines += [f"{{ {setup}\n}} </dev/null || exit", *_export_lines(fixed_variables(variables))]

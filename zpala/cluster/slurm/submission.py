@@ -1,7 +1,7 @@
-"""Submits the jobs of a run, although any command of Slurm may fail, hang, or succeed without saying so.
+"""Submits the jobs of a run, although any Slurm command may fail, hang, or succeed without a reply.
 
-Jobs are submitted on hold. Only a job whose id sbatch has told this command is ever released, and every other held job
-of the run is cancelled. So a command that has not answered can be repeated, and no job starts with old options.
+Jobs are submitted on hold. A job is released only if sbatch has returned its id to this command, and every other held
+job of the run is cancelled. So an sbatch call that timed out is safe to retry, and no job starts with old options.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from zpala.cluster.slurm.job import read_history
 from zpala.errors import ConfigError, Error, NetworkError, RunDirectoryError, SlurmStateUnknown, SlurmUnanswered
 from zpala.runs.rendezvous import BEAT_S, Rendezvous, RendezvousEntry, node_name
 
-PATIENCE_S = 300.0  # longest time for which one step is repeated
+PATIENCE_S = 300.0  # longest time for which one call to Slurm is retried
 SEE_SINFO = "sinfo lists the partitions, with their time limits and machines."
 # zpala couldn't find or release the jobs with these options of sbatch.
 _REFUSED_OPTIONS = {
@@ -83,16 +83,16 @@ def refuse_early(text: str) -> None:
     try:
         SlurmClient.of_this_shell(options.cluster).call("sbatch", "--test-only", *options.arguments, "--wrap=true")
     except NetworkError as refusal:
-        # The command may only return to its jobs, or the run may know a cluster that this shell doesn't name.
+        # The command may only reattach to existing jobs, or the run may use a cluster that this shell doesn't name.
         may_be_wrong = isinstance(refusal, SlurmUnanswered) or _JOB_LIMIT.search(str(refusal)) or has_submitted(text)
         if not may_be_wrong:
             raise ConfigError(f"sbatch refuses --slurm {shlex.quote(text)}:\n{refusal}\n{SEE_SINFO}") from None
 
 
 class Submission:
-    """Adds jobs to ``run``: call ``find_existing``, ``submit`` for each node that has none, and ``confirm``.
+    """Submits jobs for ``run``: call ``find_existing``, ``submit`` for each node that has none, and ``confirm``.
 
-    Then ``release`` them, or ``withdraw`` them. ``check`` is called during pauses, and may raise to end them.
+    Then ``release`` or ``withdraw`` the jobs. ``check`` is called between retries, and may raise to cancel them.
 
     Attributes:
         existing: The jobs of earlier commands that wait or run, by rank.
@@ -112,14 +112,14 @@ class Submission:
         self._was_unanswered = False
 
     def find_existing(self, earlier_nodes: int, nodes: int) -> None:
-        """Finds the jobs that last, for a run that had ``earlier_nodes`` and shall have ``nodes``.
+        """Finds the pending and running jobs of a run that had ``earlier_nodes`` nodes and shall have ``nodes``.
 
         Raises ``Error`` if Slurm may not list all jobs.
         """
         deadline = time.monotonic() + LIMIT_S
         try:
             jobs = self.patiently(self._living_jobs)
-            while any(job.is_ending for job in jobs) and time.monotonic() < deadline:  # They may come back.
+            while any(job.is_ending for job in jobs) and time.monotonic() < deadline:  # They may be requeued.
                 time.sleep(1.0)
                 jobs = self.patiently(self._living_jobs)
         except SlurmStateUnknown as error:
@@ -140,7 +140,7 @@ class Submission:
 
         Raises:
             ConfigError: Slurm refuses the job. It is a ``JobLimitReached`` if there are too many.
-            Unanswered: Slurm has not answered for ``PATIENCE_S``.
+            SlurmUnanswered: Slurm has not answered for ``PATIENCE_S``.
         """
         try:
             return self.patiently(partial(self._submit_once, rank, arguments))
@@ -189,14 +189,14 @@ class Submission:
         except Error as error:
             _log.warning("%s", error)
             return False
-        return not self._was_unanswered  # Its request may still be waiting in the controller.
+        return not self._was_unanswered  # An unanswered sbatch request may still be queued in the controller.
 
     def patiently(self, attempt: Callable[[], T]) -> T:
         return call_patiently(attempt, PATIENCE_S, self._check)
 
     def _submit_once(self, rank: int, arguments: Sequence[str]) -> str:
         slurm = self.queue.slurm
-        if self._has_strays:  # They count for the limit on jobs.
+        if self._has_strays:  # Stray jobs count towards the job limit.
             self._cancel_strays()
         if not self._has_called_sbatch:  # Slurm doesn't check whether a machine fits a held job.
             slurm.call("sbatch", "--test-only", *arguments)
@@ -224,7 +224,7 @@ class Submission:
         return [job for job in self.queue.all_jobs() if not job.has_ended]
 
     def _unlisted_node(self, nodes: int) -> RendezvousEntry | None:
-        """Returns the entry of a node that has no job, but whose sign of life changes."""
+        """Returns the rendezvous entry of a node that has no job, but whose heartbeat advances, or None."""
         rendezvous = Rendezvous(self.run)
         entries = [
             rendezvous.newest(rank)

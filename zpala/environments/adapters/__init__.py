@@ -1,1 +1,1 @@
-"""Creates each kind of simulator, and gives all one interface: single, vector, Atari and many agents."""
+"""Adapters that give single, vector, Atari and multi-agent environments one interface."""

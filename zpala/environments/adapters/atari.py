@@ -47,7 +47,7 @@ class _Referee:
             self._idle_steps_max = math.inf
 
     def judge(self, row: StepRow, lives_before: Any, lives: Any) -> NDArray[np.bool_]:
-        """Marks both in the step ``row``, and returns which games are stuck."""
+        """Flags lost lives and stuck games in the step ``row``, and returns which games are stuck."""
         # When an episode has ended, ``lives`` may already belong to the next one. Some games (Qbert)
         # have 0 lives for a few frames before the episode ends. That counts as one end, not two, as
         # in OpenAI baselines' EpisodicLifeEnv.

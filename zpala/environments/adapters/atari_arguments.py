@@ -1,4 +1,4 @@
-"""The arguments of an Atari game, and which of ale-py's two environments can follow them."""
+"""The arguments of an Atari game, and which of ale-py's two environments supports them."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def _registered_arguments(env_id: str) -> dict[str, Any]:
 
 
 def atari_protocol(settings: EnvironmentConfig) -> str:
-    """Returns the conditions of play, such as "sticky actions (0.25)". Only scores of one protocol are comparable."""
+    """Describes the evaluation protocol, such as "sticky actions (0.25)". Scores are comparable only within one."""
     arguments = atari_arguments(settings).model_dump(exclude_defaults=True, exclude={"render_mode"})
     probability = arguments.pop("repeat_action_probability", 0)
     parts = [f"sticky actions ({probability})" if probability else "no sticky actions"]
@@ -93,7 +93,7 @@ def atari_protocol(settings: EnvironmentConfig) -> str:
 
 
 def beyond_vector(settings: EnvironmentConfig) -> list[str]:
-    """Returns the wishes of ``settings`` that ALE's vector environment can't fulfil."""
+    """Returns the features that ``settings`` requests and ALE's vector environment doesn't support."""
     arguments = atari_arguments(settings)
     wishes = {
         "wrappers": bool(settings.wrappers),

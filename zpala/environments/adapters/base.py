@@ -1,8 +1,8 @@
-"""The interface of a simulator, and its form for one Gymnasium environment.
+"""The adapter interface for environment instances, and its implementation for one ``gymnasium.Env``.
 
-A *simulator* is one object of the user's: a Gymnasium environment, a vector environment
-(``vector.py``) or a PettingZoo ``ParallelEnv`` (``multi_agent.py``). It is the unit that is created,
-replaced and closed.
+An *environment instance* is one object of the user's code: a Gymnasium environment, a vector environment
+(``vector.py``) or a PettingZoo ``ParallelEnv`` (``multi_agent.py``). It is the unit that is created, replaced and
+closed.
 """
 
 from __future__ import annotations
@@ -29,35 +29,35 @@ MASK_METHOD = "action_masks"  # The method that offers a mask to sb3-contrib's M
 
 
 class StepResult(NamedTuple):
-    """The results of a step that the rollout doesn't store, for a simulator's n environments."""
+    """The results of a step that the rollout doesn't store, for an instance's n environments."""
 
     rewards: Any  # the raw rewards, as one number or f64[n]
-    stepped: Any  # whether the step counts, as one value or bool[n]
+    stepped: Any  # whether the step is valid, as one value or bool[n]
     ended: Mapping[int, Mapping[str, float]]  # the metrics of ended episodes, by environment
-    failure: NotFinite | None = None  # A vector environment is replaced, but some steps count.
+    failure: NotFinite | None = None  # A vector environment had NaN and is replaced; its finite steps stay valid.
     warning: str = ""  # The pool logs each text once.
 
 
 class EnvAdapter(ABC):
-    """Resets and steps one object of the user's, and writes the results as a rollout stores them.
+    """Resets and steps one environment instance, and writes the results in the rollout's storage format.
 
     Methods raise ``UnsupportedEnvironment`` if the results break Gymnasium's interface, and
     ``NotFinite`` for NaN or infinity.
     """
 
     agents: Sequence[Hashable] = ()  # the possible agents of a ``ParallelEnv``
-    format: StorageFormat  # It is final after the first reset, which shows any masks.
+    format: StorageFormat  # It is final only after the first reset, which reveals any action masks.
     acting: NDArray[np.bool_] | None = None  # whether each agent's next action will be used
-    past_actions: NDArray[np.float32] | None = None  # each column's averages of ``ActionMemory``, after a step
+    past_actions: NDArray[np.float32] | None = None  # each slot's ``ActionMemory`` averages, after a step
     resets_itself = False  # whether ``step`` also begins the next episodes
-    claimed_ids: Collection[int] = ()  # No other simulator may use the objects with these ids.
+    claimed_ids: Collection[int] = ()  # the ``id()`` of each unwrapped environment that this adapter owns
 
     def __init__(self, env: Any, observation_space: gymnasium.Space[Any], action_space: gymnasium.Space[Any]) -> None:
         self.env = env
         self.attributes = AttributeUpdater(env)
         self.observation_space = observation_space
         self.action_space = action_space
-        self.own_action_space = action_space  # that of the environment without ``environment.wrappers``
+        self.own_action_space = action_space  # the action space without ``environment.wrappers``
 
     @abstractmethod
     def reset(self, seeds: Sequence[int] = ()) -> Any:
@@ -77,7 +77,7 @@ class EnvAdapter(ABC):
 
     @abstractmethod
     def own_observations(self) -> Mapping[int, Any]:
-        """Returns the latest observation of each column whose next action counts, without ``environment.wrappers``."""
+        """Returns the latest observation, before ``environment.wrappers``, of each slot whose next action is used."""
 
     @abstractmethod
     def step_info(self) -> Any:
@@ -98,8 +98,8 @@ class EnvAdapter(ABC):
     def store(self, observation: Any, mask: Any, rows: NDArray[Any], terminated: bool) -> None:
         """Writes one observation and its mask into ``rows`` [1, ...].
 
-        A terminal observation may have NaN, because some simulators end an episode when their
-        physics diverges, and its value isn't used.
+        A terminal observation may have NaN, because some environments end an episode when their physics diverges,
+        and its value isn't used.
         """
         self.format.pack(observation, rows)
         if self.format.spec.masked is not None:

@@ -1,4 +1,4 @@
-"""Creates a simulator from the settings, and describes its spaces."""
+"""Creates an environment instance from the settings, and describes its spaces."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ from zpala.system.user_code.objects import registrations_of
 def is_vector(settings: EnvironmentConfig) -> bool:
     """Returns whether one vector environment steps all environments, or raises ConfigError.
 
-    Factories that take ``num_envs`` exist only in this form. Atari games and Gymnasium ids use
-    theirs unless the settings need single environments.
+    Factories that take ``num_envs`` exist only in this form. Atari games and Gymnasium ids use their vector
+    implementation unless the settings need single environments.
     """
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
@@ -85,7 +85,7 @@ def takes_instance(env_id: str) -> bool:
 def create_simulator(
     settings: EnvironmentConfig, instance: Instance, num_envs: int = 1, threads: int = 1
 ) -> EnvAdapter:
-    """Creates one simulator inside its wrappers. Call it in the thread that will step it.
+    """Creates one environment instance inside its wrappers. Call it in the thread that will step it.
 
     ``num_envs`` is the size of a vector environment, and ``threads`` applies only to Atari games.
     """
@@ -173,7 +173,7 @@ def _wrapped(env: Any, settings: EnvironmentConfig, step_limit: int | None) -> E
 
 
 def describe_simulator(settings: EnvironmentConfig, simulator: EnvAdapter) -> StorageFormat:
-    """Returns the format of a simulator without masks, which only its first reset shows."""
+    """Returns an instance's storage format without action masks, which are known only after the first reset."""
     observation, action = simulator.observation_space, simulator.action_space
     named = resolve(settings.id)
     is_atari = isinstance(named, AtariGame)
@@ -196,7 +196,7 @@ def describe_simulator(settings: EnvironmentConfig, simulator: EnvAdapter) -> St
 
 
 def final_format(settings: EnvironmentConfig, simulator: EnvAdapter, first: Any) -> StorageFormat:
-    """Adds room for any controller's action, and for a mask if ``first``, the result of a reset, has one."""
+    """Extends the format with any controller's action, and with a mask if the reset's result ``first`` has one."""
     format = simulator.format
     spec = format.spec
     if not isinstance(spec.actions, Box) and simulator.has_mask(first, sum(spec.actions.sizes)):

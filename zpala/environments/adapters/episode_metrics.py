@@ -84,7 +84,7 @@ def last_info(infos: Any, environment: int, num_envs: int) -> Any:
 class MetricFilter:
     """Drops metrics that are not finite, and those beyond the first ``NAMES_MAX`` names.
 
-    The ``wanted`` names always have a place.
+    The ``wanted`` names are reserved, so the limit never drops them.
     """
 
     def __init__(self, wanted: Iterable[str] = ()) -> None:

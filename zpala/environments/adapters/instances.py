@@ -1,4 +1,4 @@
-"""The identity of a simulator: an index for its port or licence, and a folder for its files.
+"""The identity of an environment instance: an index for its port or licence, and a folder for its files.
 
 Each node has a block of ``BLOCK`` indices, so an index doesn't depend on the settings or on the
 number of other nodes:
@@ -31,18 +31,18 @@ FIRST_OF_COMMANDS = BLOCK - EVALUATION_MAX  # The first index for commands outsi
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """The identity of one simulator, from which it can derive its own port and files.
+    """The identity of one environment instance, from which it can derive its own port and files.
 
-    An environment's factory or class receives it if it has a parameter named ``zpala_instance``.
-    The replacement of a crashed simulator gets the same identity. A factory of a vector environment
-    gets the identity of its first environment, and may use ``num_envs`` indices from there on.
+    An environment's factory or class receives it if it has a parameter named ``zpala_instance``. The replacement of
+    a crashed environment instance gets the same identity. A factory of a vector environment gets the identity of
+    its first environment, and may use ``num_envs`` indices from there on.
 
     Attributes:
-        index: A small integer that no other live simulator of the cluster has. Add it to a base
+        index: A small integer that is unique among the cluster's live environment instances. Add it to a base
             port.
-        directory: An existing folder for this simulator alone. It is in the run directory during
+        directory: An existing folder for this instance alone. It is in the run directory during
             training, and temporary otherwise.
-        evaluation: Whether the simulator plays episodes for an evaluation or a video, and not for
+        evaluation: Whether the instance plays episodes for an evaluation or a video, and not for
             training.
 
     Example:

@@ -18,7 +18,7 @@ from threadpoolctl import threadpool_limits
 
 Step = tuple[Any, float, bool, bool, dict[str, Any]]
 Result = Step | BaseException
-_STOP = object()  # It takes the place of an action.
+_STOP = object()  # A sentinel in the action queue that ends the episode.
 
 
 class AgentHandle:
@@ -52,7 +52,7 @@ class AgentHandle:
         self._is_over = True
 
     def play(self, simulate: Callable[[AgentHandle, int], object], seed: int) -> None:
-        """Runs ``simulate``, and reports its exception, or the end of the episode if it doesn't."""
+        """Runs ``simulate``, and forwards its exception. Ends the episode if ``simulate`` returns without ``end``."""
         try:
             # OpenMP has a limit for each thread, and was loaded before a worker set this variable.
             if (threads := os.environ.get("OMP_NUM_THREADS", "")).isdecimal():
@@ -82,8 +82,8 @@ class LoopEnv(gymnasium.Env[Any, Any]):
     * ``end(observation, reward, terminated=False, info=None)`` reports the last step. The episode
       counts as truncated unless ``terminated`` is true. If the function returns without this call,
       the episode is truncated with the previous observation and the reward 0.
-    * ``Stopped`` is the exception that ``act`` raises if the episode ends early, as in a reset or
-      at a time limit. Let it pass, or catch it and tell the solver to stop.
+    * ``Stopped`` is the exception that ``act`` raises if the episode ends early, as in a reset or at a time limit.
+      Let it propagate, or catch it and tell the solver to stop.
 
     ``reset``, ``step`` and ``close`` raise the exceptions of ``simulate``. By default, zpala gives
     each such environment a worker process, so that it can replace one that hangs.

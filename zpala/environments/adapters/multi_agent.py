@@ -1,14 +1,12 @@
 """Steps simulations with many agents (PettingZoo's ``ParallelEnv``).
 
-All agents share the policy, and each possible agent has its own column in the rollout. The step of
-an absent agent is not valid. It repeats the observation of an active agent, so that networks see
-only observations that the simulator made. An episode ends when no agent is left, and its return is
-the mean of its agents' returns.
+All agents share the policy, and each possible agent has its own slot in the rollout. The step of an absent agent is
+not valid. It repeats the observation of an active agent, so that networks see only observations that the
+environment instance made. An episode ends when no agent is left, and its return is the mean of its agents' returns.
 
-An agent may still be in ``env.agents`` after the step that ended it. In some environments it has
-begun a new life. Others keep it there, and report its end again in every step. The next step shows
-which is the case, so until an environment has shown a new life, that step counts only if the agent
-survives it.
+An agent may still be in ``env.agents`` after the step that ended it. In some environments, the agent has respawned.
+Other environments keep a dead agent listed, and report its end again in every step. Only the next step tells the
+two cases apart. So until the environment has shown a respawn, the ended agent's next step is stored as invalid.
 """
 
 from __future__ import annotations
@@ -142,7 +140,7 @@ class PettingZooAdapter(EnvAdapter):
         return {self._slots[agent]: observations[agent] for agent in living}
 
     def step_info(self) -> Any:
-        """Returns the means of the agents' numbers, and the entries that belong to no agent."""
+        """Returns each numeric info key's mean over the agents, and the info entries that belong to no agent."""
         infos = [info for agent, info in self._step_infos.items() if agent in self._slots and info]
         return mean_info(infos) | {name: value for name, value in self._step_infos.items() if name not in self._slots}
 
@@ -176,7 +174,7 @@ class PettingZooAdapter(EnvAdapter):
         terminations: ByAgent,
         rows: NDArray[Any],
     ) -> None:
-        """Keeps the observations of ``agents``, and writes those of the active ones to ``rows``."""
+        """Stores the observations of ``agents``, and writes the active agents' observations to ``rows``."""
         self._observations = observations
         acting = self.acting = np.zeros(len(self.agents), np.bool_)
         acting[[self._slots[agent] for agent in self._active]] = True

@@ -43,7 +43,7 @@ class VectorEnvAdapter(EnvAdapter):
         self._nowhere = np.zeros(env.num_envs, np.bool_)
         self._resetting = self._nowhere  # The environments whose next step only resets them.
         self._info: Any = {}  # The info of the latest reset or step.
-        self._observations: Any = None  # The same holds for these.
+        self._observations: Any = None  # The observations of the latest reset or step.
 
     def reset(self, seeds: Sequence[int] = ()) -> Any:
         observations, self._info = values_of("reset", self.env.reset(seed=seeds[0]))
@@ -92,7 +92,7 @@ class VectorEnvAdapter(EnvAdapter):
         return {i: observation for i, observation in observations if not self._resetting[i]}
 
     def step_info(self) -> Any:
-        # "final_info" is there when any environment has ended an episode, but tells only of those that have.
+        # "final_info" is present if any environment has ended an episode, but covers only those environments.
         running = self._info
         if isinstance(running, Mapping):
             running = {name: value for name, value in running.items() if name != "final_info"}
@@ -121,9 +121,9 @@ class VectorEnvAdapter(EnvAdapter):
         return metrics_of(last_info(self._info, i, len(row.valid)))
 
     def _drop_not_finite(self, row: StepRow, rewards: NDArray[np.float64], ended: dict[int, Any]) -> NotFinite | None:
-        """Takes back the steps that have NaN or infinity, and returns the failure, if any.
+        """Invalidates the steps that have NaN or infinity, and returns the failure, if any.
 
-        Terminal observations only become 0; see ``EnvAdapter.store``.
+        A terminal observation is set to 0 instead, and is no failure; see ``EnvAdapter.store``.
         """
         self.format.bare(row.final_observation)[row.terminated] = 0
         if self._resets_on_next_step:

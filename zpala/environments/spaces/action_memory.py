@@ -1,7 +1,7 @@
 """Moving averages of an episode's past actions, which ``environment.action_memory`` adds to each observation.
 
-If an action takes effect late, the sensors don't show what is under way. A critic then can't predict the
-rewards, unless it knows the past actions (Xia et al. 2024, arXiv 2307.12650).
+If actions have a delayed effect, the observation isn't Markov. A critic then can't predict the rewards unless it
+knows the past actions (Xia et al. 2024, arXiv 2307.12650).
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ TIME_CONSTANTS = (4, 16)  # in steps
 
 
 class ActionMemory:
-    """Computes ``size`` averages, which are 0 when an episode begins.
+    """Computes ``size`` exponential moving averages of past actions, which are 0 when an episode begins.
 
-    A bounded number counts from -1 to 1, and a discrete choice as a one-hot vector.
+    A bounded continuous action is scaled to [-1, 1], and a discrete action is one-hot encoded.
     """
 
     def __init__(self, space: spaces.Space[Any]) -> None:
@@ -46,7 +46,7 @@ class ActionMemory:
         self.size = len(self._rates)
 
     def after(self, averages: Any, actions: Any, convert: Callable[[Any], Any] = np.asarray) -> Any:
-        """Returns the ``averages`` f32[N, size] after the ``actions`` f32[N, D], as the simulator receives them.
+        """Returns the ``averages`` f32[N, size], updated with the environment's ``actions`` f32[N, D].
 
         With ``torch.from_numpy`` as ``convert``, it computes with tensors, so that ONNX can export it.
         """

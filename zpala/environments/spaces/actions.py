@@ -1,13 +1,13 @@
-"""Converts Gymnasium's action spaces for the policy, and the policy's actions for the simulator.
+"""Converts Gymnasium's action spaces for the policy, and the policy's actions for the environment.
 
-| space             | one action in the rollout       | what the simulator receives          |
+| space             | one action in the rollout       | what the environment receives        |
 |-------------------|---------------------------------|--------------------------------------|
 | ``Discrete``      | i64[], 0 .. n - 1               | the action plus the space's start    |
 | ``MultiDiscrete`` | i64[K], each 0 .. sizes[k] - 1  | the action plus the space's start    |
 | ``Box``           | f32[D], as the policy drew it   | the action clipped to [low, high]    |
 
-The simulator always receives the shape and dtype of its own space. Actions for a Box of integers
-are rounded. MultiBinary is treated as a MultiDiscrete whose sizes are all 2.
+The environment always receives the shape and dtype of its own space. Actions for a Box of integers are rounded.
+MultiBinary is treated as a MultiDiscrete whose sizes are all 2.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def action_space(space: spaces.Space[Any]) -> ActionSpace | None:
 def for_simulator(space: spaces.Space[Any]) -> Callable[[Actions], Actions]:
     """Returns a function that converts a batch of the policy's actions to Gymnasium's ``space``.
 
-    That function returns a copy, because a simulator may write into its actions.
+    That function returns a copy, because an environment may modify its actions in place.
     """
     shape = tuple(space.shape or ())
     dtype = np.dtype(space.dtype)

@@ -47,7 +47,7 @@ class StorageFormat:
         self.for_simulator = for_simulator(action_space)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles only Gymnasium's own classes, because the user's may hold the whole simulator."""
+        """Pickles plain Gymnasium spaces, because a user's subclass may reference the whole environment."""
         plain_spaces = (_plain(self.observation_space), _plain(self.action_space))
         return StorageFormat, (self.spec, *plain_spaces, self.agents)
 
@@ -61,7 +61,7 @@ class StorageFormat:
         return rows if part is None else unpack([part], rows)[part.name]
 
     def past_actions(self, rows: NDArray[Any]) -> NDArray[np.float32]:
-        """Returns a view f32[N, S] of the averages of past actions in ``rows``. It needs ``memory``."""
+        """Returns a view f32[N, S] of the averages of past actions in ``rows``. ``memory`` must be set."""
         return unpack(self.spec.parts[-1:], self.bare(rows))[PART]
 
     def pack(self, observations: Any, rows: NDArray[Any]) -> None:

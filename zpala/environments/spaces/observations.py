@@ -1,4 +1,4 @@
-"""Converts each observation, of any space, to the one array that the rollout stores.
+"""Encodes each observation, of any space, as the single array that the rollout stores.
 
 * An image of uint8 from 0 to 255 stays uint8. The network divides it by 255.
 * A Box of other integers becomes float32. Each number is divided by the largest absolute value that
@@ -44,15 +44,15 @@ from zpala.rl.action_spaces import NO_BOUND, format_numbers
 from zpala.rl.observations import IMAGE_MIN, ObservationPart, aligned, unpack
 
 ONE_HOT_MAX = 100_000  # The largest length of a one-hot vector.
-SINGLE_PART = "observation"  # the name of an observation of one array beside the averages of past actions
+SINGLE_PART = "observation"  # the part name of a single-array observation when action memory is on
 Keys = tuple[str | int, ...]  # the keys and indices that lead to an array in a Dict or Tuple
 
 
 class ObservationEncoder:
     """Converts each observation of a Gymnasium space to one array of ``shape`` and ``dtype``.
 
-    With a ``memory_size``, a last part has room for that many averages of past actions, and ``pack`` leaves it
-    unchanged. It raises ValueError if a part of the space can't be stored.
+    ``memory_size`` reserves a last part for that many averages of past actions, which ``pack`` leaves unchanged.
+    The constructor raises ValueError if a part of the space can't be encoded.
     """
 
     def __init__(self, space: spaces.Space[Any], memory_size: int = 0) -> None:
@@ -60,7 +60,7 @@ class ObservationEncoder:
         if not self.leaves:
             raise ValueError(f"the observation space {space} is empty")
         first = self.leaves[0]
-        self.parts: tuple[ObservationPart, ...] = ()  # A single array without a memory has no parts.
+        self.parts: tuple[ObservationPart, ...] = ()  # A single array without action memory has no parts.
         self.shape = first.shape
         self.dtype = first.dtype
         self.divisor = first.divisor
@@ -101,7 +101,7 @@ class ObservationEncoder:
     def not_finite(self, rows: NDArray[Any]) -> str:
         """Describes the first NaN or infinity in the stored ``rows``, or returns ""."""
         if not self.parts and (rows.itemsize == 1 or np.count_nonzero(np.isfinite(rows)) == rows.size):
-            return ""  # This shortcut serves every step of the usual environments.
+            return ""  # This is the fast path for single-array observations.
         for leaf, view in zip(self.leaves, self._views(rows), strict=True):
             if view.dtype != np.uint8 and np.count_nonzero(np.isfinite(view)) < view.size:
                 return f"{leaf.label} has the value {view[~np.isfinite(view)][0]}"

@@ -1,1 +1,1 @@
-"""Steps simulators in threads and worker processes, and replaces those that fail."""
+"""Steps environment instances in threads and worker processes, and replaces those that fail."""

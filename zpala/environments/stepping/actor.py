@@ -1,8 +1,7 @@
-"""Actor threads: each has some simulators, or a worker process with them.
+"""Actor threads. Each runs some environment instances, either directly or in a worker process.
 
-The pool gives an actor a request and its columns of the rollout, and wakes it over an inproc
-socket. From then on, only the actor may access these columns, until it answers on the socket. So
-the rollout needs no lock.
+The pool gives an actor a request and its slots of the rollout, and wakes it over an inproc socket. From then on,
+only the actor may access these slots, until it answers on the socket. So the rollout needs no lock.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ class Actor:
         self._needs_new_worker = False
         self._work: tuple[RunnerRequest, StepRow | None]
         self._result: RunnerReply | BaseException
-        self._abandoned: tuple[ActiveCall, str] | None = None  # a call, and why it was given up
+        self._abandoned: tuple[ActiveCall, str] | None = None  # an abandoned call, and the reason
         self._is_stopping = False
         self._has_replied = False
         address = f"inproc://actor-{next(_socket_numbers)}"
@@ -76,7 +75,7 @@ class Actor:
         return True
 
     def take_reply(self) -> RunnerReply:
-        """Returns the reply, after ``ActorRuntime.answered`` has named this actor."""
+        """Returns the reply. Call it only after ``ActorRuntime.answered`` has returned this actor."""
         if not self._has_replied:
             self.socket.recv()
         self._has_replied = False
@@ -85,11 +84,11 @@ class Actor:
         return self._result
 
     def abandon(self, active_call: ActiveCall, problem: str) -> None:
-        """Gives up a worker's call, which the reply then reports as a crash with ``problem``."""
+        """Abandons a worker's call, which the reply then reports as a crash with ``problem``."""
         self._abandoned = (active_call, problem)
 
     def stop(self) -> None:
-        """Tells the thread to close its simulators and to end. A worker's call is interrupted."""
+        """Tells the thread to close its environment instances and to end. A worker's call is interrupted."""
         if not self._is_stopping:
             self._is_stopping = True
             with suppress(zmq.Again):
@@ -124,7 +123,7 @@ class Actor:
             else:
                 self._result = RunnerReply.empty(self._job)
                 self._runner.serve(request, row, self._result)
-        except BaseException as error:  # It is not the simulator's, so the pool raises it.
+        except BaseException as error:  # This is not an instance's crash, so the pool re-raises it.
             self._result = error
         self._end_call()
 
@@ -148,7 +147,7 @@ class Actor:
             self._worker.serve(request, row)
         except WorkerLost as lost:
             self._worker.reply.crashes.append(self._loss(str(lost)))
-        # A simulator that is alone gets a new process after any crash, which is more thorough.
+        # A worker with only one instance is replaced after any crash, because a new process clears all state.
         self._needs_new_worker = any(
             crash.ended_worker or self._job.simulators == 1 for crash in self._worker.reply.crashes
         )
@@ -158,7 +157,7 @@ class Actor:
         """Ends the current call, whose worker is gone, and returns its crash."""
         active_call = self.active_call
         assert active_call is not None  # noqa: S101
-        self.active_call = None  # The limits learn nothing from it.
+        self.active_call = None  # A lost call's duration must not raise the adaptive timeouts.
         crash = Crash(active_call.simulator, active_call.call, problem, ended_worker=True)
         if self._abandoned is not None and self._abandoned[0] is active_call:
             return replace(crash, problem=self._abandoned[1], is_timeout=True)
@@ -180,7 +179,7 @@ class Actor:
     def _announce(self, simulator: int, call: CallKind) -> None:
         now = self._end_call()
         if self._is_stopping and call is not CallKind.CLOSE:
-            raise KeyboardInterrupt  # A host lets it pass, so the remaining calls are skipped.
+            raise KeyboardInterrupt  # The runner doesn't catch it, so the remaining calls are skipped.
         self.active_call = ActiveCall(simulator, call, now)
 
     def _end_call(self) -> float:

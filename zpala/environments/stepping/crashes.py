@@ -1,8 +1,8 @@
-"""Logs the crashes of simulators, and decides whether they end the command.
+"""Logs the crashes of environment instances, and decides whether they end the command.
 
-A simulator that has worked is always tried again. A command ends only if
+An instance that has worked is always retried. A command ends only if
 
-* no simulator has worked for ``outage_limit_s``,
+* no environment instance has worked for ``outage_limit_s``,
 * none has ever worked, and each has failed twice, or
 * no episode has ever finished, because all crash in the same step.
 """
@@ -23,7 +23,7 @@ from zpala.errors import ConfigError, EnvironmentFailed, UnsupportedEnvironment
 from zpala.system.user_code.imports import describe, install_advice
 from zpala.system.waiting import NOTICE_INTERVAL_S
 
-# The rule about episodes ignores one crash per environment, and this many more.
+# The rule "all episodes crash in the same step" tolerates one crash per environment, plus this many.
 _TOLERATED = 5
 # With a crash penalty, random exploration needs time to find a safe action.
 _TOLERATED_WITH_PENALTY = 200
@@ -37,25 +37,25 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """One simulator's failure: an exception, a NaN, a timeout or a dead worker.
+    """One environment instance's failure: an exception, a NaN, a timeout or a dead worker.
 
-    It has only strings of the exception, because the parent of a worker may lack its class.
+    It stores the exception as strings, because the worker's parent may be unable to import the exception's class.
     """
 
     simulator: int  # its index within its actor
     call: CallKind
     problem: str
     traceback: str = ""
-    culprits: Sequence[int] = (0,)  # its environments whose actions may be the cause
+    culprits: Sequence[int] = (0,)  # the instance's environments whose actions may be the cause
     is_typo: bool = False
-    is_unsupported: bool = False  # zpala has refused the simulator, so another wouldn't help.
-    ended_worker: bool = False  # The process is gone, with all its simulators.
+    is_unsupported: bool = False  # zpala has rejected the instance, so a retry wouldn't help.
+    ended_worker: bool = False  # The process is gone, with all its environment instances.
     is_timeout: bool = False  # The pool has killed the worker, because the call took too long.
-    advice: str = ""  # the remedy if the simulator can't be created
+    advice: str = ""  # the remedy if the environment instance can't be created
 
     @classmethod
     def of(cls, error: BaseException, simulator: int, call: CallKind, is_vector: bool) -> Crash:
-        """Describes the exception of a call. That of a vector environment has no known culprit."""
+        """Builds a ``Crash`` from a call's exception. A vector environment's exception has no known culprit."""
         if isinstance(error, NotFinite):
             problem = f"{error}, which is not a finite number"
             return cls(simulator, call, problem, culprits=error.culprits)
@@ -81,20 +81,20 @@ def controller_error(settings: EnvironmentConfig, problem: str, where: str) -> C
 
 
 class SimulatorTraceback(Exception):
-    """Carries a simulator's traceback as a string, because it may come from another process."""
+    """Carries an environment instance's traceback as a string, because it may come from another process."""
 
 
 class CrashMonitor:
     """Applies the rules of this module to the crashes of one pool.
 
-    If it is ``strict``, the first crash ends the command. The exception is a failed start if
-    ``has_worked`` says that a simulator of the run has stepped, elsewhere or earlier.
+    With ``strict``, the first crash ends the command. A failed start is still retried if ``has_worked`` reports
+    that an instance of this run has stepped, on another node or before a resume.
     """
 
     def __init__(
         self, settings: EnvironmentConfig, num_envs: int, strict: bool, has_worked: Callable[[], bool]
     ) -> None:
-        self.has_started = False  # here, or in the trial
+        self.has_started = False  # whether an instance has started, in this pool or in the preflight check
         self.has_stepped = False
         self.has_finished = False  # whether an episode has ended without a crash
         self._settings = settings
@@ -118,9 +118,9 @@ class CrashMonitor:
         finished or not.
         """
         if crash.call is CallKind.CONTROL:
-            if crash.is_timeout or not crash.ended_worker:  # Another simulator wouldn't help.
+            if crash.is_timeout or not crash.ended_worker:  # A retry wouldn't help.
                 raise controller_error(self._settings, crash.problem, where) from crash.cause
-            # Anything can kill a worker at any time, such as a lack of memory.
+            # The controller may not be at fault: the OOM killer, for example, can kill a worker at any time.
             where += f", in the controller {self._settings.controller_label}"
         is_start = crash.call not in (CallKind.STEP, CallKind.RESET, CallKind.CONTROL, CallKind.INSPECT)
         if crash.is_unsupported:
@@ -128,7 +128,7 @@ class CrashMonitor:
         if crash.call is CallKind.INSPECT or (self._strict and not is_start):
             self._fail(crash, where)
         is_proven = not self._strict and (self.has_stepped or (is_start and self.has_started))
-        # Simulators that start together may compete for a port, so each gets a second attempt.
+        # Environment instances that start together may compete for a port, so each gets a second attempt.
         have_all_failed = self._strict or all(retry_state.failures >= 2 for retry_state in retry_states)
         if have_all_failed and not is_proven and (crash.is_typo or not self._has_worked()):
             self._fail(crash, where)
@@ -156,7 +156,7 @@ class CrashMonitor:
         )
 
     def _fail(self, crash: Crash, where: str, reason: str = "") -> NoReturn:
-        """Raises the crash as an error. A simulator that was never created has wrong settings."""
+        """Raises the crash as EnvironmentFailed, or as ConfigError if the instance can't be created at all."""
         if crash.call is not CallKind.CREATE or reason:
             raise EnvironmentFailed(f"{where}: {crash.problem}{reason}") from crash.cause
         args = self._settings.args

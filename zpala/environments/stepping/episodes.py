@@ -1,4 +1,4 @@
-"""The accounts of episodes. The pool keeps them, so they outlive a simulator and its process."""
+"""Tracks episode returns and lengths in the pool, so they survive the loss of an instance or its worker."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ class Episode(NamedTuple):
     return_: float  # the sum of its rewards, before any wrapper or clipping changed them
     length: int
     metrics: Mapping[str, float] = {}  # see ``episode_metrics.py``
-    env_args: Mapping[str, Any] = {}  # the attributes of ``Pool.set_args`` when it began
+    env_args: Mapping[str, Any] = {}  # the overrides of ``Pool.set_args`` at the episode's start
     crashed: bool = False
-    seed: int | None = None  # only if the pool gives every episode one
+    seed: int | None = None  # None unless the pool seeds every episode
 
 
 class EpisodeTracker:
@@ -30,13 +30,13 @@ class EpisodeTracker:
         self._restarts[:] = -1
         self.longest = 0  # the longest episode that has ended, by a crash or not
         self._returns = np.zeros(num_envs)
-        # The steps of the episodes that each simulator has ended since it was created.
+        # Each environment's total steps in completed episodes since its instance was created.
         self._earlier_steps = np.zeros(num_envs, np.int64)
         self._args: list[Mapping[str, Any]] = [{}] * num_envs
         self._seeds: list[int | None] = [None] * num_envs
 
     def started(self, environment: int, args: Mapping[str, Any], seed: int | None = None) -> None:
-        """Records that a new simulator has begun an episode with the attributes ``args``."""
+        """Records that a new environment instance has begun an episode with the attributes ``args``."""
         self._restarts[environment] += 1
         self._earlier_steps[environment] = 0
         self._args[environment] = args
@@ -47,7 +47,7 @@ class EpisodeTracker:
         self.lengths[environments] += stepped
 
     def steps_since_start(self, environment: int) -> int:
-        """Returns the steps that the environment has made since its simulator was created."""
+        """Returns the steps that the environment has made since its instance was created."""
         return int(self._earlier_steps[environment] + self.lengths[environment])
 
     def running(self, environment: int) -> Episode:
@@ -56,7 +56,7 @@ class EpisodeTracker:
         return Episode(environment, return_, length, {}, self._args[environment], seed=self._seeds[environment])
 
     def next_seed(self, environment: int) -> int | None:
-        """Returns the seed of the episode after the running one, if that has a seed."""
+        """Returns the seed of the next episode, or None if the running episode has no seed."""
         seed = self._seeds[environment]
         return None if seed is None else (seed + 1) % 2**31
 

@@ -1,14 +1,13 @@
-"""The pool of simulators. Training, evaluation, video, export and the checks all step through it.
+"""The pool of environment instances, which training, evaluation, video, export and the checks all use.
 
-The pool divides the simulators into *groups*, one for each actor thread. ``send`` starts a group's
-step, and ``recv`` collects what has finished. The pool also does everything about time and failure:
+The pool divides the environment instances into *groups*, one for each actor thread. ``send`` starts a group's step,
+and ``recv`` collects what has finished. The pool also handles all timeouts and failures:
 
-* **A call that never returns** is found by ``_check_calls``, with the limit of ``CallTimeouts.limit_s``.
-  A worker is then killed, and the call counts as a crash. A thread can't be killed, so without
-  workers the command ends.
+* **A call that never returns** is detected by ``_check_calls``, with the timeout ``CallTimeouts.limit_s``. A worker
+  is then killed, and the call counts as a crash. A thread can't be killed, so without workers the command ends.
 * **A crash** is handled by ``_take_crash``. The episode is truncated at its last good observation,
   or terminated with ``environment.crash_penalty``. ``RetryState`` decides when the next attempt is due.
-* **While a simulator is down**, its steps are not valid. The first observation of its replacement
+* **While an environment instance is down**, its steps are not valid. The first observation of its replacement
   becomes the next observation of its last step.
 """
 
@@ -55,41 +54,41 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoolOptions:
-    """The ways in which commands use a pool differently."""
+    """The options that differ between the commands that use a pool."""
 
     workers: int | None = None  # None takes the number from the settings.
     actors: int = 1  # the number of threads, if there are no workers
     threads: int = 1  # for Atari games
-    format: StorageFormat | None = None  # Without a trial's format, the first simulator finds it.
-    kept: Actor | None = None  # The simulator of a trial's actor becomes the first one.
-    states: Sequence[WrapperState] = ()  # They repeat if there are too few.
-    frozen: bool = False  # whether the wrappers' running statistics stop learning
-    # Every episode gets a seed, so that it doesn't depend on the actions in earlier ones. A vector environment can't.
+    format: StorageFormat | None = None  # the preflight check's format; with None, the first instance determines it
+    kept: Actor | None = None  # The preflight check's actor, whose open instance is reused as the first one.
+    states: Sequence[WrapperState] = ()  # initial wrapper states, cycled if there are fewer than instances
+    frozen: bool = False  # whether the wrappers' running statistics are frozen
+    # Seed every episode, so that it doesn't depend on the actions in earlier ones. Vector environments ignore this.
     reseeds: bool = False
-    deterministic: bool = False  # Wait for every start, and copy the states after every step.
-    strict: bool = False  # A crash raises its error.
+    deterministic: bool = False  # Wait until all instances have started, and copy wrapper states after every step.
+    strict: bool = False  # Raise an error at a crash instead of replacing the instance.
     is_preflight: bool = False  # see ``RunnerRequest``
     avoids_main_thread: bool = False  # see ``RunnerSpec``
     has_worked: Callable[[], bool] = lambda: False  # see ``CrashMonitor``
     has_finished: bool = False  # whether an episode has ended without a crash before a resume
-    check: Callable[[], None] = lambda: None  # Every wait calls it, and ends if it raises.
+    check: Callable[[], None] = lambda: None  # Every wait loop calls this function, which can raise to abort the wait.
 
 
 @dataclass(slots=True, eq=False)
 class ActorGroup:
-    """The simulators of one actor."""
+    """The environment instances of one actor."""
 
     actor: Actor
     simulators: range  # their indices in the pool
     retry_states: list[RetryState]
-    columns: slice = field(init=False)  # in the rollout
-    row: StepRow = field(init=False)  # these columns of their last step
-    request: RunnerRequest | None = None  # The actor is working on it.
+    columns: slice = field(init=False)  # the group's slots in the rollout
+    row: StepRow = field(init=False)  # the group's slice of the row of its latest step
+    request: RunnerRequest | None = None  # the request in flight
     is_stepping: bool = False  # ``send`` has begun a step that ``recv`` hasn't returned yet.
     sent_at: float = 0.0
     step_s: float = 0.0  # the mean duration of a step
-    state: WrapperState = field(default_factory=dict)  # The wrappers get it before the next step.
-    watched: tuple[ActiveCall | None, float] = (None, 0.0)  # a call, and the seconds waited for it
+    state: WrapperState = field(default_factory=dict)  # wrapper state to load before the next step
+    watched: tuple[ActiveCall | None, float] = (None, 0.0)  # the active call, and the seconds waited for it
 
     @property
     def is_up(self) -> bool:
@@ -97,19 +96,19 @@ class ActorGroup:
 
     @property
     def is_ready(self) -> bool:
-        """Whether ``send`` would step a simulator."""
+        """Whether ``send`` would step an environment instance."""
         return self.request is None and self.is_up
 
 
 class ReadyGroups(NamedTuple):
-    """The groups whose step is written into its row, and the episodes that have ended."""
+    """The groups that have finished a step and written it into their row, and the episodes that have ended."""
 
     groups: list[ActorGroup]
     episodes: list[Episode]
 
 
 class Pool:
-    """Starts, steps, replaces and closes the simulators of n environments. One thread uses it.
+    """Starts, steps, replaces and closes the environment instances of n environments. It is not thread-safe.
 
     Every method that waits may raise the errors of ``PoolOptions.check``, and
 
@@ -131,7 +130,7 @@ class Pool:
         threads: ActorRuntime = ActorRuntime(),  # noqa: B008 - it has no state
     ) -> None:
         self.num_envs = len(seeds)
-        self.busy_s = 0.0  # the duration of the last request, in a trial
+        self.busy_s = 0.0  # the duration of the last request, measured only in a preflight check
         self._settings = settings
         self._instances = instances
         self._seeds = list(seeds)
@@ -141,7 +140,7 @@ class Pool:
         workers = settings.worker_count if options.workers is None else options.workers
         self.uses_workers = workers > 0
         actors = min(workers or options.actors, self.num_envs)
-        self._size = 1  # the number of environments in a simulator
+        self._size = 1  # the number of environments in an environment instance
         if is_vector(settings):
             if takes_num_envs(settings.id) or self.num_envs % actors:
                 actors = 1
@@ -157,13 +156,13 @@ class Pool:
         self._args: Arguments = {}
         self._changeable: frozenset[str] = frozenset()
         self._acting: dict[int, NDArray[np.bool_]] = {}
-        self._placeholder: NDArray[Any] | None = None  # an observation for simulators that are down
+        self._placeholder: NDArray[Any] | None = None  # the observation that is stored for instances that are down
         self._episodes: list[Episode] = []
         self._answer: Any = None
-        self.warnings: set[str] = set()  # those of the simulators' steps
+        self.warnings: set[str] = set()  # the warnings that the instances have reported
         self._notices = WaitNotices()
         self._checked_at = threads.now()
-        self._idle_s = 0.0  # the time that the caller has waited since the last step that counted
+        self._idle_s = 0.0  # the time that the caller has waited since the last successful step
         self.groups: list[ActorGroup] = []
         for first, last in pairwise(count * number // actors for number in range(actors + 1)):
             actor = options.kept if first == 0 else None
@@ -182,9 +181,9 @@ class Pool:
     # ---- stepping --------------------------------------------------------------------------------
 
     def start(self, args: Arguments | None = None) -> None:
-        """Starts the simulators, and writes their first observations into ``row.next_observation``.
+        """Starts the environment instances, and writes their first observations into ``row.next_observation``.
 
-        It returns when one is up, and the others are up, have failed, or are much later.
+        It returns when at least one instance is up, and each of the others is up, has failed, or is a straggler.
         """
         self._args = args or {}
         began = self._threads.now()
@@ -192,7 +191,7 @@ class Pool:
             self._receive(POLL_INTERVAL_S)
         deadline = math.inf
         if self.uses_workers and not self._options.deterministic:
-            # A simulator that the trial has kept is up at once, but its start was measured.
+            # An instance reused from the preflight check is up at once, so use the start time measured there.
             start_s = max(self._threads.now() - began, self._limits.longest_s)
             deadline = began + max(FIRST_NOTICE_S, PATIENCE * start_s)
         while any(
@@ -202,7 +201,7 @@ class Pool:
         self.set_args(self._args)
 
     def write_into(self, row: StepRow) -> None:
-        """Moves the next observations into ``row``, which then stands for the last step."""
+        """Copies the next observations into ``row``, which becomes every group's row of the latest step."""
         for group in self.groups:
             row.next_observation[group.columns] = group.row.next_observation
             group.row = row.part(group.columns)
@@ -210,9 +209,9 @@ class Pool:
     def send(self, groups: Sequence[ActorGroup], actions: NDArray[Any], row: StepRow) -> None:
         """Begins a step of ``groups``, and returns at once. None of them may be stepping.
 
-        ``actions`` and ``row`` have the columns of all environments. The caller must leave the
-        columns of a group alone until ``recv`` returns it. The steps of a group that isn't ready
-        are marked as invalid, and ``recv`` doesn't return it.
+        ``actions`` and ``row`` cover the slots of all environments. The caller must not access a group's slots
+        until ``recv`` returns that group. The steps of a group that isn't ready are marked as invalid, and ``recv``
+        doesn't return it.
         """
         for group in groups:
             group.row = row.part(group.columns)
@@ -232,7 +231,7 @@ class Pool:
         return ReadyGroups(groups, self.take_episodes())
 
     def has_stepped(self, groups: Sequence[ActorGroup]) -> bool:
-        """Returns whether ``groups`` have finished their step, and any simulator is up."""
+        """Returns whether ``groups`` have finished their step, and any environment instance is up."""
         for group in groups:
             if group.request is not None and (self._options.deterministic or group.is_up):
                 return False
@@ -246,9 +245,9 @@ class Pool:
         return self.take_episodes()
 
     def inspect(self, function: Callable[[EnvAdapter], Any]) -> Any:
-        """Returns ``function(simulator)`` for the first simulator, which must be idle.
+        """Calls ``function`` with the adapter of the first instance, which must be idle, and returns the result.
 
-        It runs where the simulator does, so it and its result must be picklable.
+        The call may run in a worker process, so ``function`` and its result must be picklable.
         """
         self._request(self.groups[0], inspect=function)
         while self.groups[0].request is not None:
@@ -260,14 +259,14 @@ class Pool:
         stepping = {group.actor: group for group in self.groups if group.is_stepping}
         finished = []
         for actor in self._threads.answered(list(stepping), 0.0):
-            with suppress(Exception, KeyboardInterrupt):  # The signal that ends the node may have hit the simulator.
+            with suppress(Exception, KeyboardInterrupt):  # The node's stop signal may have interrupted the instance.
                 reply = actor.take_reply()
                 if not reply.crashes and len(reply.finished) == len(stepping[actor].retry_states):
                     finished.append(stepping[actor])
         return finished
 
     def close(self) -> bool:
-        """Closes the simulators, and returns False if a thread is still in a call of one."""
+        """Closes the environment instances. Returns False if a thread is still blocked in a call."""
         groups, self.groups = self.groups, []
         for group in groups:
             group.actor.stop()
@@ -291,7 +290,7 @@ class Pool:
         return have_all_ended
 
     def release(self) -> Actor:
-        """Hands over the only actor with its open simulator, for ``PoolOptions.kept``."""
+        """Removes and returns the only actor without closing its instance, for ``PoolOptions.kept``."""
         return self.groups.pop().actor
 
     # ---- without waiting -------------------------------------------------------------------------
@@ -307,11 +306,11 @@ class Pool:
 
     @property
     def positions(self) -> NDArray[np.int64]:
-        """A view i64[n, 3] of each environment's numbers of restarts, of episodes, and of steps in its episode."""
+        """A view i64[n, 3] of each environment's restart count, episode count, and steps in the current episode."""
         return self._episode_tracker.positions
 
     def down(self) -> list[int]:
-        """Returns the environments that are in no episode, because their simulator is not up."""
+        """Returns the indices of the environments whose instance is down."""
         return [
             environment
             for simulator, retry_state in enumerate(self._lives)
@@ -320,17 +319,17 @@ class Pool:
         ]
 
     def states(self) -> list[WrapperState]:
-        """Returns the newest copy of each simulator's wrapper state, or [] if none has any."""
+        """Returns the newest copy of each environment instance's wrapper state, or [] if none has any."""
         return list(self._states) if any(self._states) else []
 
     def load_state(self, state: WrapperState) -> None:
-        """Gives the wrappers of every simulator the entries of ``state`` before its next step."""
+        """Schedules ``state`` to be loaded into the wrappers of every instance before its next step."""
         self._states = [{**earlier, **state} for earlier in self._states]
         for group in self.groups:
             group.state = state
 
     def set_args(self, args: Arguments) -> None:
-        """Sets attributes of every simulator at its next reset, or of a vector environment at once.
+        """Overrides attributes of every instance at its next reset, or of a vector environment at its next step.
 
         An attribute that ``args`` no longer has gets its original value again.
         """
@@ -364,12 +363,12 @@ class Pool:
         group.actor.send(group.request, group.row if "steps" in work else None)
 
     def _start_due(self, group: ActorGroup, now: float) -> None:
-        """Asks an idle actor to start those of its simulators whose pause is over."""
+        """Asks an idle actor to start each of its instances whose backoff has expired."""
         starts = []
         for number, (simulator, retry_state) in enumerate(zip(group.simulators, group.retry_states, strict=True)):
             if retry_state.is_due(now):
                 environments = self._environments(simulator)
-                if retry_state.attempts:  # With the same seed, it might crash in the same way.
+                if retry_state.attempts:  # With the same seed, the instance might crash in the same way.
                     for environment in environments:
                         self._seeds[environment] = next_seed(self._seeds[environment])
                 retry_state.attempts += 1
@@ -385,7 +384,7 @@ class Pool:
             self._request(group, starts=starts)
 
     def _receive(self, wait_s: float) -> list[ActorGroup]:
-        """Makes the attempts that are due, takes the replies, and returns the finished groups."""
+        """Starts the instances that are due, processes replies, and returns the groups that finished a step."""
         self._options.check()
         now = self._threads.now()
         for group in self.groups:
@@ -398,13 +397,14 @@ class Pool:
             try:
                 reply = actor.take_reply()
             except KeyboardInterrupt:
-                # A solver such as REBOUND replaces the process's handler of Ctrl-C, and raises this
-                # instead. The command's own handler must learn of it, to save a checkpoint.
+                # A solver such as REBOUND replaces the process's handler of Ctrl-C, and raises this instead. The
+                # command's own handler must receive the interrupt, to save a checkpoint.
                 _thread.interrupt_main()
                 self._options.check()
                 raise
             self._take_reply(group, reply)
-            # A start beside simulators that are up may end their process, which changes the step.
+            # Hold the step back while the group restarts an instance: the restart may kill the shared worker, which
+            # truncates the episodes of the other instances.
             if group.is_stepping and not (group.request is not None and group.is_up):
                 group.is_stepping = False
                 finished.append(group)
@@ -435,7 +435,7 @@ class Pool:
             self._take_steps(group, reply, request.args, now)
         for crash in reply.crashes:
             self._take_crash(group, crash, request.args, now)
-        # A group that is up must be ready in time for the next step, so it makes one attempt.
+        # A group that is partly up must be ready for the next step, so it retries only once per step.
         if request.steps and (reply.crashes or len(request.steps) < len(group.retry_states)):
             self._start_due(group, now)
 
@@ -459,7 +459,7 @@ class Pool:
             )
 
     def _allocate(self, started: StartResult) -> None:
-        """Creates ``row`` and assigns the columns, when the first simulator has started."""
+        """Creates ``row`` and assigns slots to the groups, when the first instance has started."""
         self.format = started.format
         self._placeholder = started.observations[0]
         self.row = self.format.empty_row(self.num_envs)
@@ -489,7 +489,7 @@ class Pool:
         group.step_s += weight * (now - group.sent_at - group.step_s)
 
     def _leave_out(self, group: ActorGroup, numbers: range | set[int]) -> None:
-        """Marks the steps of these simulators of ``group`` as not made."""
+        """Marks the steps of the instances ``numbers`` of ``group`` as invalid."""
         for number in numbers:
             row = self._row_of(group, number)
             row.valid[...] = row.terminated[...] = row.truncated[...] = False
@@ -499,7 +499,7 @@ class Pool:
     # ---- failures --------------------------------------------------------------------------------
 
     def _take_crash(self, group: ActorGroup, crash: Crash, args: Arguments, now: float) -> None:
-        """Ends the episodes that a crash has cut off, and lets its simulators wait."""
+        """Ends the episodes that a crash has interrupted, and schedules a retry of the instance."""
         simulator = group.simulators[crash.simulator]
         retry_state = self._lives[simulator]
         where = self._place(simulator, crash)
@@ -515,7 +515,7 @@ class Pool:
         self._monitor.judge(crash, where, self._lives, longest, now)
 
     def _penalise(self, group: ActorGroup, crash: Crash, penalty: float) -> None:
-        """Turns the failed step of each culprit into a terminal step, which counts as work."""
+        """Stores a terminal step with reward ``-penalty`` for each culprit, and resets the failure count."""
         simulator = group.simulators[crash.simulator]
         agents = self.format.spec.agents
         acting = self._acting.get(simulator, True)
@@ -529,7 +529,7 @@ class Pool:
             self._lives[simulator].failures = 0
 
     def _cut_off(self, group: ActorGroup, number: int, args: Arguments) -> None:
-        """Ends the running episodes of a simulator that is lost."""
+        """Truncates the running episodes of an instance that has crashed or has lost its worker."""
         if group.is_stepping:
             row = self._row_of(group, number)
             row.terminated[~row.valid] = row.truncated[~row.valid] = False
@@ -545,7 +545,7 @@ class Pool:
                 self._monitor.episode_crashed(episode.length)
 
     def _check_calls(self, now: float) -> None:
-        """Gives up each call that is beyond its limit, and tells the user about a long wait."""
+        """Abandons each call that has exceeded its timeout, and tells the user about a long wait."""
         # A longer gap means that the caller was busy, or that all processes were paused.
         elapsed_s = min(now - self._checked_at, 5 * POLL_INTERVAL_S)
         self._checked_at = now
@@ -615,7 +615,7 @@ class Pool:
         name = self._name(group.simulators[active_call.simulator])
         limit_s = self._limits.limit_s(active_call.call)
         waited_s = now - active_call.since
-        if waited_s < 1.0:  # The wait was for earlier calls, such as those of other simulators in its thread.
+        if waited_s < 1.0:  # The wait was for earlier calls, such as those of the actor's other instances.
             return "the simulators"
         return f"{name} {active_call.call.value} ({waited_s:,.0f} s; the limit is {limit_s:,.0f} s)"
 

@@ -1,8 +1,8 @@
-"""Tries an environment before a run, to find its spaces and whether it needs worker processes.
+"""The preflight check: runs an environment briefly, to find its spaces and whether it needs worker processes.
 
-The user's environment is tried in a worker, unless the settings rule out workers. When a worker
-ends, so does everything that its simulator has left behind: programs, ports, licences and global
-state. A slow simulator is started once, and makes at most two steps.
+The user's environment runs in a worker, unless the settings rule out workers. When a worker ends, so does
+everything that its environment instance has left behind: programs, ports, licences and global state. A slow
+environment instance is started once, and makes at most two steps.
 """
 
 from __future__ import annotations
@@ -39,39 +39,39 @@ from zpala.system.user_code.references import CodeReference
 
 # This limit is well above MuJoCo's steps, and above the cost of the messages to a worker.
 SLOW_STEP_S = 0.002
-# A slower start calls for workers: without them, a node's simulators start one after the other.
+# A slower start needs workers, because a node otherwise starts its environment instances sequentially.
 SLOW_START_S = 10.0
-STEPS = 200  # The number of steps of a fast simulator.
-COMPARED_STEPS = 100  # The most steps in which two instances show whether they can share a process.
-CONTROLLER_STEPS = 2  # The controller plays these if the trial needs no random steps.
+STEPS = 200  # The number of steps for which a fast environment is timed.
+COMPARED_STEPS = 100  # The maximum number of steps in the test whether two instances can share a process.
+CONTROLLER_STEPS = 2  # The number of steps that test the controller if the check makes no random steps.
 FIRST_SEED = 1_000
 WORKERS_ALWAYS = 16  # Lack of memory never limits the workers to fewer than this.
-WORKER_BYTES = 100_000_000  # The memory of a worker without its simulator, with a margin.
+WORKER_BYTES = 100_000_000  # The memory of a worker without its environment instance, with a margin.
 
 
 @dataclass(slots=True)
 class PreflightResult:
-    """The findings of a trial."""
+    """The results of a preflight check."""
 
     format: StorageFormat
     workers: int
     reason: str  # It explains ``workers``, and completes a sentence after "because".
     kept: Actor | None = field(default=None, repr=False)  # see ``PoolOptions.kept``
-    start_s: float = 0.0  # the time that the simulator needed to be created and reset
-    failure: str = ""  # the error with which it crashed in the trial's steps
-    time_limit: int | None = None  # the most steps of an episode, if the settings or a wrapper say so
+    start_s: float = 0.0  # the time that the environment instance needed to be created and reset
+    failure: str = ""  # the error message if the instance crashed in the check's steps
+    time_limit: int | None = None  # the maximum episode length, if the settings or a wrapper set one
 
     @property
     def spec(self) -> EnvironmentSpec:
         return self.format.spec
 
     def take_kept(self) -> Actor | None:
-        """Returns the actor with the open simulator, once. The caller must give it to a pool."""
+        """Returns the actor with the open instance, or None on later calls. The caller must pass it to a pool."""
         kept, self.kept = self.kept, None
         return kept
 
     def close(self) -> None:
-        """Closes the simulator that was kept, unless a pool has taken it."""
+        """Closes the environment instance that was kept, unless a pool has taken it."""
         if (kept := self.take_kept()) is not None:
             kept.stop()
             kept.has_ended(INTERRUPT_S)
@@ -119,7 +119,7 @@ def find_format(
     evaluation: bool = False,
     has_worked: Callable[[], bool] = lambda: False,
 ) -> StorageFormat:
-    """Starts one simulator briefly, and returns the format of its observations and actions."""
+    """Starts one environment instance briefly, and returns the format of its observations and actions."""
     with _smallest_pool(settings, first_index, PoolOptions(has_worked=has_worked), evaluation) as pool:
         return pool.format
 
@@ -133,10 +133,10 @@ def try_environment(
     nodes: int = 1,
     has_worked: Callable[[], bool] = lambda: False,
 ) -> PreflightResult:
-    """Starts one simulator with the index ``first_index``, and decides ``workers = "auto"``.
+    """Runs the preflight check on one instance with the index ``first_index``, and resolves ``workers = "auto"``.
 
-    A ``deterministic`` decision depends on no measured time. With ``keep``, the simulator stays
-    open if training can go on with it. ``nodes`` nodes share this machine's memory.
+    A ``deterministic`` decision depends on no measured time. With ``keep``, the instance stays open if training can
+    reuse it. ``nodes`` nodes share this machine's memory.
 
     Raises:
         ConfigError: The environment can't be created or is not supported, or the controller fails.
@@ -173,13 +173,14 @@ def try_environment(
         if not preflight.failure:
             preflight.time_limit = settings.max_episode_steps or pool.inspect(time_limit_of)
         if is_decided:
-            # A simulator with an instance has a temporary folder, and steps would change a result.
+            # An instance can't be reused if it has a temporary ``Instance`` folder, or if the run is deterministic:
+            # the check's steps would change the result.
             is_reusable = pool.uses_workers and not (preflight.failure or is_numbered or deterministic)
             if keep and is_reusable and preflight.workers >= settings.num_envs:
                 preflight.kept = pool.release()
             return preflight
 
-    # Several simulators would share a process, because they are fast or memory is short.
+    # Several environment instances would share a process, because they are fast or memory is short.
     if not is_shipped(settings) and (obstacle := _obstacle_to_sharing(settings, first_index, alone)):
         if settings.num_envs > WORKERS_MAX:
             raise ConfigError(
@@ -197,7 +198,7 @@ def try_environment(
 def _need_for_workers(
     settings: EnvironmentConfig, pool: Pool, deterministic: bool, results: list[NDArray[np.float32]]
 ) -> str:
-    """Returns why the simulator of ``pool`` needs a worker, or "". ``results`` gets its steps."""
+    """Returns why the environment needs a worker, or "". Appends each step's ``first_results`` to ``results``."""
     if takes_instance(settings.id):
         return f"the environment takes {PARAMETER}, so it holds resources of its own"
     if settings.cores is not None:
@@ -210,7 +211,7 @@ def _need_for_workers(
         results.append(first_results(pool))
         durations.append(pool.busy_s)
         has_ended = has_ended or bool(episodes)
-        # The longest call doesn't count, because a simulator may load or compile something once.
+        # The longest call doesn't count, because an environment instance may load or compile something once.
         if sum(durations) - max(durations) > STEPS * SLOW_STEP_S:
             break
     else:
@@ -250,8 +251,8 @@ def _has_programs(simulator: EnvAdapter) -> bool:
 def _obstacle_to_sharing(settings: EnvironmentConfig, first_index: int, alone: list[NDArray[np.float32]]) -> str:
     """Returns why two instances can't share a thread of one process, or "" if they can.
 
-    The first must give the results that it gave ``alone``, which is played here if it is empty.
-    Only numbers that repeat without a second instance are compared, because others may be noise.
+    The first instance must reproduce ``alone``, its results without a second instance. An empty ``alone`` is
+    measured here. Only values that are reproducible in a solo run are compared, because the others may be noise.
     """
     alone = alone[:COMPARED_STEPS]
     steps = len(alone) or 2
@@ -280,7 +281,7 @@ def _smallest_pool(
     workers = min(1, settings.worker_count)
     if settings.workers == "auto" and not is_shipped(settings):
         workers = 1
-    # The user's vector environment may be able to have only the run's size.
+    # The user's vector environment may support only the run's ``num_envs``.
     num_envs = settings.num_envs if takes_num_envs(settings.id) else 1
     return preflight_pool(settings, num_envs, replace(options, workers=workers), first_index, evaluation)
 

@@ -1,7 +1,7 @@
-"""Calls the simulators of one actor, one after the other, in a thread or in a worker process.
+"""Calls the environment instances of one actor sequentially, in a thread or in a worker process.
 
-A host answers each ``RunnerRequest`` with one ``RunnerReply``. It announces every call of a simulator, and
-fills the reply as it goes. So if a call never returns, the results of all earlier calls are known.
+An ``EnvRunner`` answers each ``RunnerRequest`` with one ``RunnerReply``. It announces every call of an environment
+instance, and fills the reply as it goes. So if a call never returns, the results of all earlier calls are known.
 """
 
 from __future__ import annotations
@@ -39,51 +39,51 @@ STATE_COPY_SHARE = 0.01  # The largest fraction of the time that copying wrapper
 # Only Linux counts the resource usage of a single thread.
 _THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
-# The simulator that uses each innermost environment, by its id, across all hosts of this process.
+# Maps the ``id()`` of each unwrapped environment to the adapter that owns it, across all runners of this process.
 _users: WeakValueDictionary[int, EnvAdapter] = WeakValueDictionary()
 _users_lock = threading.Lock()
 
-# It is called before each call of a simulator, with the simulator's index and the kind of call.
+# A callback that runs before each call of an environment instance, with the instance's index and the kind of call.
 Announce = Callable[[int, CallKind], None]
 
 
 class RunnerSpec(NamedTuple):
-    """The simulators of one host."""
+    """Describes the environment instances of one ``EnvRunner``."""
 
     settings: EnvironmentConfig
     simulators: int
-    size: int = 1  # the number of environments in each simulator
+    size: int = 1  # the number of environments in each environment instance
     threads: int = 1  # for Atari games
-    avoids_main_thread: bool = False  # A worker calls them in another thread, as an actor would.
+    avoids_main_thread: bool = False  # A worker calls the instances outside its main thread, as an actor would.
 
 
 class StartRequest(NamedTuple):
-    """The order to create a simulator unless it exists, and to begin its first episode."""
+    """A request to create an environment instance unless it exists, and to begin its first episode."""
 
     simulator: int
     instance: Instance
     seeds: Sequence[int]
-    format: StorageFormat | None  # None lets the simulator find it.
+    format: StorageFormat | None  # With None, the format is derived from the instance.
     state: WrapperState
-    frozen: bool  # whether the wrappers' running statistics stop learning
+    frozen: bool  # whether the wrappers' running statistics are frozen
     reseeds: bool = False  # see ``PoolOptions``
 
 
 class RunnerRequest(NamedTuple):
-    """The work that the pool gives a host: starts, steps, or an inspection.
+    """The work that the pool gives an ``EnvRunner``: starts, steps, or an inspection.
 
-    In a trial, the host measures ``RunnerReply.busy_s``. It also seeds the global random generators
-    before each call, so that no simulator's draws depend on another's.
+    In a preflight check, the runner measures ``RunnerReply.busy_s``. It also seeds the global random generators
+    before each call, so that no instance's random draws depend on another's.
     """
 
-    args: Arguments  # the attributes that the simulators get at their next reset
+    args: Arguments  # the attribute overrides to apply at the next reset
     starts: Sequence[StartRequest] = ()
-    steps: Sequence[int] = ()  # the simulators to step
-    actions: NDArray[Any] | None = None  # for all columns of the host
-    next_seeds: Sequence[int | None] = ()  # the seed of each simulator's next episode, with ``PoolOptions.reseeds``
-    state: WrapperState | None = None  # The wrappers get it before the steps.
-    inspect: Callable[[EnvAdapter], Any] | None = None  # It gets the first simulator.
-    copies_states: bool = False  # The reply must have the states, however long that takes.
+    steps: Sequence[int] = ()  # the environment instances to step
+    actions: NDArray[Any] | None = None  # for all slots of the runner
+    next_seeds: Sequence[int | None] = ()  # each instance's next episode seed, with ``PoolOptions.reseeds``
+    state: WrapperState | None = None  # wrapper state to load before the steps
+    inspect: Callable[[EnvAdapter], Any] | None = None  # It is called with the first instance's adapter.
+    copies_states: bool = False  # Always copy the wrapper states, regardless of ``STATE_COPY_SHARE``.
     is_preflight: bool = False
 
 
@@ -98,16 +98,16 @@ class StartResult(NamedTuple):
 
 @dataclass(slots=True)
 class RunnerReply:
-    """The results of a request that the rollout doesn't store, for a host's n environments."""
+    """The results of a request that the rollout doesn't store, for a runner's n environments."""
 
     rewards: NDArray[np.float64]  # [n], before wrappers have changed them
-    stepped: NDArray[np.bool_]  # [n], whether the step counts
-    finished: list[int] = field(default_factory=list)  # the simulators whose step is usable
+    stepped: NDArray[np.bool_]  # [n], whether the step is valid
+    finished: list[int] = field(default_factory=list)  # the instances whose step succeeded
     ended: dict[int, Mapping[str, float]] = field(default_factory=dict)  # metrics by environment
     started: list[StartResult] = field(default_factory=list)
     crashes: list[Crash] = field(default_factory=list)
     acting: dict[int, NDArray[np.bool_]] = field(default_factory=dict)  # ``EnvAdapter.acting``
-    states: dict[int, WrapperState] = field(default_factory=dict)  # new copies, by simulator
+    states: dict[int, WrapperState] = field(default_factory=dict)  # new copies of wrapper states, by instance
     warnings: list[str] = field(default_factory=list)
     answer: Any = None  # the result of ``RunnerRequest.inspect``
     busy_s: float = 0.0
@@ -119,7 +119,7 @@ class RunnerReply:
 
 
 def _claim(simulator: EnvAdapter) -> None:
-    """Raises UnsupportedEnvironment if an innermost environment of ``simulator`` is in use."""
+    """Registers the adapter as the owner of its unwrapped environments. Raises UnsupportedEnvironment if shared."""
     env = simulator.env.unwrapped
     parts = [part.unwrapped for part in env.envs] if isinstance(env, SyncVectorEnv) else [env]
     ids = {id(part) for part in parts}
@@ -140,16 +140,16 @@ def _release(simulator: EnvAdapter) -> None:
 
 
 def _seed_global_generators(seed: int) -> None:
-    """Seeds Python and NumPy, because many simulators ignore the seed of their reset."""
+    """Seeds Python and NumPy, because many environments ignore the seed of their reset."""
     random.seed(seed)
     np.random.seed(seed)
 
 
 class EnvRunner:
-    """Creates, steps and closes simulators. One thread must make all calls.
+    """Creates, steps and closes environment instances. One thread must make all calls.
 
-    An exception of a simulator becomes a ``Crash`` in the reply. That simulator is closed before
-    its replacement is created.
+    An exception in an instance becomes a ``Crash`` in the reply. That instance is closed before its replacement is
+    created.
     """
 
     def __init__(self, job: RunnerSpec, announce: Announce) -> None:
@@ -162,7 +162,7 @@ class EnvRunner:
         self._programs = SubprocessTracker(job.simulators)
         self._next_copy_at = 0.0
         self._call = CallKind.CREATE  # the latest call that was announced
-        self._preflight_calls: list[int] | None = None  # each simulator's calls so far, in a trial
+        self._preflight_calls: list[int] | None = None  # each instance's call count, in a preflight check
 
     def serve(self, request: RunnerRequest, row: StepRow | None, reply: RunnerReply) -> None:
         """Carries out ``request``. It writes steps into ``row``, and all else into ``reply``."""
@@ -171,12 +171,13 @@ class EnvRunner:
             self._serve(request, row, reply)
             return
         self._preflight_calls = self._preflight_calls or [0] * self._job.simulators
-        with preserved_random_states:  # A trial seeds the generators, and may run in the user's program.
+        with preserved_random_states:  # A preflight check reseeds, and may run in the user's program.
             waits = resource.getrusage(_THIS_THREAD).ru_nvcsw
             began = time.perf_counter()
             cpu_began = time.thread_time()
             self._serve(request, row, reply)
-            # Other busy processes don't increase the CPU time, but it leaves out the waits.
+            # CPU time is unaffected by other busy processes, but omits blocking. So use wall time if the thread
+            # blocked.
             has_waited = resource.getrusage(_THIS_THREAD).ru_nvcsw > waits
             reply.busy_s = time.perf_counter() - began if has_waited else time.thread_time() - cpu_began
 
@@ -192,7 +193,7 @@ class EnvRunner:
                 self._start(start, request, reply)
             except (Exception, SystemExit) as error:
                 self._record_crash(start.simulator, error, reply)
-                self._discard(start.simulator)  # It may hold a licence during its pause.
+                self._discard(start.simulator)  # Otherwise it might hold a licence during its backoff.
         if request.actions is not None and row is not None and self.format is not None:
             actions = self.format.for_simulator(request.actions)
             width = len(actions) // self._job.simulators
@@ -260,11 +261,11 @@ class EnvRunner:
             load_wrapper_state(simulator.env, request.state)
         if simulator.resets_itself:
             simulator.attributes.update(request.args)
-        outcome = simulator.step(actions.copy() if simulator.format.memory else actions, row)  # It may change them.
+        outcome = simulator.step(actions.copy() if simulator.format.memory else actions, row)  # step may mutate them
         simulator.remember(actions, row)
         if (controller := self._controllers.get(number)) is not None:
             controller.repeat(row.final_observation)
-        # A host has either one vector environment, or simulators with one environment each.
+        # A runner has either one vector environment, or instances with one environment each.
         environments = slice(None) if simulator.resets_itself else number
         reply.rewards[environments] = outcome.rewards
         reply.stepped[environments] = outcome.stepped
@@ -284,7 +285,7 @@ class EnvRunner:
             if request.next_seeds and (seed := request.next_seeds[number]) is not None:
                 seeds = [seed]
                 _seed_global_generators(seed)
-            # Looking for newly started programs costs 50 microseconds, so most resets skip it.
+            # Scanning for new subprocesses costs 50 microseconds, so most resets skip it.
             with self._programs.started_by(number) if self._programs.any_started else nullcontext():
                 first = simulator.reset(seeds)
             simulator.store_first(first, row.next_observation)
@@ -294,7 +295,7 @@ class EnvRunner:
             self._propose(number, row.next_observation, row.terminated | row.truncated | ~row.valid)
 
     def _propose(self, number: int, rows: NDArray[Any], begins: NDArray[np.bool_]) -> None:
-        """Adds the controller's actions to a simulator's new observations ``rows``."""
+        """Adds the controller's actions to an environment instance's new observations ``rows``."""
         simulator = self._simulators[number]
         setting = self._job.settings.controller
         self._begin_call(number, CallKind.CONTROL)
@@ -327,7 +328,7 @@ class EnvRunner:
         self._next_copy_at = began + (time.monotonic() - began) / STATE_COPY_SHARE
 
     def _copy_state(self, number: int, reply: RunnerReply) -> None:
-        """Adds the state of a simulator's wrappers to the reply, unless a NaN has spoilt it."""
+        """Adds an instance's wrapper state to the reply, unless it has crashed and the state is not finite."""
         try:
             state = read_wrapper_state(self._simulators[number].env)
         except Exception as error:  # The user's code can raise anything.
@@ -337,7 +338,7 @@ class EnvRunner:
             reply.states[number] = state
 
     def _discard(self, number: int) -> None:
-        """Closes a simulator that has crashed, and kills the programs that it leaves behind."""
+        """Closes a crashed environment instance, and kills its remaining subprocesses."""
         self._broken.discard(number)
         with self._programs.killed_after(number):
             self._close(number)
@@ -347,5 +348,5 @@ class EnvRunner:
         if (simulator := self._simulators.pop(number, None)) is not None:
             _release(simulator)
             self._begin_call(number, CallKind.CLOSE)
-            with suppress(Exception, SystemExit):  # A broken simulator can raise anything.
+            with suppress(Exception, SystemExit):  # A broken environment instance can raise anything.
                 simulator.env.close()

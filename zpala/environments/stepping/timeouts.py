@@ -1,4 +1,4 @@
-"""The time limits of simulators' calls, and the pauses between attempts. It has no I/O or clock."""
+"""Adaptive timeouts for calls of environment instances, and the backoff between retries. No I/O or clock."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from zpala.system.child_process import START_LIMIT_S
 
 PATIENCE = 4.0  # A call may take this multiple of the longest one so far.
 FIRST_PAUSE_S = 0.25
-LONGEST_PAUSE_S = 10.0  # An outage costs at most this time more than it lasts.
+LONGEST_PAUSE_S = 10.0  # This cap on the backoff bounds the recovery delay after an outage.
 
 
 class CallKind(Enum):
-    """The kinds of calls whose time is limited. A value completes "waiting for environment 3"."""
+    """The kinds of calls that have a timeout. Each value completes the message "waiting for environment 3"."""
 
     SPAWN = "to get its worker process"
     CREATE = "to be created"
@@ -53,7 +53,7 @@ class CallTimeouts:
                 return max(settings.timeout_s, PATIENCE * self.longest_step_s)
             case CallKind.CLOSE | CallKind.CONTROL:
                 return settings.timeout_s
-            case CallKind.RESET:  # Many simulators start anew for every episode.
+            case CallKind.RESET:  # Many environments restart their solver for every episode.
                 return max(settings.timeout_s, PATIENCE * self.longest_s)
             case _:
                 return max(settings.start_limit_s, PATIENCE * self.longest_s)
@@ -61,11 +61,11 @@ class CallTimeouts:
 
 @dataclass(slots=True)
 class RetryState:
-    """The state of one simulator, across the instances that replace each other."""
+    """The retry state of one environment instance, which carries over to its replacements."""
 
     is_up: bool = False  # whether it is in an episode
     attempts: int = 0
-    failures: int = 0  # since the last step that counted; a start doesn't reset them
+    failures: int = 0  # failures since the last successful step; a successful start doesn't reset the count
     failing_since: float = 0.0
     retry_at: float = -math.inf
 
@@ -73,7 +73,7 @@ class RetryState:
         return not self.is_up and now >= self.retry_at
 
     def failed(self, now: float) -> None:
-        """Counts a failure. The first attempt follows at once; later pauses double."""
+        """Records a failure. The first retry is immediate; later retries back off exponentially."""
         self.failures += 1
         if self.failures == 1:
             self.failing_since = self.retry_at = now
@@ -83,5 +83,5 @@ class RetryState:
 
 
 def outage_s(retry_states: Iterable[RetryState], now: float) -> float:
-    """Returns the seconds for which all simulators have been failing, or 0 if any is not."""
+    """Returns the seconds for which all environment instances have been failing, or 0 if any is not."""
     return now - max(retry_state.failing_since if retry_state.failures else now for retry_state in retry_states)

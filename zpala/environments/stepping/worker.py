@@ -1,8 +1,8 @@
-"""Runs a ``EnvRunner`` in another process, called a worker.
+"""Runs an ``EnvRunner`` in another process, called a worker.
 
-Workers are for simulators that are slow, need a process of their own, or may hang or crash in
-native code. An actor sends a ``RunnerRequest``, and the worker answers with a ``WorkerMessage`` before each
-call of a simulator and at the end. So a worker that dies loses only the call that it was making.
+Workers are for environment instances that are slow, need a process of their own, or may hang or crash in native
+code. An actor sends a ``RunnerRequest``, and the worker answers with a ``WorkerMessage`` before each call of an
+environment instance and at the end. So a worker that dies loses only the call that it was making.
 """
 
 from __future__ import annotations
@@ -33,23 +33,23 @@ from zpala.system.signals import ending_signals
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.tuning import flush_denormals
 
-# A simulator that is interrupted in a call has this time to leave it. Then it is given up.
+# Grace period for an interrupted call to return, after which the call is abandoned.
 INTERRUPT_S = 2.0
-_INTERRUPT = signal.SIGUSR2  # It raises KeyboardInterrupt in the worker's call of a simulator.
+_INTERRUPT = signal.SIGUSR2  # It raises KeyboardInterrupt in the worker's active call.
 _THREAD_VARIABLES = tuple(f"{name}_NUM_THREADS" for name in ("OMP", "OPENBLAS", "MKL", "NUMBA"))
 
 
 class WorkerMessage(NamedTuple):
-    """A worker's message about a request."""
+    """A worker's progress report on the current request."""
 
     reply: RunnerReply  # the results so far
-    columns: slice  # They belong to the simulator that has just stepped.
-    row: StepRow | None  # the values of these columns
+    columns: slice  # the slots of the instance that has just stepped
+    row: StepRow | None  # the step's values for these slots
     next_call: tuple[int, CallKind] | None  # None means that the reply is complete.
 
 
 class WorkerLost(Exception):
-    """The worker has died, or was given up. The message says how."""
+    """The worker has died, or its call was abandoned. The message gives the cause."""
 
 
 class WorkerProcess:
@@ -86,20 +86,20 @@ class WorkerProcess:
                 self._announce(*progress.next_call)
 
     def close(self) -> None:
-        """Lets the worker close its simulators, and then kills it with all that it has started."""
+        """Lets the worker close its environment instances, and then kills it and its child processes."""
         with self._process, suppress(Exception):  # The signal may have cut a message in two.
             if self._is_busy:
                 self._process.send_signal(_INTERRUPT)
             self._process.connection.send(None)
             deadline = time.monotonic() + INTERRUPT_S if self._is_busy else None
-            while True:  # It ends with ``WorkerLost``.
+            while True:  # The loop ends when ``_receive`` raises ``WorkerLost``.
                 next_call = self._receive(deadline).next_call
                 if next_call is not None and next_call[1] is CallKind.CLOSE:
                     self._announce(*next_call)
                     deadline = None
 
     def _receive(self, deadline: float | None = None) -> WorkerMessage:
-        """Returns the next message. The pool limits this wait, by abandoning the call."""
+        """Returns the next message. The pool enforces the timeout by abandoning the call."""
         connection = self._process.connection
         has_ended = False
         with suppress(EOFError, OSError):
@@ -138,7 +138,7 @@ def _main(actor: Connection, job: RunnerSpec) -> None:
         signal.signal(number, lambda *_: None)
     flush_denormals()
     if (cores := job.settings.cores) is not None:
-        # The variables limit the libraries and programs that the simulator has yet to load.
+        # The variables limit the threads of libraries and programs that are loaded later.
         os.environ.update(dict.fromkeys(_THREAD_VARIABLES, str(cores)))
         threadpool_limits(cores)
         torch.set_num_threads(cores)
@@ -147,14 +147,14 @@ def _main(actor: Connection, job: RunnerSpec) -> None:
         thread = threading.Thread(target=server.run)
         server.import_module()
         thread.start()
-        thread.join()  # The actor limits this wait: it kills the process.
+        thread.join()  # The actor enforces the timeout by killing this process.
     else:
         signal.signal(_INTERRUPT, server.interrupt)
         server.run()
 
 
 class _Server:
-    """Passes requests to a host, and sends its progress."""
+    """Passes the actor's requests to an ``EnvRunner``, and sends progress reports back."""
 
     def __init__(self, actor: Connection, job: RunnerSpec) -> None:
         self._actor = actor
@@ -162,24 +162,24 @@ class _Server:
         self._runner = EnvRunner(job, self._announce)
         self._reply = RunnerReply.empty(job)
         self._row: StepRow | None = None
-        self._stepping: int | None = None  # the simulator whose step has not been sent yet
-        self._expected: tuple[int, CallKind] | None = None  # a call that the actor knows already
+        self._stepping: int | None = None  # the environment instance whose step has not been sent yet
+        self._expected: tuple[int, CallKind] | None = None  # a call that the actor has already announced
         self._is_closing = False
         warnings.showwarning = self._keep_warning
 
     def import_module(self) -> None:
-        """Imports the environment's module. Creating a simulator reports any error."""
+        """Imports the environment's module. A ConfigError is reported later, when an instance is created."""
         self._announce(0, CallKind.CREATE)
         added = []
         with warnings.catch_warnings(), suppress(ConfigError):
-            warnings.simplefilter("ignore")  # The parent has imported it, and has shown them.
+            warnings.simplefilter("ignore")  # The parent process has already shown the import's warnings.
             filters = list(warnings.filters)
             resolve(self._job.settings.id)
             added = [entry for entry in warnings.filters if entry not in filters]
         warnings.filters = [*added, *warnings.filters]
 
     def run(self) -> None:
-        """Answers requests, and closes the simulators at the end."""
+        """Answers requests, and closes the environment instances at the end."""
         try:
             with suppress(KeyboardInterrupt, EOFError, OSError):
                 while (request := self._actor.recv()) is not None:
@@ -222,7 +222,7 @@ class _Server:
         try:
             self._actor.send(WorkerMessage(self._reply, columns, row, next_call))
         except OSError:
-            self.interrupt()  # The actor is gone. An OSError would count as the simulator's crash.
+            self.interrupt()  # The actor is gone. Raising OSError would count as an instance's crash.
 
     def _keep_warning(self, message: Any, category: type[Warning], *_: Any, **__: Any) -> None:
         self._reply.warnings.append(f"{category.__name__}: {message}")

@@ -1,1 +1,1 @@
-"""Applies the user's wrappers, and reaches their attributes and their state."""
+"""Applies the user's wrappers, sets their attributes, and saves and restores their state."""

@@ -16,7 +16,7 @@ from zpala.errors import UnsupportedEnvironment
 
 
 class RecordRawAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
-    """The ``RecordRawRewards`` of a ``ParallelEnv``: it sums each agent's raw rewards, and keeps the observations."""
+    """The innermost wrapper of a ``ParallelEnv``: it sums each agent's raw rewards, and keeps the raw observations."""
 
     def __init__(self, env: Any) -> None:
         super().__init__(env)

@@ -11,21 +11,21 @@ from zpala.environments.wrapping.unwrap import layers_of
 from zpala.environments.wrapping.wrappers import RecordRawRewards
 
 _MISSING = object()
-ANY_NAME = "*"  # It stands for the names that only a class's own ``__setattr__`` knows.
+ANY_NAME = "*"  # A wildcard: a class with a custom ``__setattr__`` may accept any name.
 
 
 class AttributeOverride(NamedTuple):
     """An attribute that callbacks have set on the environments."""
 
     value: Any
-    calls: int  # The number of calls that have set it tells that the same value was set again.
+    calls: int  # A counter of the assignments, so that setting the same value again counts as a change.
 
 
 Arguments = Mapping[str, AttributeOverride]
 
 
 class AttributeUpdater:
-    """Brings the attributes of one simulator up to date with the callbacks' arguments."""
+    """Applies the callbacks' attribute overrides to one environment instance."""
 
     def __init__(self, env: Any) -> None:
         self._env = env
@@ -33,7 +33,7 @@ class AttributeUpdater:
         self._originals: dict[str, Any] = {}
 
     def update(self, args: Arguments) -> None:
-        """Sets the arguments that are new, and restores the attributes that ``args`` has dropped.
+        """Applies new overrides, and restores the original value of each attribute that is no longer in ``args``.
 
         A missing attribute is left for the next call, because a reset may create it.
         """
@@ -52,7 +52,7 @@ class AttributeUpdater:
                 self._applied[name] = argument
 
     def changeable(self) -> frozenset[str]:
-        """Returns the names of the attributes that can be set. It runs none of their properties."""
+        """Returns the names of the attributes that can be set. It calls no property getter."""
         names = set()
         for layer in layers_of(self._env):
             for name in object.__dir__(layer):
@@ -70,7 +70,7 @@ def _owner_of(env: Any, name: str) -> Any:
 
 
 def _stores(holder: Any, name: str) -> bool:
-    """Returns whether ``holder`` can change ``name``, rather than only show it."""
+    """Returns whether ``name`` is a writable attribute of ``holder``, not a read-only or forwarded one."""
     if isinstance(holder, RecordRawRewards):
         return False
     attribute = getattr_static(holder, name, _MISSING)

@@ -4,9 +4,9 @@ An example is the reward scale of ``NormalizeReward``. Checkpoints store the sta
 state of each wrapper, and of the environment itself, is
 
 * the result of its ``state_dict()``, if it also has ``load_state_dict(state)``, as in PyTorch;
-* otherwise its running statistics. These are objects in its own attributes that have the numbers
-  ``mean``, ``var`` and ``count`` and a method ``update``, like ``RunningMeanStd`` of Gymnasium and
-  stable-baselines3. Anything less could be a setting, which a checkpoint must not overwrite.
+* otherwise its running statistics. These are objects in its own attributes that have the numbers ``mean``, ``var``
+  and ``count`` and a method ``update``, like ``RunningMeanStd`` of Gymnasium and stable-baselines3. An object that
+  meets only some of these conditions could be a setting, which a checkpoint must not overwrite.
 """
 
 from __future__ import annotations
@@ -53,12 +53,12 @@ def read_wrapper_state(env: Any) -> WrapperState:
 
 
 def load_wrapper_state(env: Any, state: WrapperState, *, fixed: bool = False) -> None:
-    """Restores ``state`` in ``env`` and its wrappers. One without an entry stays unchanged.
+    """Restores ``state`` in ``env`` and its wrappers. A layer without an entry stays unchanged.
 
     ``fixed`` freezes the running statistics of wrappers that have Gymnasium's property
     ``update_running_mean``, as an evaluation needs.
     """
-    # The entries repeat, because a vector environment may have grown.
+    # Cycle through the entries, because a vector environment may now have more environments.
     entries = {name: cycle(saved) for name, saved in state.items()}
     for layer in _layers(env):
         if _has_state(layer) and type(layer).__name__ in state:
@@ -109,7 +109,7 @@ def _layers(env: Any, seen: set[int] | None = None) -> Iterator[Any]:
     yield env
     for value in list(vars(env).values()):
         parts = value if isinstance(value, list | tuple) else [value]
-        if parts and _is_environment(parts[0]):  # Other lists may be long.
+        if parts and _is_environment(parts[0]):  # Check the first item before scanning a long list.
             for part in filter(_is_environment, parts):
                 yield from _layers(part, seen)
 

@@ -50,7 +50,7 @@ class RecordRawRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
         return returned
 
     def pop_raw_reward(self, reward: float = 0.0) -> float:
-        """Returns the total since the last call, or the wrappers' ``reward`` if it is unusable."""
+        """Returns the total since the last call, or the wrappers' ``reward`` if the total is invalid."""
         total = self.total
         self.total = 0.0
         if self.has_non_scalar_rewards or not math.isfinite(total):

@@ -1,1 +1,1 @@
-"""The three ways in which nodes learn together. They have no threads, sockets or tensors, so simulations run them."""
+"""The three strategies by which nodes learn together. They use no threads, sockets or tensors, for testability."""

@@ -1,7 +1,7 @@
-"""Own rollouts with averaging, as in GALA and PALA: each node learns from its own steps, and only models travel.
+"""The strategy of GALA and PALA: each node learns from its own rollouts, and the nodes only average their models.
 
-With 1/N of every batch and sqrt(N) times the learning rate, the average of N nodes makes the same steps as one node
-with the whole batch. ``gossip/learning_rate_factor.py`` estimates that factor from the distance between the nodes.
+With 1/N of every batch and sqrt(N) times the learning rate, the average of N models makes the same optimiser steps as
+one node with the whole batch. ``gossip/learning_rate_factor.py`` estimates the factor from the models' distance.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class LearningRateScaling(Protocol):
         """Begins to measure how far learning moves the parameters, and returns the factor on the learning rate."""
 
     def end(self) -> None:
-        """Ends the measurement, before averaging moves them."""
+        """Ends the measurement, before averaging moves the parameters."""
 
     def restart(self) -> None: ...
 
@@ -29,7 +29,8 @@ class LearningRateScaling(Protocol):
 class OwnRollouts(Strategy):
     """Updates whenever this node has a whole rollout.
 
-    An algorithm with a replay buffer makes many optimiser steps in a round, so it ``averages_each_step``.
+    With ``averages_each_step``, the node also averages after every optimiser step. That is for algorithms with a
+    replay buffer, which make many optimiser steps per round.
     """
 
     NAME = "own rollouts"
@@ -46,7 +47,7 @@ class OwnRollouts(Strategy):
         super().__init__(settings, log, settings.slots, progress)
         self._scaling = scaling
         self._averages_each_step = averages_each_step
-        if averages_each_step:  # Steps that wait for their segment would delay their optimiser steps.
+        if averages_each_step:  # Waiting for whole segments would delay the optimiser steps.
             self._cut_segments(settings.num_steps if settings.stores_frames else 1, shortest=0)
 
     def begin_round(self, link: GossipLink) -> float:

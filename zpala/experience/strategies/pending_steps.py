@@ -1,7 +1,7 @@
-"""Keeps the steps that a model has yet to learn from.
+"""Keeps the transitions that a model has yet to learn from.
 
-A step is *new* until an update has used it, and the *marks* say which steps are not. They belong to the model: a
-checkpoint has them, and so has the state that a peer copies.
+A transition is *pending* until an update has consumed it. The *consumer offsets* say how far each log is consumed. They
+belong to the model, so they are part of checkpoints and of state transfers to peers.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from zpala.gossip.messages import Count, LogId
 
 ALL_SLOTS = -1
 
-Stream = tuple[LogId, int]  # a log and a column, which is one environment or agent
-# For each log, the position of the first new step: of ``ALL_SLOTS``, and of those that are further.
+Stream = tuple[LogId, int]  # a log and a slot, which is one environment, or one agent of one
+# The consumer offsets of each log: a common offset under the key ``ALL_SLOTS``, and the offset of each slot that is
+# ahead of the common one. An offset is the position before which no transition is pending.
 Positions = list[tuple[LogId, dict[int, Count]]]
 
 
 class LoggedStep(NamedTuple):
-    """A step: its position in its log, the version of the policy that chose it, and its record."""
+    """A transition: its position in its log, the version of the policy that chose its action, and its record."""
 
     position: int
     version: int
@@ -34,24 +35,24 @@ Batch = dict[Stream, list[LoggedStep]]
 
 
 class ConsumerOffsets(BaseModel):
-    """Says which steps a model has learned from, or has left out as too old."""
+    """Says which transitions a model has learned from, or has dropped as stale."""
 
-    learned: Count = 0  # the number of env_steps that it has learned from
+    learned: Count = 0  # the number of env_steps that the model has learned from
     logs: Positions = []
 
 
 class PendingSteps:
-    """Sorts the new steps of all logs into ``streams``. It passes the others to ``on_used``."""
+    """Queues the pending transitions of all logs in ``streams``, and passes consumed transitions to ``on_used``."""
 
     def __init__(self, on_used: Callable[[Stream, list[LoggedStep]], None]) -> None:
         self.streams: Batch = {}
         self.lengths: Counter[LogId] = Counter()
-        self.waiting: Counter[LogId] = Counter()  # the number of new steps in each log
+        self.waiting: Counter[LogId] = Counter()  # the number of pending transitions in each log
         self._offsets: dict[LogId, dict[int, int]] = {}
         self._on_used = on_used
 
     def add(self, log: LogId, length: int, steps: Iterable[tuple[int, LoggedStep]]) -> None:
-        """Takes further ``steps`` of ``log`` with their columns, after which it has this ``length``."""
+        """Adds ``steps`` of ``log`` as (slot, transition) pairs, and sets the log's high-water mark to ``length``."""
         for slot, step in steps:
             if step.position >= self.first_pending(log, slot):
                 self.streams.setdefault((log, slot), []).append(step)
@@ -61,18 +62,18 @@ class PendingSteps:
         self.lengths[log] = length
 
     def first_pending(self, log: LogId, slot: int = ALL_SLOTS) -> int:
-        """Returns the position before which no step of ``slot`` is new."""
+        """Returns the consumer offset of ``slot`` in ``log``: no transition before this position is pending."""
         positions = self._offsets.get(log, {})
         return max(positions.get(ALL_SLOTS, 0), positions.get(slot, 0))
 
     def consume(self, stream: Stream, position: int) -> None:
-        """Makes the steps of ``stream`` before ``position`` no longer new."""
+        """Consumes the transitions of ``stream`` before ``position``."""
         log, slot = stream
         steps = self.streams.get(stream, [])
         if count := bisect_left(steps, (position,)):
             self._on_used(stream, steps[:count])
             del steps[:count]
-            self.waiting -= Counter({log: count})  # This also removes the logs without new steps.
+            self.waiting -= Counter({log: count})  # This also removes the logs whose count is 0.
         if not steps:
             self.streams.pop(stream, None)
         self._offsets.setdefault(log, {})[slot] = max(position, self.first_pending(log, slot))
@@ -83,17 +84,17 @@ class PendingSteps:
         self._offsets = dict(self.positions())
 
     def consume_log(self, log: LogId, length: int) -> None:
-        """Notes that ``log`` has this ``length``, and that none of its steps is new."""
+        """Sets the high-water mark of ``log`` to ``length``, and consumes the whole log."""
         for stream in [stream for stream in self.streams if stream[0] == log]:
             self.consume(stream, length)
         self.lengths[log] = length
         self._offsets[log] = {ALL_SLOTS: length}
 
     def load_offsets(self, positions: Positions, own: LogId) -> None:
-        """Takes the marks of another model. Steps that this process has used don't become new again."""
+        """Loads the consumer offsets of another model. The offsets of this process's log ``own`` never move back."""
         own_first = self.first_pending(own)
         self._offsets = {log: dict(slots) for log, slots in positions}
-        # No model has learned from steps that this node has yet to make.
+        # The loaded offsets are clamped, because no model can have consumed transitions that don't exist yet.
         own_offsets = self._offsets.pop(own, {})
         for slot, position in (*own_offsets.items(), (ALL_SLOTS, own_first)):
             self.consume((own, slot), min(position, self.lengths[own]))
@@ -101,7 +102,7 @@ class PendingSteps:
             self.consume(stream, self.first_pending(*stream))
 
     def positions(self) -> Positions:
-        """Returns the marks in their shortest form."""
+        """Returns the consumer offsets compactly, listing only the slots that are ahead of their log's offset."""
         firsts = dict(self.lengths)
         for (log, _), steps in self.streams.items():
             firsts[log] = min(firsts[log], steps[0].position)

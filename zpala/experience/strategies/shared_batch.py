@@ -1,13 +1,13 @@
-"""A shared batch, for PPO: the nodes collect each batch together, and all learn from it.
+"""The shared-batch strategy, for PPO: the nodes collect each batch together, and every node learns from all of it.
 
-The first node that sees a whole batch *closes* the round, by telling the length of its log, and every node that hears
-of it does the same. The batch has the oldest new steps within these lengths. A slow node thus brings fewer steps
-instead of delaying the others (compare DD-PPO, Wijmans et al. 2020, arXiv 1911.00357). No node coordinates, and nodes
-needn't agree: steps that come late enter the next batch.
+The first node that sees a full batch *closes* the round: it announces the current length of its log as a cut-off. Every
+node that hears of this does the same. The batch has the oldest pending transitions before these cut-offs. A straggler
+thus contributes fewer transitions instead of delaying the others (compare DD-PPO, Wijmans et al. 2020, arXiv
+1911.00357). There is no coordinator, and no consensus is needed: late transitions enter the next batch.
 
-The steps that one simulator brings to a batch are its *piece*. With many simulators, the pieces get too short for
-PPO's advantages. The batch then keeps its new steps, and *reuses* the steps before them to lengthen the pieces. So the
-number of updates doesn't depend on the number of simulators.
+The consecutive transitions that one slot contributes to a batch are its *fragment*. With many slots, the fragments get
+too short for PPO's advantage estimates. The batch then keeps its number of new transitions, and extends each fragment
+by *reusing* the transitions before it. So the number of updates doesn't depend on the number of slots.
 """
 
 from __future__ import annotations
@@ -22,27 +22,27 @@ from zpala.experience.strategies.sharing import RoundAction, SharingStrategy
 from zpala.experience.strategies.strategy import RoundSettings
 from zpala.gossip.messages import LogId, RoundStatus
 
-# With peers, no node learns from a step whose action was chosen more than this many rounds ago.
-# If a piece spans W rounds, the limit is W - 1 rounds higher.
+# The limit on policy lag: with peers, no node learns from a transition whose action was chosen more than this many
+# rounds ago. If a fragment spans W rounds, the limit is W - 1 rounds higher.
 POLICY_AGE_MAX = 4
 
 _log = logging.getLogger(__name__)
 
 
 class SharedBatch(SharingStrategy):
-    """Closes rounds, leaves out steps that are too old, and lengthens short pieces."""
+    """Closes rounds, drops stale transitions, and extends short fragments with reused transitions."""
 
     NAME = "a shared batch"
 
     def __init__(
         self, settings: RoundSettings, log: LogId, slots: int, progress: Progress, clock: Callable[[], float]
     ) -> None:
-        self.age_max = 0  # A step is too old when the model has learned from this many env_steps since.
-        self.too_old = 0  # the number of this node's steps that it has left out
-        self._reused_max = 2 * settings.shortest  # a bound on the reused steps in one piece
-        self._used: Batch = {}  # the last steps that are no longer new; the stream that got one last comes last
+        self.age_max = 0  # the largest policy lag of a usable transition, in env_steps that the model has learned from
+        self.too_old = 0  # the number of this node's transitions that were dropped as stale
+        self._reused_max = 2 * settings.shortest  # the most reused transitions in one fragment
+        self._used: Batch = {}  # each stream's last consumed transitions; the least recently used stream is first
         self._closed = self._closed_at = 0
-        self._skipped = 0  # the end of the last round whose update it has left to a neighbour
+        self._skipped = 0  # the ``_target`` of the last round whose update this node left to a neighbour
         self._has_told_of_memory = False
         super().__init__(settings, log, slots, progress, clock)
 
@@ -62,8 +62,8 @@ class SharedBatch(SharingStrategy):
         if self._closed < self._target and (is_full or has_peer_closed):
             self._closed = self._target
             self._closed_at = self.steps.lengths[self.log]
-        # After a fault, a neighbour may have a whole batch sooner in every round. Their batches would
-        # differ for ever, unless this node takes over its marks.
+        # After a fault, a neighbour may have a full batch sooner than this node in every round. Their batches would
+        # differ for ever, unless this node loads the neighbour's state with its consumer offsets.
         if self._is_overtaken and not (is_full or self._expects_steps()):
             self._skipped = self._target
         return super().decide()
@@ -81,9 +81,9 @@ class SharedBatch(SharingStrategy):
         return writer.closed_at if writer.closed >= self._target else 0
 
     def _expects_steps(self) -> bool:
-        """Returns whether a node in this round hasn't closed it, or its steps haven't arrived.
+        """Returns whether a peer has yet to close this round, or transitions before its cut-off are still missing.
 
-        A node that still learns from the batch before holds nobody, nor one that has copied a later model.
+        A peer that hasn't closed the round doesn't block it if its model is more than half a batch behind or ahead.
         """
         return any(
             self.steps.lengths[log] < peer.closed_at
@@ -92,7 +92,7 @@ class SharedBatch(SharingStrategy):
             for log, peer in self._peers.items()
         )
 
-    # ---- the age of steps ------------------------------------------------------------------------
+    # ---- policy lag ------------------------------------------------------------------------------
 
     def _oldest_version(self, log: LogId) -> float:
         return -math.inf if log == self.log and not self._peers else self.progress.learned - self.age_max
@@ -121,14 +121,14 @@ class SharedBatch(SharingStrategy):
                 self.age_max // self.size,
             )
 
-    # ---- reusing steps ---------------------------------------------------------------------------
+    # ---- reusing transitions ---------------------------------------------------------------------
 
     def first_needed(self, log: LogId, slots: int) -> int:
         return super().first_needed(log, slots) - self._reused_max * slots
 
     def reused_steps(self, batch: Batch) -> Batch | None:
-        """Lets a piece span whole rounds, so that every step is learned from equally often."""
-        slots = max(len(batch), self.run_slots())  # The batch may have steps of nodes that are gone.
+        """Extends each fragment to span a whole number of rounds, so that every transition is used equally often."""
+        slots = max(len(batch), self.run_slots())  # The batch may include slots of nodes that are gone.
         rounds = math.ceil(self.settings.shortest * slots / self.size)
         if rounds <= 1:
             return None
@@ -141,7 +141,7 @@ class SharedBatch(SharingStrategy):
         return reused
 
     def _keep_for_reuse(self, stream: Stream, steps: list[LoggedStep]) -> None:
-        """Keeps ``steps`` for later pieces. At the limit of memory, it forgets the stream that has rested longest."""
+        """Keeps ``steps`` to extend later fragments. At the memory limit, evicts the least recently used stream."""
         if self._reused_max:
             self._used[stream] = (self._used.pop(stream, []) + steps)[-self._reused_max :]
         if len(self._used) * self._reused_max > 2 * self.settings.size_max:

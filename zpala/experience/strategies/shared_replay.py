@@ -1,10 +1,12 @@
-"""A shared replay buffer, for SAC and DQN: every node has the steps of all, and makes one machine's optimiser steps.
+"""The shared-replay strategy, for SAC and DQN: every node's replay buffer has the transitions of all nodes.
 
-The age of a step doesn't matter, nor the round that it falls into. So a round waits for no peer. It only counts the
-env_steps whose optimiser steps are owed, and these are made while the simulators step.
+Every node makes as many optimiser steps as a single machine would make for all these transitions. Neither the age of a
+transition nor its round matters, so a round waits for no peer. A round only counts the env_steps whose optimiser steps
+are due. These optimiser steps run while the environments step.
 
-A replay buffer of large images is filled from batches. A node that copies a model *skips* the steps that this model
-has learned from, so they go to the buffer separately. Otherwise a slow node couldn't replace a peer that dies.
+A replay buffer of large images is filled from batches, not from the log. A node that loads a peer's model *skips* the
+transitions which that model has consumed: they enter none of its batches. So ``take_skipped`` passes them to the buffer
+separately. Otherwise a slow node would lack the data to replace a peer that dies.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from zpala.gossip.messages import LogId
 
 
 class SharedReplay(SharingStrategy):
-    """Makes the optimiser steps of each env_step as soon as that has arrived."""
+    """Makes optimiser steps at the update-to-data ratio as soon as transitions arrive from any node."""
 
     NAME = "a shared replay buffer"
 
@@ -30,11 +32,11 @@ class SharedReplay(SharingStrategy):
         super().__init__(settings, log, slots, progress, clock)
         self._paid_steps = 0  # the env_steps of this round whose optimiser steps have been made
         self._skipped: Batch = {}
-        # Its marks tell how far batches have filled the buffer.
+        # These consumer offsets track the transitions that batches have already put into the replay buffer.
         self._buffered = PendingSteps(lambda stream, steps: None)
 
     def join(self, link: GossipLink) -> None:
-        # A checkpoint's buffer may have the earlier steps.
+        # The transitions before these offsets may already be in a replay buffer from a checkpoint.
         self._buffered.load_offsets(self.steps.positions(), self.log)
         super().join(link)
 
@@ -74,7 +76,7 @@ class SharedReplay(SharingStrategy):
         return self._paid_steps < self.needed
 
     def _learn_meanwhile(self, sampler: Sampler, spare_s: float) -> float:
-        """Makes one optimiser step that is due in any case. Further ones delay no simulator."""
+        """Makes one due optimiser step in any case, and further ones only while they delay no environment."""
         began = self._clock()
 
         def time_left() -> float:

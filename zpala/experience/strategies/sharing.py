@@ -1,8 +1,8 @@
-"""The base of the two ways in which every node learns from the steps of all.
+"""The base class of the two strategies in which every node learns from the transitions of all nodes.
 
-A round ends when the model has learned from the next multiple of ``size`` env_steps, whichever nodes made them. A node
-that falls behind copies the state of a neighbour. If that is because it learns too slowly, it *follows*: it only
-simulates and copies.
+A round ends when the model has learned from the next multiple of ``size`` env_steps, whichever nodes collected them. A
+node that falls behind loads the state of a neighbour. If it fell behind because it learns too slowly, it becomes a
+*follower*: it makes no updates, and only collects transitions and loads its neighbours' states.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from zpala.gossip.events import ClusterView
 from zpala.gossip.log_replication import DIGEST_INTERVAL_S
 from zpala.gossip.messages import LogId, RoundStatus
 
-# Simulators pause when no model has learned from this many rounds of steps. A node that is as far
-# behind a neighbour copies that neighbour's state.
+# Backpressure: the environments pause when this many rounds of transitions wait for any model to learn from them. A
+# node whose model is this many rounds behind a neighbour's loads that neighbour's state.
 BACKLOG_ROUNDS = 1.5
-OFFER_INTERVAL_S = 1.0  # The peers are offered every step within this time.
-JUDGED_ROUNDS = 5  # The log compares the times of learning and simulating after this many rounds.
+OFFER_INTERVAL_S = 1.0  # Every transition is announced to the peers within this time.
+JUDGED_ROUNDS = 5  # the number of rounds that are measured before a warning about slow learning
 
 _log = logging.getLogger(__name__)
 
 
 class RoundAction(Enum):
-    """What a node does about its model now."""
+    """The next action for a node's model: wait, make an update, or load a neighbour's state."""
 
     WAIT = auto()
     UPDATE = auto()
@@ -38,7 +38,7 @@ class RoundAction(Enum):
 
 
 class SharingStrategy(Strategy):
-    """Exchanges steps with the peers, and keeps this node's model level with theirs. ``clock`` returns seconds."""
+    """Exchanges transitions with the peers, and keeps the model's version near theirs. ``clock`` returns seconds."""
 
     SHARES_STEPS = True
 
@@ -51,21 +51,21 @@ class SharingStrategy(Strategy):
         self._peers: dict[LogId, RoundStatus] = {}  # the live nodes, by the logs that they write
         self._told = RoundStatus()
         self._told_length = 0
-        self._offer_at = -math.inf  # the time by which the peers are offered the newest steps
+        self._offer_at = -math.inf  # the deadline for announcing the newest transitions
         self._copy_at = -math.inf  # the earliest time of the next request for a peer's state
         self._finish_at = math.inf
-        self._patient_until = math.inf  # the end of the wait for the steps or the state of a peer
-        self._window_ends_at = -math.inf  # A window lasts as long as steps need to reach the peers.
+        self._patient_until = math.inf  # the deadline for a peer's transitions or state
+        self._window_ends_at = -math.inf  # A rate-limit window lasts as long as transitions need to reach the peers.
         self._length_before_window = 0
         self._paused_at = math.inf
-        # These three measure the learning since this node last copied a state.
+        # These three attributes measure the learning since this node last loaded a peer's state.
         self._measured_since = clock()
         self._learning_s = 0.0
         self._updates = 0
         self._update_s = 0.0  # the duration of an update before this node began to follow
         self._has_stepped = False
         self._total_learning_s = 0.0
-        self._judged_rounds: list[tuple[float, float]] = []  # the end of each, and the seconds of learning until then
+        self._judged_rounds: list[tuple[float, float]] = []  # per round: end time, cumulative learning seconds
         self._resize()
 
     # ---- for the training loop -------------------------------------------------------------------
@@ -75,7 +75,7 @@ class SharingStrategy(Strategy):
         link.catch_up()
 
     def begin_round(self, link: GossipLink) -> float:
-        return 1.0  # Every node makes the update of one machine.
+        return 1.0  # Every node makes the same update as a single machine would.
 
     def advance(self, sampler: Sampler, link: GossipLink) -> bool:
         self.set_view(link.view)  # Peers may have come or gone during the last update.
@@ -121,7 +121,10 @@ class SharingStrategy(Strategy):
         link.updated(self.progress.learned)
 
     def try_to_finish(self, link: GossipLink) -> bool:
-        """Offers the last steps, and copies a model that is ahead, because this one would pull it back."""
+        """Announces the last transitions, and loads a neighbour's model if that is more than half a round ahead.
+
+        Otherwise this node's outdated model would pull the final average back.
+        """
         self._finish_at = min(self._finish_at, self._clock() + self.settings.wait_s)
         self._offer_at = -math.inf
         self.poll(link)
@@ -143,7 +146,7 @@ class SharingStrategy(Strategy):
         self._patient_until = math.inf
 
     def count(self, view: ClusterView) -> None:
-        # Only the model's count has the steps that a process has logged, but has not lived to report.
+        # A process may die after logging transitions but before reporting them. Only ``learned`` counts those.
         super().count(view)
         self.progress.cluster_env_steps = max(self.progress.cluster_env_steps, self.progress.learned)
 
@@ -161,23 +164,24 @@ class SharingStrategy(Strategy):
 
     @property
     def needed(self) -> int:
-        """The env_steps of this round. It is ``size``, except once after that has changed."""
+        """The number of env_steps that this round's batch needs: ``size``, except for one round after a resize."""
         return self._target - self.progress.learned
 
     # ---- decisions -------------------------------------------------------------------------------
 
     def set_view(self, view: ClusterView) -> None:
-        """Takes the protocol's newest view of the other nodes."""
+        """Stores the protocol's newest view of the other nodes, and adapts the rounds to it."""
         if view is not self._view:
             self._view = view
             self._peers = {LogId(rank, peer.log): peer for rank, peer in view.rounds}
             self._resize()
 
     def decide(self) -> RoundAction:
-        """Returns whether to update, to copy a state, or to wait."""
+        """Returns whether to update, to load a neighbour's state, or to wait."""
         now = self._clock()
         is_full = self.is_full
-        # A follower learns again if there is no model to copy, or if it would have made an update by now.
+        # A follower resumes learning if no neighbour learns, or if its environments have been paused for longer than
+        # its own update would take.
         if self._view.leading < 0 or now - self._paused_at > self._update_s:
             self.follows = False
         is_behind = self._is_behind()
@@ -193,9 +197,13 @@ class SharingStrategy(Strategy):
         return RoundAction.WAIT if self._expects_steps() else RoundAction.UPDATE
 
     def may_step(self) -> bool:
-        """Returns whether the simulators may make another step. Slow ones always may, unless learning is the limit."""
+        """Returns whether the environments may make another step.
+
+        Two limits apply: backpressure when learning lags behind, and a rate limit while the node has peers.
+        """
         now = self._clock()
-        # A neighbour has learned from some of the new steps. They still take memory until its state arrives.
+        # Pending transitions that a neighbour has learned from are no backlog. The discount is capped, because they
+        # still take memory until the neighbour's state arrives.
         learned_elsewhere = min(max(0, self.lead), 2 * self.settings.size_max)
         if self.ready(at_least=self.size) - learned_elsewhere >= BACKLOG_ROUNDS * self.size:
             self._paused_at = min(self._paused_at, now)
@@ -205,21 +213,22 @@ class SharingStrategy(Strategy):
         if now >= self._window_ends_at:
             self._window_ends_at = now + 2 * self._view.round_trip_s + DIGEST_INTERVAL_S
             self._length_before_window = length
-        # A node makes at most its share of half a batch before the others can have heard of it. A
-        # joining peer counts: it could never catch up with a node that runs at full speed.
+        # Rate limit: a node collects at most its share of half a batch before the peers can have heard of these
+        # transitions. A joining peer counts, because it could never catch up with a node that runs at full speed.
         allowance = self.size * self._slots / (2 * self.run_slots())
         return not (self._view.live or self._view.joining) or length - self._length_before_window < allowance
 
     def take_announcement(self, is_overdue: bool = False) -> RoundStatus | None:
-        """Returns this node's round if the peers need that or its new steps now, and notes that they have both.
+        """Returns this node's round status if an announcement is due, and records it as sent. Otherwise returns None.
 
-        Together, the nodes keep less than half of the missing steps to themselves. So there are few
-        messages, and the count is exact when the batch is nearly complete.
+        A changed status is always due. Announcements of transitions are batched: one of N nodes sends one when its
+        unannounced transitions exceed 1/(2N) of those that the batch still needs, or when it ``is_overdue``. So there
+        are few messages, and the count is exact when the batch is nearly complete.
         """
         own_round = self._own_round()
         untold = self.steps.lengths[self.log] - self._told_length
         missing = self.needed - self.ready(at_least=self.needed)
-        if missing <= 0:  # These steps are for the next round.
+        if missing <= 0:  # The batch is full, so further transitions count for the next round.
             missing += self.size
         is_urgent = self._peers and 2 * untold * (1 + len(self._peers)) > missing
         if own_round == self._told and not (untold and (is_urgent or is_overdue)):
@@ -239,11 +248,17 @@ class SharingStrategy(Strategy):
 
     @property
     def _target(self) -> int:
-        """The learned env_steps at the end of this round. A multiple of ``size`` lets nodes that differ agree again."""
+        """The value of ``progress.learned`` at the end of this round.
+
+        It is a multiple of ``size``, so that nodes whose counts differ become aligned again.
+        """
         return (self.progress.learned + self.size // 2) // self.size * self.size + self.size
 
     def _span(self) -> int:
-        """Returns the env_steps of a batch, or more if only then every simulator has made ``settings.shortest``."""
+        """Returns the env_steps in which every slot can contribute ``settings.shortest`` transitions.
+
+        The result is capped at ``settings.size_max``, but is never less than the configured batch size.
+        """
         settings = self.settings
         batch = settings.num_steps * settings.slots
         slots = self.run_slots()
@@ -253,7 +268,7 @@ class SharingStrategy(Strategy):
         log, _ = stream
         if log != self.log:
             return log in self._peers
-        return bool(self._peers) or super()._may_wait(stream)  # The peers don't know which columns rest.
+        return bool(self._peers) or super()._may_wait(stream)  # The peers don't know which slots are resting.
 
     def _ask_for_state(self, link: GossipLink) -> None:
         if (now := self._clock()) >= self._copy_at:
@@ -261,12 +276,12 @@ class SharingStrategy(Strategy):
             link.copy_leader()
 
     def _spend(self, learning_s: float) -> None:
-        """Records the duration of optimiser steps that were due."""
+        """Records the time spent on required optimiser steps, as opposed to optional ones in idle time."""
         self._learning_s += learning_s
         self._total_learning_s += learning_s
 
     def _tell_of_slow_learning(self) -> None:
-        """Tells the user once if learning limits the speed of several nodes."""
+        """Warns once if learning, not simulation, is the bottleneck of a run with several nodes."""
         judged = self._judged_rounds
         # The time before the first optimiser step doesn't count, because a replay buffer may fill for long.
         if len(judged) < JUDGED_ROUNDS and self._view.live and self._has_stepped:
@@ -280,7 +295,7 @@ class SharingStrategy(Strategy):
 
     @abstractmethod
     def _resize(self) -> None:
-        """Adapts the rounds and the segments to the live nodes."""
+        """Adapts the sizes of rounds and segments to the slots of the live nodes."""
 
     def _own_round(self) -> RoundStatus:
         return RoundStatus(self.log.number, self._slots, self.progress.learned, self.size)
@@ -289,13 +304,13 @@ class SharingStrategy(Strategy):
         return self.lead >= BACKLOG_ROUNDS * self.size or (self._is_overtaken and self.follows)
 
     def _expects_steps(self) -> bool:
-        """Returns whether a full batch should still wait for the steps of a peer."""
+        """Returns whether the update should wait for a peer's transitions, although the batch is full."""
         return False
 
     def _owes_learning(self) -> bool:
-        """Returns whether ``_learn_meanwhile`` has more to do before this round ends."""
+        """Returns whether ``_learn_meanwhile`` must make further optimiser steps before this round can end."""
         return False
 
     def _learn_meanwhile(self, sampler: Sampler, spare_s: float) -> float:
-        """Lets the algorithm use up to ``spare_s`` seconds, and returns the rest of them."""
+        """Lets the algorithm learn for up to ``spare_s`` seconds while the environments step; returns the time left."""
         return spare_s

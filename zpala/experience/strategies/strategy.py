@@ -1,19 +1,20 @@
-"""The interface of the ways to learn together, and the rule by which all of them fill a batch.
+"""The interface of the learning strategies, and the rule by which all of them fill a batch.
 
-A *round* is the time in which the steps of one update come together. The training loop calls a way like this:
+A *round* collects the transitions for one update. The training loop calls a strategy like this:
 
     strategy.join(link)
     while the run goes on:
         factor = strategy.begin_round(link)
         while not strategy.advance(sampler, link): ...    # In lock step, the collector fills a rollout by itself.
-        learn from strategy.batch(), with ``factor`` times the learning rate; after each optimiser step,
-        strategy.stepped(link) strategy.commit(batch, link, learning_s)
+        learn from strategy.batch(), with ``factor`` times the learning rate
+            after each optimiser step: strategy.stepped(link)
+        strategy.commit(batch, link, learning_s)
     while not strategy.try_to_finish(link): ...
 
-A simulator's steps enter a batch in *segments* of a fixed length. A batch that took all finished
-steps would mostly end while an environment is in a slow step. The rewards of slow steps would then be
-missing from the returns of the steps before them, and the agent would misjudge the actions that lead
-there (the task ``Roads`` in tests/benchmarks/uneven_simulator.py).
+A *slot* is one environment, or one agent of one. A slot's transitions enter a batch in *segments* of a fixed length,
+to avoid a sampling bias. A batch that took all finished transitions would mostly end while an environment is in a
+slow step. The rewards of slow steps would then be missing from the returns of the preceding steps, and the agent
+would misjudge the actions that lead to slow steps (the task ``Roads`` in tests/benchmarks/uneven_simulator.py).
 """
 
 from __future__ import annotations
@@ -30,76 +31,80 @@ from zpala.experience.strategies.pending_steps import Batch, ConsumerOffsets, Lo
 from zpala.gossip.events import ClusterView, DeltaQueued
 from zpala.gossip.messages import STEPS_MAX, LogId, RoundStatus
 
-# A segment has at most this many steps. That is several times the horizon of usual advantages,
-# 1 / (1 - gamma lambda) = 17.
+# A segment has at most this many transitions. That is several times the usual horizon of GAE, 1 / (1 - gamma lambda) =
+# 17.
 SEGMENT_STEPS = 64
-SEGMENTS = 4  # PPO divides a simulator's expected steps by this, so that few wait for the next batch.
+SEGMENTS = 4  # PPO divides a slot's share of a round into this many segments, so that few transitions wait.
 TURN_S = 0.1  # ``advance`` waits at most this long, so that the node can serve its peers and its user.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundSettings:
-    """The settings from which a way derives its rounds."""
+    """The settings from which a strategy derives the size and timing of its rounds."""
 
     num_steps: int  # the rows of a batch
-    slots: int  # its columns: the run's if the nodes share their steps, and otherwise this node's
-    shortest: int = 0  # the fewest consecutive steps of a simulator in a batch; see ``Algorithm.shortest_rollout``
-    stores_frames: bool = False  # Such a replay buffer needs consecutive steps, to store their shared frames once.
-    keeps_skipped: bool = False  # Such a replay buffer also takes the steps of ``Strategy.take_skipped``.
-    size_max: int  # A peer's word about its simulators must not decide how much memory is taken.
-    wait_s: float  # the longest wait for a peer's steps or state
+    slots: int  # the columns of a batch: the run's slots if the nodes share transitions, otherwise this node's
+    shortest: int = 0  # the minimum of consecutive transitions per slot; see ``Algorithm.shortest_rollout``
+    stores_frames: bool = False  # whether the replay buffer deduplicates frames, which needs consecutive transitions
+    keeps_skipped: bool = False  # whether the replay buffer also takes the result of ``Strategy.take_skipped``
+    size_max: int  # an upper bound on the batch size, because the slot counts of peers are untrusted
+    wait_s: float  # the timeout for a peer's transitions or state
 
 
 class Sampler(Protocol):
-    """The simulators and the algorithm of a node, during a round."""
+    """The interface through which a strategy drives the node's environments and algorithm during a round."""
 
     def start_steps(self) -> None:
-        """Begins a step in every simulator that is idle."""
+        """Starts a step in every idle environment instance."""
 
     def finish_steps(self, wait_s: float) -> None:
-        """Gives ``Strategy.add`` the steps that have finished. It waits at most ``wait_s`` seconds for the first."""
+        """Passes the finished transitions to ``Strategy.add``, waiting at most ``wait_s`` seconds for the first."""
 
     def time_left(self) -> float:
-        """Estimates the seconds until a simulator needs an action."""
+        """Estimates the seconds until an environment instance needs its next action."""
 
     def learn(self, env_steps: int, time_left: Callable[[], float]) -> bool:
-        """Calls any ``OffPolicy.learn_meanwhile``, and returns whether that has made an optimiser step."""
+        """Calls ``OffPolicy.learn_meanwhile`` if the algorithm has it, and returns whether an optimiser step ran."""
 
 
 class GossipLink(Protocol):
     """A node's connection to its peers. ``averaging.connection.Connection`` describes the details."""
 
-    applied: list[DeltaQueued]  # the differences that the last averaging has added to the parameters
+    applied: list[DeltaQueued]  # the parameter deltas that the last averaging has applied
 
     @property
     def view(self) -> ClusterView: ...
 
     def average(self) -> None:
-        """Averages within an update, without waiting."""
+        """Averages with the peers between two optimiser steps of one update, without blocking."""
 
     def listen(self, wait_s: float) -> None:
-        """Averages, loads a requested state, and gives ``Strategy.add`` the peers' steps. It waits at most
-        ``wait_s``.
+        """Averages, loads a requested peer state, and passes the peers' transitions to ``Strategy.add``.
+
+        It waits at most ``wait_s`` seconds for an event.
         """
 
     def offer(self, own_round: RoundStatus) -> None:
-        """Offers the peers this node's steps, and tells them its round."""
+        """Announces this node's logged transitions and its round status to the peers."""
 
     def catch_up(self) -> None:
-        """Waits until this node has the steps of its neighbours."""
+        """Waits until this node has replicated the transitions that its neighbours have."""
 
     def copy_leader(self) -> None:
-        """Asks for the state of the neighbour that has learned most."""
+        """Requests the state of the neighbour whose model has learned from the most env_steps."""
 
     def keep_state(self) -> None:
-        """Keeps the current state for the peers that copy it during the next update."""
+        """Saves a copy of the current state, to serve the peers that request it during the next update."""
 
     def updated(self, version: int) -> None:
-        """Ends an update. The model's version grows by one, or to ``version`` if that is more."""
+        """Records the end of an update. The model's version grows by one, or to ``version`` if that is higher."""
 
 
 class Strategy(ABC):
-    """Decides when the node that writes ``log`` with ``slots`` updates, and from which steps."""
+    """Decides when a node updates its model, and from which transitions.
+
+    ``log`` identifies the log that this process writes, and ``slots`` is the number of this node's slots.
+    """
 
     NAME: ClassVar[str]
     SHARES_STEPS: ClassVar[bool] = False
@@ -110,16 +115,16 @@ class Strategy(ABC):
         self.progress = progress
         self.steps = PendingSteps(self._keep_for_reuse)
         self.size = settings.num_steps * settings.slots  # the env_steps of a round
-        self.follows = False  # whether this node learns too slowly, and so only copies the models of peers
+        self.follows = False  # whether this node learns too slowly, and so only collects and loads its peers' models
         self._slots = slots
-        self._resting: set[int] = set()  # this node's columns that made no step when they last could
-        self._ready: int | None = None  # ``ready`` keeps its result until something changes.
+        self._resting: set[int] = set()  # this node's slots whose last environment step gave no transition
+        self._ready: int | None = None  # the cached result of ``ready``, or None after a change
         self._cut_segments(settings.num_steps, settings.shortest)
 
     # ---- for the training loop -------------------------------------------------------------------
 
     def join(self, link: GossipLink) -> None:  # noqa: B027 - optional
-        """Gets whatever the node needs besides the run's state, before its first round."""
+        """Fetches whatever the strategy needs from the peers before the first round, apart from the model's state."""
 
     @abstractmethod
     def begin_round(self, link: GossipLink) -> float:
@@ -127,17 +132,17 @@ class Strategy(ABC):
 
     @abstractmethod
     def advance(self, sampler: Sampler, link: GossipLink) -> bool:
-        """Returns True if it is time to learn from ``batch()``, and otherwise works towards that for a moment."""
+        """Returns True if ``batch()`` is ready for an update. Otherwise it collects briefly, and returns False."""
 
     def stepped(self, link: GossipLink) -> None:  # noqa: B027 - optional
-        """Follows an optimiser step."""
+        """A hook that is called after each optimiser step."""
 
     def poll(self, link: GossipLink) -> None:
-        """Counts the progress of all nodes, and tells the peers what they need now. Call it often."""
+        """Refreshes the cluster's env_step count, and sends the peers any announcement that is due. Call it often."""
         self.count(link.view)
 
     def commit(self, batch: Batch | int, link: GossipLink, learning_s: float) -> None:
-        """Records an update from ``batch``, or from this number of env_steps of a rollout in lock step."""
+        """Records an update, and consumes its transitions. In lock step, ``batch`` is just their number."""
         if isinstance(batch, int):
             self.steps.consume_log(self.log, self.steps.first_pending(self.log) + batch)
             self.progress.learned += batch
@@ -149,7 +154,7 @@ class Strategy(ABC):
         self.count(link.view)
 
     def try_to_finish(self, link: GossipLink) -> bool:
-        """Returns True if the node may begin the final averaging, and otherwise works towards that for a moment."""
+        """Returns True if the node may begin the final averaging. After False, the caller must call it again."""
         return True
 
     # ---- the state -------------------------------------------------------------------------------
@@ -167,43 +172,46 @@ class Strategy(ABC):
 
     @abstractmethod
     def state_loaded(self) -> None:
-        """Forgets the measurements of a model that another one has replaced."""
+        """Resets the measurements of the old model after a peer's state has been loaded."""
 
     def count(self, view: ClusterView) -> None:
         self.progress.cluster_env_steps = view.other_env_steps + self.progress.env_steps
 
     @abstractmethod
     def run_slots(self, hosts: int) -> int:
-        """Estimates the columns of all nodes, of which ``hosts`` are listed."""
+        """Estimates the total number of slots on all nodes. ``hosts`` is the number of listed nodes."""
 
     def config_fingerprint(self, agents: int) -> str:
-        """Describes the rounds as far as all nodes must agree on them. An environment has ``agents`` columns."""
+        """Describes the round settings that all nodes must share. ``agents`` is the number of slots per environment."""
         return self.NAME
 
     # ---- steps and batches -----------------------------------------------------------------------
 
     def first_needed(self, log: LogId, slots: int) -> int:
-        """Returns the position from which ``add`` needs the steps of another process, which has ``slots``."""
+        """Returns the first position in another process's ``log`` that ``add`` needs. That process has ``slots``."""
         return STEPS_MAX
 
     def add(self, log: LogId, length: int, steps: Iterable[tuple[int, LoggedStep]] = ()) -> None:
-        """Takes further ``steps`` of ``log`` with their columns, after which it has this ``length``."""
+        """Adds ``steps`` of ``log`` as (slot, transition) pairs, and sets the log's high-water mark to ``length``."""
         self.steps.add(log, length, steps)
         self._ready = None
 
     def rest(self, stepped: Iterable[int], resting: Iterable[int]) -> None:
-        """Notes which of this node's columns have stepped, and which have not: a crash, or an absent agent."""
+        """Records which of this node's slots have produced a transition, and which are ``resting``.
+
+        A slot rests after a crash, or while its agent is absent. A batch doesn't wait for it to complete a segment.
+        """
         self._resting = self._resting.difference(stepped).union(resting)
         self._ready = None
 
     def skip_own(self) -> None:
-        """Leaves this node's new steps out of all rounds, before it returns to lock step."""
+        """Discards this node's pending transitions, before the node returns to lock-step collection."""
         self.steps.consume_log(self.log, self.steps.lengths[self.log])
         self._count_own_steps()
 
     @property
     def needed(self) -> int:
-        """The env_steps of this round."""
+        """The number of env_steps that this round's batch needs."""
         return self.size
 
     @property
@@ -211,7 +219,10 @@ class Strategy(ABC):
         return self.ready(at_least=self.needed) >= self.needed
 
     def ready(self, at_least: int = 0) -> int:
-        """Returns the number of new steps in whole segments. Below ``at_least``, it may count all new steps."""
+        """Returns the number of pending transitions that may enter a batch, which usually requires whole segments.
+
+        If fewer than ``at_least`` transitions are pending in total, it returns that total as a cheap upper bound.
+        """
         if (waiting := self.steps.waiting.total()) < at_least:
             return waiting
         if self._ready is None:
@@ -219,7 +230,7 @@ class Strategy(ABC):
         return self._ready
 
     def batch(self) -> Batch:
-        """Returns the ``needed`` steps of this round's update, by stream and in their order."""
+        """Returns the ``needed`` transitions of this round's update, grouped by stream and in log order."""
         room = self.needed
         segments = []
         for stream, steps in self.steps.streams.items():
@@ -236,21 +247,21 @@ class Strategy(ABC):
         return {stream: self.steps.streams[stream][:count] for stream, count in sorted(counts.items()) if count}
 
     def reused_steps(self, batch: Batch) -> Batch | None:
-        """Returns earlier steps that lengthen those of each stream in ``batch``, or None if it needs none."""
+        """Returns the consumed transitions to prepend to each stream in ``batch``, or None if no reuse is needed."""
         return None
 
     def take_skipped(self) -> Batch:
-        """Removes and returns the steps for the replay buffer that will be in no batch of this node."""
+        """Removes and returns the transitions that the replay buffer needs, but that enter no batch of this node."""
         return {}
 
     def _count_own_steps(self) -> None:
-        """Updates the progress after the marks have changed."""
+        """Recounts this process's consumed env_steps after the consumer offsets have changed."""
         self._ready = None
         self.progress.env_steps = self.steps.lengths[self.log] - self.steps.waiting[self.log]
         self.progress.open_env_steps = 0
 
     def _cut_segments(self, expected: int, shortest: int) -> None:
-        """Sets the lengths of segments for a simulator that brings about ``expected`` steps to a round."""
+        """Sets the segment lengths for a slot that contributes about ``expected`` transitions per round."""
         self._segment_steps = self._first_steps = min(expected, SEGMENT_STEPS)
         if shortest := min(shortest, expected):
             self._segment_steps = min(math.ceil(expected / SEGMENTS), SEGMENT_STEPS)
@@ -259,7 +270,7 @@ class Strategy(ABC):
         self._ready = None
 
     def _segment_ends(self, stream: Stream) -> range:
-        """Returns the numbers of new steps with which ``stream`` may enter the batch."""
+        """Returns the possible numbers of pending transitions that ``stream`` may contribute to the batch."""
         count = len(self.steps.streams[stream])
         if self._may_wait(stream):
             return range(self._first_steps, count + 1, self._segment_steps)
@@ -271,13 +282,13 @@ class Strategy(ABC):
         return sum(ends[-1] for stream in self.steps.streams if (ends := self._segment_ends(stream)))
 
     def _may_wait(self, stream: Stream) -> bool:
-        """Returns whether the steps of ``stream`` may wait for the rest of their segment."""
+        """Returns whether the transitions of ``stream`` stay out of batches until their segment is complete."""
         _, slot = stream
         return slot not in self._resting
 
     def _closed_length(self, log: LogId) -> float:
-        """Returns the length up to which the steps of ``log`` are meant for this round."""
+        """Returns the position in ``log`` before which transitions have priority for this round's batch."""
         return math.inf
 
     def _keep_for_reuse(self, stream: Stream, steps: list[LoggedStep]) -> None:  # noqa: B027 - optional
-        """Gets the ``steps`` that are no longer new."""
+        """A hook that is called with the ``steps`` of ``stream`` that have been consumed."""

@@ -1,9 +1,9 @@
-"""Fills rollouts: lets the algorithm choose actions, hands them to the pool, and logs the steps.
+"""Fills rollouts: gets actions from the algorithm, sends them to the pool, and logs the transitions.
 
-``LockStepCollector`` steps all environments together. That is the fastest way for fast environments, and the
-only one whose results don't depend on timing. ``AsyncCollector`` lets no worker wait for another. It
-takes each batch from the log of experience, so the steps may be those of any node or earlier process.
-``build_collector`` chooses at the start. Only ``HybridCollector`` changes between the two later.
+``LockStepCollector`` steps all environments together. It is the fastest collector for fast environments, and the only
+one whose results don't depend on timing. With ``AsyncCollector``, no worker waits for another. Its batches come from
+the experience log, so the transitions may be those of any node or earlier process. ``build_collector`` chooses a
+collector at the start. Only ``HybridCollector`` switches between the two later.
 """
 
 from __future__ import annotations
@@ -30,24 +30,27 @@ from zpala.rl.rollout import NO_STEP, Rollout
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system.threads import POLL_INTERVAL_S
 
-LOG_INTERVAL_S = 0.5  # ``LockStepCollector`` logs its steps this often during a long rollout.
-FAST_STEP_S = 0.01  # Lock step is noticeably faster for simulators whose steps take less.
+LOG_INTERVAL_S = 0.5  # ``LockStepCollector`` logs its transitions this often during a long rollout.
+FAST_STEP_S = 0.01  # Lock step is noticeably faster for environments whose steps take less than this.
 
 
 class Collector(Protocol):
     """Fills rollouts with the steps of a pool's environments, and reports their episodes."""
 
     def attach(self, pool: Pool) -> Tensor:
-        """Begins the next rollout with the first observations of ``pool``, which has started, and returns them."""
+        """Begins the next rollout with the first observations of the started ``pool``, and returns them."""
 
     def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch | int]:
-        """Returns the next rollout, and its steps for ``Strategy.commit``. It calls ``meanwhile`` at every wait."""
+        """Returns the next rollout, and its batch or number of env_steps for ``Strategy.commit``.
+
+        It calls ``meanwhile`` at every wait.
+        """
 
     def release_episodes(self) -> None:
-        """Gives the callbacks the episodes that wait for an earlier one, which won't end now."""
+        """Passes to the callbacks the episodes that ``EpisodeOrder`` still holds back, because training has ended."""
 
     def log_last_steps(self) -> None:
-        """Logs the steps that have finished while the node was stopping."""
+        """Logs the transitions that have finished while the node was stopping."""
 
 
 def new_rollout(algorithm: Algorithm, spec: EnvironmentSpec, rows: int, slots: int) -> Rollout:
@@ -57,7 +60,7 @@ def new_rollout(algorithm: Algorithm, spec: EnvironmentSpec, rows: int, slots: i
 
 
 class _Stepping:
-    """The base of the collectors. A *cell* of a rollout is one step (row) of one environment or agent (column)."""
+    """The collectors' base class. A *cell* of a rollout is one step (row) of one slot (an environment or agent)."""
 
     pool: Pool
 
@@ -83,7 +86,7 @@ class _Stepping:
         self.report.ended += self.order.restart()
 
     def _stamp(self, t: int, slots: slice) -> None:
-        """Notes the identity of the steps that ``slots`` are about to make in row ``t``."""
+        """Records restart, episode, step and model version of the steps that ``slots`` will make in row ``t``."""
         agents = self.buffer.spec.agents
         environments = slice(slots.start // agents, slots.stop // agents)
         self._stamps[t, environments, :-1] = self.pool.positions[environments]
@@ -97,8 +100,7 @@ class _Stepping:
 class LockStepCollector(_Stepping):
     """Fills rollouts by stepping all environments together: each step waits for the slowest one.
 
-    While the environments of one actor thread step, the learner chooses actions for those of the
-    next.
+    While the environments of one actor thread step, the learner chooses actions for those of the next actor thread.
     """
 
     def __init__(self, updates: Updater, log: ExperienceLog, slots: int) -> None:
@@ -108,7 +110,7 @@ class LockStepCollector(_Stepping):
         self._logged_rows = 0
         self._log_at = 0.0
         self._last_row = np.arange(-slots, 0)  # the predecessors of a rollout's first steps
-        self._is_first = True  # The algorithm's last rollout may have had other columns.
+        self._is_first = True  # The algorithm's last rollout may have had other slots.
 
     def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, int]:
         rollout = self.buffer
@@ -173,7 +175,7 @@ class LockStepCollector(_Stepping):
         wait(pool.groups, rollout.num_steps)
 
     def _log_rows(self) -> None:
-        """Gives the log the finished rows that it lacks."""
+        """Appends the finished rows that aren't logged yet to the experience log."""
         first = self._logged_rows
         if self.log.is_kept and first < self._finished_rows:
             rows, slots = self.buffer.arrays()["valid"][first : self._finished_rows].nonzero()
@@ -183,10 +185,10 @@ class LockStepCollector(_Stepping):
 
 
 class AsyncCollector(_Stepping):
-    """Steps each environment at its own pace, as the ``Sampler`` of a way, and packs the batches that the way chooses.
+    """Steps each environment at its own pace, as the strategy's ``Sampler``, and packs its batches into rollouts.
 
-    It chooses actions, in one batch, for all environments that have finished their step. Steps that
-    are under way continue during the update.
+    One forward pass chooses the actions of all environments that have finished their step. Steps in progress continue
+    during the update.
     """
 
     def __init__(self, updates: Updater, log: ExperienceLog, slots: int) -> None:
@@ -267,7 +269,7 @@ class AsyncCollector(_Stepping):
     def _step(self, idle: Sequence[ActorGroup]) -> None:
         """Chooses actions for the ``idle`` groups, and sends them.
 
-        It uses one forward pass, which may cover busy groups, too; their results are dropped.
+        The single forward pass may cover busy groups, too; their results are dropped.
         """
         algorithm = self.algorithm
         current = self.buffer
@@ -295,9 +297,10 @@ class AsyncCollector(_Stepping):
 
 
 class HybridCollector:
-    """Collects for a node that shares its steps but starts alone: in lock step, except while peers have steps for it.
+    """Collects in lock step while the node is alone, and asynchronously while it has peers or their transitions.
 
-    With fast environments, ``AsyncCollector`` alone would make the usual run on one machine slower.
+    It serves a node whose strategy shares transitions, but which starts alone. With fast environments,
+    ``AsyncCollector`` would slow down the usual run on one machine.
     """
 
     def __init__(self, updates: Updater, log: ExperienceLog, slots: int) -> None:
@@ -321,10 +324,10 @@ class HybridCollector:
         self._current.log_last_steps()
 
     def _suits_lock_step(self, link: GossipLink) -> bool:
-        """Returns whether the next batch can consist of this node's next steps alone."""
+        """Returns whether the next batch can consist only of this node's next transitions."""
         if link.view.live or link.view.joining:
             return False
-        # The few steps that are left from a batch of the log are given up only if they were cheap.
+        # Switching to lock step skips this node's few pending transitions, which is acceptable only if they were cheap.
         is_fast = self._current.pool.groups[0].step_s < FAST_STEP_S
         waiting = self._strategy.steps.waiting
         return not waiting or (is_fast and waiting.keys() == {self._strategy.log})

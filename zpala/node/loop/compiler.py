@@ -1,9 +1,9 @@
-"""Compiles the steps of acting and learning of a long run, if they take much of its time.
+"""Compiles the algorithm's acting and learning functions (*steps*) in a long run, if they take much of its time.
 
-Meanwhile, training continues with the plain (not compiled) steps. The learner only traces a step
-(``rl/learning/tracing.py``). A child process compiles it, so the node answers peers and signals as
-always, and never holds the compiler's memory. The libraries stay in a cache folder, which all nodes
-and runs of the user on this machine share. A lock lets only one of them compile at a time.
+Meanwhile, training continues with the plain (eager) steps. The learner only traces a step (``rl/learning/tracing.py``).
+A child process compiles the trace, so the node stays responsive to peers and signals, and never allocates the
+compiler's memory. The compiled libraries stay in a cache folder, which all nodes and runs of the user on this machine
+share. A file lock lets only one node compile at a time.
 
 With ``run.deterministic``, a step is compiled either before its first use or never, because the two
 forms round differently.
@@ -108,9 +108,9 @@ def _obstacle(config: Config) -> str | None:
 class Compiler(Executor):
     """Runs the algorithm's steps of acting and learning, and compiles them in the background.
 
-    A step runs plainly until its compiled form is ready. After a failure, no further steps are
-    compiled. A deterministic run waits for the compiler in ``act`` and ``learn`` instead. They then
-    raise Error if compiling fails, and Interrupted once ``interrupted()`` is true.
+    A step runs eagerly until its compiled form is ready. After a failure, no further steps are compiled. In a
+    deterministic run, ``act`` and ``learn`` block until the step is compiled instead. They then raise Error if
+    compiling fails, and Interrupted once ``interrupted()`` is true.
     """
 
     def __init__(self, config: Config, flat: FlatParameters, interrupted: Callable[[], bool]) -> None:
@@ -288,7 +288,7 @@ def _load(trace: Trace, library: Path) -> Function:
 
 
 def _cache_folder() -> Path:
-    """Returns this user's folder for libraries, unless another user could replace them there."""
+    """Returns this user's cache folder for libraries. Raises CompileError if another user owns the folder."""
     parent = Path(os.environ.get(CACHE_VARIABLE) or tempfile.gettempdir()).absolute()
     folder = parent / f"zpala-compiled-{os.getuid()}"
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)

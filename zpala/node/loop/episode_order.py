@@ -1,9 +1,9 @@
-"""Orders episodes by their beginning, so that targets and callbacks don't favour short ones.
+"""Orders episodes by start time, so that targets and callbacks aren't biased towards short episodes.
 
-Environments begin their episodes together: at the start of a run, after resuming, and with new
-arguments from a callback. Then the short episodes end first. If they are the successful ones, the
-first 100 that end may all be successes, whatever the true rate is. The beginning of an episode
-doesn't depend on its outcome, so consecutive episodes in that order are a fair sample.
+Environments begin their episodes together: at the start of a run, after resuming, and with new arguments from a
+callback. Then the short episodes end first. If they are the successful ones, the first 100 that end may all be
+successes, whatever the true rate is. An episode's start time doesn't depend on its outcome, so consecutive episodes in
+that order are an unbiased sample.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from collections.abc import Sequence
 
 from zpala.environments.stepping.episodes import Episode
 
-# At most this many episodes per environment are held back for an earlier one. Beyond that, the
-# running episodes are less than 1 % of them.
+# At most this many finished episodes per environment are held back. Beyond that, the running episodes are less than 1 %
+# of the sample.
 HELD_MAX = 100
 
 
@@ -31,7 +31,7 @@ class EpisodeOrder:
     def step(self, ended: Sequence[Episode], down: Sequence[int] = ()) -> list[Episode]:
         """Takes the episodes that have just ``ended``, and returns those that can be reported now.
 
-        Call it after every step. Environments that are ``down`` hold no episode back.
+        Call it after every step. Environments that are ``down`` don't delay the episodes of others.
         """
         self._steps += 1
         if not ended:
@@ -54,7 +54,7 @@ class EpisodeOrder:
         return released
 
     def restart(self) -> list[Episode]:
-        """Forgets the running episodes, and returns those that they have held back."""
+        """Forgets the running episodes, and returns all finished episodes that were held back."""
         held = [heapq.heappop(self._held)[-1] for _ in range(len(self._held))]
         self._began_at = [self._steps] * len(self._began_at)
         return held

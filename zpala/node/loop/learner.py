@@ -13,7 +13,7 @@ from zpala.node.loop.updates import Updater
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.waiting import reminders
 
-# Once a rollout and its update have lasted this long, peers and the user don't wait for their end.
+# Once a rollout and its update have lasted this long, the node serves peers and reports progress in the middle of them.
 LONG_UPDATE_S = 1.0
 
 
@@ -22,7 +22,7 @@ class _RoundAbandonedError(Exception):
 
 
 class Learner:
-    """Runs the same loop for every algorithm, and for every way to learn together (``experience/strategies/``).
+    """Runs the same loop for every algorithm and every strategy (``experience/strategies/``).
 
     ``report_work`` is called after every update, and several times a second during a long rollout or update.
     """
@@ -34,12 +34,12 @@ class Learner:
         self._strategy = link.strategy
         self._progress = link.strategy.progress
         self._report_work = report_work
-        self._adoptions = 0  # the number of peers' models that this node had copied when the round began
+        self._adoptions = 0  # the number of peer states that this node had loaded when the round began
         self._serve_at = math.inf
         updates.algorithm.optimizer.hooks.append(self._after_optimizer_step)
 
     def train(self, after_round: Callable[[], bool]) -> EndReason:
-        """Trains until the run is over, and returns why it is. ``after_round`` returns true to end the run.
+        """Trains until the run is over, and returns the reason. ``after_round`` returns true to end the run.
 
         Raises:
             Interrupted: A signal or the memory limit has ended training.
@@ -60,7 +60,7 @@ class Learner:
                 self._report_work()
                 is_stopped = after_round()
         while not self._strategy.try_to_finish(self._link):
-            pass  # Each attempt waits for the peers, and the way gives up after ``gossip.exchange_timeout_s``.
+            pass  # Each attempt waits for the peers, and the strategy gives up after ``gossip.exchange_timeout_s``.
         if self._progress.env_steps:  # A slow node may not have ended a single round.
             self._progress.open_env_steps = 0
             self._report_work()

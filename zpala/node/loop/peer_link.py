@@ -1,4 +1,4 @@
-"""Connects the training loop and its way of learning to the peers."""
+"""Connects the training loop and its strategy to the peers."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ from zpala.system.waiting import waiting_for
 
 
 class PeerLink:
-    """Is the ``GossipLink`` of ``experience/strategies/strategy.py``: it adds this node's progress to the calls of
-    ``connection``.
-    """
+    """Implements the strategies' ``GossipLink`` by adding this node's progress to the calls of ``connection``."""
 
     def __init__(self, connection: Connection, log: ExperienceLog, updates: Updater) -> None:
         self.connection = connection
@@ -26,14 +24,14 @@ class PeerLink:
         self._log = log
         self._updates = updates
         self._report = updates.report
-        self._told = messages.ProcessProgress()  # Computing it for every step would slow fast environments down.
+        self._told = messages.ProcessProgress()  # cached, because computing it at every step slows fast environments
 
     @property
     def view(self) -> ClusterView:
         return self.connection.view
 
     def average_between_updates(self) -> None:
-        """Averages with peers. After ``gossip.max_staleness`` updates without their parameters, it waits for one."""
+        """Averages with peers. After ``gossip.max_staleness`` updates without a peer's parameters, it blocks."""
         with self._report.timed("gossip"):
             self.strategy.poll(self)
             self._report.averaged(staleness=self.connection.sync(self._refresh()))

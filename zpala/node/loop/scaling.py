@@ -1,4 +1,4 @@
-"""Adapts own rollouts to the number of nodes (``algorithm.scale_with_nodes``).
+"""Adapts the strategy *own rollouts* to the number of nodes (``algorithm.scale_with_nodes``).
 
 A2C and n-step Q-learning step fewer environments (``own_environments``), and ``NodeCountScaling`` raises the learning
 rate. ``experience/strategies/own_rollouts.py`` gives the reason.
@@ -28,9 +28,9 @@ def scales_with_nodes(config: Config) -> bool:
 def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
     """Returns the number of environments that this node steps in a run of ``nodes`` nodes.
 
-    The nodes divide ``num_envs`` among them if the algorithm makes one optimiser step per rollout,
-    and if there are workers or images. A node keeps as many as it can step in parallel.
-    The number of workers must be decided.
+    The nodes divide ``num_envs`` among them if the algorithm makes one optimiser step per rollout, and if there are
+    workers or images. A node keeps at least as many environments as it can step in parallel. ``environment.workers``
+    must already be resolved to a number.
     """
     num_envs = config.environment.num_envs
     workers = config.environment.worker_count
@@ -48,8 +48,8 @@ def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: i
 class NodeCountScaling:
     """Scales the learning rate and gradient clipping with the number of nodes that average.
 
-    It measures how far learning moves a sample of the parameters. ``LearningRateFactor`` compares that with
-    the distance to the peers, and computes the learning rate's multiplier.
+    It measures how far learning moves a sample of the parameters. ``LearningRateFactor`` compares this movement with
+    the distance to the peers, and computes the learning-rate factor.
 
     This node has the fraction ``environment_share`` of ``num_envs``. While nodes are missing, the
     batch is smaller than the run's, and the learning rate falls with the square root of its size.
@@ -62,29 +62,29 @@ class NodeCountScaling:
         self._algorithm = algorithm
         trainable = algorithm.flat.parameters[algorithm.flat.trainable_from :]
         stride = math.ceil(len(trainable) / SAMPLE)
-        if stride % 2 == 0:  # Rows of matrices have even lengths, so it would miss columns.
+        if stride % 2 == 0:  # Matrix rows have even lengths, so an even stride would miss columns.
             stride += 1
         self._sample = trainable[::stride]
         # The copy of the sample that ``begin`` has made, or None if nothing is being measured.
         self._sample_at_begin: torch.Tensor | None = None
         self._steps_at_begin = 0  # number of optimiser steps when the measurement began
         self._live_nodes = 0  # number of live nodes when the measurement began
-        # The sum of the squared lengths of the sample's steps since the last exchange.
+        # The sum of the squared norms of the sample's changes per update, since the last exchange.
         self._square_moved = torch.zeros((), device=trainable.device)
 
     def restart(self) -> None:
-        """Restarts the estimate of the learning rate factor after a peer's model was copied."""
+        """Restarts the estimate of the learning-rate factor after a peer's state was loaded."""
         if self._factor is not None:
             self._factor.restart()
             self._square_moved.zero_()
 
     def begin(self, link: GossipLink) -> float:
-        """Begins a measurement after any averaging, and returns the learning rate's multiplier."""
+        """Begins a measurement after any averaging, and returns the learning-rate factor."""
         factor = self._factor
         if factor is None:
             return 1.0
         if link.applied and factor.nodes > 1.0:
-            # Distances are relative to the length of the parameters.
+            # Distances are relative to the norm of the parameters.
             square_length = torch.dot(self._sample, self._sample).clamp(min=1e-30)
             square_moved = float(self._square_moved / square_length)
             self._square_moved.zero_()

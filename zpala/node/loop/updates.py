@@ -1,4 +1,4 @@
-"""Lets the algorithm learn at the scheduled rate, and checks the results."""
+"""Runs the algorithm's updates with the scheduled learning rate, and checks the results."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Updater:
 
     @property
     def lacks_steps(self) -> bool:
-        """Whether the node must collect further steps before it can learn."""
+        """Whether the node must collect more transitions before it can learn."""
         return False
 
     def begin(self, lr_factor: float) -> None:
@@ -64,7 +64,7 @@ class Updater:
         return time.monotonic() - began_at
 
     def learn_meanwhile(self, env_steps: int, time_left: Callable[[], float]) -> bool:
-        """Uses the wait for the environments if the algorithm can, and returns whether it made an optimiser step."""
+        """Learns during the wait for the environments, if the algorithm can. Returns whether the optimiser stepped."""
         return False
 
     def tell_of_long_update(self) -> None:
@@ -81,7 +81,7 @@ class Updater:
 
 
 class ReplayUpdater(Updater):
-    """Also learns from the replay buffer while the environments step, unless the run ``is_deterministic``."""
+    """An updater that also learns from the replay buffer while the environments step, unless ``is_deterministic``."""
 
     algorithm: OffPolicy
 
@@ -97,7 +97,7 @@ class ReplayUpdater(Updater):
 
     def begin(self, lr_factor: float) -> None:
         super().begin(lr_factor)
-        self._schedule = self._lr(), self._progress.fraction  # The user's schedule is not called for every step.
+        self._schedule = self._lr(), self._progress.fraction  # cached, so that the user's schedule runs once per round
 
     def learn_meanwhile(self, env_steps: int, time_left: Callable[[], float]) -> bool:
         if self._is_deterministic:

@@ -36,7 +36,7 @@ class Console:
         self._stderr = _StderrHandler()
         self._stderr.setFormatter(FORMATTER if followed else _SHORT_FORMATTER)
         self._file: LogFile | None = None
-        self._news = ""  # the last line of progress, without its speed
+        self._news = ""  # the last progress line, without its speed
 
     def __enter__(self) -> Console:
         set_handlers(self._stderr)
@@ -58,13 +58,13 @@ class Console:
             set_handlers(self._file, self._stderr)
 
     def row(self, row: Row) -> None:
-        # The speed is no news, because it falls all the time while a simulator is in a long step.
+        # A change of speed alone prints no line, because the speed keeps falling during a long environment step.
         if (news := format_line({**row, "charts/SPS": 0})) != self._news:
             self._news = news
             self._print(format_line(row))
 
     def result(self, node: str, evaluation: str, last_row: Row) -> None:
-        """Prints the run's one result: the best ``evaluation``, or without one the training return."""
+        """Prints the run's result: the best ``evaluation``, or the training return if there was no evaluation."""
         if text := evaluation or describe_training_return(last_row):
             self._print(f"[{node}] {text}")
 
@@ -73,7 +73,7 @@ class Console:
     ) -> None:
         """Prints why the node has ended, its checkpoint, and how to resume an unfinished run.
 
-        ``meets`` says that the nodes meet in the run directory.
+        ``meets`` is true if the nodes find each other through a rendezvous.
         """
         text = f"[{node}] ended ({reason}), checkpoint {checkpoint or 'none'}"
         if exit_code == ExitCode.STOPPED:
@@ -88,7 +88,7 @@ class Console:
         self._print(text)
 
     def absent_peers(self, node: str, hosts: HostList, view: ClusterView) -> None:
-        """Names the nodes without which this one has ended, because they may have trained on."""
+        """Lists the peers that were refused, lost or never reached, because they may have trained separately."""
         refused = set(view.refused)
         lost = set(view.lost) - refused
         unmet = set(view.unmet) - refused

@@ -1,14 +1,14 @@
-"""Compares the length of episodes with the steps that the run gives each simulator.
+"""Compares the length of episodes with each environment instance's share of the run's step budget.
 
-The budget is divided among all simulators. With too many, few episodes end, and the agent never sees
-their later parts. Those that do end have lasted for much of the run, so their returns are old.
+The budget is divided among all instances. With too many instances, few episodes end, and the agent never sees the later
+parts of an episode. The episodes that do end have lasted for much of the run, so their returns are stale.
 """
 
 from __future__ import annotations
 
 import logging
 
-EPISODES_MIN = 2  # A simulator should finish at least this many episodes.
+EPISODES_MIN = 2  # An environment instance should finish at least this many episodes.
 # Episodes may end long before their time limit, so the limit is trusted only if none has ended in this time.
 FIRST_EPISODE_S = 10.0
 
@@ -16,18 +16,21 @@ _log = logging.getLogger(__name__)
 
 
 class EpisodeBudget:
-    """Divides ``total_env_steps`` among the simulators. ``time_limit`` is the most steps of an episode, if known."""
+    """Divides ``total_env_steps`` among the environment instances. ``time_limit`` is the maximum episode length."""
 
     def __init__(self, total_env_steps: int, time_limit: int | None) -> None:
         self._total_env_steps = total_env_steps
         self._time_limit = time_limit
-        self._simulators = 1  # the most that the run has had at once
+        self._simulators = 1  # the largest number of environment instances that the run has had at once
         self._agents = 1.0
         self._steps = 0.0
         self._has_warned = False
 
     def see(self, simulators: int, agents: float, steps: float) -> None:
-        """Notes the ``simulators`` of all nodes. This node's have made ``steps`` each, with ``agents`` on average."""
+        """Records the number of environment instances (``simulators``) of all nodes.
+
+        ``steps`` and ``agents`` are the mean numbers of steps and of active agents per instance of this node.
+        """
         self._simulators = max(self._simulators, simulators)
         self._agents = agents
         self._steps = steps
@@ -37,7 +40,7 @@ class EpisodeBudget:
         return min(1.0, length * self._simulators * self._agents / max(1, env_steps))
 
     def check(self, elapsed_s: float) -> None:
-        """Warns once if few episodes fit. Call it while none has ended, after ``elapsed_s`` of training."""
+        """Warns once if the budget allows too few episodes. Call it only until the first episode ends."""
         total_steps = int(self._total_env_steps / self._agents)
         allowed = total_steps // self._simulators
         limit = self._time_limit

@@ -4,8 +4,9 @@
 learner copies its model and continues. A thread writes the copy, waits for the process and keeps
 the best model. A failed evaluation logs a warning, and never ends the run.
 
-A controller plays the same episodes once, before the first evaluation. If the agent corrects it, it is the first
-candidate for the best model. At the end, it and a better model play new episodes, for the verdict.
+The user's controller, if there is one, plays the same episodes once, before the first evaluation. If the agent is a
+residual policy, the controller is the first candidate for the best model. At the end of the run, the controller and any
+better model play new episodes for a final comparison (the *verdict*).
 """
 
 from __future__ import annotations
@@ -62,9 +63,9 @@ from zpala.system.waiting import WaitNotices
 # This niceness gives the evaluation a quarter of a core that training uses, too. With less, loading
 # PyTorch alone would take minutes.
 NICE = 5
-SIGN_OF_LIFE_S = 0.5  # The child reports its progress at most once in this interval.
+SIGN_OF_LIFE_S = 0.5  # The child sends its progress, which is its heartbeat, at most once in this interval.
 STOP_S = 2.0
-WAITING_MAX = 5  # The end of a run waits for at most this many evaluations that the controller's has delayed.
+WAITING_MAX = 5  # limit of the queue of evaluations that the controller's evaluation has delayed
 # No user gives this seed to ``zpala eval``. That matters, because the best model scores too high on
 # the episodes by which it was chosen.
 SEED = 2**32 - 1
@@ -83,7 +84,7 @@ _log = logging.getLogger(__name__)
 
 
 class ControllerBaseline(BaseModel):
-    """The controller's metrics, which hold as long as the checksum of its code and task is ``key``."""
+    """The controller's metrics, which stay valid while ``key``, the checksum of its code and task, is unchanged."""
 
     key: str
     row: dict[str, float]
@@ -100,8 +101,8 @@ class BestModelComparison(BaseModel):
 class Evaluator:
     """Evaluates copies of the model in a child process during training, and keeps the best one.
 
-    Use it only in the main thread. The process gives signs of life while it waits for a simulator,
-    so an evaluation may take any time. All counts ``env_steps`` are those of all nodes.
+    Use it only in the main thread. The child process sends heartbeats while it waits for an environment, so an
+    evaluation may take any time. All counts named ``env_steps`` are sums over all nodes.
     """
 
     def __init__(
@@ -118,7 +119,7 @@ class Evaluator:
         self._folder = folder
         self._capture = capture
         self._environment = settings = config.environment
-        # A simulator that needs worker processes may be large, or need a licence.
+        # An environment that needs worker processes may be large, or need a licence.
         default_envs = 1 if settings.worker_count else min(settings.num_envs, EVALUATION_MAX)
         self._instances = numbered_instances(
             BLOCK * rank + TRAINING_MAX, run.eval_envs or default_envs, directory.instances_path, evaluation=True
@@ -142,7 +143,7 @@ class Evaluator:
         self._history = EvaluationHistory()
         self._history_key = digest([manifest.evaluation_task, run.best_by])
         self._path = directory.path
-        # The best model's record may have an earlier controller.
+        # The best model's manifest may name an earlier controller.
         self._overrides: dict[str, object] = {"environment.controller": settings.controller}
         self._overrides |= {f"environment.args.{name}": value for name, value in run.eval_args.items()}
         self._baseline_key = _baseline_key(manifest)
@@ -150,7 +151,7 @@ class Evaluator:
         self._lacks_baseline = settings.controller is not None
 
     def updated(self, env_steps: int, first: bool) -> None:
-        """Starts an evaluation if one is due, the last has ended, and this node is ``first``."""
+        """Starts an evaluation if one is due and none is running. Only the ``first`` node (lowest rank) evaluates."""
         if self._run.eval_every and first and not self._is_lowest_rank and not self._running():
             self._continue_history(env_steps)
         self._is_lowest_rank = first
@@ -175,13 +176,13 @@ class Evaluator:
             self._start_with(content, partial(self._evaluate, env_steps=env_steps), name)
 
     def _interval(self, env_steps: int) -> range:
-        """Returns the env_steps that share one evaluation with ``env_steps``."""
+        """Returns the interval of length ``run.eval_every`` that contains ``env_steps``."""
         length = self._run.eval_every or 1
         start = env_steps // length * length
         return range(start, start + length)
 
     def _continue_history(self, env_steps: int) -> None:
-        """Takes over the evaluations of earlier processes and of other nodes."""
+        """Loads the evaluation history of earlier processes and of other nodes."""
         self._history = self._history.newest(self._nodes).before(self._interval(env_steps).stop, self._history_key)
         if self.out_of_patience:
             _log.warning(
@@ -191,8 +192,8 @@ class Evaluator:
             )
 
     def _enqueue(self, env_steps: int, content: CheckpointContent) -> None:
-        """Lets a model wait for its evaluation. If too many wait, it replaces the newest."""
-        if self._plays_baseline:  # It delays the evaluations, but shall not cost any.
+        """Queues a model for evaluation. If the queue is full, the model replaces the newest one."""
+        if self._plays_baseline:  # The controller's evaluation delays the others, so the queue grows for them.
             self._waiting_max = min(self._waiting_max + 1, WAITING_MAX)
         if len(self._waiting) == self._waiting_max:
             self._waiting.pop()
@@ -220,7 +221,7 @@ class Evaluator:
         return patience is not None and len(self._history.without_improvement) >= patience
 
     def finish(self, env_steps: int, interrupted: Callable[[], bool]) -> None:
-        """Waits for the running evaluation, runs a last one if it is due at ``env_steps``, and then the verdict."""
+        """Waits for the running evaluation, runs a last one if it is due, and compares with the controller."""
         while True:
             self._wait(interrupted, "the last evaluation")
             if interrupted():
@@ -298,7 +299,7 @@ class Evaluator:
         self._start(write_and_work, name)
 
     def _stored_baseline(self) -> Row:
-        """Returns the controller's metrics if any node has them from an earlier process, or an empty row."""
+        """Returns the controller's metrics if any node has stored them, or else an empty row."""
         for file in self._nodes.glob(f"*/{BASELINE_FILE}"):
             with suppress(OSError, ValueError):
                 if (baseline := ControllerBaseline.model_validate_json(file.read_bytes())).key == self._baseline_key:
@@ -352,13 +353,13 @@ class Evaluator:
         history.write(self._path)
 
     def _score(self, path: Path, players: Players) -> Mapping[str, Any]:
-        """Lets one player play, and adds the result to the checkpoint ``path``."""
+        """Evaluates the agent or the controller, and stores the result in the checkpoint ``path``."""
         evaluation = self._run_process(path, players)
         (path / EVALUATION).write_text(evaluation.json(), encoding="utf-8")
         return asdict(evaluation.scores[0])
 
     def _judge(self, path: Path, score: Mapping[str, Any], history: EvaluationHistory) -> str:
-        """Keeps the model in ``path`` if it is the best one, notes that in ``history``, and returns its rank in words.
+        """Keeps the model in ``path`` if it is the best one, updates ``history``, and returns a phrase for the log.
 
         An earlier best model of another task or controller is replaced without a comparison.
         """
@@ -391,7 +392,7 @@ class Evaluator:
     def _run_process(self, path: Path, players: Players) -> Evaluation:
         """Evaluates the checkpoint ``path`` in a child process, or raises RuntimeError."""
         options = PlayOptions(self._run.eval_episodes, seed=SEED, instances=self._instances, has_worked=True)
-        if players == "all":  # A second episode shows whether the simulator is deterministic.
+        if players == "all":  # A second episode shows whether the environment is deterministic.
             options = replace(options, episodes=max(2, options.episodes), seed=VERDICT_SEED)
         self._progress = (0, 0)
         with self._output.open("wb") as output:
@@ -421,8 +422,8 @@ class Evaluator:
         return message
 
     def _receive(self, process: ChildProcess, limit_s: float) -> Message:
-        """Returns the child's next message, or the reason why none has come."""
-        # Counting the polls leaves out any time in which all processes were paused.
+        """Returns the child's next message, or an error text if the child has ended, timed out or been stopped."""
+        # Counting polls instead of reading a clock excludes any time in which all processes were suspended.
         for _ in range(math.ceil(limit_s / POLL_INTERVAL_S)):
             if self._stopped:
                 return "it was stopped"
@@ -460,7 +461,7 @@ def _play(
 
 
 def _uncorrected(content: CheckpointContent) -> CheckpointContent:
-    """Returns a model of 0 env_steps whose policy head is 0. It plays exactly like the controller that it corrects."""
+    """Returns a copy of a residual policy with a zero policy head and 0 env_steps, which acts like its controller."""
     model = {name: 0 * array if name.startswith("policy.") else array for name, array in content.model.items()}
     return replace(content, model=model, state={**content.state, "cluster_env_steps": 0})
 
@@ -470,9 +471,10 @@ def _is_controller(best: Path) -> bool:
 
 
 def describe_best(run: Path, settings: RunConfig, command: Callable[[str, str], str] | None = None) -> list[str]:
-    """Returns lines with the one result of a run's best model, if the run has evaluations.
+    """Returns lines with the result of a run's best model, if the run has evaluations.
 
-    With ``command``, advice follows. ``command("eval", "best")`` returns that command for this model of the run.
+    With ``command``, the lines also suggest next steps. ``command("eval", "best")`` must return the command line of
+    ``zpala eval`` for the run's best model.
     """
     best = best_checkpoint(run.glob("nodes/*"), settings.measure)
     score = evaluated_score(best) if best else None
@@ -495,7 +497,7 @@ def describe_best(run: Path, settings: RunConfig, command: Callable[[str, str], 
 
 
 def _stored_verdict(nodes: Path, best: Path) -> BestModelComparison | None:
-    """Returns the verdict on the model ``best`` and the current controller, if a node has one."""
+    """Returns the comparison of the model ``best`` with the current controller, if any node has stored one."""
     for file in nodes.glob(f"*/{VERDICT_FILE}"):
         with suppress(OSError, ValueError, RunDirectoryError):
             verdict = BestModelComparison.model_validate_json(file.read_bytes())

@@ -1,7 +1,8 @@
 """Remembers the last evaluation of a run, and those that count for ``run.eval_patience``.
 
-The history is a file in the node's directory, like the best model, and no entry of the training state. Evaluations
-end between checkpoints and after the last one, and a node that copies a peer's state must not lose them.
+The history is a file in the node's directory, like the best model, and not an entry of the training state. The reason
+is that evaluations finish between checkpoints and after the last one, and that loading a peer's state must not discard
+them.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ HISTORY_FILE = "evaluations.json"
 
 
 class EvaluationHistory(BaseModel, ser_json_inf_nan="constants"):
-    """The finished evaluations of a run. All ``env_steps`` are those of all nodes."""
+    """The finished evaluations of a run. All ``env_steps`` are sums over all nodes."""
 
-    key: str = ""  # the checksum of the task and the measure by which the evaluations were compared
+    key: str = ""  # the checksum of the task and the score metric by which the evaluations were compared
     count: int = 0  # the number of evaluations, which orders the files of several nodes
     env_steps: int = 0  # the env_steps of the last evaluation
     without_improvement: Sequence[int] = ()  # the env_steps of each evaluation since the last improvement
-    runner_up: Sequence[Outcome] = ()  # the episodes of the best agent that is behind the controller
+    runner_up: Sequence[Outcome] = ()  # the episodes of the best agent that hasn't beaten the controller
 
     def newest(self, nodes: Path) -> EvaluationHistory:
-        """Returns this history, or a later one from a directory in ``nodes``."""
+        """Returns the history with the most evaluations, among this one and those of the directories in ``nodes``."""
         histories = [self]
         for file in nodes.glob(f"*/{HISTORY_FILE}"):
             with suppress(OSError, ValueError):
@@ -36,9 +37,9 @@ class EvaluationHistory(BaseModel, ser_json_inf_nan="constants"):
         return max(histories, key=lambda history: history.count)
 
     def before(self, env_steps: int, key: str) -> EvaluationHistory:
-        """Leaves out the evaluations that had another ``key``, and those from ``env_steps`` on.
+        """Returns a copy without the evaluations that had another ``key``, or were made at ``env_steps`` or later.
 
-        The latter exist if the run has resumed from an earlier checkpoint.
+        Later evaluations exist if the run has resumed from an earlier checkpoint.
         """
         if key != self.key:
             return EvaluationHistory(key=key, count=self.count, env_steps=self.env_steps)

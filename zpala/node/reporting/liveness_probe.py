@@ -17,8 +17,8 @@ from typing import Any
 from zpala.errors import NetworkError
 from zpala.transport.sockets import listening_socket
 
-# A learner counts as hanging after this time without a sign of life, or after PATIENCE times its
-# longest silence so far, or after a simulator's limit for starting, whichever is longest.
+# The learner counts as hung after the longest of these times without a heartbeat: HANGS_S, PATIENCE times its longest
+# gap between heartbeats so far, and the environment's start timeout.
 HANGS_S = 300.0
 PATIENCE = 10.0
 REQUEST_S = 5.0  # timeout of a connection that sends nothing
@@ -28,13 +28,13 @@ CONNECTIONS_MAX = 32  # limit of open connections; each takes a thread and a fil
 class LivenessProbe:
     """Serves the node's health over HTTP, unless ``port`` is None.
 
-    The learner calls ``working`` and ``finished``. It may spend ``start_limit_s``
-    without a sign of life while a simulator starts. ``address`` is the one on which the node
-    listens for peers, so that the same machines can connect to both ports.
+    The learner calls ``working`` and ``finished``. It may go without a heartbeat for ``start_limit_s`` while an
+    environment starts. ``address`` is the one on which the node listens for peers, so that the same machines can
+    connect to both ports.
     """
 
     def __init__(self, port: int | None, address: str, start_limit_s: float = 0.0) -> None:
-        self._working_at: float | None = None  # the time of the last sign of life
+        self._working_at: float | None = None  # the time of the last heartbeat
         self._limit_s = max(HANGS_S, start_limit_s)
         if port is None:
             return
@@ -48,13 +48,13 @@ class LivenessProbe:
         threading.Thread(target=server.serve_forever, name="probe", daemon=True).start()
 
     def working(self) -> None:
-        """Records a sign of life: the learner has made progress, or waits for its simulators."""
+        """Records a heartbeat: the learner has made progress, or is waiting for its environments."""
         now = time.monotonic()
         self._limit_s = max(self._limit_s, PATIENCE * (now - (self._working_at or now)))
         self._working_at = now
 
     def finished(self) -> None:
-        """Expects no more signs of life, because the last evaluation may take any time."""
+        """Disables the heartbeat timeout, because the last evaluation may take any time."""
         self._limit_s = math.inf
 
     def answer(self, path: str) -> tuple[HTTPStatus, str]:

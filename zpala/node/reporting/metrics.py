@@ -38,7 +38,7 @@ class _EpisodeSummary(NamedTuple):
     crashed: bool
 
     def merit(self, measure: ScoreMetric) -> float | None:
-        """Returns the value of ``measure``, negated if lower is better, if the episode has one."""
+        """Returns the episode's value of ``measure``, negated if lower is better, or None if it has none."""
         value = self.return_ if measure.name == RETURN else self.metrics.get(measure.name)
         return None if value is None else measure.merit(value)
 
@@ -57,7 +57,7 @@ class Totals(NamedTuple):
 
 
 class _Stopwatch:
-    """Sums the time of ``with`` blocks. A generator would slow fast environments down."""
+    """Sums the time of ``with`` blocks. It is a class, because ``contextmanager`` would slow fast environments down."""
 
     def __init__(self) -> None:
         self.total_s = 0.0
@@ -80,7 +80,7 @@ class _Stopwatch:
 class MetricsAggregator:
     """Collects a node's training metrics, and summarises them in one row per interval.
 
-    All times ``now`` are monotonic seconds. ``targets`` has the measures that can end the run.
+    All times ``now`` are monotonic seconds. ``targets`` has the score metrics that can end the run.
     """
 
     def __init__(
@@ -93,14 +93,14 @@ class MetricsAggregator:
         self._last_env_steps = self._last_updates = 0
         self._sps = 0.0
         self._grown_at = now  # the time of the last row that had more env_steps than the one before
-        self._growth = 0  # the env_steps that this row has added
+        self._growth = 0  # the env_steps that the row at ``_grown_at`` added
         self._row_requested = False
         self._last_cpu_s = time.process_time()
         self._episodes: deque[_EpisodeSummary] = deque(maxlen=EPISODES)
-        # The last episodes in the order of their beginning, which decide whether a target is met.
+        # The last episodes in the order of their start times. This unbiased sample decides whether a target is met.
         self._fair_episodes: deque[_EpisodeSummary] = deque(maxlen=EPISODES)
         self._targets = targets
-        # The lowest merit of any episode so far, by the string of a target's measure.
+        # The worst score (``ScoreMetric.merit``) of any episode so far, by the string of each target's metric.
         self._worst: dict[str, float] = {}
         self._filter = MetricFilter(measure.name for measure in targets if measure.name != RETURN)
         self._warned = False
@@ -149,10 +149,10 @@ class MetricsAggregator:
         self._worst.clear()
 
     def skip(self, env_steps: int) -> None:
-        """Forgets the episodes if the run has gone on without this node for more ``env_steps`` than they have.
+        """Forgets the recent episodes if this node has missed more ``env_steps`` of the run than their total length.
 
-        After a restart of all nodes, most copy a slightly newer model. Short jobs could never reach a target if
-        that emptied their windows.
+        After a restart of all nodes, most load a peer's slightly newer model. Short jobs could never reach a target if
+        each such load emptied their window of episodes.
         """
         if abs(env_steps) > sum(episode.length for episode in self._episodes):
             self.forget_episodes()
@@ -160,7 +160,7 @@ class MetricsAggregator:
     def episodes(self, ended: Iterable[Episode], in_order: Iterable[Episode]) -> None:
         """Records episodes twice: when they have ``ended``, and when ``EpisodeOrder`` returns them.
 
-        The first are for this node's metrics. The others are for the targets and ``self.ended``.
+        The ``ended`` episodes feed this node's metrics. Those ``in_order`` feed the targets and ``self.ended``.
         """
         for episode in ended:
             self._episodes.append(self._summary_of(episode))
@@ -205,7 +205,7 @@ class MetricsAggregator:
         return EpisodeMeans(mean_return, len(episodes), tuple(metrics), crashes)
 
     def check_targets(self) -> None:
-        """Warns once if the run should end at a target value of a metric that episodes lack."""
+        """Warns once if a target names a metric that no recent episode has reported."""
         known = metric_means(episode.metrics for episode in self._episodes)
         missing = [measure.name for measure in self._targets if measure.name not in (RETURN, *known)]
         if missing and not self._warned:
@@ -262,7 +262,8 @@ class MetricsAggregator:
     def row(self, now: float, open_env_steps: int = 0) -> Row:
         """Returns the metrics since the last call, by TensorBoard tag, and starts a new interval.
 
-        The row also counts the ``open_env_steps``. They are an estimate, so a row never gets fewer than the last one.
+        The row also counts ``open_env_steps``, which no update has used yet. That number is an estimate, so the row's
+        env_steps are clamped to never decrease.
         """
         elapsed_s = max(now - self._last_row_at, 1e-9)
         updates = self.progress.updates
@@ -309,9 +310,9 @@ class MetricsAggregator:
         return row
 
     def _measure_speed(self, now: float, env_steps: int) -> None:
-        """Updates the steps per second, also if a step takes longer than the interval of rows.
+        """Updates the env_steps per second, even if one step takes longer than the interval between rows.
 
-        Without new steps, the speed stays until they are overdue, and then falls.
+        Without new env_steps, the speed stays constant until the next ones are overdue, and then decays.
         """
         span_s = max(now - self._grown_at, 1e-9)
         if env_steps == self._last_env_steps:
@@ -327,7 +328,7 @@ def _mean(values: Sequence[float]) -> float:
 
 
 def _rounded_speed(per_second: float) -> float:
-    """Rounds to one decimal, or to three digits for a slow simulator."""
+    """Rounds to one decimal, or to three significant digits for a slow environment."""
     return round(per_second, 1) if per_second >= 10 else float(f"{per_second:.3g}")
 
 

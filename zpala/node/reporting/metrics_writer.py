@@ -20,7 +20,7 @@ from zpala.system.logging_guard import restore_loggers
 
 @dataclass(kw_only=True)
 class MetricsWriter:
-    """Writes the rows of the node ``name``, which began as one of ``hosts``."""
+    """Writes the rows of metrics of the node ``name``. ``hosts`` is the number of nodes when it started."""
 
     name: str
     hosts: int
@@ -82,7 +82,7 @@ class MetricsWriter:
         self.console.row(row)
 
     def _follow_simulators(self) -> None:
-        """Tells the episode budget of the simulators and their steps."""
+        """Updates the episode budget with the number of environment instances and their steps so far."""
         progress = self.report.progress
         possible_agents = self.log.format.spec.agents
         lengths = self.pool().positions[:, -1]

@@ -1,4 +1,4 @@
-"""Tells the user of a reward or a loss that is far larger than the usual ones, which can ruin a critic for good."""
+"""Warns of a reward or a loss that is far larger than usual, because it can ruin a critic permanently."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from numpy.typing import NDArray
 
 from zpala.rl.rollout import Rollout
 
-# The usual size is one that this share of a process's first numbers doesn't exceed. Zeros don't
-# count, because a sparse reward is no outlier.
+# The usual size is this quantile of the absolute values of a process's first rewards or losses. Zeros are left out,
+# because a sparse reward is not an outlier.
 USUAL_SHARE = 0.9
 FIRST_REWARDS = 300
 FIRST_LOSSES = 5
 REWARD_FACTOR = 1e4
-LOSS_FACTOR = 1e6  # Losses are squares, and they rise with the returns. So a usual one counts as at least 1.
+LOSS_FACTOR = 1e6  # Losses are squared errors, and grow with the returns. So the usual loss counts as at least 1.
 
 _log = logging.getLogger(__name__)
 
 
 class _Sizes:
-    """Keeps the usual size of a series of numbers, and the number that is furthest from 0."""
+    """Tracks the usual absolute value of a series of numbers, and the number that is furthest from 0."""
 
     def __init__(self, count: int) -> None:
         self.usual = np.inf
@@ -54,7 +54,7 @@ class OutlierDetector:
         self._has_told_of_loss = False
 
     def check(self, rollout: Rollout, statistics: Mapping[str, float], env_steps: int) -> None:
-        """Looks at the rewards and the ``statistics`` of the update after which the run has ``env_steps``."""
+        """Checks the rewards and losses of one update. ``env_steps`` is the run's count, for the warnings."""
         arrays = rollout.arrays()
         rewards = self._rewards
         # NormalizeReward would hide an extreme reward, and make all later ones tiny.

@@ -1,6 +1,6 @@
 """Builds the parts of a node from its settings: network, optimiser, algorithm and collector.
 
-It also lists the settings that must be equal on all nodes.
+It also computes the configuration fingerprint: the settings that must be equal on all nodes.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from zpala.version import exact_version
 # A node needs this much memory besides a replay buffer: for PyTorch, an image network and a
 # rollout.
 NODE_BYTES = 500_000_000
-# At most this many source files get their own field in the agreement, which must fit in a message.
+# At most this many source files get their own field in the configuration fingerprint, which must fit in a message.
 NAMED_SOURCES_MAX = 24
 
 _log = logging.getLogger(__name__)
@@ -67,8 +67,9 @@ def create_algorithm(
 ) -> Algorithm:
     """Builds a node's network, optimiser and algorithm on ``device``.
 
-    The initial parameters are equal on every node. ``rank`` changes only the algorithm's seed. With the function
-    ``interrupted``, which ends the wait for a compiler, the algorithm may get an executor that must be closed.
+    The initial parameters are equal on every node. ``rank`` changes only the algorithm's seed. If ``interrupted`` is
+    given, the algorithm may get a compiling executor, which the caller must close. That executor stops waiting for the
+    compiler once ``interrupted()`` is true.
     """
     settings = config.algorithm
     check_functions(settings)
@@ -82,8 +83,9 @@ def create_algorithm(
     replay = None
     if isinstance(settings, ReplaySettings) and not why_no_log_replay(config, spec):
         replay = LogReplayBuffer(settings.capacity, clips_rewards=settings.clip_rewards, pinned=device.type == "cuda")
-    # A subclass may learn differently. A GPU recomputes activations faster than it stores them. With uneven
-    # steps, some would come from older parameters.
+    # Only built-in one-step algorithms reuse the activations of acting, because a subclass may learn differently. A GPU
+    # recomputes activations faster than it stores them. With asynchronous collection, some would come from older
+    # parameters.
     is_one_step = settings.name in ALGORITHMS and ALGORITHMS[settings.name].CAPABILITIES.one_step
     reuses = is_one_step and device.type == "cpu" and not steps_unevenly(config)
     optimizer = build_optimizer(settings, flat)
@@ -108,7 +110,7 @@ def _build_graphs(config: Config, flat: FlatParameters) -> GraphExecutor | None:
 
 
 def describe_controller(config: Config) -> list[str]:
-    """Returns a line with the controller's part in the run, if it has a controller."""
+    """Returns a line that describes the controller's role in the run, if there is a controller."""
     if config.environment.controller is None:
         return []
     role = "the agent learns a correction to it"
@@ -160,7 +162,7 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
     settings = config.algorithm
     if not isinstance(settings, ReplaySettings):
         return
-    # The settings can't check this themselves, because the columns depend on the agents.
+    # The settings can't check this themselves, because the number of slots depends on the number of agents.
     slots = spec.num_slots(config.environment.num_envs)
     if settings.capacity < settings.num_steps * slots:
         raise ConfigError(
@@ -191,7 +193,7 @@ def build_updates(config: Config, algorithm: Algorithm, report: MetricsAggregato
 
 
 def build_collector(config: Config, updates: Updater, log: ExperienceLog, hosts: int = 1) -> Collector:
-    """Chooses how a node steps its environments, if it starts as one of ``hosts``."""
+    """Chooses the node's collector. ``hosts`` is the number of nodes at its start."""
     slots = log.format.spec.num_slots(config.environment.num_envs)
     if steps_unevenly(config):
         if updates.algorithm.CAPABILITIES.uneven_steps:
@@ -292,6 +294,6 @@ def config_fingerprint(
         "best_by": config.run.best_by,
         "seed": str(config.run.seed),
     }
-    if hosts.is_rendezvous:  # Each node knows of other nodes, as files become visible.
+    if hosts.is_rendezvous:  # Nodes may know different sets of peers, because files become visible with a delay.
         del fields["hosts"], fields["topology graph"]
     return {field: shortened(value) for field, value in fields.items()}

@@ -1,4 +1,4 @@
-"""Opens a node's log of experience with its way of learning, and reads the steps of earlier processes into it."""
+"""Opens a node's experience log with its strategy, and loads the transitions of earlier processes and runs."""
 
 from __future__ import annotations
 
@@ -48,12 +48,13 @@ from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.directory import check_run_format
 from zpala.system.user_code.files import original_path
 
-AUTO_BYTES = 250_000_000  # the limit of a log, unless a replay buffer needs more
-REPLAY_MARGIN = 1.35  # The disk may keep as little as three quarters of its limit.
-# Even with a smaller replay buffer, the store has room for several messages, and for the steps since a checkpoint.
+AUTO_BYTES = 250_000_000  # the default disk limit of a log, unless a replay buffer needs more
+REPLAY_MARGIN = 1.35  # A log's files may retain as little as three quarters of their disk limit.
+# Even with a smaller replay buffer, the store has room for several messages, and for the transitions since the last
+# checkpoint.
 STORE_BYTES_MIN = 16_000_000
-HELD_ROUNDS = 4  # The peers can always fetch the steps of this many rounds.
-SLOTS_PER_NODE = 64  # For that, each node is assumed to have as many columns, or as many as this one.
+HELD_ROUNDS = 4  # The store always retains the transitions of this many rounds, for peers to fetch.
+SLOTS_PER_NODE = 64  # To size the store, each node is assumed to have this many slots, or this node's if more.
 
 _log = logging.getLogger(__name__)
 
@@ -63,7 +64,7 @@ def new_log_id(rank: int) -> LogId:
 
 
 def log_replay_bytes(spec: EnvironmentSpec, capacity: int) -> int:
-    """Returns the memory of a full replay buffer that is a view of the log, together with its store."""
+    """Returns the bytes of a full replay buffer that is a view of the log, including the log's store."""
     step_bytes = StepFormat(spec, {}).dtype.itemsize
     return (
         max(capacity, STORE_BYTES_MIN // step_bytes) * (step_bytes + INDEX_BYTES)
@@ -83,9 +84,10 @@ def open_log(
     task: str = "",
     units: SpaceLayout = SpaceLayout(),  # noqa: B008 - it is frozen
 ) -> ExperienceLog:
-    """Returns the empty log of a node with ``slots``. ``config`` has the run's number of environments.
+    """Returns the empty experience log of a node with ``slots`` slots. ``config`` has the whole run's ``num_envs``.
 
-    The log writes into the directory ``node``, if the run keeps its steps. Its ``writer`` must then be closed.
+    If the run saves its transitions, the log writes into the directory ``node``. The caller must then close the log's
+    ``writer``.
     """
     step_format = StepFormat(spec, algorithm.per_step())
     step_bytes = step_format.dtype.itemsize
@@ -110,14 +112,14 @@ def open_log(
     shortest = algorithm.shortest_rollout() or 0
     round_steps = max(config.algorithm.num_steps * run_slots, shortest * hosts * max(slots, SLOTS_PER_NODE))
     held_steps = max(held_steps, HELD_ROUNDS * round_steps)
-    # The steps that PPO reuses must not depend on the nodes that this one has known at its start.
+    # Which transitions PPO reuses must not depend on how many nodes this node knew at its start.
     usable_steps = held_steps if isinstance(algorithm, OffPolicy) else max(held_steps, AUTO_BYTES // step_bytes)
     round_settings = RoundSettings(
         num_steps=config.algorithm.num_steps,
         slots=run_slots,
         shortest=shortest,
         stores_frames=replay is None,
-        # An algorithm's own update may change the steps before the buffer gets them.
+        # An algorithm's own ``update`` may change the transitions before the buffer gets them.
         keeps_skipped=replay is None and type(algorithm).update is OffPolicy.update,
         size_max=usable_steps // HELD_ROUNDS,
         wait_s=config.gossip.exchange_timeout_s,
@@ -138,7 +140,7 @@ def _build_strategy(
     slots: int,
     hosts: int,
 ) -> Strategy:
-    """Creates the way to learn together, and logs the choice."""
+    """Creates the strategy, and logs the choice."""
     choice = choose_strategy(config, spec, algorithm)
     if choice.is_fallback and hosts > 1:
         _log.warning("learning from %s, so the run needs more env_steps: %s", choice.strategy.NAME, choice.reason)
@@ -156,7 +158,7 @@ def _build_strategy(
 
 
 def read_earlier_runs(config: Config, environment: StorageFormat, task: str) -> deque[ImportedSteps]:
-    """Returns the newest steps of ``run.steps_from`` that fit, or raises the errors of ``read_runs``."""
+    """Returns the newest transitions of ``run.steps_from`` that fit in the replay buffer. Raises as ``read_runs``."""
     kept: deque[ImportedSteps] = deque()
     if not config.run.steps_from:
         return kept
@@ -192,7 +194,7 @@ def describe_earlier_runs(imported: Iterable[ImportedSteps]) -> list[str]:
 
 
 def import_earlier_runs(log: ExperienceLog, imported: deque[ImportedSteps]) -> None:
-    """Moves the ``imported`` steps into the node's directory, so that the run no longer needs the earlier ones."""
+    """Writes the ``imported`` transitions into the node's directory, so that the run no longer needs their sources."""
     for line in describe_earlier_runs(imported):
         _log.info("%s", line)
     while imported and log.writer is not None:
@@ -205,15 +207,16 @@ def import_earlier_runs(log: ExperienceLog, imported: deque[ImportedSteps]) -> N
 
 
 def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str) -> None:
-    """Fills the store with the newest steps in the run directory that the ``node`` can learn from.
+    """Fills the store with the newest transitions in the run directory that ``node`` can learn from.
 
-    All nodes together may have written much more than fits. So a first reading only notes the age of each piece.
+    All nodes together may have written much more than fits. So a first pass records only the model version of each
+    chunk, and a second pass reads the newest chunks.
     """
     if log.writer is None and log.replay is not None and log.strategy.progress.learned:
         _log.warning("the replay buffer has only the transitions of live peers, because run.experience_mb is 0")
     if log.writer is None or log.store is None:
         return
-    places: list[tuple[int, int, LogFilePart]] = []  # the version, the number of steps and the place of each piece
+    places: list[tuple[int, int, LogFilePart]] = []  # the version, number of steps and location of each chunk
     versions: dict[LogId, int] = {}
     lengths: Counter[LogId] = Counter()
     left_out: Counter[str] = Counter()
@@ -233,7 +236,8 @@ def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str
         _log.warning("this node doesn't learn from %s earlier env_steps: %s", f"{count:,}", reason)
 
     later_steps = sum(count for _, count, _ in places)
-    # Peers bring the logs of other machines. If all filled their stores, old steps would displace the newest.
+    # Peers replicate the logs of other machines. If every node filled its store from its own disk, their old
+    # transitions would displace the newest.
     oldest_version = max(versions.values(), default=0) - log.store.capacity if log.strategy.SHARES_STEPS else IMPORTED
     for version, count, place in sorted(places, key=lambda place: place[0]):
         later_steps -= count
@@ -242,7 +246,7 @@ def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str
 
 
 def _read_again(place: LogFilePart, store: StepStore) -> None:
-    with suppress(RunDirectoryError):  # Its node may have removed or replaced the file.
+    with suppress(RunDirectoryError):  # The file's node may have removed or replaced it.
         for part in islice(read_file(place.path, CHUNK_BYTES, start=place), 1):
             if part.header == place.header:
                 store.add(part.chunk)
@@ -261,13 +265,13 @@ def _why_left_out(header: LogFileHeader, log: ExperienceLog, config: Config, tas
 
 
 def restore_steps(log: ExperienceLog, algorithm: Algorithm) -> None:
-    """Lets the node learn from the steps in the store, once the model's marks are final."""
+    """Passes the stored transitions to the strategy and replay buffer. Call it once the consumer offsets are final."""
 
     def observe(steps: Steps) -> None:
         observations = torch.from_numpy(steps["observations"].copy()).to(algorithm.device)
         algorithm.network.inputs.observe(observations, observations.new_ones(len(steps), dtype=torch.bool))
 
-    # No update has the steps of earlier runs, so a new model's statistics get their observations here.
+    # Imported transitions are in no rollout, so a new model's normaliser gets their observations here.
     if count := log.receive(on_imported=None if log.strategy.progress.learned else observe):
         new = log.new_steps
         _log.info("the log of experience has %s earlier env_steps, of which %s are new", f"{count:,}", f"{new:,}")

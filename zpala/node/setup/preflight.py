@@ -1,4 +1,4 @@
-"""Tries a node's environment before the run."""
+"""Runs the preflight check of a node's environment."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zpala.runs.directory import ResumeMode
 from zpala.system.tuning import share_of_cores
 from zpala.system.user_code.imports import load
 
-# A launcher stores its trial here, so that the node in this process needn't repeat it.
+# A launcher stores its preflight result here, so that the node in this process needn't repeat the check.
 inherited_trials: list[PreflightResult] = []
 
 
@@ -39,13 +39,13 @@ def check_environment(
     keep: bool = False,
     peers_have_stepped: Callable[[], bool] = lambda: False,
 ) -> PreflightResult:
-    """Tries the environment, and returns its spaces and the number of workers.
+    """Runs the preflight check of the environment, and returns its spaces and the number of workers.
 
-    A run that resumes keeps its number of workers, and waits for a simulator that doesn't start.
-    ``num_envs`` is the number on the node's line of hosts.txt. With ``keep``, this process will
-    train, and continues with the trial's simulator.
+    A run that resumes keeps its number of workers, and waits for an environment that fails to start. ``num_envs`` is
+    the number on the node's line of hosts.txt. With ``keep``, this process will train, and reuses the environment
+    instance of the check.
     """
-    for name in config.environment.controller_names:  # The run's record finds its imports only after this.
+    for name in config.environment.controller_names:  # The manifest sees a controller's imports only once it is loaded.
         try:
             load(name)
         except ConfigError as error:
@@ -72,7 +72,7 @@ def check_environment(
         settings,
         BLOCK * rank,
         deterministic=config.run.deterministic,
-        keep=keep and not config.run.eval_args,  # There may be no licence for a second one.
+        keep=keep and not config.run.eval_args,  # There may be no licence for a second instance.
         nodes=nodes_here,
         has_worked=has_worked,
     )

@@ -57,26 +57,26 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class InitialPeers:
-    """The nodes of a run when this one starts, and the place where they are listed."""
+    """The nodes of a run when this node starts, and the source of that list."""
 
     hosts: HostList
-    text: str  # the content of hosts.txt, or "" if the nodes meet in the run directory
+    text: str  # the content of hosts.txt, or "" with a rendezvous
     source: Path  # the name of the list, for messages
-    file: Path | None = None  # It is read again during the run.
-    rendezvous_client: ThreadedRendezvousClient | None = None  # In a meeting, it has the node's rank and port.
+    file: Path | None = None  # the hosts file, which is read again during the run
+    rendezvous_client: ThreadedRendezvousClient | None = None  # With a rendezvous, it owns the node's rank and port.
 
 
 class Setup:
-    """Reserves a node's port, tries its environment, builds its network, and finds its run.
+    """Reserves a node's port, runs the preflight check, builds the network, and finds the run.
 
-    Closing ``stack`` releases the port and the trial's simulator.
+    Closing ``stack`` releases the port and the environment instance of the preflight check.
     """
 
     def __init__(
         self, config: Config, peers: InitialPeers, resume: ResumeMode, shutdown: ShutdownHandler, stack: ExitStack
     ) -> None:
         nodes = len(peers.hosts)
-        if config.run.deterministic and nodes > 1:  # Their timing always varies.
+        if config.run.deterministic and nodes > 1:  # The timing between nodes always varies.
             raise ConfigError(
                 f"run.deterministic: true works only with one node, not with {nodes}. Start one node, or use false."
             )
@@ -95,7 +95,7 @@ class Setup:
         nodes_here = 1 if has_own_allocation else max(1, len(local_ranks))
         cores = share_of_cores(nodes_here)
 
-        # Try the environment, and decide the numbers of workers and environments.
+        # Run the preflight check, and decide the numbers of workers and environments.
         self.preflight = self._try_environment(resume, nodes_here)
         stack.callback(self.preflight.close)
         self.spec = self.preflight.spec
@@ -137,7 +137,7 @@ class Setup:
         self.imported = read_earlier_runs(config, self.preflight.format, manifest.task) if is_new else deque()
         self.earlier = find_checkpoint(self.run, self.host.name, self.resume)
         if not self.preflight.workers:
-            stop_fork_server()  # Only the trial has needed it.
+            stop_fork_server()  # Only the preflight check needed the fork server.
 
     def interrupted(self) -> bool:
         """Returns whether the node has to stop, because of a signal or its memory limit."""
@@ -194,8 +194,8 @@ class Setup:
 
     def _try_environment(self, resume: ResumeMode, nodes_here: int) -> PreflightResult:
         config = self.requested
-        # This imports the environment's module even after a launcher's trial, because some modules
-        # expect the main thread.
+        # This imports the environment's module even after a launcher's preflight check, because some modules must be
+        # imported in the main thread.
         with waiting_for(f"the import of {config.environment.label}"):
             resolve(config.environment.id)
         if inherited_trials:
@@ -219,7 +219,7 @@ class Setup:
         return cores if self.spec.images and idle_threads_sleep else 1
 
     def _decide_resume(self, resume: ResumeMode) -> ResumeMode:
-        """Replaces ``UNFINISHED`` by what it means in the run that was chosen."""
+        """Resolves ``UNFINISHED`` to ``AUTO`` if this node has a directory in the chosen run, and else to ``NEVER``."""
         if resume is not ResumeMode.UNFINISHED:
             return resume
         if not node_path(self.run, self.host.name).exists():
@@ -229,7 +229,7 @@ class Setup:
         return ResumeMode.AUTO
 
     def _log_allocation(self, cores: int) -> None:
-        """Logs what a Slurm job has given the node, and warns in one line of what is too little."""
+        """Logs the resources of the node's Slurm job, and warns in one line about those that are insufficient."""
         settings = self.config.environment
         workers = self.preflight.workers
         needed_mb = (NODE_BYTES + workers * WORKER_BYTES) // 2**20

@@ -1,8 +1,8 @@
-"""A node's part in the meeting in the run directory: it announces itself, and finds its peers.
+"""Registers a node in the rendezvous in the run directory, and discovers its peers there.
 
-A thread lists the folder every ``POLL_S`` seconds, and gives the connection the addresses and keys
-of new processes. While the node has no peer, the thread also watches the others' signs of life, by
-its own clock. ``zpala.runs.rendezvous`` describes the files.
+A thread lists the folder every ``POLL_S`` seconds, and gives the connection the addresses and keys of new processes.
+While the node has no peer, the thread also monitors the heartbeats of the other nodes, by its local clock.
+``zpala.runs.rendezvous`` describes the files.
 """
 
 from __future__ import annotations
@@ -49,25 +49,25 @@ _log = logging.getLogger(__name__)
 
 
 class RunIsFinished(Exception):
-    """The run has reached its budget or target before this node came."""
+    """The run had reached its budget or target before this node started."""
 
 
 @dataclass(slots=True)
 class _Peer:
-    """The newest entry of another node, with times of this node's clock."""
+    """The newest rendezvous entry of another node. All times are from this node's clock."""
 
     entry: RendezvousEntry
     changed_at: float  # when the entry was first read, or last found changed
-    has_changed: bool = False  # If it has, its process is known to have lived.
-    is_silent: bool = False  # whether it was last found unchanged for longer than the patience
-    missed_since: float | None = None  # since when this node should have been connected to it
+    has_changed: bool = False  # A changed entry proves that its process was alive.
+    is_silent: bool = False  # whether the entry was unchanged for longer than ``patience_s`` at the last read
+    missed_since: float | None = None  # the time since which this node should have been connected to the peer
 
 
 class PeerTable:
-    """Judges the other nodes by their entries. It has no I/O, and gets the time as an argument.
+    """A failure detector that works on the other nodes' entries. It has no I/O, and gets the time as an argument.
 
-    ``size`` is the number of nodes that a launcher has submitted. A node counts as dead after
-    ``patience_s`` without a sign of life, and as unreachable after that time with signs of life.
+    ``size`` is the number of nodes that a launcher has submitted. A node counts as dead after ``patience_s`` without a
+    heartbeat. It counts as unreachable if its heartbeats continue for that long without a connection to it.
     """
 
     def __init__(self, size: int, patience_s: float) -> None:
@@ -91,7 +91,7 @@ class PeerTable:
             peer.missed_since = now
 
     def hosts(self, own: RendezvousEntry) -> HostList:
-        """Returns all nodes, as the protocol of the process ``own`` needs them."""
+        """Returns the list of all nodes for the gossip protocol of the process ``own``."""
         self._size = max(self._size, 1 + max([own.rank, *self.peers]))
         present = [peer for peer in self.peers.values() if _is_present(peer)]
         return HostList(
@@ -104,7 +104,7 @@ class PeerTable:
         return [peer.entry for peer in self.peers.values() if _is_present(peer)]
 
     def unreachable(self) -> list[RendezvousEntry]:
-        """Returns the nodes that keep giving signs of life, and that this node should have met."""
+        """Returns the nodes that keep sending heartbeats, but that this node has failed to connect to."""
         return [
             peer.entry
             for peer in self.peers.values()
@@ -117,16 +117,16 @@ def _is_present(peer: _Peer) -> bool:
 
 
 def _goes_first(one: RendezvousEntry, other: RendezvousEntry) -> bool:
-    """Returns whether ``one`` is the node that goes on if the two can't connect."""
+    """Returns whether ``one`` has priority over ``other``: if the two can't connect, ``one`` continues."""
     return (not one.has_met, one.arrival, one.rank) < (not other.has_met, other.arrival, other.rank)
 
 
 class RendezvousClient:
     """Makes one process's decisions in the rendezvous: its rank, its peers, and when it has to end.
 
-    It has no thread or socket, gets the time from ``clock``, and reaches the folder only through
-    ``rendezvous``, so ``tests/sim/rendezvous.py`` can simulate it. Call ``register`` first, and then
-    ``poll`` every ``POLL_S`` seconds. It raises ``RunIsFinished`` if there is nothing left to do.
+    It has no thread or socket, gets the time from ``clock``, and reaches the folder only through ``rendezvous``, so
+    ``tests/sim/rendezvous.py`` can simulate it. Call ``register`` first, and then ``poll`` every ``POLL_S`` seconds.
+    The constructor raises ``RunIsFinished`` if the run has already finished.
     """
 
     def __init__(self, rendezvous: Rendezvous, facts: RunFacts, config: Config, clock: Callable[[], float]) -> None:
@@ -150,10 +150,10 @@ class RendezvousClient:
             raise RunIsFinished
 
     def register(self, entry: RendezvousEntry, name: str | None, first_rank: int) -> RendezvousEntry:
-        """Announces this process as the node ``name``, or else as a free node, and returns its numbered ``entry``."""
+        """Registers this process as the node ``name``, or else under a free rank. Returns ``entry`` with the rank."""
         listing = self._rendezvous.listing()
         for rank, start in self._candidates(entry, name, first_rank, listing):
-            self._grow_topology(rank + 1)  # A node that has no place in the graph must leave no entry.
+            self._grow_topology(rank + 1)  # A node that doesn't fit in the topology must leave no entry.
             numbers = {"rank": rank, "start": start, "arrival": sum(listing.starts.values())}
             self._entry = entry.model_copy(update=numbers)
             if self._rendezvous.create(self._entry):
@@ -163,13 +163,16 @@ class RendezvousClient:
     def hosts(self) -> HostList:
         """Reads all entries, and returns the nodes."""
         with self._lock:
-            with suppress(OSError):  # The thread reports it.
+            with suppress(OSError):  # The polling thread reports the error.
                 self._read_entries(self._rendezvous.listing(), everything=True)
             self._hosts = self._table.hosts(self._entry)
             return self._hosts
 
     def topology(self, hosts: HostList) -> Topology:
-        """Returns the graph for ``hosts``. If the file no longer loads, new nodes still connect by themselves."""
+        """Returns the topology for ``hosts``, or the previous one if the topology file no longer loads.
+
+        In that case, new nodes still open their own connections.
+        """
         try:
             self._grow_topology(len(hosts))
         except ConfigError as error:
@@ -181,7 +184,7 @@ class RendezvousClient:
             self._topology = load_topology(self._topology.name, size, or_more=True)
 
     def local_ranks(self) -> list[int]:
-        """Returns the ranks of the nodes that share this one's machine and job, with its own."""
+        """Returns the ranks of the nodes on this machine and in this Slurm job, including this node's."""
         own = self._entry
         with self._lock:
             entries = self._table.present()
@@ -195,20 +198,23 @@ class RendezvousClient:
             return any(peer.entry.cluster_env_steps for peer in self._table.peers.values())
 
     def is_checkpoint_due(self) -> bool:
-        """Reads all entries, and returns whether nodes with steps are just ending, while none trains on."""
+        """Reads all entries, and returns whether all live nodes with env_steps are shutting down, and there are any.
+
+        Such nodes are about to write their final checkpoints.
+        """
         self.hosts()
         with self._lock:
             stepped = [entry for entry in self._table.present() if entry.cluster_env_steps]
         return bool(stepped) and not any(entry.answers for entry in stepped)
 
     def connect(self, proxy: Proxy | None) -> None:
-        """Keeps ``proxy`` up to date from now on. None says that the node no longer answers."""
-        with self._lock, suppress(OSError):  # The thread tries again.
+        """Sends changes of the host list to ``proxy`` from now on. None announces that the node no longer answers."""
+        with self._lock, suppress(OSError):  # The polling thread retries.
             self._proxy = proxy
             self._update(answers=proxy is not None)
 
     def ignore_finish(self) -> None:
-        """Lets the node end by itself, because it knows that the run is over."""
+        """Stops the client from interrupting the node, which is already shutting down because the run is over."""
         self._is_ending = True
 
     def finish(self) -> None:
@@ -222,7 +228,7 @@ class RendezvousClient:
         """Records the end of this process. Only the first call has an effect."""
         if not self._closed.is_set():
             self._closed.set()
-            with self._lock, suppress(OSError):  # The others notice the silence.
+            with self._lock, suppress(OSError):  # The other nodes notice the missing heartbeats.
                 self._update(answers=False, exit_code=int(exit_code))
 
     def exit_now(self, exit_code: int, reason: str) -> NoReturn:
@@ -233,7 +239,7 @@ class RendezvousClient:
     def _candidates(
         self, entry: RendezvousEntry, name: str | None, first_rank: int, listing: FolderListing
     ) -> Iterator[tuple[int, int]]:
-        """Yields the ranks and starts to try. A named process replaces the node's earlier one."""
+        """Yields the pairs of rank and start number to try. A named process replaces that node's earlier process."""
         if name is not None:
             if (rank := rank_of(name)) is None:
                 raise ConfigError(f"--name {name}: the nodes of this run are n0, n1 and so on.")
@@ -245,7 +251,7 @@ class RendezvousClient:
                 yield rank, start + 1
 
     def poll(self, *, beats: bool) -> None:
-        """Acts on the folder's news. With ``beats``, it also gives a sign of life."""
+        """Reacts to changes in the rendezvous folder. With ``beats``, it also writes a heartbeat."""
         own = self._entry
         listing = self._rendezvous.listing()
         if listing.starts.get(own.rank, 0) > own.start:
@@ -260,7 +266,7 @@ class RendezvousClient:
             self._hosts = hosts
             self._proxy.change_hosts(hosts, self.topology(hosts))
         knows_of_finish = cached is not None and bool(cached.status.reported_state.finish_reason)
-        if listing.must_stop(own):  # After 75, a batch script would requeue its job.
+        if listing.must_stop(own):  # Exit status 75 would make a batch script requeue its job.
             self._is_ending = False
             self._end_once(ExitCode.INTERRUPTED, "zpala stop ends this node")
         elif listing.is_finished(self._goal) and not knows_of_finish:
@@ -303,10 +309,10 @@ class RendezvousClient:
 
 
 class ThreadedRendezvousClient(RendezvousClient):
-    """Takes a rank, a free port and a new key in the run directory ``run``, until ``close``.
+    """Takes a rank, a free port and a new key in the rendezvous of ``run``, and polls in a thread until ``close``.
 
-    It raises ``RunIsFinished`` if there is nothing left to do, and ``SecurityError`` if another
-    user could write the folder.
+    The constructor raises ``RunIsFinished`` if the run has already finished, and ``SecurityError`` if another user
+    could write to the folder.
     """
 
     def __init__(self, run: Path, config: Config, environ: Mapping[str, str]) -> None:
@@ -335,7 +341,10 @@ class ThreadedRendezvousClient(RendezvousClient):
         threading.Thread(target=self._heartbeat_loop, name="rendezvous", daemon=True).start()
 
     def await_checkpoints(self, check: Callable[[], None]) -> None:
-        """Waits for nodes that are just ending, if none trains on. ``check`` may end the wait."""
+        """Waits for the checkpoints of nodes that are shutting down, unless a node still trains.
+
+        ``check`` may raise to end the wait.
+        """
         deadline = time.monotonic() + self.patience_s
         while time.monotonic() < deadline and self.is_checkpoint_due():
             check()
@@ -359,7 +368,7 @@ class ThreadedRendezvousClient(RendezvousClient):
 
 
 def _has_ended(earlier: RendezvousEntry | None, own: RendezvousEntry) -> bool:
-    """Returns whether a process has ended, or belongs to an earlier start of this one's job."""
+    """Returns whether the process ``earlier`` has exited, or ran in the Slurm job of ``own`` before a requeue."""
     if earlier is None:
         return False
     return earlier.exit_code is not None or (earlier.job == own.job and earlier.restarts < own.restarts)

@@ -4,8 +4,8 @@ A command continues the last run with the same settings, code and nodes, unless 
 finished or is still running. Otherwise it starts a new run; only ``--resume`` with the directory
 continues a run that has finished or has other settings.
 
-``zpala launch`` with ``--peers`` or ``--slurm`` also returns to a run that is still running, or
-whose end no launcher has seen.
+``zpala launch`` with ``--peers`` or ``--slurm`` also reattaches to a run that is still running, or whose end no
+launcher has seen.
 
 Runs without ``--run-dir`` are numbered:
 ``runs/<environment>__<preset>__s<seed>__<origin>__<number>``. The origin is the first node of
@@ -59,7 +59,7 @@ class Invocation:
     manifest: Manifest
     hosts_text: str
     node: str | None  # None stands for ``zpala launch``, which runs all nodes.
-    is_seed: bool = False  # One of several seeds takes a finished run, too.
+    is_seed: bool = False  # In a launch with several seeds, a finished run is reused, too.
     facts: RunFacts = field(default_factory=RunFacts)  # A new run gets them as its launch.json.
 
     @property
@@ -85,7 +85,7 @@ class Invocation:
 
     def own_directories(self, run: Path) -> list[Path]:
         """Returns the existing directories in ``run`` of the nodes that this command runs."""
-        # The files of remote nodes may not have arrived yet, so the launcher's record counts.
+        # The files of remote nodes may not have arrived yet, so the launcher's manifest is used.
         if self.is_remote and (run / "records").is_dir():
             return [run]
         if self.node is None:
@@ -161,8 +161,8 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
 def starts_anew(run: Path, node: str, resume: ResumeMode) -> bool:
     """Returns whether the user clearly wants ``node`` to start a new run in the directory ``run``.
 
-    That holds with ``NEVER``. With ``UNFINISHED``, it holds if the node has logged no metrics in
-    ``run``, but has a directory in another run. A node without any files may only have lost them.
+    This is true with ``NEVER``. With ``UNFINISHED``, it is true if the node has logged no metrics in ``run``, but has a
+    directory in another run. A node without any files may only have lost them.
     """
     if resume is not ResumeMode.UNFINISHED:
         return resume is ResumeMode.NEVER
@@ -175,9 +175,9 @@ def starts_anew(run: Path, node: str, resume: ResumeMode) -> bool:
 
 
 def earlier_manifest(config: Config, resume: ResumeMode) -> Manifest | None:
-    """Returns the record of a checkpointed run with this environment that a command may continue.
+    """Returns the manifest of a checkpointed run with this environment that a command may continue.
 
-    It serves before the environment's trial, without which ``choose_run`` can't compare the spaces.
+    It is for use before the preflight check, without which ``choose_run`` can't compare the spaces.
     """
     if resume is ResumeMode.NEVER:
         return None
@@ -187,7 +187,7 @@ def earlier_manifest(config: Config, resume: ResumeMode) -> Manifest | None:
         numbered = sorted(RUNS.glob(f"{_stem(config, '')}__*/"), reverse=True)
         runs = [run for run in numbered if not has_finished(run)]
     for node in (node for run in runs for node in _node_directories(run)):
-        with suppress(RunDirectoryError):  # The node that owns the record reports the error.
+        with suppress(RunDirectoryError):  # The node that owns the manifest reports the error.
             manifest = newest_manifest(node)
             if manifest and newest_state(node) and manifest.task == task_checksum(config):
                 return manifest
@@ -292,7 +292,7 @@ def _obstacle(command: Invocation, run: Path) -> str:
 
 
 def has_finished(run: Path) -> bool:
-    """Returns whether ``run`` has ended for good, for example by its budget or its target.
+    """Returns whether ``run`` has finished, for example by reaching its budget or its target.
 
     Only the checkpoints of the nodes that have seen the most env_steps count: a node that was
     killed before the end doesn't know of it.
@@ -318,7 +318,7 @@ def _may_be_running(node: Path) -> bool:
 
 
 def _differences(command: Invocation, node: Path) -> Differences | None:
-    """Returns the differences between ``command`` and the record in ``node``, if it is readable."""
+    """Returns the differences between ``command`` and the manifest in ``node``, or None if that is unreadable."""
     try:
         manifest = newest_manifest(node)
     except RunDirectoryError:

@@ -1,4 +1,4 @@
-"""Chooses how the nodes learn together, and whether they keep a log. These functions depend only on their arguments."""
+"""Pure functions that choose the strategy, and whether the nodes write an experience log."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 
-# A log has each observation twice. With larger ones, such as Atari's 28 kB, its default size would hold few steps.
+# A log stores each observation twice. With larger observations, such as Atari's 28 kB, a log of the default size would
+# have few transitions.
 LOGGED_OBSERVATION_BYTES = 16_000
 
 
 class StrategyChoice(NamedTuple):
-    """A way to learn together. It ``is_fallback`` if the algorithm would rather share its steps."""
+    """A strategy and the reason for it. ``is_fallback`` means that an obstacle prevents sharing transitions."""
 
     strategy: type[OwnRollouts | SharedBatch | SharedReplay]
     reason: str
@@ -28,7 +29,7 @@ class StrategyChoice(NamedTuple):
 
 
 def choose_strategy(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> StrategyChoice:
-    """Returns the same choice on all nodes, if ``environment.num_envs`` is the run's."""
+    """Chooses the strategy. All nodes choose the same one if ``config`` has the whole run's ``num_envs``."""
     name = config.algorithm.label
     if algorithm.shortest_rollout() is None:
         return StrategyChoice(OwnRollouts, f"{name} learns only from the steps of its current model")
@@ -52,7 +53,7 @@ def choose_strategy(config: Config, spec: EnvironmentSpec, algorithm: Algorithm)
 
 
 def steps_unevenly(config: Config) -> bool:
-    """Returns whether a node with these settings has simulators that needn't wait for each other."""
+    """Returns whether these settings allow asynchronous collection, in which no environment waits for another."""
     settings = config.environment
     return min(settings.worker_count, settings.num_envs) > 1 and not config.run.deterministic
 
@@ -66,12 +67,12 @@ def why_too_large(config: Config, spec: EnvironmentSpec) -> str:
 
 
 def why_no_log(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> str:
-    """Returns why a node doesn't write its steps to the disk, or "" if it does."""
+    """Returns why a node doesn't write its transitions to disk, or "" if it does."""
     if config.run.experience_mb == 0:
         return "run.experience_mb is 0"
     if reason := why_too_large(config, spec):
         return reason
-    # Fast simulators of an algorithm that never returns to its steps shall not wait for a log.
+    # Logging would slow down fast environments, and this algorithm never reuses its transitions.
     if algorithm.shortest_rollout() is None and config.environment.worker_count == 0:
         return f"{config.algorithm.label} writes one only if its simulators run in workers. Train with --workers 1"
     return ""

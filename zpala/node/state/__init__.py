@@ -1,1 +1,1 @@
-"""The training state, and the places from which a node loads it."""
+"""The training state, and the sources from which a node loads it."""

@@ -1,4 +1,4 @@
-"""The training state as peers see it: a vector that they average, and a state that a late node copies."""
+"""Exposes the training state to peers: the parameter vector for averaging, and the whole state for a state transfer."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from torch import Tensor
 from zpala.gossip.schema import Schema
 from zpala.node.state.training_state import SavedState, StateScope, TrainingState
 
-ENTRIES_BYTES_MAX = 4 * 2**20  # The marks of many logs are the largest entry.
+ENTRIES_BYTES_MAX = 4 * 2**20  # The largest entry is the consumer offsets of many logs.
 COUNTER_MAX = 2**62  # A counter that outgrows int64 can't be saved any more.
 
 _log = logging.getLogger(__name__)
 
 
 class NodeModel:
-    """Is the ``AveragedModel`` of ``averaging/model.py``. Its notes are a line of JSON, followed by safetensors."""
+    """Implements ``AveragedModel`` (``averaging/model.py``). The extra state is a line of JSON, then safetensors."""
 
     def __init__(self, state: TrainingState) -> None:
         algorithm = state.algorithm
@@ -65,7 +65,7 @@ class NodeModel:
             self._state.load(vectors)
 
     def _checked(self, attributes: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-        """Returns a peer's ``attributes``, or raises ValueError if one of them can't replace this node's counter."""
+        """Returns a peer's untrusted ``attributes``, or raises ValueError if a counter among them is out of range."""
         for name, own in self._state.algorithm.run_state.state().items():
             if name in attributes and own.dtype == torch.int64 and not own.shape:
                 value = attributes[name]

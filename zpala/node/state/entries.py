@@ -1,8 +1,8 @@
 """Lists every entry of the training state besides the algorithm's tensors.
 
-To make a further number survive a resume, add a line to ``training_state``. With ``StateScope.RUN``, it also reaches a
-node that joins late. It travels only when a node copies a state, never in averaging, so the values of running nodes may
-differ. An algorithm calls ``Algorithm.keep`` instead.
+To make another value survive a resume, add a line to ``training_state``. With ``StateScope.RUN``, the value also
+reaches a node that joins late. Entries are sent only in a state transfer, never in averaging, so running nodes may have
+different values. An algorithm calls ``Algorithm.keep`` instead.
 """
 
 from __future__ import annotations
@@ -53,9 +53,10 @@ def training_state(
 
 
 class RunState:
-    """Keeps what the protocol knows of the run: its id, the model's version, the counts and the callbacks' decision.
+    """Saves and loads the protocol's state: run id, model version, step counts and the environments' arguments.
 
-    A checkpoint's become the ``history`` from which the ``connection`` is made. Live peers spread them by themselves.
+    The values from a checkpoint become ``history``, from which ``connection`` is built. A state transfer needn't
+    include them, because live peers gossip them.
     """
 
     connection: Connection
@@ -79,7 +80,7 @@ class RunState:
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         resumed = None
-        if "nonce" in state:  # The weights of another run bring only a version.
+        if "nonce" in state:  # The weights of another run come with only a version.
             counts = tuple((rank, incarnation, steps) for rank, incarnation, steps in state["counts"])
             decision = self._callbacks.resume_decision(EnvArgsUpdate(*state["decision"]))
             run_id = bytes.fromhex(state["nonce"])
@@ -87,6 +88,6 @@ class RunState:
         self.history = PriorTraining(version=int(state["version"]), resumed=resumed)
 
     def rename(self, run_id: bytes) -> None:
-        """Continues the run that the nodes of a meeting have agreed on."""
+        """Switches to the run id that all nodes of the rendezvous share."""
         run_counts = self.history.resumed or RunCounts(run_id=run_id, rank=0, incarnation=0, counts=())
         self.history = replace(self.history, resumed=replace(run_counts, run_id=run_id))

@@ -1,8 +1,8 @@
-"""Gives and takes the state of a node's simulators and their wrappers.
+"""Saves and loads the state of a node's environment instances and their wrappers.
 
-As on one machine, every environment has its own ``NormalizeReward``. A new one returns up to a
-hundred times the rewards of one that has seen many episodes, and with a shared batch all nodes
-would learn from these. So the scale travels with the model that a joining node copies.
+As on one machine, every environment has its own ``NormalizeReward``. A new wrapper returns rewards up to a hundred
+times as large as one that has seen many episodes, and with a shared batch all nodes would learn from them. So the
+reward scale is part of the state transfer to a joining node.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _ATTRIBUTE = ".return_rms"
 
 
 class EnvironmentStates:
-    """Keeps loaded states until the ``pool`` starts. After that, it takes another node's only while it ``is_new``."""
+    """Buffers loaded states until ``pool`` starts. Later, it applies another node's state only while ``is_new``."""
 
     def __init__(self, *, is_new: bool) -> None:
         self.pool: Pool | None = None
@@ -38,7 +38,7 @@ class EnvironmentStates:
             self.pool.load_state(states[0])
 
     def reward_scale(self) -> list[float] | None:
-        """Returns the count, mean and variance by which the first simulator's rewards are scaled, if they are."""
+        """Returns the count, mean and variance that scale the first environment's rewards, or None without scaling."""
         if (name := self._name()) is None:
             return None
         entry = self.state()[0][name][0]
@@ -51,7 +51,7 @@ class EnvironmentStates:
                 self.load_state([{name: [{"count": count, "mean": mean, "var": variance}]}])
 
     def _name(self) -> str | None:
-        """Returns the key of the first statistics of returns whose mean is a single number."""
+        """Returns the key of the first running statistics of returns that have a scalar mean."""
         states = self.state()
         for name, entries in (states[0] if states else {}).items():
             if name.endswith(_ATTRIBUTE) and not getattr(decoded(entries[0]["mean"]), "shape", ()):

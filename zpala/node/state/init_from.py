@@ -30,7 +30,7 @@ from zpala.runs.trained_models import load_with_warnings, manifest_of, mean_para
 class InitialWeights:
     """The trained parameters of an earlier run.
 
-    ``parts`` has patterns for the names of the parameters to load. If it is empty, all are loaded.
+    In the methods, ``parts`` has patterns for the names of the parameters to load. If it is empty, all are loaded.
     """
 
     source: Path
@@ -43,8 +43,8 @@ class InitialWeights:
     def whole_state(self, now: Manifest, network: Network) -> Checkpoint:
         """Returns the checkpoint that a run with ``run.init_state`` continues. Raises ConfigError if it can't.
 
-        It gets a new run id, so that no node of the earlier run can hand back a newer model. All nodes
-        derive the same id, and it keeps the 4 bytes with the start time.
+        The checkpoint gets a new run id, so that no node of the earlier run can replace its model with a newer one. All
+        nodes derive the same id, which keeps the 4 bytes with the start time.
         """
         try:
             checkpoint = load_checkpoint(self.furthest, complete=True)
@@ -63,13 +63,13 @@ class InitialWeights:
         return replace(checkpoint, state={**checkpoint.state, "run": run})
 
     def compare(self, now: Manifest, parts: Sequence[str]) -> None:
-        """Warns of changed spaces, sources and versions. Without ``parts``, it refuses other keys of observations."""
+        """Warns of changed spaces, sources and versions. Without ``parts``, changed observation keys are an error."""
         if not parts:
             check_observation_parts(self.manifest, now, f"run.init_from: {self.source}")
         warn_of_changes(self.manifest, now, str(self.source))
 
     def chosen(self, network: Network, parts: Sequence[str]) -> SavedState:
-        """Returns the first state for ``network``, or raises ConfigError if a parameter doesn't fit."""
+        """Returns the initial state for ``network``, or raises ConfigError if a parameter doesn't fit."""
         new_shapes = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
         old_shapes = {name: array.shape for name, array in self.parameters.items()}
         names = sorted({*new_shapes, *old_shapes})
@@ -96,13 +96,16 @@ class InitialWeights:
                 f"run ({network.describe()}){details}. {advice}"
             )
         parameters = {name: torch.from_numpy(self.parameters[name]) for name in wanted}
-        # Nodes without these weights have version 0, so they take them from this one.
+        # Nodes without these weights have version 0, so they load the weights from this node.
         return SavedState(
             StateScope.RUN_FILES, parameters, entries={WRAPPERS: self.wrapper_states, "run": {"version": 1}}
         )
 
     def without_other_background(self, source: SavedState, network: Network, env_id: str) -> SavedState:
-        """Leaves out another Atari game's background, which would hide the new game for thousands of updates."""
+        """Drops the background image learned on another Atari game.
+
+        Subtracting that image would obscure the new game for thousands of updates.
+        """
         before = self.manifest.settings["environment.id"]
         background = network.inputs.normalizer
         can_adapt = isinstance(background, BackgroundSubtraction) and not background.fixed
@@ -118,7 +121,7 @@ def _shape(shape: Sequence[int] | None) -> str:
 
 
 def weights(run: Path) -> InitialWeights:
-    """Loads the parameters of ``run``, or the mean of its nodes'. Raises ConfigError."""
+    """Loads the parameters of ``run``, averaged over its nodes if it has several. Raises ConfigError."""
     if not run.exists() and not refers_to_best(run):
         raise ConfigError(
             f"run.init_from = {run}: there is no such run on this machine. Copy it, or start this "

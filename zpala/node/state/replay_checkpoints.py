@@ -1,8 +1,7 @@
-"""Decides which checkpoints get a replay buffer that is not in the log, and loads it when a node resumes.
+"""Saves and loads a replay buffer that the experience log doesn't back, and decides which checkpoints include it.
 
-The learner waits while the buffer is written. With ``keep_replay = "auto"``, that may take only a
-small share of the time. So a small buffer is in every checkpoint, and a large one in some, and in
-the last one.
+The learner blocks while the buffer is written. With ``keep_replay = "auto"``, writing may take only a small share of
+the time. So a small buffer is in every checkpoint, and a large buffer only in some and in the final one.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ class ReplayCheckpointer:
         self._warned_of_disk = False
 
     def to_save(self, now: float, *, final: bool) -> Tensors:
-        """Returns views of the buffer if a checkpoint at the time ``now`` gets it."""
+        """Returns views of the buffer's arrays if the checkpoint at the time ``now`` should include them."""
         state = {} if self._algorithm is None else self._algorithm.replay_state()
         size = sum(tensor.nbytes for tensor in state.values())
         is_due = final or now >= self._due_at
@@ -64,7 +63,7 @@ class ReplayCheckpointer:
             self._algorithm.load_replay_state(self._read(checkpoint, task))
 
     def _read(self, checkpoint: Path, task: str) -> Mapping[str, Tensor]:
-        """Returns the buffer, mapped into memory, or warns that there is none."""
+        """Returns the saved buffer, memory-mapped. If no usable buffer exists, it warns and returns an empty one."""
         source = checkpoint_with_replay(self._node / "checkpoints")
         if self._setting is False:
             return _start_empty("algorithm.keep_replay is false")

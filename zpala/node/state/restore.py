@@ -69,12 +69,12 @@ def check_resumable(checkpoint: Checkpoint, manifest: Manifest, network: Network
 
 
 def furthest_checkpoint(run: Path, own: Checkpoint | None) -> Checkpoint | None:
-    """Returns the intact checkpoint of ``run`` with the most env_steps, if it is beyond ``own``."""
+    """Returns the intact checkpoint of ``run`` with the most env_steps, if it has more than ``own``."""
     reached = -1 if own is None else own.state["cluster_env_steps"]
     env_steps = {path: cluster_env_steps_of(path) for path in all_checkpoints(run)}
     for path in sorted(env_steps, key=env_steps.__getitem__, reverse=True):
         if env_steps[path] > reached:
-            with suppress(RunDirectoryError):  # Its node may be writing or removing it.
+            with suppress(RunDirectoryError):  # The checkpoint's node may be writing or removing it.
                 return load_checkpoint(path, complete=True)
     return None
 
@@ -82,8 +82,9 @@ def furthest_checkpoint(run: Path, own: Checkpoint | None) -> Checkpoint | None:
 def restore(
     checkpoint: Checkpoint, scope: StateScope, state: TrainingState, config: Config, manifest: Manifest
 ) -> None:
-    """Loads this node's ``checkpoint``, or with ``StateScope.RUN_FILES`` another's, and logs the settings that have
-    changed.
+    """Loads ``checkpoint`` into ``state``, and logs the settings that have changed.
+
+    ``scope`` is ``NODE`` for this node's checkpoint, and ``RUN_FILES`` for that of another node or run.
 
     It raises ConfigError if the checkpoint belongs to another network or algorithm.
     """
@@ -123,9 +124,9 @@ def restore(
 def warn_of_jumps(config: Config, budget_before: int, cluster_env_steps: int) -> None:
     """Warns if a resumed run's schedules jump because ``run.total_env_steps`` has changed.
 
-    ``budget_before`` is the old value of that setting. The steps of all nodes so far,
-    ``cluster_env_steps``, are now another fraction of it. The old fraction is not kept, because a
-    finished run would then train on with its last learning rate, which is often 0.
+    ``budget_before`` is the old value of that setting. The env_steps of all nodes so far, ``cluster_env_steps``, are
+    now a different fraction of the budget. The old fraction is not kept, because a finished run would then continue
+    with its last learning rate, which is often 0.
     """
     budget = config.run.total_env_steps
     before = min(cluster_env_steps / budget_before, 1.0)

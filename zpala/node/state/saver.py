@@ -1,8 +1,7 @@
 """Writes the training state into checkpoints. Used by the main thread.
 
-The state is copied in memory and written by another thread, so that the learner doesn't wait. A
-replay buffer is too large for a copy: while it is saved, the learner waits, however long that
-takes.
+The state is copied in memory and written by another thread, so that the learner doesn't block. A replay buffer is too
+large to copy, so the learner blocks, without a timeout, while one is saved.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ class CheckpointSaver:
         last: Path | None,
     ) -> None:
         self.last = last  # The writer thread sets this to the newest checkpoint.
-        self.failed = False  # whether the newest checkpoint is not written, or not yet
+        self.failed = False  # whether the newest checkpoint has failed or is still being written
         self._run = run
         self._folder = folder
         self._capture = capture
@@ -71,7 +70,7 @@ class CheckpointSaver:
             self._wait(None)
 
     def finish(self, reason: EndReason) -> None:
-        """Writes the last checkpoint. Afterwards, ``failed`` tells whether it is lost."""
+        """Writes the final checkpoint. Afterwards, ``failed`` tells whether writing it has failed."""
         self._wait(WRITE_LIMIT_S)
         if not self._busy():
             has_replay = self._start(reason)
@@ -80,7 +79,7 @@ class CheckpointSaver:
             self._log_failure(f"writing a checkpoint takes longer than {WRITE_LIMIT_S:g} s")
 
     def _start(self, reason: EndReason | None) -> bool:
-        """Copies the state and starts its writer. Returns whether that writes a replay buffer."""
+        """Copies the state and starts the writer thread. Returns whether the checkpoint includes a replay buffer."""
         self._tried_at = time.monotonic()
         self.failed = True
         try:
@@ -146,7 +145,8 @@ def content_of(
         model=_copied(source.parameters),
         optimizer=_copied(source.optimizer if complete else {}),
         local=_copied(source.attributes if complete else {}),
-        state=dict(**facts, **summary, **entries),  # This raises TypeError if an entry has a name of the summary.
+        # This raises TypeError if an entry's name collides with another key.
+        state=dict(**facts, **summary, **entries),
         wrapper_states=wrapper_states,
         manifest=manifest.to_toml(),
     )

@@ -1,7 +1,7 @@
-"""The one training state of a node: all that a checkpoint keeps, and all that a late node copies.
+"""The training state of a node: everything that goes into a checkpoint or into a state transfer to a joining node.
 
-Each part of the node registers a function that gives its state, and one that takes it (``entries.py`` lists them).
-A checkpoint, another node's checkpoint, a live peer and ``run.init_from`` are all a ``SavedState`` for ``load``.
+Each component of the node registers a getter and a setter for its state (``entries.py`` lists them). The node's own
+checkpoint, another node's checkpoint, a live peer and ``run.init_from`` all supply a ``SavedState`` to ``load``.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from zpala.rl.learning.algorithm import Algorithm, follow_new_parameters
 
 
 class StateScope(IntEnum):
-    """Says whose state an entry is. A source has the entries of its scope, and of those listed before it."""
+    """Says who may load an entry. A ``SavedState`` has the entries of its scope and of all lower scopes."""
 
-    RUN = 1  # The entry belongs to the model: any node takes it from a checkpoint or a live peer.
-    RUN_FILES = 2  # The same, but only from files, because nothing that a peer sends may reach the user's code.
-    NODE = 3  # Only the node that has saved the entry takes it.
+    RUN = 1  # The entry belongs to the model: any node loads it from a checkpoint or a live peer.
+    RUN_FILES = 2  # Like RUN, but only from files, because a peer's untrusted input must not reach the user's code.
+    NODE = 3  # Only the node that has saved the entry loads it.
 
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """A state to load. Whatever it lacks stays unchanged."""
+    """A state to load. Parameters, tensors and entries that it omits keep their current values."""
 
     scope: StateScope
     parameters: Mapping[str, Tensor]
@@ -44,7 +44,7 @@ class _Entry(NamedTuple):
 
 
 class TrainingState:
-    """Has the parameters, the optimiser and the kept attributes of ``algorithm``, and the entries of other parts."""
+    """Combines the parameters, optimiser and kept attributes of ``algorithm`` with the entries of other components."""
 
     def __init__(self, algorithm: Algorithm) -> None:
         self.algorithm = algorithm
@@ -53,7 +53,7 @@ class TrainingState:
         self._entries: dict[str, _Entry] = {}
 
     def add(self, name: str, scope: StateScope, give: Callable[[], Any], take: Callable[[Any], None]) -> None:
-        """Registers an entry. ``give`` returns it as JSON, and ``take`` raises ValueError if it doesn't fit."""
+        """Registers an entry. ``give`` returns its value as JSON; ``take`` loads a value, or raises ValueError."""
         if name in self._entries:
             raise ValueError(f"the training state already has an entry {name}. Choose another name.")
         self._entries[name] = _Entry(scope, give, take)
@@ -64,7 +64,7 @@ class TrainingState:
         self.add(name, scope, lambda: getattr(owner, attribute), lambda value: setattr(owner, attribute, check(value)))
 
     def current(self, scope: StateScope) -> SavedState:
-        """Returns the state up to ``scope``. Its tensors are not copied."""
+        """Returns the state with the entries of ``scope`` and of lower scopes. The tensors are not copied."""
         algorithm = self.algorithm
         attributes = algorithm.run_state.state()
         if scope is StateScope.NODE:
@@ -74,7 +74,7 @@ class TrainingState:
 
     @torch.no_grad()
     def load(self, source: SavedState) -> None:
-        """Replaces the state by that of ``source``, or raises ValueError if that doesn't fit."""
+        """Loads ``source`` into the state, or raises ValueError if ``source`` doesn't fit."""
         algorithm = self.algorithm
         try:
             algorithm.flat.load({**algorithm.flat.named_parameters(), **source.parameters})

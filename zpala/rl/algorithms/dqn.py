@@ -71,7 +71,7 @@ class DQN(QLearning, OffPolicy):
 
     def _gradient(self, batch: Transitions, fixed: Fixed) -> Tensor:
         """Writes the gradient, and returns ``STATISTICS``."""
-        # A transition of k steps has the discount gamma^k. After termination, no value follows.
+        # A transition of k steps has the discount gamma^k. A terminal state has the value 0.
         discounts = batch.discounts * ~batch.terminated
         next_values = self._best_values(batch.next_observations)
         targets = torch.addcmul(batch.rewards, discounts, next_values)  # r + discount * value

@@ -54,7 +54,7 @@ class NStepQSettings(QLearningSettings):
     @model_validator(mode="before")
     @classmethod
     def _keep_the_end_of_epsilon(cls, values: dict[str, object]) -> dict[str, object]:
-        """Drops the default ``final_epsilons``, so that the user's ``epsilon`` keeps its end."""
+        """Drops the default ``final_epsilons`` if the user sets ``epsilon``, whose final value they would override."""
         return {"final_epsilons": (), **values} if "epsilon" in values else values
 
 

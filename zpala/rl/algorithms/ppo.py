@@ -21,10 +21,10 @@ blog track), with these differences:
 
 With many environments, a rollout also has reused steps (``experience/strategies/``). ``reevaluate``
 then computes all values and log-probabilities again, so the ratio is clipped around the current
-policy. A weight corrects for the older policy that has acted. This is the decoupled objective of
+policy. An importance weight corrects for the older behaviour policy. This is the decoupled objective of
 Hilton et al. 2022 (arXiv 2110.00641), with truncated weights; compare Queeney et al. 2021
-(arXiv 2111.00072). Each epoch takes a random sample that is as large as the new steps. With an LSTM,
-it takes as many columns as the new steps would fill, and some of their cells are empty.
+(arXiv 2111.00072). Each epoch draws a random sample with as many steps as the rollout has new steps. With an LSTM, an
+epoch draws as many whole columns as the new steps would fill, and some of their cells are empty.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ from zpala.rl.rollout import PerStep, Rollout
 # factor is from ppo.py of stable-baselines3.
 KL_TOLERANCE = 1.5
 # A shared batch has at least this many consecutive steps of an environment. An LSTM needs more,
-# because its gradient reaches back only to the first of them.
+# because backpropagation through time stops at the fragment's first step.
 STEPS_MIN = 4
 LSTM_STEPS_MIN = 32
 WEIGHT_MAX = 2.0  # Importance weights are truncated here, so that no single step dominates a gradient.
@@ -71,7 +71,7 @@ WEIGHT_MAX = 2.0  # Importance weights are truncated here, so that no single ste
 # Names of the tensors [T, N, ...] from which minibatches are taken.
 ACTIONS = "actions"
 RETURNS = "returns"
-WEIGHTS = "importance weights"  # The space tells it from the tensors of a subclass.
+WEIGHTS = "importance weights"  # The space avoids a name clash with a subclass's tensors.
 LOSS_INPUTS = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS, WEIGHTS
 
 # Names of the statistics of one minibatch: the terms of ``PPOLoss``, then the gradient's norm.
@@ -140,19 +140,19 @@ class PPO(PolicyGradient):
     settings: PPOSettings
 
     def per_step(self) -> dict[str, PerStep]:
-        """Also declares the action's log-probability and the critic's value."""
+        """Declares the action's log-probability and the critic's value, in addition to the base class's tensors."""
         return {**super().per_step(), LOG_PROBABILITIES: PerStep(), VALUES: PerStep()}
 
     @torch.no_grad()
     def reevaluate(self, rollout: Rollout) -> None:
         """Replaces the values and log-probabilities by the current model's, and sets the weights.
 
-        A step's weight is min(2, current probability / probability when it acted).
+        A step's importance weight is min(2, pi_current(a|s) / pi_behaviour(a|s)).
         """
         fixed = self._fixed(rollout)
         actions = rollout.extra[DRAWS] if self.policy.latent else self._to_device(rollout.actions)
         acted = fixed[LOG_PROBABILITIES].clone()
-        # The parts are about as large as a minibatch, or one column, to limit the memory.
+        # To limit memory, each forward pass covers about one minibatch, but at least one column.
         width = max(1, self.settings.minibatch_size // rollout.num_steps)
         for columns in torch.split(self._to_device(rollout.valid.any(0).nonzero().squeeze(-1)), width):
             if self.network.state_size:
@@ -244,7 +244,7 @@ class PPO(PolicyGradient):
     def _shuffle_steps(self, valid_steps: Tensor, rollout: Rollout) -> Iterator[tuple[Tensor, Tensor]]:
         """Yields one epoch's minibatches of the ``valid_steps`` i64[V], as (step indices, mask).
 
-        Each is padded to the size that it would have if all steps were valid.
+        Each minibatch is padded to the size that it would have if all steps were valid.
         """
         size = math.ceil(rollout.batch_size / self._minibatches_per_epoch(rollout))
         order = torch.randperm(len(valid_steps), generator=self.generator, device=self.device)
@@ -261,8 +261,7 @@ class PPO(PolicyGradient):
     def _shuffle_environments(self, valid_steps: Tensor, rollout: Rollout) -> Iterator[tuple[Tensor, Tensor]]:
         """Yields one epoch's minibatches for an LSTM, as (environment indices, mask).
 
-        Each has all steps of some environments, so sequences stay whole. ``valid_steps`` is bool[T,
-        N].
+        Each minibatch has all steps of some environments, so sequences stay whole. ``valid_steps`` is bool[T, N].
         """
         num_envs = math.ceil(rollout.batch_size / rollout.num_steps)
         # A rollout with room for reused steps may end with empty columns.
@@ -294,7 +293,7 @@ class PPO(PolicyGradient):
         return self.network.unroll(*(fixed[name][:, columns] for name in (OBSERVATIONS, BEGINS, STATES_BEFORE)))
 
     def shortest_rollout(self) -> int | None:
-        """Returns twice the horizon of the advantages, which is 1 / (1 - gamma lambda)."""
+        """Returns twice GAE's horizon 1 / (1 - gamma lambda), with a lower bound, and at most ``num_steps``."""
         settings = self.settings
         horizon = 1.0 / max(1.0 - settings.gamma * settings.gae_lambda, 1.0 / settings.num_steps)
         steps_min = LSTM_STEPS_MIN if self.network.state_size else STEPS_MIN

@@ -40,9 +40,9 @@ from zpala.rl.rollout import Rollout
 
 # Scaled rewards have this root mean square. With a discount factor of 0.99, values are then about 3 or less.
 SCALED_REWARD = 0.03
-# These apply to a policy that corrects a controller (``models/residual_policy.py``).
+# These constants apply to a residual policy, which corrects a controller (``models/residual_policy.py``).
 PENALTY_WEIGHT = 4.0
-INITIAL_TEMPERATURE_MAX = 0.01  # A higher one would drown the controller's action in noise.
+INITIAL_TEMPERATURE_MAX = 0.01  # A higher temperature would drown the controller's action in noise.
 CENTRED_REWARD = 0.1  # Centred rewards add up to smaller values, so they get a larger root mean square.
 
 
@@ -105,7 +105,7 @@ class StepInputs(NamedTuple):
     next_observations: Tensor
     terminated: Tensor
     discounts: Tensor
-    noise: Tensor  # f32[2, B, D], samples actions for the observations and the next ones
+    noise: Tensor  # f32[2, B, D], noise for sampling actions at the observations and at the next observations
 
 
 class SAC(OffPolicy):
@@ -132,7 +132,7 @@ class SAC(OffPolicy):
         "network.hidden_sizes": [256, 256],
         "network.activation": "relu",
     }
-    # A step in which the policy doesn't learn has only the first three.
+    # An optimiser step without a policy update reports only the first three statistics.
     STATISTICS = ("grad_norm", "critic_loss", "mean_q", "actor_loss", "entropy", "temperature")
     Settings = SACSettings
     settings: SACSettings
@@ -146,10 +146,10 @@ class SAC(OffPolicy):
         is_correction = isinstance(self.policy, CorrectedGaussian)
         self._scales_rewards = settings.scale_rewards or is_correction
         temperature = min(settings.initial_temperature, INITIAL_TEMPERATURE_MAX if is_correction else math.inf)
-        # A network that is trained already, as in an evaluation, keeps its temperature and its values.
+        # A trained network, such as one loaded for evaluation, keeps its temperature and its critics' weights.
         if self.network.log_temperature.item() == 0.0:
             self.network.log_temperature.detach().fill_(math.log(temperature))
-            if self._scales_rewards:  # Random values of about 1 would drown the rewards, and mislead the policy.
+            if self._scales_rewards:  # Initial Q-values of about 1 would swamp the rewards and mislead the policy.
                 critics.mlp.value.weight.detach().mul_(SCALED_REWARD)
         self.target = self.add_target(critics, update_steps=1, tau=settings.target_update_weight)
         if settings.policy_delay > 1:
@@ -185,7 +185,7 @@ class SAC(OffPolicy):
         learns_policy = self.optimizer.steps % self.settings.policy_delay == 0
         gradient = self._gradient if learns_policy else self._critic_gradient
         if isinstance(self.policy, CorrectedGaussian):
-            self._policy_group.lr_factor = 1.0 - progress  # The policy then averages over the critics' noise.
+            self._policy_group.lr_factor = 1.0 - progress  # Annealing averages out the critics' noise.
         inputs = self._step_inputs(batch)
         results: list[float] = self.executor.learn(gradient, inputs, {}).tolist()
         finite = apply_step(results, self.flat, self.optimizer, learning_rate)
@@ -209,8 +209,9 @@ class SAC(OffPolicy):
             return batch.rewards
         if not isinstance(self.policy, CorrectedGaussian):
             return SCALED_REWARD * (batch.rewards / self.replay.reward_magnitude())
-        # The critics' error, which weighs the penalty, would grow with an offset of the rewards. So they learn
-        # only the difference from a constant value, which keeps the best policy (Naik et al. 2024, arXiv 2405.09999).
+        # Centre the rewards (Naik et al. 2024, arXiv 2405.09999): the critics learn only the difference from a constant
+        # value, which leaves the optimal policy unchanged. Otherwise an offset in the rewards would inflate the
+        # critics' error, which weights the residual penalty.
         value, spread = self.replay.value_and_spread(self.settings.gamma)
         decays = 1.0 - batch.discounts.masked_fill(batch.terminated, 0.0)
         return CENTRED_REWARD * ((batch.rewards - decays * value) / spread)
@@ -227,7 +228,7 @@ class SAC(OffPolicy):
         total = critic_loss + actor_loss + temperature_loss
         if isinstance(self.policy, CorrectedGaussian):
             weights = torch.full_like(inputs.rewards, 1.0 / len(inputs.rewards))
-            # In a root mean square, one disaster would make all other errors look small.
+            # Use mean absolute values, because a single outlier would dominate a root mean square.
             noise = errors.abs().mean().square() / inputs.rewards.abs().mean().clamp(min=1e-6)
             total = total + PENALTY_WEIGHT * noise * self.policy.penalty(outputs, weights)
         return backward_and_clip(self.flat, total, self.settings.max_grad_norm, statistics)
@@ -258,7 +259,7 @@ class SAC(OffPolicy):
         return loss, q_values.detach().mean(), errors.detach()
 
     def _actor_loss(self, inputs: StepInputs, features: Tensor, outputs: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns the loss and the entropy of the policy, whose ``outputs`` are those for the observations."""
+        """Returns the policy's loss and entropy, given the policy's ``outputs`` for the batch's observations."""
         actions, log_probabilities = self.policy.sample_in_units(outputs, inputs.noise[0])
         q_values = self.network.critics.mlp.detached(features, actions)
         values = q_values.amin(0) if self.settings.policy_value == "min" else q_values.mean(0)

@@ -61,18 +61,20 @@ class Statistics:
 class Capabilities:
     """Declares the network that an algorithm needs, and the features that it can work with.
 
-    Every default is safe: zpala then refuses the feature, or says that it does without. A subclass with its own
-    ``act`` or ``begin`` inherits only ``heads`` and ``one_step``, because the other fields are promises about acting.
+    Every default is safe: zpala then rejects the feature, or reports that it runs without the feature. A subclass that
+    overrides ``act`` or ``begin`` inherits only ``heads`` and ``one_step``, because the other fields are guarantees
+    about these two methods.
 
     Attributes:
         heads: The outputs of the network: "actor_critic", "action_values" or "twin_critics".
         one_step: An update is one optimiser step, so nodes may divide ``num_envs`` among them.
         uneven_steps: The algorithm keeps all data about a step in ``rollout.extra``, and accepts actions that were
-            chosen before the last update. No environment then waits for another, and nodes can share their steps.
+            chosen before the last update. Collection can then be asynchronous, and nodes can share their transitions.
             ``begin`` and ``act`` get rollouts of one row.
         lstm: The algorithm passes an LSTM's state to ``ActorCritic.step`` and ``ActorCritic.unroll``.
         squashing: The algorithm learns from the samples before tanh, and acts with ``distribution.actions(samples)``.
-        correction: All actions come from ``network.distribution``, so the policy can correct the user's controller.
+        correction: All actions come from ``network.distribution``, so the policy can be a residual policy that corrects
+            the user's controller.
 
     Example:
         ```python
@@ -98,9 +100,9 @@ class Context:
         optimizer: The optimiser for the vectors of ``flat``.
         settings: An instance of the algorithm's ``Settings``.
         seed: The seed for the algorithm's random numbers. It differs on every node.
-        executor: It speeds up the shipped algorithms. None runs them plainly.
-        reuse_activations: Whether a shipped algorithm may learn from the activations that acting has computed.
-        replay: A replay buffer that the log of experience fills. Without one, an ``OffPolicy`` fills its own.
+        executor: Speeds up the built-in algorithms with CUDA graphs or compiled code. None runs them eagerly.
+        reuse_activations: Whether a built-in algorithm may reuse the activations from acting in its update.
+        replay: A replay buffer backed by the experience log. With None, an ``OffPolicy`` creates its own buffer.
     """
 
     network: Network
@@ -154,7 +156,8 @@ class Algorithm(ABC):
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
-        # The needs that this method has given a mixin must not hide those that a later base declares.
+        # Skip classes whose capabilities this method has reset, so that a mixin doesn't shadow the capabilities that a
+        # later base class declares.
         bases: list[Any] = [base for base in cls.__mro__ if "_has_lapsed_capabilities" not in vars(base)]
         declaring_class = next(base for base in bases if "CAPABILITIES" in vars(base))
         if any(getattr(cls, method) is not getattr(declaring_class, method, None) for method in ("begin", "act")):
@@ -182,13 +185,13 @@ class Algorithm(ABC):
         self._target: TargetNetwork | None = None
 
     def keep(self, name: str, *, per_node: bool = False) -> None:
-        """Makes the attribute ``name`` survive a resume, and reach a node that joins late. Call it in ``__init__``.
+        """Includes the attribute ``name`` in checkpoints, and in the state transfer to a node that joins late.
 
-        Nodes don't average it.
+        Call this method in ``__init__``. Nodes don't average the attribute.
 
         Args:
             name: An attribute with an int, a float, a tensor of a constant shape, or a ``torch.nn.Module``.
-            per_node: Each node has its own value, so a late node starts with the initial one.
+            per_node: Whether each node has its own value. A node that joins late then starts with the initial value.
 
         Raises:
             TypeError: The attribute has another type.
@@ -202,9 +205,9 @@ class Algorithm(ABC):
         (self.node_state if per_node else self.run_state).add(name)
 
     def add_target(self, module: nn.Module, update_steps: int, tau: float = 1.0) -> TargetNetwork:
-        """Creates a target network, which follows the steps of the optimiser.
+        """Creates a target network, which is updated automatically after optimiser steps.
 
-        Checkpoints keep it, and it is reset when this node copies another node's parameters.
+        Checkpoints include the target network. It is reset when this node loads a peer's state.
 
         Args:
             module: The whole network or a submodule.
@@ -225,7 +228,7 @@ class Algorithm(ABC):
     def minimize(self, loss: Tensor, learning_rate: float, **logged: Tensor) -> Statistics:
         """Makes one optimiser step on the scalar ``loss``, if it and its gradient are finite.
 
-        It trains only ``network``. Any other module needs an optimiser of its own.
+        The step trains only ``network``. Any other module needs an optimiser of its own.
         The result has the scalars ``logged``, and ``grad_norm``, the norm before clipping.
         """
         self.flat.set_gradients(loss)
@@ -242,20 +245,20 @@ class Algorithm(ABC):
         return {}
 
     def shortest_rollout(self) -> int | None:
-        """Returns the fewest consecutive steps of an environment that a shared batch needs, or None.
+        """Returns the minimum fragment length (consecutive steps of one environment) in a shared batch, or None.
 
-        With a number, the nodes collect each batch together, and ``update`` gets the steps of all.
-        That needs ``Capabilities.uneven_steps``. With None, the default, a node learns from its own.
+        With a number, the nodes collect each batch together, and ``update`` gets the transitions of all nodes. That
+        needs ``Capabilities.uneven_steps``. With None, the default, each node learns from its own rollouts.
 
-        If there are so many environments that each has fewer new steps, the rollout also has the
-        steps before these, and marks them as ``reused``. An ``OffPolicy`` gets a larger one instead.
+        With very many environments, each may contribute fewer new steps than this minimum. The rollout then also has
+        the preceding steps, flagged as ``reused``. An ``OffPolicy`` gets a larger rollout instead.
         """
         return None
 
     def reevaluate(self, rollout: Rollout) -> None:  # noqa: B027 - optional
         """A hook that is called before ``update`` if the rollout has ``reused`` steps.
 
-        Older models have chosen their actions. Override it to compute ``rollout.extra`` again with
+        Older models chose the actions of those steps. Override this hook to compute ``rollout.extra`` again with
         the current model, and to set ``rollout.weights``.
         """
 
@@ -268,7 +271,7 @@ class Algorithm(ABC):
     def state_loaded(self) -> None:  # noqa: B027 - optional
         """A hook that is called between two updates, after the parameters of another node or run have been loaded.
 
-        Override it to refresh your own copies of the parameters. Ordinary averaging doesn't call it.
+        Override this hook to refresh your own copies of the parameters. Gossip averaging doesn't call the hook.
         """
 
     @abstractmethod
@@ -303,7 +306,7 @@ class Algorithm(ABC):
                 actions.
         """
 
-    # Helpers for the shipped algorithms
+    # Helpers for the built-in algorithms
 
     def _acting(self, rollout: Rollout, t: int, start: int, stop: int) -> AbstractContextManager[Any]:
         """Returns a context without autograd, which caches layer outputs for ``_learning``."""
@@ -345,21 +348,24 @@ class Algorithm(ABC):
 
 
 def reseed(algorithm: Algorithm, seed: int) -> None:
-    """Gives each generator among the algorithm's attributes a new seed, so that a restarted node repeats no actions."""
+    """Reseeds the algorithm's random generators, so that a restarted node doesn't repeat its random numbers."""
     for index, value in enumerate(vars(algorithm).values()):
         if isinstance(value, torch.Generator):
             value.manual_seed(seed + index)
 
 
 def follow_new_parameters(algorithm: Algorithm) -> None:
-    """Resets the target network and calls ``algorithm.state_loaded``, so that no override can forget the former."""
+    """Resets the target network, and then calls the hook ``algorithm.state_loaded``.
+
+    The reset is outside the hook, so that an override can't omit it.
+    """
     if (target := algorithm._target) is not None:  # noqa: SLF001 - this function belongs to the class
         target.copy()
     algorithm.state_loaded()
 
 
 def learn_from(algorithm: Algorithm, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-    """Calls ``algorithm.update``; prepares the rollout before, and updates the normaliser after it."""
+    """Prepares the rollout, calls ``algorithm.update``, and then updates the observation normaliser."""
     if algorithm.settings.clip_rewards:
         rollout.rewards.clamp_(-1.0, 1.0)
     if rollout.reused.any():
@@ -372,7 +378,7 @@ def learn_from(algorithm: Algorithm, rollout: Rollout, learning_rate: float, pro
 
 def _update_normalizer(algorithm: Algorithm, rollout: Rollout) -> None:
     observations = rollout.observations[:-1].flatten(0, 1).to(algorithm.device, non_blocking=True)
-    # This blocking copy waits for the one above, too. That is necessary because the actors will
+    # This blocking copy also waits for the asynchronous copy above. That is necessary because the actors will
     # soon overwrite the rollout.
     is_new = (rollout.valid & ~rollout.reused).flatten().to(algorithm.device)
     algorithm.network.inputs.observe(observations, is_new)

@@ -1,12 +1,12 @@
 """Runs an algorithm's functions as CUDA graphs, so that each needs only a single launch.
 
-With small networks, the host needs longer to launch hundreds of kernels than the device needs to
+With small networks, the CPU needs longer to launch hundreds of kernels than the device needs to
 run them. So a function is recorded once for each shape of its inputs:
 
 1. It runs ``WARM_UP_RUNS`` times on the stream that will record it. These runs act and learn as
 usual.
 2. It is recorded, which computes nothing. If that fails, the reason is logged, and the function
-runs directly from then on.
+runs eagerly from then on.
 3. Later calls copy their inputs into the graph's buffers, and replay the graph.
 
 All graphs share their memory, so a result is valid only until the next replay. The source is
@@ -31,7 +31,7 @@ from zpala.rl.learning.executor import Arguments, Executor, Fixed, Inputs, Outpu
 # algorithms and allocate workspaces, which isn't possible while recording.
 WARM_UP_RUNS = 3
 # A function is recorded for at most this many shapes of inputs, because every graph needs memory on
-# the device. Further shapes run directly.
+# the device. Further shapes run eagerly.
 SHAPES_MAX = 32
 
 _log = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ class CudaRecorder:
     def record(self, work: Callable[[], Outputs]) -> Callable[[], Outputs]:
         """Records ``work`` without running it, or raises RuntimeError.
 
-        The result replays the graph, and returns the same tensor objects every time.
+        The returned function replays the graph, and returns the same tensor objects every time.
         """
         graph = torch.cuda.CUDAGraph()
         current = torch.cuda.current_stream(self.device)
@@ -89,7 +89,7 @@ class CudaRecorder:
 
 @contextmanager
 def _without_garbage_collection() -> Iterator[None]:
-    """Turns collection off, because freeing another graph would make a recording invalid."""
+    """Disables garbage collection, because freeing another graph would make a recording invalid."""
     gc.collect()
     was_enabled = gc.isenabled()
     gc.disable()
@@ -104,8 +104,7 @@ class GraphExecutor(Executor):
     """Runs an algorithm's forward and backward passes as CUDA graphs, to save kernel launches.
 
     Graphs are cached by function name and input shapes, so every algorithm needs its own instance.
-    They are recorded again when ``learning()``, the slices of parameters that aren't frozen,
-    changes.
+    ``learning()`` returns the slices of the trainable parameters. When these change, the graphs are recorded again.
     """
 
     def __init__(self, recorder: CudaRecorder, learning: Callable[[], Sequence[slice]] = lambda: ()) -> None:
@@ -145,7 +144,7 @@ class GraphExecutor(Executor):
         return replay_outputs
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
-        """Copies ``tensor`` into a buffer, which keeps its address while shape and dtype stay."""
+        """Copies ``tensor`` into a static buffer, whose address changes only if the shape or dtype changes."""
         held = self._held.get(name)
         if held is None or held.shape != tensor.shape or held.dtype != tensor.dtype:
             held = self._held[name] = _empty_like(tensor, self._device)
@@ -188,7 +187,7 @@ class _Recording:
 
 
 def _key(inputs: Arguments, fixed: Fixed) -> _Key:
-    """Returns a graph's key, which has the addresses of the tensors that it reads in place."""
+    """Returns a graph's cache key: the inputs' shapes and dtypes, and the ``fixed`` tensors' addresses and layouts."""
     return (
         *(None if tensor is None else (tensor.shape, tensor.dtype) for tensor in inputs),
         *((name, tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype) for name, tensor in fixed.items()),

@@ -1,4 +1,4 @@
-"""Runs the steps of acting and learning, in a way that lets subclasses record or compile them."""
+"""Runs an algorithm's forward and backward passes, through an interface that allows CUDA graphs and compilation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Recordable = Callable[[Inputs, Fixed], Outputs]
 class Executor:
     """Runs an algorithm's forward and backward passes on its device; subclasses speed them up.
 
-    This class simply calls them. Its subclass ``GraphExecutor`` replays them as CUDA graphs, and
+    This base class runs functions eagerly. Its subclass ``GraphExecutor`` replays them as CUDA graphs, and
     ``Compiler`` runs them as compiled code. So a function must be one that can be recorded once and
     replayed:
 
@@ -51,18 +51,18 @@ class Executor:
         return self.run(function, inputs, fixed)
 
     def learn(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
-        """Runs a function that writes the gradient and, as it may be compiled, no other tensor."""
+        """Runs a function that writes the gradient. The function may be compiled, so it must write no other tensor."""
         return self.run(function, inputs, fixed)
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
-        """Returns ``tensor`` on the device, at an address that suits the ``fixed`` tensors."""
+        """Returns ``tensor`` on the device, as a ``fixed`` tensor. ``GraphExecutor`` keeps its address stable."""
         return tensor.to(self._device, non_blocking=True)
 
     def updated(self, now: float) -> None:
-        """Does any work in the background that is due. The node calls it after every update."""
+        """Advances any background work, such as compilation. The node calls this hook after every update."""
 
     def close(self) -> None:
-        """Ends any work in the background."""
+        """Stops any background work."""
 
 
 def same_tuple_type(inputs: Inputs, tensors: list[Tensor | None]) -> Inputs:

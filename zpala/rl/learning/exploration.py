@@ -27,8 +27,8 @@ Randomness = tuple[Tensor, Tensor]
 class EpsilonGreedy:
     """Decides which actions are random, as ``epsilon`` follows its schedule.
 
-    Any ``final_epsilons`` replace the end of a linear schedule, each for an equal share of the
-    environments.
+    If given, ``final_epsilons`` replace the final value of a linear schedule. Each value applies to an equal share of
+    the environments.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ def epsilon_greedy_actions(q_values: Tensor, randomness: Randomness, masked: boo
 
 
 def evaluation_actions(q_values: Tensor, sampler: torch.Generator | None, masked: bool) -> Tensor:
-    """Returns the best actions on the CPU. With a ``sampler``, a few are random instead."""
+    """Returns greedy actions on the CPU, or with a ``sampler`` epsilon-greedy ones with ``EVALUATION_EPSILON``."""
     if sampler is None:
         return q_values.argmax(dim=-1)
     uniform = torch.rand((2, len(q_values)), generator=sampler, dtype=torch.float32)

@@ -52,7 +52,7 @@ Schedule = Annotated[float | tuple[float, ...] | str, AfterValidator(_check_sche
 
 * A number is constant.
 * ``(start, end)`` changes linearly over the whole run.
-* ``(start, end, fraction)`` changes linearly over that fraction of the run, and then stays.
+* ``(start, end, fraction)`` changes linearly over that fraction of the run, and then stays constant.
 * ``"path/to/mine.py:function"`` names a function of the run's progress, which goes from 0 to 1.
 """
 
@@ -115,8 +115,8 @@ def check_functions(settings: AlgorithmSettings) -> None:
 def warn_of_rising_functions(settings: AlgorithmSettings) -> None:
     """Logs a warning if the user's function for ``lr``, ``clip_range`` or ``epsilon`` keeps rising.
 
-    It was probably written for stable-baselines3, whose argument falls from 1 to 0, whereas zpala's
-    rises from 0 to 1.
+    Such a function was probably written for stable-baselines3, which passes the remaining progress (1 to 0). zpala
+    passes the completed progress (0 to 1).
     """
     for name in ("lr", "clip_range", "epsilon"):
         schedule = getattr(settings, name, None)

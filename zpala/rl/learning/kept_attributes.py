@@ -1,4 +1,4 @@
-"""Gives and takes the attributes that an algorithm has named in ``Algorithm.keep``, as tensors."""
+"""Saves and restores, as tensors, the attributes that an algorithm has registered with ``Algorithm.keep``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _MODULES = (nn.Module, TargetNetwork)
 
 
 class KeptAttributes:
-    """Reads and writes attributes of ``owner`` by name, so that the owner may assign them freely."""
+    """Reads and writes attributes of ``owner`` by name, so that the owner may rebind them freely."""
 
     def __init__(self, owner: object) -> None:
         self._owner = owner
@@ -29,7 +29,7 @@ class KeptAttributes:
         self._names.append(name)
 
     def state(self) -> dict[str, Tensor]:
-        """Returns the attributes without copying them."""
+        """Returns the attributes as tensors by name. Tensors are not copied."""
         state: dict[str, Tensor] = {}
         for name in self._names:
             value = getattr(self._owner, name)
@@ -55,5 +55,5 @@ class KeptAttributes:
                 setattr(self._owner, name, state[name].item())
             elif value.is_inference() or value.dtype != state[name].dtype:  # A copy in place would fail, or round.
                 setattr(self._owner, name, state[name].to(value.device).clone())
-            else:  # An optimiser may refer to the tensor.
+            else:  # Copy in place, because an optimiser may refer to the tensor.
                 value.copy_(state[name])

@@ -19,16 +19,16 @@ from zpala.rl.learning.replay_buffer import EmptyReplayError, FrameReplayBuffer,
 from zpala.rl.rollout import Rollout
 
 SPARE_TIME_WINDOW = 200  # number of env_steps over which optimiser steps are counted
-# A node has enough time for a number of optimiser steps if it makes at least this share of them.
+# A node logs a hint if it makes less than this fraction of the optimiser steps that ``min_train_frequency`` allows.
 ENOUGH_STEPS_SHARE = 0.75
-# With more simulators than the settings have, each brings this many steps to a round. With fewer,
-# simulators would wait for the network.
-# With more, the nodes would make many optimiser steps between two averagings.
+# If the run has more environments than the settings specify, each contributes this many steps to a round. With a
+# smaller value, environments would wait for communication between nodes. With a larger one, nodes would make many
+# optimiser steps between two gossip exchanges.
 ROUND_STEPS = 8
-# Many optimiser steps on fewer transitions would overfit the trained model that a node has copied.
+# A node that has loaded a trained model collects this many transitions before it learns, to avoid overfitting.
 JOINING_STEPS = 1_000
-# Each new env_step brings the optimiser steps of this many steps of earlier runs, until all have had theirs.
-# Learning from all at once, without new steps, would let the critics' errors grow unchecked.
+# Transitions imported from earlier runs count towards the update-to-data ratio gradually, this many per new env_step.
+# Counting all at once would be offline training, in which the critics' errors grow unchecked.
 CATCH_UP = 7
 
 _log = logging.getLogger(__name__)
@@ -85,13 +85,13 @@ class OffPolicy(Algorithm):
     more steps follow, up to one per ``min_train_frequency`` env_steps. With slow environments, SAC
     then needs fewer env_steps (Chen et al. 2021, arXiv 2101.05982).
 
-    The replay buffer is a view of the node's log of experience. There are two exceptions, in which ``update``
-    fills it and checkpoints keep it: observations that are too large for a log, and a subclass with its own
-    ``update``. Such a subclass may change the rollout before it calls this one, for example by intrinsic rewards.
-    Its buffer therefore lacks the steps that a slow node skips by copying a peer's model.
+    The replay buffer is usually a view of the node's experience log. In two cases it is a separate buffer, which
+    ``update`` fills and checkpoints include: the observations are too large for a log, or a subclass overrides
+    ``update``. Such a subclass may change the rollout before it calls ``super().update``, for example to add intrinsic
+    rewards. Its buffer therefore lacks the transitions that a straggler skips when it loads a peer's state.
 
-    Nodes exchange their transitions. So each has the steps of all, and makes the optimiser steps of
-    one machine. That needs ``Capabilities.uneven_steps``.
+    Nodes exchange their transitions. So each node has all transitions, and makes as many optimiser steps as a single
+    machine would make for them. That needs ``Capabilities.uneven_steps``.
 
     A node that has a trained model but lacks its transitions first collects 1,000 env_steps, or
     ``learning_starts`` if that is more.
@@ -99,7 +99,7 @@ class OffPolicy(Algorithm):
     Attributes:
         batch_generator: The CPU generator that samples the batches. ``learn`` may use it, too.
         replay: The replay buffer. It may be None until the first update, because evaluation needs none.
-        env_steps: The env_steps of all updates that the model has had.
+        env_steps: Total number of env_steps in the model's updates so far.
         last_batch: The newest batch, which is saved for debugging if a loss is not finite.
     """
 
@@ -119,7 +119,7 @@ class OffPolicy(Algorithm):
         self._steps_due = 0.0  # optimiser steps that ``train_frequency`` asks for
         self._steps_made = 0  # optimiser steps since the last ``update``
         self._step_s = 0.0  # moving average of the duration of an optimiser step
-        # The env_steps and optimiser steps from which the log judges the spare time.
+        # The env_steps and optimiser steps in the current window of ``_judge_spare_time``.
         self._window_env_steps = 0
         self._window_steps = 0
         self._has_told_of_spare_time = False
@@ -135,7 +135,7 @@ class OffPolicy(Algorithm):
     def learn(self, batch: Transitions, learning_rate: float, progress: float) -> Statistics:
         """Makes one optimiser step on a batch from the replay buffer, which is on the CPU.
 
-        The numbers of the result may differ from step to step. Each is logged as its mean.
+        Different steps may return different statistics. Each statistic is logged as its mean over an update.
         """
 
     def shortest_rollout(self) -> int | None:
@@ -143,7 +143,7 @@ class OffPolicy(Algorithm):
 
     @property
     def lacks_steps(self) -> bool:
-        """Whether the model has learned from so many more steps than the buffer has got that it would overfit these."""
+        """Whether the replay buffer has too few transitions for an already trained model, which would overfit them."""
         stored = 0 if self.replay is None else self.replay.added
         learning_starts: int = self.settings.learning_starts
         return stored < min(JOINING_STEPS, self.env_steps // 2) or stored < learning_starts <= self.env_steps
@@ -154,8 +154,8 @@ class OffPolicy(Algorithm):
         """Makes the optimiser steps that are due, and further ones that fit into the time left.
 
         The node calls it while it waits for its environments, but never with ``run.deterministic``. ``env_steps``
-        estimates the steps that the next rollout has so far, and ``time_left()`` the seconds until the node has
-        other work.
+        estimates the transitions collected for the next rollout so far. ``time_left()`` estimates the seconds until the
+        node has other work.
 
         Returns:
             False if a loss or gradient was not finite.
@@ -175,7 +175,7 @@ class OffPolicy(Algorithm):
                 return False
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        """Adds the rollout to the replay buffer unless the log has, and makes the optimiser steps that are due.
+        """Stores the rollout unless the replay buffer is backed by the log, and makes the optimiser steps that are due.
 
         Returns:
             The means of the statistics over the optimiser steps since the last update. Without a
@@ -208,7 +208,7 @@ class OffPolicy(Algorithm):
         return Statistics(finite, {**self._means, **replay_statistics, **self._further_statistics()})
 
     def add_to_replay(self, rollout: Rollout) -> None:
-        """Stores steps from which a copied model has learned already. They bring no optimiser steps."""
+        """Stores transitions that a peer's loaded model has already learned from, and makes no optimiser steps."""
         if self.settings.clip_rewards:
             rollout.rewards.clamp_(-1.0, 1.0)
         replay = self._get_or_create_replay(rollout)
@@ -216,7 +216,7 @@ class OffPolicy(Algorithm):
             replay.add(rollout)
 
     def state_loaded(self) -> None:
-        """Forgets the optimiser steps of the replaced parameters."""
+        """Resets the count of optimiser steps since the last update, because their result was overwritten."""
         self._steps_made = 0
 
     def replay_state(self) -> Mapping[str, Tensor]:
@@ -235,12 +235,12 @@ class OffPolicy(Algorithm):
         return len(replay) > 0 and has_started and not self.lacks_steps
 
     def _with_earlier(self, replay: ReplayBuffer, env_steps: int) -> int:
-        """Returns the next ``env_steps``, plus the steps of earlier runs that get their optimiser steps with them."""
+        """Returns ``env_steps`` plus the imported transitions that now count towards the update-to-data ratio."""
         left = max(0, replay.imported - CATCH_UP * self.env_steps)
         return env_steps + min(left, CATCH_UP * env_steps)
 
     def _judge_spare_time(self, env_steps: int) -> None:
-        """Counts a rollout's ``env_steps``, and logs if there was time for few optimiser steps."""
+        """Measures the update-to-data ratio over a window, and logs a hint if it is well below the allowed ratio."""
         self._window_env_steps += env_steps
         self._window_steps += self._steps_made
         if self._window_env_steps < SPARE_TIME_WINDOW:
@@ -268,7 +268,7 @@ class OffPolicy(Algorithm):
             self.last_batch = replay.sample(
                 settings.batch_size, self.batch_generator, n_steps=settings.n_steps, gamma=settings.gamma
             )
-        except EmptyReplayError:  # Steps of peers have just displaced all others, and are not checked yet.
+        except EmptyReplayError:  # Transitions from peers have evicted all others, and are not yet validated.
             return True
         statistics = self.learn(self.last_batch, learning_rate, progress)
         duration_s = time.perf_counter() - start_s

@@ -38,7 +38,7 @@ class Optimizer(ABC):
         steps: Number of optimiser steps so far.
         state: The optimiser's float32 vectors by name, such as the moments of Adam.
         max_grad_norm: The L2 norm to which ``step`` clips the gradients. ``Algorithm`` sets it from the settings.
-        hooks: Functions that are called after every step. The node adds one, to serve its peers and signals.
+        hooks: Functions that are called after every step. The node adds one, which serves peers and handles signals.
 
     Example:
         ```python
@@ -62,9 +62,9 @@ class Optimizer(ABC):
         """Gives some parameters their own learning rate, or delays their updates.
 
         Args:
-            span: Their slice of the flat vector, usually from ``FlatParameters.span``.
-            lr_factor: The factor for their learning rate.
-            period: They and their state change only in every Nth step, beginning with the first.
+            span: The parameters' slice of the flat vector, usually from ``FlatParameters.span``.
+            lr_factor: The factor for the group's learning rate.
+            period: The group's parameters and optimiser state change only in every Nth step, beginning with the first.
 
         Returns:
             The group, whose ``lr_factor`` may be changed.
@@ -76,7 +76,7 @@ class Optimizer(ABC):
     def step(self, parameters: Tensor, gradients: Tensor, lr: float, *, is_clipped: bool = False) -> None:
         """Changes ``parameters`` f32[numel] in place, with the learning rate ``lr``.
 
-        It first clips the ``gradients``, unless the caller says that it has (``is_clipped``).
+        The ``gradients`` are clipped first, unless ``is_clipped`` is true.
         """
         if self.max_grad_norm is not None and not is_clipped:
             clip_gradient_norm(gradients, self.max_grad_norm)
@@ -88,7 +88,10 @@ class Optimizer(ABC):
 
     @abstractmethod
     def _update(self, parameters: Tensor, gradients: Tensor, part: slice, number: int, lr: float) -> None:
-        """Updates the ``part`` of the flat vectors that it is given, in place. ``number`` counts its updates from 1."""
+        """Updates ``parameters``, the slice ``part`` of the flat vector, in place.
+
+        ``number`` counts the updates of this slice, from 1.
+        """
 
     def _parts_to_update(self) -> Iterator[tuple[slice, int, float]]:
         """Yields each slice to update now, with the number of its update and its ``lr_factor``."""
@@ -179,7 +182,7 @@ class Adam(Optimizer):
 
 
 class _Matrix(NamedTuple):
-    """The place of one layer's weights in the flat vector, and its views f32[inputs, inputs] of SOAP's state."""
+    """The position of one layer's weights in the flat vector, and views f32[inputs, inputs] of their SOAP state."""
 
     offset: int
     size: int
@@ -187,7 +190,7 @@ class _Matrix(NamedTuple):
     basis: Tensor
 
     def of(self, vector: Tensor, start: int = 0) -> Tensor:
-        """Returns the view [outputs, inputs] of a ``vector`` that begins at ``start`` in the flat one."""
+        """Returns this layer's view [outputs, inputs] of ``vector``, which is a flat vector's slice from ``start``."""
         return vector.narrow(0, self.offset - start, self.size).view(-1, len(self.basis))
 
 
@@ -195,19 +198,19 @@ class Soap(Adam):
     """One-sided SOAP (Vyas et al. 2024, arXiv 2409.11321, algorithms 3 and 4, section 7.1).
 
     For a layer with the gradient G [outputs, inputs], it runs Adam on G Q, where Q has the eigenvectors of the mean
-    of G'G. So a weak pattern in the inputs, such as a ball, is learned as fast as a strong one. Biases, the stacked
-    layers of twin critics, and layers with more than ``INPUTS_MAX`` inputs, get plain Adam.
+    of G'G. So a weak pattern in the inputs, such as the ball in Pong, is learned as fast as a strong one. Biases, the
+    stacked layers of twin critics, and layers with more than ``INPUTS_MAX`` inputs, get plain Adam.
 
-    The libraries that have SOAP rotate both sides, which costs several times as much, and create their state in the
-    first step. A node must have it in flat vectors before that, to copy a peer's.
+    Library implementations of SOAP rotate both sides, which costs several times as much. They also create their state
+    lazily, in the first step. A node needs the state in flat vectors before then, to load a peer's state.
     """
 
     MOMENTUM = 0.5  # The paper has 0.95, but a policy's gradients go stale sooner than a language model's.
     BETA2 = 0.99
     INPUTS_MAX = 1024
-    COVARIANCE_PERIOD = 4  # in optimiser steps, like the next two
+    COVARIANCE_PERIOD = 4  # in optimiser steps, like the next two constants
     BASIS_PERIOD = 40
-    WARM_UP = 50  # The first bases rest on few gradients.
+    WARM_UP = 50  # The learning rate warms up, because the first bases are estimated from few gradients.
 
     def __init__(self, settings: AlgorithmSettings, flat: FlatParameters) -> None:
         super().__init__(settings, flat)
@@ -247,7 +250,8 @@ class Soap(Adam):
         order = (product * matrix.basis).sum(0).argsort(descending=True)
         matrix.basis.copy_(torch.linalg.qr(product[:, order]).Q)
         first.copy_(momentum @ matrix.basis)
-        # A direction that was idle in the old basis may have momentum in the new one, and would make a huge step.
+        # Bound the second moment from below. A direction with a tiny second moment in the old basis may have momentum
+        # in the new basis, which would cause a huge step.
         second.copy_(torch.maximum(second[:, order], (1.0 - self.BETA2) * first.square()))
 
 
@@ -296,7 +300,7 @@ def backward_and_clip(
 def apply_step(results: Sequence[float], flat: FlatParameters, optimizer: Optimizer, learning_rate: float) -> bool:
     """Makes one optimiser step if loss and gradient are finite, and returns whether it did.
 
-    ``results`` are the numbers of ``backward_and_clip``.
+    ``results`` is the vector that ``backward_and_clip`` returns, as a list.
     """
     total, norm, *_ = results
     if not (math.isfinite(total) and math.isfinite(norm)):

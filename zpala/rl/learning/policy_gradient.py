@@ -143,7 +143,7 @@ class PolicyGradient(Algorithm):
 
     @torch.inference_mode()
     def choose(self, observations: Tensor, begins: Tensor, sampler: torch.Generator | None) -> Tensor:
-        """Returns the most probable actions or samples. An LSTM's state lasts between calls."""
+        """Returns the most probable actions, or samples with ``sampler``. An LSTM's state persists between calls."""
         observations = self._to_device(observations)
         if not self.network.state_size:
             return self.policy.choose(self.network.policies(observations).cpu(), sampler)
@@ -189,7 +189,7 @@ class PolicyGradient(Algorithm):
         return batch._replace(actions=rollout.extra[DRAWS]) if self.policy.latent else batch
 
     def _scale_rewards(self, rollout: Rollout) -> Tensor:
-        """Adds the rollout's new rewards to the statistics, and returns all its rewards in the resulting unit."""
+        """Updates the running root mean square with the rollout's new rewards, and returns all its rewards scaled."""
         new_rewards = rollout.rewards[rollout.valid & ~rollout.reused].double()
         self._reward_squares += new_rewards.square().sum().item()
         self._reward_count += len(new_rewards)
@@ -214,7 +214,10 @@ class PolicyGradient(Algorithm):
         return fixed
 
     def _with_penalty(self, loss: Tensor, outputs: Tensor, advantages: Tensor, valid: Tensor) -> Tensor:
-        """Adds the penalty of a correction to ``loss``. The spread of the ``advantages`` is the critic's noise."""
+        """Adds a residual policy's penalty to ``loss``, weighted by the critic's noise.
+
+        The noise is estimated as the mean absolute deviation of the ``advantages``.
+        """
         if not isinstance(self.policy, CorrectedGaussian):
             return loss
         weights = mean_weights(valid)

@@ -1,4 +1,4 @@
-"""The settings, the acting and the loss that DQN and n-step Q-learning share."""
+"""The settings, the action selection and the loss that DQN and n-step Q-learning share."""
 
 from __future__ import annotations
 

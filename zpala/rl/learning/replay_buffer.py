@@ -1,4 +1,4 @@
-"""The replay buffer, which holds the last env_steps that a node has made or received.
+"""The replay buffer, which holds the most recent transitions that a node has collected or received.
 
 A transition is one valid step of a rollout: the observation, the action, the reward, the next
 observation, and whether the episode terminated. Where the episode was truncated, the next
@@ -34,10 +34,10 @@ from torch import Tensor
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 
-_UNWRITTEN_BYTE = 173  # fills new frames, so that reading an unwritten frame shows
+_UNWRITTEN_BYTE = 173  # fills new frames, so that a read of an unwritten frame is noticeable
 # Names of the arrays [rows, N, ...] that have an entry for every step.
 _PER_STEP = ("stacks", "next_stacks", "actions", "rewards", "terminated", "ended", "valid", "following")
-_COPIED_BYTES = 64 * 2**20  # saved frames are loaded in pieces of this size
+_COPIED_BYTES = 64 * 2**20  # saved frames are loaded in chunks of this size
 # The ring has room for one frame per step, plus this many bytes or 1/32 of the capacity, whichever
 # is more.
 _SPARE_BYTES = 16 * 2**20
@@ -78,7 +78,7 @@ class EmptyReplayError(Exception):
 
 
 class ReplayBuffer(ABC):
-    """Samples transitions from the last ``rows`` of steps. A subclass has their observations and actions.
+    """Samples transitions from the last ``rows`` of steps. A subclass stores the observations and actions.
 
     With ``pinned``, batches are in page-locked memory, so that a CUDA device can copy them asynchronously.
     """
@@ -86,8 +86,8 @@ class ReplayBuffer(ABC):
     CELL_BYTES = 4 + 1 + 1 + 1 + 8  # reward, terminated, ended, valid and following
 
     def __init__(self, rows: int, num_envs: int, pinned: bool) -> None:
-        self.added = 0  # the number of transitions that it has ever stored
-        self.imported = 0  # the number of those that come from earlier runs (``run.steps_from``)
+        self.added = 0  # the number of transitions ever stored
+        self.imported = 0  # the number of transitions imported from earlier runs (``run.steps_from``)
         self.num_envs = num_envs
         self.capacity = rows * num_envs
         self._pinned = pinned
@@ -97,7 +97,7 @@ class ReplayBuffer(ABC):
         # Whether the environment's next step belongs to another episode.
         self._ended = np.full(cells, False)
         self._valid = np.full(cells, False)
-        # The number of the environment's next step (see ``Transitions.indices``), or -1 if there is
+        # The serial number of the environment's next step (see ``Transitions.indices``), or -1 if there is
         # none yet.
         self._following = np.full(cells, -1, dtype=np.int64)
         # The rows [oldest, newest) are stored. Row r is at the index r % rows.
@@ -133,11 +133,11 @@ class ReplayBuffer(ABC):
         )
 
     def value_and_spread(self, gamma: float) -> tuple[float, float]:
-        """Returns the one value V that fits all stored steps, and the root mean square of its errors, or 1 for 0.
+        """Returns the constant value V whose mean TD error over the buffer is 0, and the RMS of these errors.
 
-        A step's error is r + gamma V - V, without the middle term if it is terminal. Their mean is 0.
+        The TD error is r + gamma V - V, or r - V for a terminal step. An RMS of about 0 is replaced by 1.
         """
-        shift = max(0, self._newest.bit_length() - 7)  # A large buffer is read again when it has grown by about 1 %.
+        shift = max(0, self._newest.bit_length() - 7)  # Recompute only after the buffer has grown by about 1 %.
         rows = self._newest >> shift << shift
         if self._value_and_spread_of != rows:
             self._value_and_spread_of = rows
@@ -153,15 +153,15 @@ class ReplayBuffer(ABC):
     def reward_magnitude(self) -> float:
         """Returns the root mean square of the stored rewards, or 1 if all are 0.
 
-        So nodes that share their steps have the same value, also after a restart. With a new buffer, as
-        after ``run.init_from``, it changes, and the critics must follow it.
+        The result depends only on the buffer, so nodes that share their transitions agree on it, also after a restart.
+        With a new buffer, as after ``run.init_from``, the reward scale changes, and the critics must adapt.
         """
         if self._magnitude_of != self.added:
             self._magnitude_of = self.added
             rewards = self._rewards[: self._newest].reshape(-1)
             with np.errstate(over="ignore"):
                 squares = float(rewards @ rewards)
-            if math.isinf(squares):  # float64 is ten times slower.
+            if math.isinf(squares):  # Use float64 only after an overflow, because it is ten times slower.
                 squares = float(np.square(rewards, dtype=np.float64).sum())
             self._magnitude = math.sqrt(squares / max(1, self._size)) or 1.0
         return self._magnitude
@@ -188,7 +188,7 @@ class ReplayBuffer(ABC):
     def _sum_rewards(
         self, cells: NDArray[np.int64], n_steps: int, gamma: float
     ) -> tuple[NDArray[np.float32], NDArray[np.int64], NDArray[np.float64]]:
-        """Returns the discounted sum, last cell and length of the transitions from ``cells`` on."""
+        """Returns the discounted sum, last cell and length of each n-step transition that starts at ``cells``."""
         ended = self._ended.reshape(-1)
         valid = self._valid.reshape(-1)
         rewards = self._rewards.reshape(-1)
@@ -216,7 +216,7 @@ class ReplayBuffer(ABC):
 
 
 class FrameReplayBuffer(ReplayBuffer):
-    """Keeps the last ``capacity`` env_steps of rollouts, rounded down to whole rows, and each frame only once.
+    """Keeps the last ``capacity`` transitions, rounded down to whole rows, and stores each frame only once.
 
     All memory is allocated at the start.
     """
@@ -286,7 +286,7 @@ class FrameReplayBuffer(ReplayBuffer):
         return {name: torch.from_numpy(array) for name, array in arrays.items()}
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
-        """Restores a checkpoint from ``state()`` into an empty buffer, and ends its open episodes.
+        """Restores a checkpoint from ``state()`` into an empty buffer, and truncates its unfinished episodes.
 
         If the capacity or the number of environments has changed, it keeps the newest transitions
         that fit, in a multiple of ``num_envs``.
@@ -305,7 +305,7 @@ class FrameReplayBuffer(ReplayBuffer):
         self.added = int(state["added"])
 
     def _load_frames(self, ring: NDArray[Any]) -> None:
-        """Copies the newest frames from a saved ``ring`` of any length, with their numbers."""
+        """Copies the newest frames from a saved ``ring`` of any length, and preserves their frame numbers."""
         first = self._frame_count - min(len(ring), self._layout.frames)
         frames_per_chunk = max(1, _COPIED_BYTES // self._layout.frame_bytes)
         for start in range(first, self._frame_count, frames_per_chunk):
@@ -343,7 +343,7 @@ class FrameReplayBuffer(ReplayBuffer):
         return words.view(self._layout.word)
 
     def _store_first_observations(self, first: NDArray[Any]) -> NDArray[np.int64]:
-        """Returns the stacks i64[N, C] of a rollout's ``first`` observations; stores new ones."""
+        """Returns the stacks i64[N, C] of a rollout's ``first`` observations, and stores any that are new."""
         if self._head is None:
             return np.stack([self._store_whole(first[n]) for n in range(self.num_envs)])
         stacks = self._head.copy()
@@ -353,9 +353,9 @@ class FrameReplayBuffer(ReplayBuffer):
         return stacks
 
     def _link(self, predecessors: NDArray[np.int64], first: int) -> None:
-        """Links each new step to its predecessor, so that n-step returns can follow.
+        """Links each new step to its predecessor, so that n-step returns can follow the trajectory.
 
-        ``first`` is the serial number of the first new step, and ``predecessors`` count from it.
+        ``first`` is the serial number of the first new step, and ``predecessors`` are relative to it.
         """
         following = self._following.reshape(-1)
         numbers = first + np.arange(len(predecessors))
@@ -383,14 +383,14 @@ class FrameReplayBuffer(ReplayBuffer):
         return new_stacks
 
     def _store_whole(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Stores an observation's frames, equal neighbours once, and returns its stack i64[C]."""
+        """Stores an observation's frames, deduplicating equal consecutive ones, and returns its stack i64[C]."""
         is_new = np.ones(len(frames), dtype=np.bool_)
         is_new[1:] = (frames[1:] != frames[:-1]).any(axis=1)
         numbers: NDArray[np.int64] = self._store_frames(frames[is_new])[np.cumsum(is_new) - 1]
         return numbers
 
     def _store_frames(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Appends ``frames`` and returns their numbers. Steps that lose a frame are removed."""
+        """Appends ``frames`` and returns their numbers. Steps whose frames are overwritten are evicted."""
         numbers = np.arange(self._frame_count, self._frame_count + len(frames))
         self._frames[numbers % self._layout.frames] = frames
         self._frame_count += len(frames)

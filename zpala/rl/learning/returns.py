@@ -116,7 +116,9 @@ def batch_of(
     states: Tensor | None = None,
     last_states: Tensor | None = None,
 ) -> ReturnInputs:
-    """Returns the rollout as a ``ReturnInputs``, with the ``values`` of its last and final observations.
+    """Returns the rollout as ``ReturnInputs``, with bootstrap values from the function ``values``.
+
+    Values are computed for the rollout's last observations, and for the final observations of truncated episodes.
 
     A recurrent network passes its ``states`` after each step, f32[T, N, S], and the ``last_states``
     f32[N, S] for the last observations. ``values`` must not compute gradients.

@@ -12,7 +12,7 @@ from zpala.rl.models.flat_parameters import FlatParameters
 
 
 class _Caller(nn.Module):
-    """Makes any method of ``network`` a ``forward``, which alone ``functional_call`` can run."""
+    """Exposes any method of ``network`` as ``forward``, because ``functional_call`` runs only ``forward``."""
 
     def __init__(self, network: nn.Module) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ class TargetNetwork:
 
     @torch.no_grad()
     def run(self, method: Callable[..., Tensor], *inputs: object) -> Tensor:
-        """Calls another ``method`` of the network, such as ``network.policies``, likewise."""
+        """Calls a ``method`` such as ``network.policies`` with the target parameters, without gradients."""
         parameters = {
             name: self._views[name] if online.requires_grad else online
             for name, online in self._online_parameters.items()
@@ -69,7 +69,7 @@ class TargetNetwork:
         self.vector.copy_(self._online_vector)
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Returns the target's parameters, uncopied, and the steps since their last update."""
+        """Returns the target parameters without copying them, and the optimiser steps since their last update."""
         return {"vector": self.vector, "steps": torch.tensor(self._steps_since_update)}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:

@@ -5,10 +5,10 @@ compiles them ahead of time, usually in another process.
 
 The library has no tensors of its own. The parameters and all other tensors that the function reads
 are its arguments, so it fits every node and run with the same shapes. A call of the library runs no
-Python between the operations. With a small network, that Python takes most of the time.
+Python between the operations. With a small network, Python's overhead would take most of the time.
 
-This module needs private names of PyTorch. So ``node/loop/compiler.py`` imports and calls it only where
-any exception leads back to plain steps.
+This module uses private APIs of PyTorch. So ``node/loop/compiler.py`` falls back to eager execution if importing or
+calling it raises any exception.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Trace:
         return self.bind(runner.run)
 
     def bind(self, run: Callable[[list[Tensor]], Sequence[Tensor]]) -> Function:
-        """Wraps the compiled code ``run``, which takes one list, to look like the function."""
+        """Wraps the compiled code ``run``, which takes one list of tensors, in the traced function's signature."""
 
         def function(inputs: Arguments, fixed: Fixed) -> Any:
             outputs = run(_flatten_arguments(inputs, fixed) + self._captured)

@@ -166,7 +166,7 @@ class ActionRescaling:
         return (numbers - middle) / half
 
     def shifted(self, numbers: Tensor, units: Tensor) -> Tensor:
-        """Adds ``units`` half ranges to ``numbers`` in the action range."""
+        """Returns ``numbers + half * units``, an action shifted by an offset on the scale -1 .. 1."""
         return torch.addcmul(numbers, self._on(units.device)[1], units)
 
     def _on(self, device: torch.device) -> tuple[Tensor, Tensor]:
@@ -180,7 +180,7 @@ class ActionRescaling:
 def unusual_interval(low: Sequence[float], high: Sequence[float]) -> ActionRescaling | None:
     """Returns a rescaling for action bounds that don't suit a standard Gaussian, or None if all do.
 
-    Outputs of about the size 1 suit infinite bounds, and bounds around 0 that are 0.2 to 20 apart.
+    Outputs of magnitude 1 suit infinite bounds, and bounds around 0 that are 0.2 to 20 apart.
     Between 0 and 1000 they would only reach the lowest thousandth. So in such dimensions, the result
     maps -1 .. 1 to ``low`` .. ``high``.
     """
@@ -233,8 +233,8 @@ class Gaussian(Distribution):
     def initial(self, space: Box) -> tuple[Tensor, Tensor]:
         """Returns the means and log standard deviations f32[D] with which a policy for ``space`` starts.
 
-        Between two bounds, it starts in their middle. If that is not 0, the deviation is half of
-        their distance. With one bound, it starts at 0, but at least one deviation from that bound.
+        With two bounds, the mean is their midpoint. If the midpoint is not 0, the standard deviation is half the range.
+        With one bound, the mean is the value nearest to 0 that is at least one standard deviation inside the bound.
         """
         ends = torch.tensor([space.low, space.high], dtype=torch.float32)
         is_bounded = (ends.abs() < NO_BOUND).all(0)

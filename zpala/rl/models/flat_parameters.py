@@ -43,7 +43,7 @@ class FlatParameters(FlatVector):
 
     Writing to ``parameters`` in place changes the network. ``requires_grad_(False)`` freezes a
     parameter at any time: neither the optimiser nor averaging changes it until it is trainable
-    again. Only a copy of another node's whole state overwrites it.
+    again. Only a state transfer from a peer overwrites a frozen parameter.
 
     Args:
         module: The network. Its parameters are replaced by views of the vector.
@@ -166,8 +166,8 @@ class FlatParameters(FlatVector):
     def traced(self) -> Iterator[None]:
         """Within the block, makes ``set_gradients`` compute gradients in a form that can compile.
 
-        It then writes the whole vector at once, instead of each parameter's ``grad``. Those are
-        views of one vector, but the compiler assumes that written tensors don't overlap.
+        ``set_gradients`` then writes the whole vector at once, instead of each parameter's ``grad``. The ``grad``
+        tensors are views of one vector, but the compiler assumes that written tensors don't alias.
         """
         self._traced = True
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-# Sequences are only padded if that makes them at most this many times as large as the T * N steps.
+# Sequences are padded only if the padded batch has at most this multiple of the T * N steps.
 PADDING_FACTOR_MAX = 4
 
 

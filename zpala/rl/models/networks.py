@@ -2,7 +2,7 @@
 
 Policy-gradient algorithms use ``ActorCritic``, Q-learning uses ``ActionValues``, and SAC uses
 ``TwinCritics``. The first two apply the action masks that come with observations, so algorithms
-need no code for them. A controller's action comes in the same way (``residual_policy.py``).
+need no code for them. A controller's action is also stored with the observation (``residual_policy.py``).
 
 Networks are initialised from one seed with a separate generator, so that all nodes start with equal
 parameters. Unless a trunk adjusts them, biases are 0 and weights are orthogonal, with the gain 0.01
@@ -59,8 +59,8 @@ Prepared = Tensor | tuple[Tensor, ...]
 class Preprocessor(nn.Module):
     """Preprocesses observations: removes action masks, unpacks Dicts, and normalises vectors.
 
-    All parts that are not named in ``images`` are concatenated to one vector, with bytes scaled to [0, 1]. That
-    vector ends with the action of any controller. With ``unpacks`` false, the observation stays whole.
+    All parts that are not named in ``images`` are concatenated to one vector, with bytes scaled to [0, 1]. With a
+    controller, that vector ends with the controller's action. With ``unpacks`` false, the observation stays whole.
     """
 
     def __init__(
@@ -324,7 +324,7 @@ class ActorCritic(Network):
 
     @torch.no_grad()
     def _centre_actions(self, space: Box) -> None:
-        """Moves a new Gaussian policy to the middle of ``space``. A squashed one is there already."""
+        """Centres a new Gaussian policy in the action ``space``. A squashed Gaussian is already centred."""
         if self.log_std is not None and isinstance(self.distribution, Gaussian) and not self.distribution.latent:
             means, log_stds = self.distribution.initial(space)
             self.policy.bias.copy_(means)
@@ -424,7 +424,7 @@ class TwinCritics(Network):
     def values_for_policy(self, observation: Tensor, actions: Tensor) -> Tensor:
         """Returns the result of ``forward``, with a gradient that reaches only ``actions``.
 
-        A loss of these values trains the policy that has chosen the actions, and not the critics.
+        A loss on these values trains the policy that chose the actions, and not the critics.
         """
         features = self.critics.features(self.critic_inputs(observation))
         return self.critics.mlp.detached(features, actions)
@@ -443,7 +443,10 @@ class TwinCritics(Network):
         return (as_numbers(x.flatten(1)),)
 
     def policies(self, observation: Tensor) -> Tensor:
-        """Returns the policy outputs f32[B, 2 D], means and log standard deviations, and any controller's action."""
+        """Returns the policy outputs f32[B, 2 D]: the means, then the log standard deviations.
+
+        With a controller, the controller's action follows, and the outputs are f32[B, 3 D].
+        """
         mean, log_std = self.policy(self.trunk(self.inputs(observation))).chunk(2, dim=-1)
         return self.inputs.for_distribution(torch.cat([mean, log_std.clamp(*LOG_STD)], dim=-1), observation)
 
@@ -548,13 +551,17 @@ class _Builder:
         return Critics(trunks, TwinMLP(features + action_size, self._config))
 
     def _image_trunks(self) -> list[Trunk]:
-        """Creates a trunk for each image, or the user's network, which takes the place of one."""
+        """Creates a trunk for each image, or a single trunk from the user's network."""
         if self._is_user_network:
             return [UserTrunk(self._config.name, self._config.args, self._spec)]
         return [trunk_class(shape) for trunk_class, shape in self._images.values()]
 
     def _normalizer(self) -> Normalizer | BackgroundSubtraction | None:
-        """Returns None for a Dict of only images, and for several parts that the user's network unpacks itself."""
+        """Creates the observation normaliser.
+
+        The result is None for a Dict of only images, and for a user's network whose input is neither one vector nor one
+        image.
+        """
         spec = self._spec
         if not spec.parts and spec.images and (self._is_user_network or self._images):
             return BackgroundSubtraction(spec.observation_shape)

@@ -22,7 +22,7 @@ from zpala.rl.models.activation_cache import ImageScaling
 # An observation's weight falls to 1 / e after a node has seen this many further observations.
 HORIZON = 1_000_000.0
 CLIP = 10.0  # The largest absolute value of a normalised observation.
-# This is added to the variance, because deviations below 1e-8 are a simulator's rounding errors.
+# This is added to the variance, because deviations below 1e-8 are an environment's rounding errors.
 EPSILON = 1e-16
 # Deviations below this fraction of the mean are rounding errors of float32.
 ROUNDING = 2.0**-22
@@ -72,8 +72,7 @@ class Normalizer(nn.Module):
     def statistics(self) -> tuple[Tensor, Tensor]:
         """Returns the running mean minus ``origin``, and 1 / std, each f32[D].
 
-        Before the first observation, they are 0 and 1. The second is 0 for elements that never
-        vary.
+        Before the first observation, they are 0 and 1. For elements that never vary, 0 replaces 1 / std.
         """
         seen = self.weight > 0.0
         weight = torch.where(seen, self.weight, 1.0)
@@ -92,7 +91,7 @@ class Normalizer(nn.Module):
 
     @torch.no_grad()
     def observe(self, x: Tensor, valid: Tensor) -> None:
-        """Adds the observations ``x`` f32[B, D] where ``valid`` to the statistics, now or later."""
+        """Adds the observations ``x`` f32[B, D] where ``valid`` to the statistics, which are updated in batches."""
         if self.fixed:
             return
         x = torch.where(valid.unsqueeze(-1), x.double() - self.origin.double(), 0.0)
@@ -116,13 +115,13 @@ class Normalizer(nn.Module):
 class BackgroundSubtraction(ImageScaling):
     """Computes ``GAIN`` (x - mean) for images x in [0, 1], with a running mean for each pixel.
 
-    Frames of a game differ in few pixels, and the others only add noise to the gradient. One gain serves all pixels,
-    because a deviation for each would amplify those that hardly ever change.
+    Frames of a game differ in few pixels, and the static pixels only add noise to the gradient. All pixels share one
+    gain, because dividing by a per-pixel standard deviation would amplify pixels that hardly ever change.
     """
 
     GAIN = 8.0
     RATE = 1e-3  # the weight of each rollout in the mean
-    SAMPLES = 16  # Successive frames are so similar that about this many stand for a rollout.
+    SAMPLES = 16  # Successive frames are so similar that a subsample of about this size represents a rollout.
 
     def __init__(self, shape: Sequence[int]) -> None:
         super().__init__()

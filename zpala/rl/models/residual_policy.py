@@ -1,9 +1,9 @@
-"""A policy that corrects the user's controller, whose action comes with every observation.
+"""A residual policy, which corrects the user's controller. The controller's action is stored with every observation.
 
-The correction starts at 0, so a new agent plays like the controller, whatever state that keeps. This is residual
+The residual starts at 0, so a new agent acts like the controller, even if the controller is stateful. This is residual
 reinforcement learning (Silver et al. 2018, arXiv 1812.06298; Johannink et al. 2019, arXiv 1812.03201).
 
-Nothing here has a state, so a node that resumes or joins late needs only the parameters.
+These classes are stateless, so a node that resumes or joins late needs only the parameters.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ INITIAL_LOG_STD = -1.5  # A new policy explores with about a tenth of the action
 
 
 class CorrectedGaussian(SquashedGaussian):
-    """The controller's action plus a squashed Gaussian, which is at most ``limit`` times the range of ``space``.
+    """The controller's action plus a squashed Gaussian residual of at most ``limit`` times the range of ``space``.
 
     The sum is clipped to ``space``. Outputs f32[B, 3 D] and draws f32[B, 2 D] end with the controller's action.
     """
@@ -32,8 +32,8 @@ class CorrectedGaussian(SquashedGaussian):
         if not space.is_bounded:
             raise ValueError("a correction of the controller needs actions with finite bounds. Add --compare-only")
         super().__init__(space.low, space.high)
-        self._reach = 2.0 * limit  # in half ranges
-        # A correction that reaches from one bound to the other shall explore no more than one of half the range.
+        self._reach = 2.0 * limit  # the largest residual, in units of half the action range
+        # If ``limit`` exceeds 0.5, the Gaussian is scaled down, so that it explores no more than with a limit of 0.5.
         self._stretch = max(1.0, self._reach)
 
     @property
@@ -41,7 +41,7 @@ class CorrectedGaussian(SquashedGaussian):
         return (2 * self._dimensions,)
 
     def around(self, outputs: Tensor, controller: Tensor) -> Tensor:
-        """Returns this distribution's outputs for those of a policy head f32[B, 2 D], and the controller's actions."""
+        """Combines a policy head's ``outputs`` f32[B, 2 D] and the controller's actions into outputs f32[B, 3 D]."""
         mean, log_std = outputs.chunk(2, dim=-1)
         return torch.cat([mean / self._stretch, log_std + (INITIAL_LOG_STD - math.log(self._stretch)), controller], -1)
 
@@ -61,9 +61,10 @@ class CorrectedGaussian(SquashedGaussian):
         return self.bounds.shifted(controller, self._clipped(self._reach * unsquashed.tanh(), controller))
 
     def sample_in_units(self, outputs: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns clipped corrections f32[B, D] in half ranges, and their log-densities.
+        """Returns clipped residuals f32[B, D], in units of half the action range, and their log-densities.
 
-        Noise beyond a bound explores nothing, so it adds to the log-density and earns less entropy.
+        Noise that is clipped at an action bound doesn't explore. So the squared excess is added to the log-density,
+        which reduces the entropy bonus.
         """
         gaussian, controller = self._split(outputs)
         squashed, log_densities = super().sample_in_units(gaussian, noise)
@@ -73,13 +74,14 @@ class CorrectedGaussian(SquashedGaussian):
         return corrections, log_densities - self._dimensions * math.log(self._stretch) + excess
 
     def penalty(self, outputs: Tensor, weights: Tensor) -> Tensor:
-        """Returns the size of the corrections c, as a loss that an algorithm weighs by the noise of its critic.
+        """Returns an L2 penalty on the residuals c, which an algorithm weights by the noise of its critic.
 
             penalty = sum over actions mean(c^2) / (1 + 4 mean(c^2) / variance(controller's action))
 
-        So the policy leaves the controller only where the gain stands out from that noise. The divisor, which has no
-        gradient, loosens the penalty once the critic has drawn the policy further than the controller itself moves.
-        A constant action thus holds no agent. The means over the batch have the ``weights`` f32[B].
+        So the policy deviates from the controller only where the gain exceeds that noise. The divisor has no gradient.
+        It weakens the penalty once the residuals are large compared with the standard deviation of the controller's
+        action. If the controller is constant, its variance is 0, and the penalty vanishes. The means over the batch use
+        the ``weights`` f32[B].
         """
         weights = weights.unsqueeze(-1)
         corrections = self._reach * outputs[..., : self._dimensions].tanh()
@@ -109,7 +111,7 @@ class ControllerInput(nn.Module):
         self.gaussian = CorrectedGaussian(space, row.limit) if isinstance(space, Box) else None
         sizes = () if isinstance(space, Box) else space.sizes
         leads = [math.log(PREFERENCE * max(1, size - 1)) for size in sizes for _ in range(size)]
-        self._leads: Tensor  # the logits by which the controller's choices lead
+        self._leads: Tensor  # the logit bonus for the controller's discrete choices
         self.register_buffer("_leads", torch.tensor(leads, dtype=torch.float32), persistent=False)
 
     def forward(self, observation: Tensor) -> Tensor:
@@ -118,6 +120,6 @@ class ControllerInput(nn.Module):
         return actions if self.gaussian is None else self.gaussian.bounds.in_units(actions)
 
     def centred(self, outputs: Tensor, observation: Tensor) -> Tensor:
-        """Returns the distribution's outputs. If the head's ``outputs`` are 0, the controller's action is the best."""
+        """Centres a policy head's ``outputs`` on the controller's action, which is the mode if they are 0."""
         actions = part_of(observation, self._part)
         return outputs + self._leads * actions if self.gaussian is None else self.gaussian.around(outputs, actions)

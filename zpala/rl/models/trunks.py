@@ -86,7 +86,7 @@ class ImageTrunk(Trunk):
     """The base class of trunks for images of the shape (channels, height, width)."""
 
     hidden: CachedLinear
-    _channels: list[int]  # those of the image, then those of each convolution or stage
+    _channels: list[int]  # the channel counts of the image, then of each convolution or stage
 
     def __init__(self) -> None:
         super().__init__()
@@ -183,13 +183,13 @@ class NipsCNN(ConvTrunk):
 class SmallCNN(ConvTrunk):
     """Three narrow convolutions, and a linear layer with layer normalisation (Ba et al. 2016, arXiv 1607.06450).
 
-    It has a tenth of the parameters of ``NatureCNN``, so an exchange and a step of SOAP are cheap.
+    It has a tenth of the parameters of ``NatureCNN``, so gossip exchanges and SOAP steps are cheap.
     """
 
     name = "small_cnn"
     CONVOLUTIONS = ((16, 8, 4), (32, 4, 2), (32, 3, 2))
     UNITS = 256
-    VALUE_GAIN = 0.025  # Normalised features are large, and random first values would hide the first rewards.
+    VALUE_GAIN = 0.025  # Normalised features are large, and large initial values would swamp the first rewards.
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
@@ -197,7 +197,10 @@ class SmallCNN(ConvTrunk):
 
     @staticmethod
     def padding(side: int, convolutions: Sequence[tuple[int, int, int]]) -> int:
-        """Pads the image so that the strides skip no pixel. They fit 84 pixels, but would skip the last 12 of 96."""
+        """Returns the padding with which the strided convolutions cover every pixel.
+
+        Without padding, they cover 84 pixels exactly, but skip the last 12 of 96.
+        """
         receptive_field = 1
         total_stride = 1
         for _, kernel_size, stride in convolutions:
@@ -247,10 +250,9 @@ class ImpalaResNet(ImageTrunk):
     It has fifteen convolutions in three stages of 16, 32 and 32 channels, then a linear layer of
     256.
 
-    Some weights start smaller, because every block would otherwise double the variance. Those of a
-    convolution whose input has no ReLU are divided by sqrt 2. Those of a block's second convolution
-    are divided by the square root of the number of blocks (a part of Fixup, Zhang et al. 2019,
-    arXiv 1901.09321).
+    Some weights start smaller, because every block would otherwise double the variance. The weights of a convolution
+    whose input has no ReLU are divided by sqrt 2. The weights of a block's second convolution are divided by the square
+    root of the number of blocks (a part of Fixup, Zhang et al. 2019, arXiv 1901.09321).
     """
 
     name = "impala_resnet"
@@ -312,5 +314,5 @@ IMAGE_TRUNKS: Mapping[str, type[ConvTrunk | ImpalaResNet]] = {
 
 
 def image_trunk(name: str, shape: Sequence[int]) -> type[ConvTrunk | ImpalaResNet] | None:
-    """Returns the CNN class ``name``, or None if there is none or ``shape`` is no image."""
+    """Returns the CNN class ``name``, or None if ``name`` isn't a built-in CNN or ``shape`` isn't an image."""
     return IMAGE_TRUNKS.get(name) if is_image(shape) else None

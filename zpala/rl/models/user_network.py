@@ -74,7 +74,7 @@ class UserTrunk(Trunk):
         return str(self.size)
 
     def _features(self, observations: dict[str, Tensor]) -> Tensor:
-        """Calls the user's module. An observation that is no Dict has the key ""."""
+        """Calls the user's module. An observation that isn't a Dict has the key ""."""
         features: Tensor = self.module(observations if self._parts else observations[""])
         return features
 

@@ -1,9 +1,9 @@
 """Imports the user's Python files as modules.
 
-``/home/me/envs/mine.py`` becomes ``<digest of its folder>.mine`` below this module. So it never
+``/home/me/envs/mine.py`` is imported as the submodule ``<hash of its folder>.mine`` of this module. So it never
 replaces an installed module, and files with the same name in two folders are different modules.
 Spawned processes find the file when they unpickle its objects, because they inherit ``sys.path``,
-which has the folder. A folder with an ``__init__.py`` is a package, so relative imports work.
+which contains the file's folder. A folder with an ``__init__.py`` is a package, so relative imports work.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ SCRIPT = sys.modules["__main__"]  # the main module of the program that imports 
 # On a machine of ``zpala launch --peers``, this environment variable names the folder that the
 # user's files were copied to. Below that folder, they have their original paths.
 SHIPPED_VARIABLE = "SHIPPED_BY_ZPALA"
-# In a job of ``zpala launch --slurm``, this one names the folder with the copies whose text runs in
-# place of the originals'; see ``zpala.runs.code_snapshot``.
+# In a job of ``zpala launch --slurm``, this environment variable names the folder of the code snapshot, whose
+# files are executed in place of the originals; see ``zpala.runs.code_snapshot``.
 FROZEN_VARIABLE = "FROZEN_BY_ZPALA"
 PACKAGE = Path(__file__).resolve().parents[2]
 
@@ -50,7 +50,7 @@ _importing = threading.local()
 _caches_lock = ForkSafeLock()
 _log = logging.getLogger(__name__)
 
-__path__: list[str] = []  # lets modules lie below this one; ``_Finder`` finds them
+__path__: list[str] = []  # makes this module a package; ``_Finder`` finds its submodules
 
 
 class ImportStopped(BaseException):
@@ -64,7 +64,7 @@ def file_label(text: str) -> str:
 
 
 def shipped_path(path: str) -> str:
-    """Returns the path of the copy of ``path`` that a launcher has shipped, or else ``path``."""
+    """Returns the path of the copy of ``path`` that the launcher has uploaded to this machine, or else ``path``."""
     copy = os.environ.get(SHIPPED_VARIABLE, "") + path
     return copy if os.path.isabs(path) and os.path.exists(copy) else path
 
@@ -74,10 +74,10 @@ def original_path(path: str) -> str:
 
 
 def source_bytes(path: str | Path) -> bytes:
-    """Returns the content of a Python file of the user, or of its frozen copy. Raises OSError."""
+    """Returns the content of a Python file of the user, or of its copy in the code snapshot. Raises OSError."""
     copy = _frozen_copy(path)
     with open(copy or path, "rb") as file:
-        if copy and os.fstat(file.fileno()).st_uid != os.geteuid():  # The run was replaced.
+        if copy and os.fstat(file.fileno()).st_uid != os.geteuid():  # Another user has replaced the snapshot.
             raise PermissionError(errno.EPERM, "it belongs to another user", copy)
         return file.read()
 
@@ -166,7 +166,7 @@ def import_root(path: Path) -> Path:
 
 
 def forget_edited_files() -> None:
-    """Makes ``import_file`` load edited files again, which a notebook can't do itself."""
+    """Removes the modules of edited files from ``sys.modules``, so that a notebook's next call imports them again."""
     for module, (path, text) in list(_imported_texts.items()):
         with suppress(OSError):
             if source_bytes(path) != text:
@@ -192,7 +192,7 @@ def searched_first(*folders: str) -> Iterator[None]:
 
 
 class _FrozenLoader(SourceFileLoader):
-    """Imports the frozen text of a module that the user's code imports."""
+    """Loads a module that the user's code imports from the code snapshot, but keeps the original ``__file__``."""
 
     def get_code(self, fullname: str) -> CodeType:
         return self.source_to_code(source_bytes(self.path), self.path)
@@ -202,7 +202,7 @@ class _Loader(SourceFileLoader):
     """Imports a file of the user, without bytecode cache and with its folder on ``sys.path``."""
 
     def get_code(self, fullname: str) -> CodeType:
-        # The cache would miss an edit that keeps the size, in the same second as the previous one.
+        # The bytecode cache would miss an edit that changes neither the file's size nor its mtime in seconds.
         text = source_bytes(self.path)
         _imported_texts[fullname] = Path(self.path), text
         return self.source_to_code(text, self.path)
@@ -220,7 +220,7 @@ class _Loader(SourceFileLoader):
 
 
 class _Finder(MetaPathFinder):
-    """Finds the user's files under their module names, and frozen copies of other modules."""
+    """Finds the user's files under their module names, and redirects other modules to the code snapshot."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -241,7 +241,7 @@ class _Finder(MetaPathFinder):
         return file_spec
 
     def _frozen_spec(self, fullname: str, path: Sequence[str] | None) -> ModuleSpec | None:
-        """Returns what the later finders find, with the frozen text if the module has one."""
+        """Delegates to the remaining finders, and loads the source from the code snapshot if the module is in it."""
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
             find = getattr(finder, "find_spec", None)
             spec: ModuleSpec | None = find and find(fullname, path)

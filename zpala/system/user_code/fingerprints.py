@@ -1,4 +1,4 @@
-"""Reduces objects to their behaviour, so that equal code has the same fingerprint in every program.
+"""Normalises objects for hashing, so that equal code has the same fingerprint in every program.
 
 A plain pickle would not do: its bytes also depend on the names of files and notebook cells, on line
 numbers, on the order of sets, and on addresses in memory.
@@ -27,8 +27,8 @@ _INCIDENTAL = {
 
 
 def fingerprint_value(value: Any) -> Any:
-    """Returns the substitute for ``value`` in a pickle that is only hashed, or None to keep it."""
-    if isinstance(value, str):  # a pickle shows whether two equal strings are one object
+    """Returns the substitute for ``value`` in a pickle that is only hashed, or None to pickle it as usual."""
+    if isinstance(value, str):  # pickle memoises strings, so its output depends on their identity
         return value.encode(errors="surrogatepass")
     if isinstance(value, CodeType):
         return [value.co_code, value.co_consts, value.co_names, value.co_varnames, value.co_freevars]

@@ -17,7 +17,7 @@ from zpala.system.user_code.references import CodeReference
 
 
 class NotDefined(ConfigError):
-    """The module lacks the attribute. From ``module``, the caller can suggest another one."""
+    """The module lacks the attribute. The caller can search ``module`` for an alternative to suggest."""
 
     module: ModuleType
 
@@ -54,7 +54,7 @@ def install_advice(error: BaseException) -> str:
     """Returns advice for an ImportError, such as "Install another version of numpy", else ""."""
     if not isinstance(error, ImportError) or not error.name:
         return ""
-    if "libstdc++.so.6: version" in str(error):  # conda's packages need a newer one than the system may have
+    if "libstdc++.so.6: version" in str(error):  # conda's packages may need a newer libstdc++ than the system's
         return (
             "Another package has loaded an older C++ library first. With conda, "
             "export LD_PRELOAD=$CONDA_PREFIX/lib/libstdc++.so.6"

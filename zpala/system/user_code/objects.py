@@ -2,14 +2,14 @@
 
 Settings can hold only names. A function or class of an importable file becomes
 ``path/to/file.py:attribute`` or ``module:attribute``. Everything else becomes a *stored object*,
-which cloudpickle stores by value: lambdas, closures, instances, and all that the calling script or
-notebook defines, because its variables can be rebound and it must not run again.
+which cloudpickle stores by value: lambdas, closures, instances, and everything that the calling script or
+notebook defines. A script can't be imported instead, because it may rebind its variables and must not run again.
 
 A name such as ``object:schedule_1f0c2b3a9d2e77c1`` has three parts: a label, eight digits of the
 object's fingerprint, which is equal for equal code and values, and eight digits of a digest of the
-pickle. So a name has only one meaning.
+pickle. So a name identifies exactly one pickle.
 
-The objects of one call share one pickle, so that they still share their classes and global
+The objects of one call of ``names_of`` share one pickle, so that they still share their classes and global
 variables when another process loads them. A pickle begins with a line of JSON, the ``PickleHeader``,
 which can be read without running any code.
 """
@@ -59,13 +59,13 @@ class PickleHeader:
     python: str  # such as "cpython 3.12"
     stems: list[str]  # each object's label and fingerprint
     modules: list[str]  # the modules that the objects import
-    folders: list[str]  # the user's folders on ``sys.path``, which have these modules
+    folders: list[str]  # the user's folders on ``sys.path``, in which these modules are searched
 
 
 def names_of(values: Mapping[str, Any]) -> dict[str, str]:
     """Returns, for each setting in ``values``, the name by which other processes load its value.
 
-    Values that can't be imported go into one pickle, which this process keeps. If that fails, a
+    Values that can't be imported go into one pickle, which this process keeps. If pickling fails, a
     ConfigError names the setting.
     """
     names = {setting: name for setting, value in values.items() if (name := _importable_name(value))}
@@ -79,7 +79,7 @@ def names_of(values: Mapping[str, Any]) -> dict[str, str]:
 
 
 def pickle_of(name: str) -> bytes:
-    """Returns the pickle that has the object ``name``. Raises ConfigError if it is unknown."""
+    """Returns the pickle that contains the object ``name``. Raises ConfigError if it is unknown."""
     if name not in _pickles:
         raise ConfigError(
             f"{name} is an object that a Python program stored in its run directory. "
@@ -127,8 +127,8 @@ def stored_object(name: str) -> Any:
 def registrations_of(name: str) -> Iterator[None]:
     """Registers the Gymnasium ids that were pickled with the object ``name``, for the block.
 
-    The program may have registered other environments under these ids since. For a name that is not
-    that of a stored object, nothing happens.
+    The program may have registered other environments under these ids since. If ``name`` is not a
+    stored object, nothing happens.
     """
     import gymnasium
 
@@ -195,7 +195,7 @@ def _names_in(pickled: bytes) -> list[str]:
 
 
 def _header(pickled: bytes) -> PickleHeader:
-    """Parses the header of ``pickled``. On a remote machine, its folders are the shipped ones."""
+    """Parses the header of ``pickled``. On a remote machine, ``folders`` is mapped to the uploaded copies."""
     header = PickleHeader(**json.loads(io.BytesIO(pickled).readline()))
     root = os.environ.get(SHIPPED_VARIABLE, "")
     return dataclasses.replace(header, folders=[root + folder for folder in header.folders])
@@ -247,7 +247,7 @@ def _unpickle(pickled: bytes) -> tuple[dict[str, Any], dict[str, EnvSpec]]:
 def _registrations(body: bytes) -> dict[str, EnvSpec]:
     """Returns the entries of Gymnasium's registry that the pickle ``body`` may use.
 
-    They are stored with it, because another process hasn't registered them. Only the first word of
+    The entries are pickled, too, because other processes haven't registered them. Only the first word of
     an id has to occur in the pickle, because code often composes the rest:
     ``f"MiniGrid-Empty-{size}-v0"``.
     """

@@ -33,7 +33,7 @@ class CodeReference:
 
     @classmethod
     def parse(cls, text: str) -> CodeReference:
-        """Splits any string. Only ``literals`` checks the arguments."""
+        """Splits ``text`` into its parts, and never fails. Only ``literals`` validates the arguments."""
         call = _CALL.fullmatch(text.strip())
         name, arguments = call.groups() if call else (text.strip(), "")
         place, _, attribute = name.rpartition(":")
@@ -50,7 +50,7 @@ class CodeReference:
 
     @property
     def is_stored(self) -> bool:
-        """Whether the name is that of a stored object."""
+        """Whether the name refers to a stored (pickled) object."""
         return _STORED_NAME.fullmatch(self.name) is not None
 
     @property
@@ -81,7 +81,7 @@ class CodeReference:
 
 
 def comparable_name(text: str) -> str:
-    """Removes what may differ between machines for equal code: a folder, or a pickle's digest."""
+    """Removes the parts of a name that may differ between machines for equal code: the folder, or the pickle's hash."""
     reference = CodeReference.parse(text)
     if reference.is_stored:
         return reference.name[:-8] + reference.arguments

@@ -33,7 +33,7 @@ _NEVER_TRUE_IN_A_RUN = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_
 
 
 class _Source(NamedTuple):
-    name: PurePosixPath  # It is equal on all machines, such as "pkg/sim.py".
+    name: PurePosixPath  # The machine-independent name, such as "pkg/sim.py".
     path: Path
     folders: Sequence[str]  # The file's imports are searched in these folders first.
 
@@ -41,7 +41,7 @@ class _Source(NamedTuple):
 def source_files(names: Iterable[str]) -> dict[str, Path]:
     """Returns the user's Python files that ``names`` refer to, followed by all their imports.
 
-    The keys are equal on all machines, such as "pkg/sim.py". The second of two files with one name
+    The keys are machine-independent names, such as "pkg/sim.py". The second of two files with one name
     is called "2/name.py". A package that is installed as editable counts as the user's. No code
     runs here, so load the names first: their code may extend ``sys.path``.
     """
@@ -68,7 +68,7 @@ def checksum(path: Path) -> str:
 
 
 def code_checksum(path: Path) -> str:
-    """Returns a checksum of the code that importing a source file runs, which is equal in all versions of Python.
+    """Returns a checksum of a source file's syntax tree, which is equal in all versions of Python.
 
     Comments, docstrings, formatting and the block ``if __name__ == "__main__"`` don't change it.
     """
@@ -187,11 +187,12 @@ def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
         return local
     try:
         spec = importlib.util.find_spec(name)
-    except ValueError:  # a module that code has created has no spec
+    except ValueError:  # a module that was created dynamically has no spec
         return None
     if spec is None:
         return local
-    # A node with workers runs no constructor itself, and must find the same files as a node without them.
+    # Ignore folders that an environment's constructor has added to ``sys.path``. A node with worker processes
+    # runs no constructor itself, and must find the same files as a node without workers.
     places = spec.submodule_search_locations or [spec.origin or ""]
     return local if any(added_after_import(os.path.dirname(place)) for place in places) else spec
 
