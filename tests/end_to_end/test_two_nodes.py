@@ -26,7 +26,7 @@ FILES = {
     "checkpoints/final/optimizer.safetensors",
     "checkpoints/final/local.safetensors",
     "checkpoints/final/state.json",
-    "checkpoints/final/manifest.json",
+    "checkpoints/final/checksums.json",
 }
 
 

@@ -115,7 +115,7 @@ def spoil_position(rows: np.ndarray) -> None:
         (lambda steps: spoil_position(steps[NEXT]), "next observations position are not finite"),
         (lambda steps: steps["actions"].fill(3), "outside of the action space"),
         (lambda steps: steps["actions"].fill(-1), "outside of the action space"),
-        (lambda steps: steps[SLOT].fill(2**31), "impossible number"),
+        (lambda steps: steps[SLOT].fill(2**31), "invalid slot or policy version"),
         (lambda steps: masks(steps).fill(0), "mask forbids"),
     ],
 )

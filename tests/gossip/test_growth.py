@@ -312,7 +312,7 @@ def test_new_lines_are_connected_and_old_peers_informed() -> None:
 def test_what_does_not_follow_is_never_taken() -> None:
     protocol = protocol_of(3)
     for wrong, graph in ((hosts_of(2), full(2)), (hosts_of(4, "x"), full(4)), (hosts_of(4), full(5))):
-        with pytest.raises(ValueError, match=r"do not follow|the topology is for"):
+        with pytest.raises(ValueError, match=r"does not extend|the topology is for"):
             protocol.on_hosts(wrong, graph, 0.1)
     assert len(list(protocol._node.members)) == 2
 

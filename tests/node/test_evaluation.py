@@ -266,7 +266,7 @@ def test_one_that_fails_or_hangs_costs_a_warning(
     assert "the evaluation at 100 env_steps failed: its process ended with exit status 7" in caplog.text
     model.value = -2.0
     assert evaluate(make(limit_s=2.0), 100) is None
-    assert "no sign of life for 2 s" in caplog.text
+    assert "no heartbeat for 2 s" in caplog.text
     process, priority = (int(word) for word in (tmp_path / "nodes/n0/arguments").read_text()[1:].split(", ")[:2])
     assert not alive(process)
     assert priority > os.getpriority(os.PRIO_PROCESS, 0) or priority == 19

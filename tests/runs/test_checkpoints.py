@@ -149,7 +149,7 @@ def test_output_files_are_not_written_into_checkpoints(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["manifest.json", "state.json", "model.safetensors", "optimizer.safetensors", "local.safetensors"]
+    "name", ["checksums.json", "state.json", "model.safetensors", "optimizer.safetensors", "local.safetensors"]
 )
 @pytest.mark.parametrize("damage", ["empty", "missing", "one bit"])
 def test_a_damaged_checkpoint_is_skipped_with_its_reason(
@@ -177,8 +177,8 @@ def test_no_checkpoint_and_one_that_lists_no_files(tmp_path: Path) -> None:
     with pytest.raises(RunDirectoryError, match="no checkpoint yet"):
         load_checkpoint(tmp_path)
     path = folder(tmp_path).write(content())
-    (path / "manifest.json").write_text(json.dumps({"format_version": FORMAT_VERSION, "files": {}}))
-    with pytest.raises(RunDirectoryError, match=r"incomplete: missing state\.json, record\.toml, model"):
+    (path / "checksums.json").write_text(json.dumps({"format_version": FORMAT_VERSION, "files": {}}))
+    with pytest.raises(RunDirectoryError, match=r"incomplete: missing state\.json, manifest\.toml, model"):
         load_checkpoint(path)
 
 
@@ -246,7 +246,7 @@ def test_in_a_bucket_a_kill_at_any_moment_leaves_the_newest_and_the_best(
 
 def test_a_complete_checkpoint_stays_when_a_later_step_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail_at_the_end(descriptor: int) -> None:
-        if (tmp_path / "checkpoints/final/manifest.json").exists():
+        if (tmp_path / "checkpoints/final/checksums.json").exists():
             raise OSError(errno.EIO, "Input/output error")
 
     monkeypatch.setattr(os, "fsync", fail_at_the_end)

@@ -8,9 +8,9 @@ import pytest
 
 from tests.environments.pools import environment_spec
 from zpala.config.precedence import load_config
-from zpala.runs.code_snapshot import FOLDER, freeze
+from zpala.runs.code_snapshot import FOLDER, take_snapshot
 from zpala.runs.manifest import make_manifest
-from zpala.system.user_code.files import FROZEN_VARIABLE
+from zpala.system.user_code.files import SNAPSHOT_VARIABLE
 from zpala.transport.topology_files import load_topology
 
 
@@ -23,8 +23,8 @@ def test_a_topology_outlives_changes_of_its_file(
     file = tmp_path / name
     file.write_text(text)
     config = load_config(None, {"gossip.topology": str(file)})
-    freeze(tmp_path, make_manifest(config, environment_spec("CartPole-v1")))
-    monkeypatch.setenv(FROZEN_VARIABLE, str(tmp_path / FOLDER))
+    take_snapshot(tmp_path, make_manifest(config, environment_spec("CartPole-v1")))
+    monkeypatch.setenv(SNAPSHOT_VARIABLE, str(tmp_path / FOLDER))
     file.write_text("half an edit")
     assert load_topology(str(file), 2).neighbours(0) == {1}
     file.unlink()

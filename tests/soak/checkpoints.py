@@ -51,7 +51,7 @@ def kill_while_writing(node: Path, kills: int, rng: random.Random) -> int:
             time.sleep(rng.uniform(0.0, 0.03))
             process.send_signal(signal.SIGKILL)
             written = max([written, *(int(line) for line in process.stdout if line.endswith("\n"))])
-        interrupted += any((node / "checkpoints").glob("*/manifest.unfinished"))
+        interrupted += any((node / "checkpoints").glob("*/checksums.unfinished"))
         found = load_checkpoint(node, complete=True)
         number = int(found.state["number"])
         assert number >= written, f"checkpoint {written} was complete, and the newest one that can be read is {number}"

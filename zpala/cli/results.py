@@ -170,9 +170,7 @@ def plot(
         print_result(draw_episode(runs[0], out, show=show or (), seed=seed, overrides=overrides, trust=trust))
         return
     if show or seed or controller or env_arg:
-        raise ConfigError(
-            "--show, --seed, --controller and --env-arg are for the picture of an episode. Add --episode."
-        )
+        raise ConfigError("--show, --seed, --controller and --env-arg are for the plot of an episode. Add --episode.")
     from zpala.results.plot import plot_runs
 
     print_result(

@@ -27,7 +27,7 @@ def node(
             metavar="HOSTS.txt",
             envvar="ZPALA_PEERS",
             help="File with one line for each node: '[name] host:port [key]'. "
-            "Instead of a file, write dir:PATH to meet in a shared run directory, or slurm: to do "
+            "Instead of a file, write dir:PATH to rendezvous in a shared run directory, or slurm: to do "
             "so in a Slurm job.",
         ),
     ],
@@ -52,9 +52,9 @@ def node(
       zpala node --peers hosts.txt --preset cartpole
       zpala node --peers hosts.txt --env my_env.py:make --algorithm ppo
     """
-    from zpala.runs.code_snapshot import load_frozen_objects
+    from zpala.runs.code_snapshot import load_snapshot_objects
 
-    load_frozen_objects()
+    load_snapshot_objects()
     settings = load_config(run_file, overrides)
     from zpala.node.start import start_node
 
@@ -137,7 +137,7 @@ def launch(
         bool,
         typer.Option(
             "--no-preflight",
-            help="With --peers or --slurm: don't try the environment on this machine, where it can't run.",
+            help="With --peers or --slurm: skip the preflight check, if the environment can't run on this machine.",
         ),
     ] = False,
     detach: Annotated[
@@ -176,14 +176,14 @@ def launch(
     seed_list = None if seeds is None else _parse_seeds(seeds, overrides)
     # Until there are nodes to stop, these signals end the command at once. Ctrl-C is not among
     # them, because it has to restore the terminal.
-    shutdown = (signal.SIGTERM, signal.SIGUSR1)
-    end_on_signals(shutdown, before=kill_fork_server)
+    stop_signals = (signal.SIGTERM, signal.SIGUSR1)
+    end_on_signals(stop_signals, before=kill_fork_server)
     if slurm is not None and not (dry_run or resume):
         from zpala.cluster.slurm.submission import refuse_early
 
         refuse_early(slurm)
     # The fork server starts first, so that its slow imports run in parallel with those below.
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, shutdown)  # The handler needs the server's process id.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)  # The handler needs the server's pid.
     # The fork server is started here only if this process runs the preflight check.
     if not no_preflight and (slurm is None or not (python or setup or export)):
         preload_nodes()

@@ -81,7 +81,7 @@ class ActionExecutor:
         self._backends = backends
         self._tick_s = max(TICK_S, backends[0].poll_s / 2)  # A shared disk must not be read often.
         self._reports: queue.SimpleQueue[BackendReport | Exception] = queue.SimpleQueue()
-        self._has_news = threading.Event()
+        self._has_reports = threading.Event()
         self._inboxes: list[queue.SimpleQueue[NodeAction | None]] = []
         self._threads = []
         for backend in backends:
@@ -101,8 +101,8 @@ class ActionExecutor:
     def collect(self) -> list[BackendReport]:
         """Waits up to one tick for a change, updates ``nodes``, and returns the reports that have arrived."""
         time.sleep(TICK_S / 10)  # A busy machine must not make the command spin.
-        self._has_news.wait(self._tick_s)
-        self._has_news.clear()
+        self._has_reports.wait(self._tick_s)
+        self._has_reports.clear()
         reports = []
         for _ in range(self._reports.qsize()):
             report = self._reports.get()
@@ -147,7 +147,7 @@ class ActionExecutor:
                 observed_status = try_observe(backend)
                 self._reports.put(BackendReport(backend.host.rank, observed_status, action, error))
                 if action is not None or observed_status.stage is not last.stage:
-                    self._has_news.set()
+                    self._has_reports.set()
                 last = observed_status
         except Exception as bug:  # The command must not wait for a thread that has ended.
             self._reports.put(bug)

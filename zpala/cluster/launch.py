@@ -25,7 +25,7 @@ from zpala.cluster.control_loop import ControlLoop, signals
 from zpala.cluster.launch_display import Display, zpala_executable
 from zpala.cluster.local_backend import LocalBackend
 from zpala.cluster.plan import LaunchPlan, RemoteOptions, exported, find_plan, is_on_machines, load_plan, new_plan
-from zpala.cluster.preflight import PreflightReport, try_as_in_a_job, try_here
+from zpala.cluster.preflight import PreflightReport, preflight_as_job, preflight_here
 from zpala.cluster.preload import preload_nodes
 from zpala.cluster.reconciler import DesiredState, Goal, ObservedStatus
 from zpala.cluster.remote.connection import with_real_address
@@ -210,7 +210,7 @@ class _Launcher:
         resume = _RESUME[self._resume]
         if self._is_local:
             preload_nodes()  # The fork server imports PyTorch while the settings are checked.
-            self._preflight, findings = try_here(config, resume, len(self._hosts))
+            self._preflight, findings = preflight_here(config, resume, len(self._hosts))
             return findings
         run = config.run.directory
         plan = (find_plan(run) if run is not None else None) or new_plan(Path(), remote=True)
@@ -218,9 +218,9 @@ class _Launcher:
         if plan.no_preflight:
             return PreflightReport(manifest=make_manifest(config, None))
         if self.is_on_slurm and (plan.setup or plan.python or plan.variables):
-            return try_as_in_a_job(config, resume, plan)
+            return preflight_as_job(config, resume, plan)
         preload_nodes()
-        self._preflight, findings = try_here(config, resume)
+        self._preflight, findings = preflight_here(config, resume)
         return findings
 
     def run(self, config: Config) -> LaunchResult:

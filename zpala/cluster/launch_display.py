@@ -165,7 +165,7 @@ class Display:
         self._messages = _Messages(names)
         self._file_was_missing = False  # whether a node has logged a FileNotFoundError
         self._printed_at = self._started
-        self._news: object = None  # the progress or states printed last, to detect repetitions
+        self._last_printed: object = None  # the progress or states printed last, to detect repetitions
 
     def __enter__(self) -> Display:
         for name in self.nodes:
@@ -256,8 +256,8 @@ class Display:
         if (value := self._totals().get("charts/cluster_return")) is not None:
             self._returns.append(value)
         news = (self._env_steps(), summarise(self._totals())["averaged with"])
-        if self._live is None and news != self._news:
-            self._news = news
+        if self._live is None and news != self._last_printed:
+            self._last_printed = news
             self.tell(self.line())
 
     def refresh(self) -> None:
@@ -271,7 +271,7 @@ class Display:
         is_training = DisplayState.RUNNING in states and states.isdisjoint(
             (DisplayState.FINISHING, DisplayState.FINISHED)
         )
-        pause_s = NOTICE_INTERVAL_S if states == self._news else FIRST_NOTICE_S
+        pause_s = NOTICE_INTERVAL_S if states == self._last_printed else FIRST_NOTICE_S
         if self.seeds and now >= self._seeds_read_at + (SEEDS_INTERVAL_S if self._live else SEEDS_PRINTED_S):
             self._read_seeds()
             if self._live is None:
@@ -279,7 +279,7 @@ class Display:
         if self._live is not None:
             self._live.refresh()
         elif not is_training and now - self._printed_at >= pause_s:
-            self._news = states
+            self._last_printed = states
             self.tell(self._count_states())
 
     def _read_seeds(self) -> None:

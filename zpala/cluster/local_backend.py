@@ -125,7 +125,7 @@ class LocalBackend:
 
 
 def _run_node(connection: Connection, preflight: PreflightResult, arguments: Sequence[str]) -> None:
-    from zpala.node.setup.preflight import inherited_trials
+    from zpala.node.setup.preflight import inherited_preflights
 
-    inherited_trials.append(preflight)
+    inherited_preflights.append(preflight)
     run_command(connection, arguments)

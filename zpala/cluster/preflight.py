@@ -54,7 +54,7 @@ class PreflightReport(BaseModel):
     exit_code: int = 0
 
 
-def try_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> tuple[PreflightResult, PreflightReport]:
+def preflight_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> tuple[PreflightResult, PreflightReport]:
     """Runs the preflight check in this process.
 
     It raises if the environment, controller, neural network, callbacks or an earlier run would make a node fail. It
@@ -77,7 +77,7 @@ def try_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> tuple[
             try_environment(config.with_workers(preflight.workers).environment.with_controller_in_loop())
     except Error as error:
         if not local_nodes:
-            error.args = (f"{error}\nThe environment was tried on this machine. {NO_PREFLIGHT}",)
+            error.args = (f"{error}\nThe preflight check ran on this machine. {NO_PREFLIGHT}",)
         raise
     spec = preflight.spec
     # With more threads, a worker that is forked later would wait forever for its parent's OpenMP
@@ -112,8 +112,8 @@ def try_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> tuple[
     return preflight, PreflightReport(manifest=manifest, facts=facts, option=better_option(config, spec))
 
 
-def try_as_in_a_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> PreflightReport:
-    """Runs ``try_here`` in a subprocess with the ``--export``, ``--setup`` and ``--python`` of ``plan``."""
+def preflight_as_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> PreflightReport:
+    """Runs ``preflight_here`` in a subprocess with the ``--export``, ``--setup`` and ``--python`` of ``plan``."""
     python = [*python_command(plan.python or sys.executable), "-P", "-m", "zpala.cluster.preflight"]
     lines = [*preparation_lines(plan.variables, plan.setup), f"exec {shlex.join(python)}"]
     request = PreflightRequest(
@@ -132,7 +132,7 @@ def try_as_in_a_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> Pre
                 command, input=request.model_dump_json().encode(), stdout=subprocess.PIPE, timeout=limit_s, check=False
             )
         except subprocess.TimeoutExpired:
-            raise ConfigError(f"the trial has not ended within {limit_s:g} s.") from None
+            raise ConfigError(f"the preflight check has not ended within {limit_s:g} s.") from None
     for line in reversed(result.stdout.splitlines()):  # A login shell or a container may print further lines.
         with suppress(ValidationError):
             findings = PreflightReport.model_validate_json(line)
@@ -141,7 +141,8 @@ def try_as_in_a_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> Pre
                 raise error_type(findings.error, findings.exit_code)
             return findings
     raise ConfigError(
-        f"the trial with --setup and --python has ended with exit status {result.returncode}; any output is above. "
+        f"the preflight check with --setup and --python has ended with exit status {result.returncode}; "
+        "any output is above. "
         f"That Python must have zpala {exact_version()}. {NO_PREFLIGHT}"
     )
 
@@ -162,7 +163,7 @@ def main() -> None:
             )
         add_pickles(request.manifest.pickles())
         config = load_config(toml_source(request.config, "the settings"), {})
-        _, findings = try_here(config, request.resume)
+        _, findings = preflight_here(config, request.resume)
     except Error as error:
         findings = PreflightReport(manifest=request.manifest, error=str(error), exit_code=error.exit_code)
     print(f"\n{findings.model_dump_json()}", file=answers, flush=True)

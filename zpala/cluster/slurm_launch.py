@@ -40,7 +40,7 @@ from zpala.cluster.ssh_launch import changed_settings, check_changes
 from zpala.cluster.timeouts import checkpoint_limit_s, stop_limit_s
 from zpala.errors import ConfigError, RunDirectoryError, SlurmStateUnknown
 from zpala.node.setup.resume import Invocation
-from zpala.runs.code_snapshot import freeze, protect
+from zpala.runs.code_snapshot import protect, take_snapshot
 from zpala.runs.directory import (
     LAUNCH_FILE,
     RUNS,
@@ -240,7 +240,7 @@ class SlurmLaunch:
         write_atomically(run / UNFETCHED, "\n".join(self.display.nodes) + "\n")
         if not self._attaches:
             plan.cwd = Path.cwd()
-            freeze(run, add_revision(run, command.manifest))
+            take_snapshot(run, add_revision(run, command.manifest))
             Rendezvous(run).reopen()
             # The directory may be moved between two launches.
             config_toml = command.config.with_run(directory=None).to_toml()

@@ -112,7 +112,7 @@ class RunConfig(Section):
     )
     best_by: Annotated[str, AfterValidator(lambda text: str(parse_measure(text)))] = Field(
         "max return",
-        description="The measure that chooses the best model among the evaluations, such as 'min env/waiting_time'.",
+        description="The metric that selects the best model among the evaluations, such as 'min env/waiting_time'.",
     )
     eval_patience: int | None = Field(
         None, ge=1, description="Stop after N evaluations in a row without an improvement."
@@ -133,11 +133,11 @@ class RunConfig(Section):
         20,
         ge=3,
         description="Number of checkpoints that a node keeps: the newest, and older ones at growing distances. "
-        "The best model and the models of finished runs come in addition.",
+        "The best model and the models of finished runs don't count towards this limit.",
     )
     experience_mb: Annotated[float, Field(ge=0)] | Literal["auto"] = Field(
         "auto",
-        description="Size in MB of the log of experience on a node's disk. Beyond it, the oldest steps go. "
+        description="Size limit in MB of the experience log on a node's disk. Beyond it, the oldest steps are deleted. "
         "auto: 250, or enough for the replay buffer; no log if an observation has more than 16 kB. 0: no log.",
     )
     deterministic: bool = Field(

@@ -278,6 +278,6 @@ class LogWriter:
                 path.unlink()
         if kept_bytes < 0 and not self._has_told_of_limit:
             self._has_told_of_limit = True
-            text = "the log of experience has reached %s MB, so its oldest steps go. To keep them, increase %s"
+            text = "the log of experience has reached %s MB, so its oldest steps are deleted. To keep them, increase %s"
             _log.warning(text, f"{self._bytes_max / 1e6:,.4g}", "run.experience_mb")
         return new

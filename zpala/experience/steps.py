@@ -109,7 +109,7 @@ class StepFormat:
             numbers |= {f"{name} {part}".strip(): array for part, array in self._arrays(steps[name]).items()}
         masks = {f"the {name} are not finite": ~np.isfinite(array) for name, array in numbers.items()}
         masks[f"a reward is beyond {REWARD_MAX:g}"] = np.abs(steps["rewards"]) > REWARD_MAX
-        masks["a step has an impossible number"] = (steps[SLOT] >= SLOTS_MAX) | (steps[VERSION] < IMPORTED)
+        masks["a step has an invalid slot or policy version"] = (steps[SLOT] >= SLOTS_MAX) | (steps[VERSION] < IMPORTED)
         space = self.spec.actions
         if not isinstance(space, Box):
             actions = steps["actions"].reshape(len(steps), len(space.sizes))

@@ -163,7 +163,7 @@ class PartnerSelector:
         if not (outvoted and node.is_learning and member.reported_state.phase in ACTIVE):
             node.out.log("warning", text)
             return
-        node.out.log("warning", f"{text}: this node continues from that one's state")
+        node.out.log("warning", f"{text}: this node loads that peer's state")
         node.counters["rejoins"] += 1
         for peer in node.members:
             peer.has_diverged = False

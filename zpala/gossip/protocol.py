@@ -489,7 +489,7 @@ class Protocol:
         if topology.size != len(hosts) and not hosts.is_rendezvous:
             raise ValueError(f"the topology is for {topology.size} nodes, not for {len(hosts)}")
         if node.hosts.discontinued(hosts, "hosts.txt") is not None:
-            raise ValueError("these hosts do not follow on those so far")
+            raise ValueError("the new host list does not extend the current one")
         if self._begin_event(now) and node.phase is not Phase.LEAVING:
             before = node.hosts
             node.hosts = hosts

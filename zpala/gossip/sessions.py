@@ -413,7 +413,7 @@ class Sessions:
             f"{self._label(rank)}, line {self._node.hosts[rank].source_line} of hosts.txt, and "
             f'this node do not agree on "{field}": here it is {mine}, there {theirs}; {advice}'
         )
-        self._fail_or_warn(rank, f"agreement {field}", text, ExitCode.USAGE)
+        self._fail_or_warn(rank, f"configuration {field}", text, ExitCode.USAGE)
 
     def _on_not_listed(self, rank: int, reject: Reject, now: float) -> None:
         """Waits for the user to append this node to a peer's hosts.txt, if the two files are otherwise equal."""

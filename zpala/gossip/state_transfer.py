@@ -126,7 +126,7 @@ class Joiner:
         is_intact = is_possible and self._store(payload, message.checksum)
         if not is_intact or message.run_id != self._node.run_id:
             self._node.counters["adoption_rejected"] += 1
-            name = self._parts[self._part][0] if self._part < len(self._parts) else "notes"
+            name = self._parts[self._part][0] if self._part < len(self._parts) else "extra state"
             problem = "of another run" if is_intact else "damaged"
             self._fail(member, f"{name} of {self._node.name(member)} are {problem}", now)
             return

@@ -17,7 +17,7 @@ from zpala.runs.rendezvous import written_by_owner
 from zpala.system.child_process import start_fork_server
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import print_result
-from zpala.system.user_code.files import FROZEN_VARIABLE
+from zpala.system.user_code.files import SNAPSHOT_VARIABLE
 from zpala.transport.discovery import read_hosts, rendezvous_folder
 from zpala.transport.topology_files import load_topology
 
@@ -36,7 +36,7 @@ def start_node(
     run = rendezvous_folder(peers, config.run.directory, digest(learning)[:6], environ)
     if run is not None:
         with written_by_owner():
-            return _heartbeat_loop(config, run, resume, environ)
+            return _run_with_rendezvous(config, run, resume, environ)
     if resume is ResumeMode.AUTO and config.run.directory is None:
         raise ConfigError(
             f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found."
@@ -51,7 +51,7 @@ def start_node(
     return run_node(config, InitialPeers(hosts, text, peers, peers.absolute()), resume)
 
 
-def _heartbeat_loop(config: Config, run: Path, resume: ResumeMode, environ: Mapping[str, str]) -> int:
+def _run_with_rendezvous(config: Config, run: Path, resume: ResumeMode, environ: Mapping[str, str]) -> int:
     """Runs a node that finds its peers through the rendezvous in ``run``, and returns its exit status."""
     if resume is ResumeMode.NEVER:
         raise ConfigError(
@@ -89,7 +89,7 @@ def _preload_workers(config: Config) -> None:
     """Starts the fork server for the preflight check, so that it imports PyTorch in parallel with this process."""
     is_user_code = ":" in config.environment.id
     # A launcher has already run the preflight check, unless the node runs from a code snapshot.
-    has_preflight = FOLLOWED_VARIABLE in os.environ and FROZEN_VARIABLE not in os.environ
+    has_preflight = FOLLOWED_VARIABLE in os.environ and SNAPSHOT_VARIABLE not in os.environ
     if is_user_code and config.environment.workers != 0 and not has_preflight:
         start_fork_server("zpala.environments.stepping.worker")
 

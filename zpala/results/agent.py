@@ -117,7 +117,7 @@ def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, de
         flat = FlatParameters(network, device)
         flat.load({name: torch.from_numpy(np.ascontiguousarray(array)) for name, array in parameters.items()})
     except (RuntimeError, ValueError) as error:
-        raise RunDirectoryError(f"the checkpoint does not fit the network of its record: {error}") from None
+        raise RunDirectoryError(f"the checkpoint does not fit the network of its manifest: {error}") from None
     optimizer = build_optimizer(config.algorithm, flat)
     try:
         return build_algorithm(Context(network, flat, optimizer, config.algorithm, seed=0))

@@ -56,7 +56,7 @@ class OnnxPolicy(nn.Module):
         self._takes_parts = bool(format.encoder.parts or self._controller)
         if format.encoder.parts or self._controller is None:
             self._network.inputs.bare_part = None
-        self._packing = format.encoder
+        self._encoder = format.encoder
         self._space = format.action_space
         self._masked = format.spec.masked is not None
         self._memory = format.memory
@@ -77,7 +77,7 @@ class OnnxPolicy(nn.Module):
         state = arrays.pop() if self.state_size else None
         controlled = {} if self._controller is None else {CONTROLLER_ACTION: stored(self._controller, arrays.pop())}
         mask = arrays.pop() if self._masked else None
-        leaves = zip(self._packing.leaves, arrays, strict=True)
+        leaves = zip(self._encoder.leaves, arrays, strict=True)
         parts = {leaf.name or SINGLE_PART: stored(leaf, array) for leaf, array in leaves}
         if state is not None and self._memory is not None:
             parts[PART] = state[:, self._lstm_size :]

@@ -64,7 +64,7 @@ GREY = "#777777"  # The legend explains the thin lines and the bands in this col
 LABEL_PREFIX = " "
 DOTS_PER_INCH = 110
 INCHES = (6.2, 4.4)  # width and height of one panel
-SLOTS_MAX = 3  # panels in one row
+COLUMNS_MAX = 3  # panels in one row
 # The suffixes of image files, each with the metadata to leave out because it would vary.
 FORMATS: Mapping[str, Mapping[str, None]] = {".png": {"Software": None}, ".svg": {"Date": None}}
 AXES = {
@@ -306,7 +306,7 @@ def _draw(
     """Draws ``panels`` in rows, and then the ``benchmarks``. A panel of speeds has no legend and no ``baseline``."""
     count = len(panels) + 1 if benchmarks else len(panels)
     has_speeds = panels[-1].metric == SPS
-    columns = 2 if has_speeds or count == 4 else min(count, SLOTS_MAX)
+    columns = 2 if has_speeds or count == 4 else min(count, COLUMNS_MAX)
     rows = math.ceil(count / columns)
     with drawing(out, INCHES[0] * columns, INCHES[1] * rows) as figure:
         figure.suptitle(heading)

@@ -12,9 +12,9 @@ Older numbered checkpoints are kept at growing intervals, see ``retention``. The
 
 Each of these folders holds:
 
-    manifest.json           the format's version, and the list of checksums (xxh3) of the next six files
+    checksums.json          the format's version, and the list of checksums (xxh3) of the next six files
     state.json              counters and episode statistics
-    record.toml             the run's manifest: the model's training settings and code, see ``manifest``
+    manifest.toml           the run's manifest: the model's training settings and code, see ``manifest``
     model.safetensors       the network's parameters by name
     learned.json            the state of wrappers such as NormalizeReward, if any has state
     optimizer.safetensors   the optimiser's state
@@ -24,7 +24,7 @@ Each of these folders holds:
     replay.xxh3             the buffer's digest; the buffer is valid once this file exists
 
 No folder is ever renamed, because a mounted bucket can rename only files. The first file in a new folder is
-manifest.unfinished. When the other files are on the disk, it is renamed to manifest.json, which commits the
+checksums.unfinished. When the other files are on the disk, it is renamed to checksums.json, which commits the
 checkpoint. Removal takes these steps in reverse. If the process is killed meanwhile, the other checkpoints stay,
 and the next process removes the unfinished folder. A checkpoint that can't be read is skipped with a warning, and
 the one before it is used.
@@ -67,16 +67,16 @@ EVALUATION = "evaluation.json"  # the output of ``zpala eval --json``, beside th
 ARCHIVED = rf"({FINAL}|{BEST})-[0-9]{{1,19}}(-[0-9]{{1,6}})?"  # the pattern of the names in the archive
 _NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is rewritten
 _OWN_FOLDERS = rf"[0-9]+|{FINAL}|{BEST}|{_NEXT_BEST}|{ARCHIVED}"
-_UNFINISHED = "manifest.unfinished"  # the name of manifest.json while a checkpoint is written or removed
-_RUN_MANIFEST = "record.toml"
+_UNFINISHED = "checksums.unfinished"  # the name of checksums.json while a checkpoint is written or removed
+_MANIFEST = "manifest.toml"
 _REPLAY_DIGEST = "replay.xxh3"
-_MANIFEST = "manifest.json"
+_CHECKSUMS = "checksums.json"
 _STATE = "state.json"
 _MODEL = "model.safetensors"
 _WRAPPER_STATES = "learned.json"
 _OPTIMIZER = "optimizer.safetensors"
 _LOCAL = "local.safetensors"
-_ESSENTIAL = (_STATE, _RUN_MANIFEST, _MODEL)  # Without these files, a checkpoint is useless.
+_ESSENTIAL = (_STATE, _MANIFEST, _MODEL)  # Without these files, a checkpoint is useless.
 # The checkpoint's list of checksums may name only these files.
 _VERIFIED = (*_ESSENTIAL, _WRAPPER_STATES, _OPTIMIZER, _LOCAL)
 # Reading a damaged file can raise these errors.
@@ -175,7 +175,7 @@ class CheckpointFolder:
         if is_checkpoint(self._path / FINAL):
             self._archive_finished()
             _move(self._path / FINAL, self._path / self._next_name())
-        _remove(self._path / FINAL)  # a folder without manifest.json may be left
+        _remove(self._path / FINAL)  # a folder without checksums.json may be left
         target = self._path / (FINAL if final else self._next_name())
         with _creating(target):
             _write_files(target, content, self._node, allow_partial=final)
@@ -368,15 +368,15 @@ def evaluated_score(path: Path) -> dict[str, Any] | None:
 
 
 def is_checkpoint(path: Path) -> bool:
-    return (path / _MANIFEST).exists()
+    return (path / _CHECKSUMS).exists()
 
 
 def portable_files(path: Path) -> list[Path]:
     """Returns the files of a checkpoint that go to other machines: all but the replay buffer.
 
-    manifest.json comes last, because it marks a checkpoint as complete.
+    checksums.json comes last, because it marks a checkpoint as complete.
     """
-    files = [path / name for name in (*_VERIFIED, EVALUATION, _MANIFEST)]
+    files = [path / name for name in (*_VERIFIED, EVALUATION, _CHECKSUMS)]
     # A symlink in an untrusted run could point to any file of the user.
     existing = [file for file in files if file.exists() and not file.is_symlink()]
     return existing if is_checkpoint(path) else []
@@ -440,14 +440,14 @@ def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
 
 def _read(path: Path, complete: bool) -> Checkpoint:
     """Reads one checkpoint and verifies its digests. Raises RunDirectoryError if that fails."""
-    file = path / _MANIFEST
+    file = path / _CHECKSUMS
     needed = list(_ESSENTIAL)
     if (path / _WRAPPER_STATES).exists():  # the file may be missing because the disk was full
         needed.append(_WRAPPER_STATES)
     try:
-        manifest = _load(file)
-        check_format(path, manifest["format_version"], _written_by(path))
-        digests = {name: digest for name, digest in manifest["files"].items() if complete or name in needed}
+        checksums = _load(file)
+        check_format(path, checksums["format_version"], _written_by(path))
+        digests = {name: digest for name, digest in checksums["files"].items() if complete or name in needed}
         if not digests.keys() <= set(_VERIFIED):
             raise RunDirectoryError(f"{file}: it lists other files than a checkpoint has")
         missing = [name for name in _ESSENTIAL if name not in digests]
@@ -458,7 +458,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         for name, digest in digests.items():
             file = path / name
             if file_digest(file) != digest:
-                raise RunDirectoryError(f"{file}: damaged: its checksum differs from {_MANIFEST}")
+                raise RunDirectoryError(f"{file}: damaged: its checksum differs from {_CHECKSUMS}")
             parts[name] = _load(file)
         file = path / _STATE
         summary = CheckpointSummary.model_validate_json(file.read_bytes())
@@ -470,7 +470,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
         state=parts[_STATE],
         local=parts.get(_LOCAL, {}),
         wrapper_states=parts.get(_WRAPPER_STATES, ()),
-        manifest=parts[_RUN_MANIFEST],
+        manifest=parts[_MANIFEST],
         path=path,
         summary=summary,
     )
@@ -479,7 +479,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
 def _read_state(path: Path) -> CheckpointSummary | None:
     """Returns the state of a checkpoint, or None if it can't be read or any file is missing."""
     with suppress(*_UNREADABLE):
-        if all((path / name).exists() for name in _load(path / _MANIFEST)["files"]):
+        if all((path / name).exists() for name in _load(path / _CHECKSUMS)["files"]):
             return _read_summary(path)
     return None
 
@@ -494,7 +494,7 @@ def _read_summary(path: Path) -> CheckpointSummary | None:
 
 def _model_digest(path: Path) -> object:
     with suppress(*_UNREADABLE):
-        return _load(path / _MANIFEST)["files"][_MODEL]
+        return _load(path / _CHECKSUMS)["files"][_MODEL]
     return None
 
 
@@ -521,7 +521,7 @@ def _load(file: Path) -> Any:
 def _creating(path: Path) -> Iterator[None]:
     """Creates the empty folder ``path``, and commits it as a checkpoint if the block succeeds.
 
-    The block must write the files, and their checksums into manifest.unfinished.
+    The block must write the files, and their checksums into checksums.unfinished.
     """
     _remove(path)
     try:
@@ -529,7 +529,7 @@ def _creating(path: Path) -> Iterator[None]:
         (path / _UNFINISHED).touch()
         yield
         flush_to_disk(path)
-        os.replace(path / _UNFINISHED, path / _MANIFEST)
+        os.replace(path / _UNFINISHED, path / _CHECKSUMS)
     except BaseException:
         if not is_checkpoint(path):
             shutil.rmtree(path, ignore_errors=True)
@@ -549,7 +549,7 @@ def _copy(source: Path, target: Path, without: Collection[str] = ()) -> None:
         for file in _files_in(source):
             if file.name in without:
                 continue
-            if file.name == _MANIFEST:
+            if file.name == _CHECKSUMS:
                 copy = target / _UNFINISHED
                 shutil.copyfile(file, copy)
             else:
@@ -568,7 +568,7 @@ def _link_or_copy(file: Path, copy: Path) -> None:
 def _remove(path: Path) -> None:
     """Deletes a checkpoint, after marking it as unfinished so that a half-deleted one is never loaded."""
     if is_checkpoint(path):
-        os.replace(path / _MANIFEST, path / _UNFINISHED)
+        os.replace(path / _CHECKSUMS, path / _UNFINISHED)
     for file in _files_in(path):
         if file.name != _UNFINISHED:
             file.unlink()
@@ -604,16 +604,16 @@ def _write_files(folder: Path, content: CheckpointContent, node: str, *, allow_p
     lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(value, allow_nan=False)}" for name, value in document.items())
     files = {
         _STATE: f"{{\n{lines}\n}}\n".encode(),
-        _RUN_MANIFEST: content.manifest.encode(),
+        _MANIFEST: content.manifest.encode(),
         _MODEL: save(_contiguous(content.model)),
     }
     if content.wrapper_states:
         files[_WRAPPER_STATES] = json.dumps(content.wrapper_states).encode()
     files |= {_OPTIMIZER: save(_contiguous(content.optimizer)), _LOCAL: save(_contiguous(content.local))}
     digests = {name: xxhash.xxh3_128_hexdigest(data) for name, data in files.items()}
-    manifest_text = json.dumps({"format_version": FORMAT_VERSION, "files": digests}, indent=2)
-    manifest = manifest_text.encode() + b"\n"
-    for name, data in {_UNFINISHED: manifest, **files}.items():
+    checksums_text = json.dumps({"format_version": FORMAT_VERSION, "files": digests}, indent=2)
+    checksums = checksums_text.encode() + b"\n"
+    for name, data in {_UNFINISHED: checksums, **files}.items():
         file = folder / name
         try:
             file.write_bytes(data)

@@ -16,13 +16,13 @@ from zpala.errors import RunDirectoryError
 from zpala.runs.directory import LAUNCH_FILE
 from zpala.runs.manifest import Manifest, newest_manifest
 from zpala.runs.rendezvous import refuse_foreign
-from zpala.system.user_code.files import FROZEN_VARIABLE, SHIPPED_VARIABLE
+from zpala.system.user_code.files import SHIPPED_VARIABLE, SNAPSHOT_VARIABLE
 from zpala.system.user_code.objects import add_pickles
 
 FOLDER = "code"
 
 
-def freeze(run: Path, manifest: Manifest) -> None:
+def take_snapshot(run: Path, manifest: Manifest) -> None:
     """Replaces the code snapshot of ``run`` with the sources and the topology of ``manifest``. Raises OSError."""
     if (run / FOLDER).is_symlink():
         (run / FOLDER).unlink()
@@ -44,7 +44,7 @@ def protect(run: Path) -> None:
         path.chmod(stat.S_IMODE(path.stat().st_mode) & ~0o022)
 
 
-def frozen_variables(run: Path) -> dict[str, str]:
+def snapshot_variables(run: Path) -> dict[str, str]:
     """Returns the environment variables with which a node runs the code snapshot of ``run``.
 
     It raises SecurityError if another user could have written the code or the settings, and OSError
@@ -52,16 +52,16 @@ def frozen_variables(run: Path) -> dict[str, str]:
     """
     manifest = _checked_manifest(run)
     root = str(run / FOLDER)
-    variables = {FROZEN_VARIABLE: root}
+    variables = {SNAPSHOT_VARIABLE: root}
     gone = [source.path for source in manifest.sources.values() if not os.path.exists(source.path)]
     if any(f"{path}:" in str(manifest.settings) for path in gone):
         variables[SHIPPED_VARIABLE] = root
     return variables
 
 
-def load_frozen_objects() -> None:
+def load_snapshot_objects() -> None:
     """Makes the run's stored objects, such as lambdas, loadable if this node runs a code snapshot."""
-    if root := os.environ.get(FROZEN_VARIABLE):
+    if root := os.environ.get(SNAPSHOT_VARIABLE):
         manifest = _checked_manifest(Path(root).parent)
         add_pickles(manifest.pickles())
 
@@ -70,11 +70,11 @@ def _checked_manifest(run: Path) -> Manifest:
     for path in _deciding_paths(run):
         refuse_foreign(path, path.stat())
     if (manifest := newest_manifest(run)) is None:
-        raise RunDirectoryError(f"{run}: the record of the run is missing. Repeat the command.")
+        raise RunDirectoryError(f"{run}: the manifest of the run is missing. Repeat the command.")
     return manifest
 
 
 def _deciding_paths(run: Path) -> list[Path]:
-    folders = [run / FOLDER, run / "records"]
+    folders = [run / FOLDER, run / "manifests"]
     inside = [path for folder in folders for path in folder.rglob("*")]
     return [run, run / "config.toml", run / LAUNCH_FILE, *folders, *inside]

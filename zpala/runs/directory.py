@@ -3,7 +3,7 @@
 RUN/
   run.json config.toml hosts.txt    written by the first node, or by zpala launch
   launch.json                       how the run was launched, see ``RunFacts``
-  records/                          only with launch --peers or --slurm: the launcher's manifest
+  manifests/                        only with launch --peers or --slurm: the launcher's manifest
   unfetched                         the remote nodes that may still run, or whose files are not fetched yet
   rendezvous/                       only if no hosts.txt lists the nodes, see ``rendezvous``
   code/  slurm/                     only with launch --slurm, see ``code_snapshot`` and ``cluster.slurm``
@@ -11,7 +11,7 @@ RUN/
   nodes/<name>/
     run.json                        command, versions, host, start and end, see ``process_status``
     config.toml                     the node's resolved settings
-    records/                        see ``zpala.runs.manifest``
+    manifests/                      see ``zpala.runs.manifest``
     metrics.jsonl  tb/  log.txt
     stop                            written by zpala stop if the node doesn't answer on its port
     checkpoints/                    see ``zpala.runs.checkpoints``
@@ -48,7 +48,7 @@ from zpala.errors import RunDirectoryError, list_names
 from zpala.system.paths import flush_to_disk
 from zpala.version import exact_version
 
-FORMAT_VERSION = 4  # run.json, manifests and checkpoints carry this number.
+FORMAT_VERSION = 5  # run.json, manifests and checkpoints carry this number.
 # run.json records only these environment variables, because others may hold secrets.
 RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")
 RUNS = Path("runs")

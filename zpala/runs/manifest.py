@@ -1,6 +1,6 @@
 """The manifest of a run: its settings, spaces, user code, data and package versions.
 
-A node keeps the revisions of its manifest in ``records/``, and adds one whenever it resumes with a change. Every
+A node keeps the revisions of its manifest in ``manifests/``, and adds one whenever it resumes with a change. Every
 checkpoint contains the revision that it was trained with, so it can be copied without its run. Reading a manifest
 executes nothing; ``trust`` decides whether the code that it names may run.
 """
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 Differences = dict[str, tuple[object, object]]  # name -> (old value, new value)
 
-_RECORDS = "records"  # the folder in a node's directory
-_REVISIONS = f"{_RECORDS}/[0-9]*.toml"
+_FOLDER = "manifests"  # the folder in a node's directory
+_REVISIONS = f"{_FOLDER}/[0-9]*.toml"
 # Settings with these prefixes don't affect learning.
 _LOCAL_SETTINGS = (
     "run.directory",
@@ -177,7 +177,7 @@ def parse_manifest(text: str, place: Path) -> Manifest:
     except (ValueError, RecursionError) as error:
         reason = str(error).partition("\n")[0]
         raise RunDirectoryError(
-            f"{place}: the record of the run is missing or damaged ({reason}). Copy the run again."
+            f"{place}: the manifest of the run is missing or damaged ({reason}). Copy the run again."
         ) from None
 
 
@@ -200,7 +200,7 @@ def add_revision(node: Path, manifest: Manifest) -> Manifest:
     if newest is not None and newest.to_toml() == renumbered.to_toml():
         return newest
     added = manifest.model_copy(update={"revision": number + 1})
-    file = node / _RECORDS / f"{added.revision:06d}.toml"
+    file = node / _FOLDER / f"{added.revision:06d}.toml"
     with writing(file):
         file.parent.mkdir(exist_ok=True)
         write_atomically(file, added.to_toml())
@@ -226,7 +226,7 @@ def warn_of_changes(trained: Manifest, now: Manifest, model: str) -> None:
     for name, file in now.sources.items():
         if name in trained.sources and trained.sources[name].checksum != file.checksum:
             _log.warning(
-                "%s has changed since %s was trained. The current version runs; the record has the earlier one",
+                "%s has changed since %s was trained. The current version runs; the manifest has the earlier one",
                 file.path,
                 model,
             )
@@ -290,4 +290,4 @@ def _read(file: Path) -> Manifest:
     try:
         return parse_manifest(file.read_text(encoding="utf-8", errors="replace"), file)
     except OSError as error:
-        raise RunDirectoryError(f"{file}: can't read the record ({error.strerror}).") from None
+        raise RunDirectoryError(f"{file}: can't read the manifest ({error.strerror}).") from None

@@ -177,7 +177,7 @@ def open_rendezvous(run: Path) -> RunFacts:
         lists_nodes = (run / "hosts.txt").exists() and (run / "hosts.txt").stat().st_size > 0
         if lists_nodes or time.monotonic() > deadline:
             raise RunDirectoryError(
-                f"{run}: the nodes of this run don't meet in its directory. Name another directory; "
+                f"{run}: this run has no rendezvous in its directory. Name another directory; "
                 "--init-from starts a new run with its weights."
             )
         time.sleep(1.0)

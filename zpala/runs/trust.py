@@ -62,7 +62,7 @@ def note_as_trusted(manifest: Manifest) -> None:
             (folder / checksum).touch()
     except OSError as error:
         _log.info(
-            "can't note this run as your own (%s), so zpala eval will need --trust. "
+            "can't record this run as trusted (%s), so zpala eval will need --trust. "
             "XDG_STATE_HOME chooses another folder",
             error,
         )
@@ -75,7 +75,7 @@ def settings_for_playing(manifest: Manifest, place: Path, overrides: Mapping[str
     used only if training used them.
     """
     settings = _admitted(manifest.settings, manifest, overrides, place, trust, _PLAYING_SETTINGS)
-    config = load_config(SettingsSource(f"the record of {place}", settings, {}), overrides)
+    config = load_config(SettingsSource(f"the manifest of {place}", settings, {}), overrides)
     if config.environment.workers == "auto":
         return config.with_workers(EVALUATION_MAX if manifest.workers else 0)
     return config
@@ -307,7 +307,7 @@ def _write_copies(manifest: Manifest, place: Path) -> dict[str, Path]:
             copy = (folder / name).resolve()
             if not copy.is_relative_to(folder):
                 raise RunDirectoryError(
-                    f"{place}: the record is damaged: {name!r} is not the name of a source file. Copy the run again."
+                    f"{place}: the manifest is damaged: {name!r} is not the name of a source file. Copy the run again."
                 )
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.write_text(file.text, encoding="utf-8")
@@ -319,7 +319,7 @@ def _write_copies(manifest: Manifest, place: Path) -> dict[str, Path]:
     sys.path.append(str(folder))
     missing = ", ".join(path for path in copies if not os.path.exists(path))
     _log.warning(
-        "this machine doesn't have %s: unless the working directory has them, the copies in the record of %s run",
+        "this machine doesn't have %s: unless the working directory has them, the copies in the manifest of %s run",
         missing,
         place,
     )

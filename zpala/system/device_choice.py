@@ -54,7 +54,7 @@ def try_device(device: torch.device) -> str:
         torch.ones(1, device=device).item()
     except Exception as error:  # Not all errors of CUDA's initialisation are RuntimeErrors.
         first_sentence = str(error).strip().split("\n")[0].split(". ")[0].rstrip(".")
-        return f"a trial kernel of PyTorch {torch.__version__} has failed on the GPU: {first_sentence}"
+        return f"a test kernel of PyTorch {torch.__version__} has failed on the GPU: {first_sentence}"
     return ""
 
 

@@ -81,7 +81,7 @@ class Proxy:
         # The proxy thread creates these, and no other thread uses them.
         self._router: sockets.NetworkSocket
         self._links: OutgoingLinks
-        self._gatekeeper: Authenticator
+        self._authenticator: Authenticator
 
     def start(self) -> None:
         """Starts the thread, and waits until it listens and has begun to connect to the peers."""
@@ -126,7 +126,7 @@ class Proxy:
         return []
 
     def _on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[events.Action]:
-        self._gatekeeper.allowed = {host.key for host in hosts}
+        self._authenticator.allowed = {host.key for host in hosts}
         self._hosts = self._links.hosts = hosts
         return self._protocol.on_hosts(hosts, topology, now)
 
@@ -141,13 +141,13 @@ class Proxy:
             # ``context.term`` would wait forever for a socket whose setup has failed.
             stack.callback(context.destroy)
             allowed_keys = {host.key for host in self._hosts}
-            self._gatekeeper = Authenticator(context, self.rejections, allowed_keys)
-            stack.callback(self._gatekeeper.socket.close, linger=0)
+            self._authenticator = Authenticator(context, self.rejections, allowed_keys)
+            stack.callback(self._authenticator.socket.close, linger=0)
             self._router = sockets.router_socket(context, self._claim.listener, self._dead_link_s, self._claim.key)
             stack.callback(self._router.close, sockets.LEAVE_LINGER_MS)
             poller = zmq.Poller()
             poller.register(self._wake_reader, zmq.POLLIN)
-            poller.register(self._gatekeeper.socket, zmq.POLLIN)
+            poller.register(self._authenticator.socket, zmq.POLLIN)
             poller.register(self._router.socket, zmq.POLLIN)
             poller.register(self._router.monitor, zmq.POLLIN)
             self._links = OutgoingLinks(
@@ -196,8 +196,8 @@ class Proxy:
         while self._calls:
             method, arguments = self._calls.popleft()
             self._perform(method(*arguments, time.monotonic()))
-        if self._gatekeeper.socket in ready:
-            self._gatekeeper.answer()
+        if self._authenticator.socket in ready:
+            self._authenticator.answer()
         if self._router.monitor in ready:
             self.rejections.note_incoming(self._router, keyed=self._claim.key is not None)
         if self._links.maintain(ready, time.monotonic()):

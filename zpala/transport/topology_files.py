@@ -18,7 +18,7 @@ from pathlib import Path
 from zpala.errors import ConfigError, list_names, suggest_names
 from zpala.gossip.topology import FILE_SUFFIXES, Topology
 from zpala.system.paths import decode_text, user_path
-from zpala.system.user_code.files import FROZEN_VARIABLE, belongs_to_user, import_file
+from zpala.system.user_code.files import SNAPSHOT_VARIABLE, belongs_to_user, import_file
 
 SIGNATURE = "def neighbours(index: int, size: int) -> set[int]"
 # ``or_more`` tries the sizes up to this one, or up to twice the number of nodes.
@@ -91,7 +91,7 @@ def _find(name_or_path: str) -> Path:
         return shipped[name_or_path]
     path = user_path(name_or_path).absolute()  # an environment may change the working directory
     if path.suffix in FILE_SUFFIXES:
-        frozen = Path(f"{os.environ.get(FROZEN_VARIABLE, '')}{path}")
+        frozen = Path(f"{os.environ.get(SNAPSHOT_VARIABLE, '')}{path}")
         # ``import_file`` itself reads a Python file from the code snapshot, if the original still exists.
         if frozen.is_file() and not (path.suffix == ".py" and path.is_file()):
             return frozen

@@ -174,9 +174,9 @@ def test_a_bad_checkpoint_does_not_replace_a_good_one(node: SshBackend, tmp_path
     fetch(node)
     bad = folder(original(node)).write(content(2, cluster_env_steps="many" if "word" in fault else 1), final=True)
     if fault == "another path":
-        manifest = json.loads((bad / "manifest.json").read_text())
+        manifest = json.loads((bad / "checksums.json").read_text())
         manifest["files"]["/dev/zero"] = ""
-        (bad / "manifest.json").write_text(json.dumps(manifest))
+        (bad / "checksums.json").write_text(json.dumps(manifest))
     elif fault == "cut short":
         os.truncate(bad / "model.safetensors", 10)
     fetch(node)

@@ -84,7 +84,7 @@ def test_a_node_is_restarted_only_while_it_makes_progress_itself(
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setattr(job, "time", scenario)
     monkeypatch.setattr(job, "ending_signals", tuple)
-    monkeypatch.setattr(job, "frozen_variables", lambda run: {})
+    monkeypatch.setattr(job, "snapshot_variables", lambda run: {})
     monkeypatch.setattr(JobSupervisor, "_run_node", scenario.run_node)
     while read_history(tmp_path, 0).exit_code is None:
         with suppress(MachineLost):  # Slurm requeues the job.

@@ -197,7 +197,7 @@ class SshBackend:
             self._failure = self._failed_check(view.exit_code, printable("\n".join(kept)))
             self._check = None
         elif view.stage is ProcessStage.CHECKING and now > heard_at + CHECK_S and not notices:
-            self._failure = ConfigError(f"its checks have made no progress for {CHECK_S:g} s.")
+            self._failure = ConfigError(f"its preflight check has made no progress for {CHECK_S:g} s.")
             self._disconnect()
         return view
 
@@ -266,7 +266,7 @@ class SshBackend:
         text = text.replace("\n", "\n  ")
         if exit_code is None or exit_code > 128 or not text:
             reason = "it was killed" if exit_code is None else describe_status(exit_code)
-            return ConfigError(f"the node ended while it checked its machine: {reason}. {text}")
+            return ConfigError(f"the node ended during its preflight check: {reason}. {text}")
         advice = "If it needs an environment variable or a module there, add --export or --setup."
         unshipped = os.environ.keys() - self._plan.variables.keys()
         for name in sorted(unshipped & set(re.findall(r"\b[A-Z]+_[A-Z0-9_]+\b", text))):

@@ -36,7 +36,7 @@ def check(folder: Path, name: str) -> None:
         start_fork_server("zpala.environments.stepping.worker")  # it imports PyTorch while this process does
     from zpala.node.callbacks import find_callback
     from zpala.node.setup.build import check_parts
-    from zpala.node.setup.preflight import check_environment, inherited_trials
+    from zpala.node.setup.preflight import check_environment, inherited_preflights
     from zpala.node.start import check_wandb
 
     add_pickles({label: b64decode(pickle) for label, pickle in shipped.objects.items()})
@@ -49,7 +49,7 @@ def check(folder: Path, name: str) -> None:
     for callback in config.run.callbacks:
         find_callback(callback)
     _refuse_other_code(shipped, make_manifest(config, preflight.spec))
-    inherited_trials.append(preflight)
+    inherited_preflights.append(preflight)
 
 
 def _refuse_other_code(shipped: Manifest, here: Manifest) -> None:

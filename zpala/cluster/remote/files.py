@@ -29,7 +29,7 @@ OVERLAP_BYTES = 256  # The copy of an experience log is resumed only if this man
 # These files of a node's directory are fetched. Replay buffers of images are too large.
 STEPS = r"steps/[0-9]{20}-[0-9]{15}\.steps"
 GROWING = rf"metrics\.jsonl|log\.txt|tb/events\.out\.tfevents\.[\w.-]{{1,200}}|{STEPS}"
-REPLACED = r"(run|controller|verdict|evaluations)\.json|config\.toml|records/[0-9]{6}\.toml"
+REPLACED = r"(run|controller|verdict|evaluations)\.json|config\.toml|manifests/[0-9]{6}\.toml"
 CHECKPOINT = rf"checkpoints/(best|final|{ARCHIVED}|[0-9]{{6,12}})/[a-z]{{1,20}}\.(json|toml|safetensors)"
 
 
@@ -183,7 +183,7 @@ class LocalFolder:
 def node_files(directory: Path) -> dict[str, FileInfo]:
     """Lists the files of a node's ``directory`` that are fetched, the newest checkpoint last."""
     folder = directory / "checkpoints"
-    paths = [path for pattern in ("*", "tb/*", "records/*", "steps/*") for path in sorted(directory.glob(pattern))]
+    paths = [path for pattern in ("*", "tb/*", "manifests/*", "steps/*") for path in sorted(directory.glob(pattern))]
     for checkpoint in (*archived_paths(folder), folder / BEST, *checkpoint_paths(folder)):
         paths += portable_files(checkpoint)
     files = {}

@@ -83,7 +83,7 @@ class RendezvousBackend:
         if entry.exit_code is not None or silence_s > VISIBLE_S:
             return ObservedStatus(ProcessStage.ENDED, entry.exit_code)
         if silence_s >= 2 * BEAT_S:
-            text = f"no sign of life for {silence_s:.0f} s: it was killed, or its files arrive late"
+            text = f"no heartbeat for {silence_s:.0f} s: it was killed, or its files arrive late"
             return ObservedStatus(ProcessStage.TRAINING, failure=NetworkError(text))
         return _training(entry)
 
@@ -208,7 +208,7 @@ class SlurmBackend(RendezvousBackend):
         """Infers from a job's output why it has ended without recording a reason in its history, or returns None."""
         _, announcement, output = self._last_output().rpartition(PREPARES)
         if "DUE TO TIME LIMIT" in output:
-            return Error("its job has not come back after its time limit. Repeat the command.", ExitCode.STOPPED)
+            return Error("its job was not requeued after its time limit. Repeat the command.", ExitCode.STOPPED)
         if not announcement or STARTS in output or "CANCELLED AT" in output:
             return None
         lines = [printable(line.strip()) for line in output.splitlines() if line.strip()]

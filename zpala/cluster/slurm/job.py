@@ -35,7 +35,7 @@ from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, SlurmClient, job_f
 from zpala.cluster.slurm.script import JOB_VARIABLES, ScriptSlurmClient
 from zpala.cluster.timeouts import CHECKPOINT_S
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, SlurmUnanswered, describe_status
-from zpala.runs.code_snapshot import frozen_variables
+from zpala.runs.code_snapshot import snapshot_variables
 from zpala.runs.directory import REPLAY_FILE, node_path, unwritable, write_atomically
 from zpala.runs.follower import GrowingFile
 from zpala.runs.log_file import FOLLOWED_VARIABLE, FORMATTER, parse_log_line
@@ -174,7 +174,7 @@ class JobSupervisor:
             self._pause(restart.pause_s)
             if self._is_leaving:
                 break
-            variables = {**os.environ, **frozen_variables(self._run), FOLLOWED_VARIABLE: "1"}
+            variables = {**os.environ, **snapshot_variables(self._run), FOLLOWED_VARIABLE: "1"}
             history.attempts = restart.failures + 1
             history.furthest = furthest
             history.crashed_after_s = None
@@ -232,7 +232,7 @@ class JobSupervisor:
         with subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as node:
             kill_at = None
             while node.poll() is None:
-                self._heartbeat_loop()
+                self._poll()
                 if self._is_leaving and kill_at is None:
                     node.terminate()
                     kill_at = time.monotonic() + self._checkpoint_s
@@ -267,9 +267,9 @@ class JobSupervisor:
     def _pause(self, seconds: float) -> None:
         until = time.monotonic() + seconds
         while time.monotonic() < until and not self._is_leaving:
-            self._heartbeat_loop()
+            self._poll()
 
-    def _heartbeat_loop(self) -> None:
+    def _poll(self) -> None:
         """Waits briefly, and then acts on signals and on the time limit."""
         time.sleep(0.2)
         if self._signals:
@@ -317,7 +317,7 @@ class JobSupervisor:
             if not (isinstance(error, SlurmUnanswered) or self._has_warned):
                 self._has_warned = True
                 self._say(
-                    f"the job can't ask Slurm, so it may not come back after its time limit: {error}", logging.WARNING
+                    f"the job can't ask Slurm, so it may not be requeued at its time limit: {error}", logging.WARNING
                 )
             return None
 

@@ -146,7 +146,7 @@ class Pool:
                 actors = 1
             self._size = self.num_envs // actors
         count = self.num_envs // self._size
-        self._lives = [RetryState() for _ in range(count)]
+        self._retry_states = [RetryState() for _ in range(count)]
         self._states = list(islice(cycle(options.states or [{}]), count))
         self._episode_tracker = EpisodeTracker(self.num_envs)
         self._limits = CallTimeouts(settings) if options.kept is None else options.kept.limits
@@ -170,7 +170,7 @@ class Pool:
                 atari_threads = max(1, options.threads // actors)
                 job = RunnerSpec(settings, last - first, self._size, atari_threads, options.avoids_main_thread)
                 actor = threads.actor(job, self.uses_workers, self._limits)
-            self.groups.append(ActorGroup(actor, range(first, last), self._lives[first:last]))
+            self.groups.append(ActorGroup(actor, range(first, last), self._retry_states[first:last]))
 
     def __enter__(self) -> Self:
         return self
@@ -313,7 +313,7 @@ class Pool:
         """Returns the indices of the environments whose instance is down."""
         return [
             environment
-            for simulator, retry_state in enumerate(self._lives)
+            for simulator, retry_state in enumerate(self._retry_states)
             if not retry_state.is_up
             for environment in self._environments(simulator)
         ]
@@ -450,7 +450,7 @@ class Pool:
             )
         own_row.next_observation[...] = started.observations
         simulator = group.simulators[started.simulator]
-        self._lives[simulator].is_up = True
+        self._retry_states[simulator].is_up = True
         self._changeable |= started.changeable
         self._monitor.has_started = True
         for environment in self._environments(simulator):
@@ -501,7 +501,7 @@ class Pool:
     def _take_crash(self, group: ActorGroup, crash: Crash, args: Arguments, now: float) -> None:
         """Ends the episodes that a crash has interrupted, and schedules a retry of the instance."""
         simulator = group.simulators[crash.simulator]
-        retry_state = self._lives[simulator]
+        retry_state = self._retry_states[simulator]
         where = self._place(simulator, crash)
         if crash.call is CallKind.STEP and retry_state.is_up and self._settings.crash_penalty is not None:
             self._penalise(group, crash, self._settings.crash_penalty)
@@ -512,7 +512,7 @@ class Pool:
             group.retry_states[number].is_up = False
         retry_state.failed(now)
         longest = max(self._episode_tracker.longest, int(self._episode_tracker.lengths.max()))
-        self._monitor.judge(crash, where, self._lives, longest, now)
+        self._monitor.judge(crash, where, self._retry_states, longest, now)
 
     def _penalise(self, group: ActorGroup, crash: Crash, penalty: float) -> None:
         """Stores a terminal step with reward ``-penalty`` for each culprit, and resets the failure count."""
@@ -526,7 +526,7 @@ class Pool:
             row.reward[...] = row.raw_reward[...] = np.where(acting, -penalty, 0.0)
             row.final_observation[...] = self._placeholder
             self._episode_tracker.add(self._environments(simulator)[index], -penalty, True)
-            self._lives[simulator].failures = 0
+            self._retry_states[simulator].failures = 0
 
     def _cut_off(self, group: ActorGroup, number: int, args: Arguments) -> None:
         """Truncates the running episodes of an instance that has crashed or has lost its worker."""
@@ -601,7 +601,7 @@ class Pool:
         return f"{name}, env_step {steps + 1:,}"
 
     def _describe_wait(self, now: float) -> str:
-        if failing_s := outage_s(self._lives, now):
+        if failing_s := outage_s(self._retry_states, now):
             return (
                 f"a simulator to work again (none has for {failing_s:,.0f} s; the limit is "
                 f"{self._settings.outage_limit_s:,.0f} s)"

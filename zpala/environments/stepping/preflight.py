@@ -161,7 +161,7 @@ def try_environment(
                 preflight.reason = _need_for_workers(settings, pool, deterministic, alone)
             except EnvironmentFailed as error:
                 preflight.failure = str(error)
-                preflight.reason = f"it crashed in the trial: {error}"
+                preflight.reason = f"it crashed in the preflight check: {error}"
             preflight.workers = settings.num_envs if preflight.reason else 0
             is_decided = 0 < preflight.workers <= fitting
         if settings.is_corrected and not (alone or preflight.failure):

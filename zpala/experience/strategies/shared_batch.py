@@ -52,7 +52,9 @@ class SharedBatch(SharingStrategy):
         self._cut_segments(max(1, self.size // slots), self.settings.shortest)
         if slots * self._reused_max > 2 * self.settings.size_max and not self._has_told_of_memory:
             self._has_told_of_memory = True
-            _log.warning("the pieces of so many simulators stay short for lack of memory. Increase run.experience_mb")
+            _log.warning(
+                "memory is too small to lengthen the rollout fragments of all simulators. Increase run.experience_mb"
+            )
 
     # ---- closing a round -------------------------------------------------------------------------
 

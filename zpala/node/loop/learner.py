@@ -34,7 +34,7 @@ class Learner:
         self._strategy = link.strategy
         self._progress = link.strategy.progress
         self._report_work = report_work
-        self._adoptions = 0  # the number of peer states that this node had loaded when the round began
+        self._state_loads = 0  # the number of peer states that this node had loaded when the round began
         self._serve_at = math.inf
         updates.algorithm.optimizer.hooks.append(self._after_optimizer_step)
 
@@ -68,7 +68,7 @@ class Learner:
 
     def _collect_and_learn(self) -> None:
         self._serve_at = time.monotonic() + LONG_UPDATE_S
-        self._adoptions = self._link.connection.state_loads
+        self._state_loads = self._link.connection.state_loads
         self._updates.begin(lr_factor=self._strategy.begin_round(self._link))
         rollout, batch = self._collector.collect(self._link, self._while_collecting)
         learning_s = self._updates.learn(rollout)
@@ -83,7 +83,7 @@ class Learner:
 
     def _while_collecting(self) -> None:
         self._serve_if_due()
-        if self._link.view.finish_reason or self._link.connection.state_loads > self._adoptions:
+        if self._link.view.finish_reason or self._link.connection.state_loads > self._state_loads:
             raise _RoundAbandonedError
 
     def _after_optimizer_step(self) -> None:

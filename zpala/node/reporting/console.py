@@ -36,7 +36,7 @@ class Console:
         self._stderr = _StderrHandler()
         self._stderr.setFormatter(FORMATTER if followed else _SHORT_FORMATTER)
         self._file: LogFile | None = None
-        self._news = ""  # the last progress line, without its speed
+        self._last_printed = ""  # the last progress line, without its speed
 
     def __enter__(self) -> Console:
         set_handlers(self._stderr)
@@ -59,8 +59,8 @@ class Console:
 
     def row(self, row: Row) -> None:
         # A change of speed alone prints no line, because the speed keeps falling during a long environment step.
-        if (news := format_line({**row, "charts/SPS": 0})) != self._news:
-            self._news = news
+        if (news := format_line({**row, "charts/SPS": 0})) != self._last_printed:
+            self._last_printed = news
             self._print(format_line(row))
 
     def result(self, node: str, evaluation: str, last_row: Row) -> None:

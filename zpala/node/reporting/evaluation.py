@@ -63,7 +63,7 @@ from zpala.system.waiting import WaitNotices
 # This niceness gives the evaluation a quarter of a core that training uses, too. With less, loading
 # PyTorch alone would take minutes.
 NICE = 5
-SIGN_OF_LIFE_S = 0.5  # The child sends its progress, which is its heartbeat, at most once in this interval.
+HEARTBEAT_S = 0.5  # The child sends its progress, which is its heartbeat, at most once in this interval.
 STOP_S = 2.0
 WAITING_MAX = 5  # limit of the queue of evaluations that the controller's evaluation has delayed
 # No user gives this seed to ``zpala eval``. That matters, because the best model scores too high on
@@ -435,7 +435,7 @@ class Evaluator:
                 if not has_ended:
                     continue
             return f"its process ended with exit status {process.wait(STOP_S)}"
-        return f"its process gave no sign of life for {limit_s:g} s"
+        return f"its process sent no heartbeat for {limit_s:g} s"
 
 
 def _play(
@@ -446,7 +446,7 @@ def _play(
 
     def send_progress(played: PlayedEpisodes) -> None:
         nonlocal sent_at
-        if time.monotonic() - sent_at >= SIGN_OF_LIFE_S:
+        if time.monotonic() - sent_at >= HEARTBEAT_S:
             sent_at = time.monotonic()
             node.send((len(played.episodes), played.env_steps))
 

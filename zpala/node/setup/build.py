@@ -167,7 +167,7 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
     if settings.capacity < settings.num_steps * slots:
         raise ConfigError(
             f"algorithm.capacity = {settings.capacity:,} is less than one rollout of "
-            f"{settings.num_steps} steps in {slots} columns, "
+            f"{settings.num_steps} steps in {slots} slots, "
             f"one for each agent of each environment. Use at least {settings.num_steps * slots:,}."
         )
     limit_mb = config.node.max_memory_mb

@@ -16,7 +16,7 @@ from zpala.system.tuning import share_of_cores
 from zpala.system.user_code.imports import load
 
 # A launcher stores its preflight result here, so that the node in this process needn't repeat the check.
-inherited_trials: list[PreflightResult] = []
+inherited_preflights: list[PreflightResult] = []
 
 
 def given_environments(config: Config, in_hosts: int | None, nodes_here: int) -> int | None:

@@ -30,7 +30,7 @@ from zpala.node.setup.ignored_settings import (
     describe_flattened_images,
     warn_of_ignored_settings,
 )
-from zpala.node.setup.preflight import check_environment, given_environments, inherited_trials
+from zpala.node.setup.preflight import check_environment, given_environments, inherited_preflights
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.node.setup.resume import Invocation, choose_run, known_nodes, starts_anew
 from zpala.node.shutdown import ShutdownHandler
@@ -96,7 +96,7 @@ class Setup:
         cores = share_of_cores(nodes_here)
 
         # Run the preflight check, and decide the numbers of workers and environments.
-        self.preflight = self._try_environment(resume, nodes_here)
+        self.preflight = self._check_environment(resume, nodes_here)
         stack.callback(self.preflight.close)
         self.spec = self.preflight.spec
         self.run_config = config.with_workers(self.preflight.workers)
@@ -192,14 +192,14 @@ class Setup:
         warn_of_ignored_settings(requested, network, self.peers.hosts)
         warn_of_rising_functions(requested.algorithm)
 
-    def _try_environment(self, resume: ResumeMode, nodes_here: int) -> PreflightResult:
+    def _check_environment(self, resume: ResumeMode, nodes_here: int) -> PreflightResult:
         config = self.requested
         # This imports the environment's module even after a launcher's preflight check, because some modules must be
         # imported in the main thread.
         with waiting_for(f"the import of {config.environment.label}"):
             resolve(config.environment.id)
-        if inherited_trials:
-            return inherited_trials.pop()
+        if inherited_preflights:
+            return inherited_preflights.pop()
         return check_environment(
             config,
             self.claim.rank,

@@ -256,7 +256,7 @@ class RendezvousClient:
         listing = self._rendezvous.listing()
         if listing.starts.get(own.rank, 0) > own.start:
             # A last checkpoint would be written into the directory of the new process.
-            self.exit_now(ExitCode.DUPLICATE, f"a newer process is the node {node_name(own.rank)} now")
+            self.exit_now(ExitCode.DUPLICATE, f"a newer process has replaced this one as node {node_name(own.rank)}")
         cached = None if self._proxy is None else self._proxy.cached_status()
         has_peer = cached is not None and cached.has_peer
         if has_peer:

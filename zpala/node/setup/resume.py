@@ -86,7 +86,7 @@ class Invocation:
     def own_directories(self, run: Path) -> list[Path]:
         """Returns the existing directories in ``run`` of the nodes that this command runs."""
         # The files of remote nodes may not have arrived yet, so the launcher's manifest is used.
-        if self.is_remote and (run / "records").is_dir():
+        if self.is_remote and (run / "manifests").is_dir():
             return [run]
         if self.node is None:
             return _node_directories(run)
@@ -119,7 +119,7 @@ def choose_run(command: Invocation, resume: ResumeMode) -> Path:
     if resume is ResumeMode.UNFINISHED and (unfinished := _unfinished_run(command, runs)):
         return unfinished
     for run in runs if command.is_on_slurm else ():  # An interrupted submission may have left held jobs.
-        if read_facts(run).launcher is Launcher.SLURM and not (run / "records").exists() and not is_locked(run):
+        if read_facts(run).launcher is Launcher.SLURM and not (run / "manifests").exists() and not is_locked(run):
             return run
     return _new_run(command, stem, runs)
 
@@ -211,7 +211,7 @@ def _check_named(command: Invocation, run: Path) -> None:
     directory = command.own_directories(run)[0]
     differences = _differences(command, directory)
     if differences is None:
-        obstacle = f"has no record that can be read in {directory}"
+        obstacle = f"has no readable manifest in {directory}"
     elif not _has_same_nodes(command, run):
         obstacle = "has other nodes"
     elif differences:

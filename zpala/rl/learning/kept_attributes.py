@@ -25,7 +25,9 @@ class KeptAttributes:
         if not isinstance(value, (Real, Tensor, *_MODULES)):
             raise TypeError(f"keep({name!r}) needs a number, a tensor or a module, not a {type(value).__name__}")
         if isinstance(value, Tensor) and any(getattr(self._owner, other) is value for other in {*self._names} - {name}):
-            raise ValueError(f"keep({name!r}): another kept attribute is the same tensor. Give each its own")
+            raise ValueError(
+                f"keep({name!r}): another kept attribute is the same tensor. Give each attribute its own tensor"
+            )
         self._names.append(name)
 
     def state(self) -> dict[str, Tensor]:

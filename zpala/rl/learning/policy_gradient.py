@@ -48,7 +48,9 @@ class PolicyGradientSettings(AlgorithmSettings):
         le=1,
         description="Lambda of generalised advantage estimation; 1: n-step returns, 0: one-step targets.",
     )
-    entropy_coefficient: Weight = Field(0.01, description="Weight of the mean entropy in the loss; can change as lr.")
+    entropy_coefficient: Weight = Field(
+        0.01, description="Weight of the mean entropy in the loss; accepts a schedule, like lr."
+    )
     value_coefficient: float = Field(
         0.5, ge=0, description="Weight of the mean squared error of the values in the loss."
     )

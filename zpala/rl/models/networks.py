@@ -173,7 +173,7 @@ class Network(nn.Module, ABC):
             if name.startswith(STATISTICS) and self.inputs.normalizer is not None:
                 self.inputs.normalizer.fixed = True
         if patterns and not any(parameter.requires_grad for parameter in parameters.values()):
-            raise ValueError(f"{', '.join(patterns)} freezes the whole network. Leave out a part that learns")
+            raise ValueError(f"{', '.join(patterns)} freezes the whole network. Leave at least one part trainable")
 
     @torch.no_grad()
     def initialise(self, seed: int) -> None:

@@ -35,7 +35,7 @@ SCRIPT = sys.modules["__main__"]  # the main module of the program that imports 
 SHIPPED_VARIABLE = "SHIPPED_BY_ZPALA"
 # In a job of ``zpala launch --slurm``, this environment variable names the folder of the code snapshot, whose
 # files are executed in place of the originals; see ``zpala.runs.code_snapshot``.
-FROZEN_VARIABLE = "FROZEN_BY_ZPALA"
+SNAPSHOT_VARIABLE = "FROZEN_BY_ZPALA"
 PACKAGE = Path(__file__).resolve().parents[2]
 
 _NON_USER_FOLDERS = [
@@ -75,15 +75,15 @@ def original_path(path: str) -> str:
 
 def source_bytes(path: str | Path) -> bytes:
     """Returns the content of a Python file of the user, or of its copy in the code snapshot. Raises OSError."""
-    copy = _frozen_copy(path)
+    copy = _snapshot_copy(path)
     with open(copy or path, "rb") as file:
         if copy and os.fstat(file.fileno()).st_uid != os.geteuid():  # Another user has replaced the snapshot.
             raise PermissionError(errno.EPERM, "it belongs to another user", copy)
         return file.read()
 
 
-def _frozen_copy(path: str | Path) -> str | None:
-    root = os.environ.get(FROZEN_VARIABLE)
+def _snapshot_copy(path: str | Path) -> str | None:
+    root = os.environ.get(SNAPSHOT_VARIABLE)
     if root is None or not belongs_to_user(Path(path)):
         return None
     copy = root + os.path.realpath(path)
@@ -191,7 +191,7 @@ def searched_first(*folders: str) -> Iterator[None]:
                 sys.path.remove(folder)
 
 
-class _FrozenLoader(SourceFileLoader):
+class _SnapshotLoader(SourceFileLoader):
     """Loads a module that the user's code imports from the code snapshot, but keeps the original ``__file__``."""
 
     def get_code(self, fullname: str) -> CodeType:
@@ -226,7 +226,7 @@ class _Finder(MetaPathFinder):
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         if not fullname.startswith(f"{__name__}."):
-            return self._frozen_spec(fullname, path) if FROZEN_VARIABLE in os.environ else None
+            return self._snapshot_spec(fullname, path) if SNAPSHOT_VARIABLE in os.environ else None
         name = fullname.removeprefix(f"{__name__}.")
         if "." not in name:
             root = next((folder for folder in sys.path if _digest(folder) == name), None)
@@ -240,16 +240,16 @@ class _Finder(MetaPathFinder):
             file_spec.loader = _Loader(fullname, file_spec.loader.path)
         return file_spec
 
-    def _frozen_spec(self, fullname: str, path: Sequence[str] | None) -> ModuleSpec | None:
+    def _snapshot_spec(self, fullname: str, path: Sequence[str] | None) -> ModuleSpec | None:
         """Delegates to the remaining finders, and loads the source from the code snapshot if the module is in it."""
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
             find = getattr(finder, "find_spec", None)
             spec: ModuleSpec | None = find and find(fullname, path)
             if spec is not None:
-                if isinstance(spec.loader, SourceFileLoader) and _frozen_copy(spec.loader.path):
-                    spec.loader = _FrozenLoader(fullname, spec.loader.path)
+                if isinstance(spec.loader, SourceFileLoader) and _snapshot_copy(spec.loader.path):
+                    spec.loader = _SnapshotLoader(fullname, spec.loader.path)
                 return spec
-        root = os.environ[FROZEN_VARIABLE]  # The original may be gone.
+        root = os.environ[SNAPSHOT_VARIABLE]  # The original may be gone.
         copies = [root + os.path.realpath(folder) for folder in path or sys.path]
         spec = PathFinder.find_spec(fullname, copies)
         return spec if spec is not None and spec.has_location else None
