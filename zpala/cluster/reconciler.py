@@ -21,7 +21,7 @@ from enum import Enum, StrEnum, auto
 from zpala.cluster.restart_policy import RESTARTS_MAX, plan_restart
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, SlurmStateUnknown
 from zpala.gossip.messages import Status
-from zpala.gossip.phases import ENDED, EXITING, Phase
+from zpala.gossip.phases import ENDED, EXITING, LEARNING
 from zpala.gossip.settings import DRAIN_S
 
 ABSENT_S = 1800.0  # longest wait while no machine of a running node can be reached
@@ -104,7 +104,7 @@ class ObservedStatus:
             return DisplayState.FAILED
         if self.phase in ENDED | EXITING:
             return DisplayState.FINISHING
-        return DisplayState.RUNNING if self.phase == Phase.RUNNING else DisplayState.STARTING
+        return DisplayState.RUNNING if self.phase in LEARNING else DisplayState.STARTING
 
 
 _EXITED = Error(

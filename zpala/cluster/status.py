@@ -30,7 +30,7 @@ from zpala.errors import RunDirectoryError, describe_status
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import WARM_UPDATES, Liveness
 from zpala.gossip.messages import PeerStatus, Status
-from zpala.gossip.phases import Phase
+from zpala.gossip.phases import LEARNING
 from zpala.runs.directory import UNFETCHED, Launcher, node_path, read_facts
 from zpala.runs.follower import last_row
 from zpala.runs.metrics_log import format_number, format_training_return, returns_of, summarise, training_return
@@ -199,7 +199,7 @@ def _other_node(host: Host, status: Status) -> str:
 def _is_warm(status: Status) -> bool:
     """Returns whether a node has trained long enough to have averaged. A node in a state transfer has not."""
     progress = status.reported_state.progress
-    return status.reported_state.phase == Phase.RUNNING and progress.learns and progress.updates >= WARM_UPDATES
+    return status.reported_state.phase in LEARNING and progress.learns and progress.updates >= WARM_UPDATES
 
 
 def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str], starting: set[int]) -> str:

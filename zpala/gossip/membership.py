@@ -21,7 +21,7 @@ from enum import StrEnum
 from zpala.gossip import messages as m
 from zpala.gossip.events import Fatal, Outbox, Payload, SendDown, SendUp
 from zpala.gossip.hosts import Host, HostList
-from zpala.gossip.phases import ACTIVE, COMMITTED, ENDED, TRANSITIONS, Phase, Trigger
+from zpala.gossip.phases import ACTIVE, COMMITTED, ENDED, LEARNING, TRANSITIONS, Phase, Trigger
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 
 # The first updates may take long because of compilation. Before a learner has made this many, it
@@ -263,7 +263,7 @@ class Membership:
             member.updates >= WARM_UPDATES
             and member.learns
             and self.is_reachable(member, now)
-            and member.reported_state.phase == Phase.RUNNING
+            and member.reported_state.phase in LEARNING
             and not member.reported_state.finish_reason
             and member.unanswered < UNANSWERED_MAX
             and not self.is_stalled(member, now)
@@ -324,7 +324,7 @@ class NodeState:
 
     @property
     def is_learning(self) -> bool:
-        return self.phase is Phase.RUNNING and not self.finish_reason
+        return self.phase in LEARNING and not self.finish_reason
 
     @property
     def announcement(self) -> tuple[Phase, bytes, str, bool]:
@@ -408,7 +408,7 @@ class NodeState:
 
     def eligible(self, now: float) -> tuple[int, ...]:
         """Returns the ranks that the learner may wait for at its staleness limit."""
-        if self.phase is not Phase.RUNNING or not self.averages:
+        if self.phase not in LEARNING or not self.averages:
             return ()
         return tuple(peer.rank for peer in self.in_run() if self.members.may_wait_for(peer, now))
 

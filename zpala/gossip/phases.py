@@ -115,10 +115,12 @@ TRANSITIONS: dict[Phase, dict[Trigger, Phase]] = {
     Phase.HALTED: {},
 }
 
+# The node learns and averages. Other modules test for these sets, so that a new phase needs no change there.
+LEARNING = frozenset({Phase.RUNNING})
 # The node takes part in the drain.
 ENDED = frozenset({Phase.FINISHED, Phase.DRAINED})
 # The node averages, and sends its state to nodes that join.
-ACTIVE = ENDED | {Phase.RUNNING}
+ACTIVE = ENDED | LEARNING
 # The node has started or joined a run, and has that run's model. A configuration mismatch with a peer then causes a
 # warning instead of FATAL_ERROR.
 COMMITTED = ACTIVE | {Phase.REJOINING, Phase.STOPPING}

@@ -42,7 +42,7 @@ from zpala.gossip.log_replication import PAYLOAD_BYTES, LogReplicator
 from zpala.gossip.membership import WARM_UPDATES, Liveness, Member, Membership, NodeState
 from zpala.gossip.overlay_repair import OverlayRepair
 from zpala.gossip.partners import PartnerSelector
-from zpala.gossip.phases import ENDED, EXITING, FINAL, Phase, Trigger
+from zpala.gossip.phases import ENDED, EXITING, FINAL, LEARNING, Phase, Trigger
 from zpala.gossip.sessions import Sessions
 from zpala.gossip.shutdown import Shutdown
 from zpala.gossip.snapshots import BufferPool, ShadowParameters
@@ -270,7 +270,7 @@ class Protocol:
         if node.hosts.is_rendezvous:  # With a rendezvous, nodes come and go, so absent peers are normal.
             peers = [member for member in peers if member.live]
         isolated = (
-            node.phase is Phase.RUNNING
+            node.phase in LEARNING
             and node.progress.updates >= WARM_UPDATES
             and node.averages
             and now - max(node.since, self._met_at) > node.averaged_within_s
@@ -510,7 +510,7 @@ class Protocol:
             only_deltas_added = (
                 (published.waiting or (node.shares_steps and node.published_version is not None))
                 and published.version <= node.version
-                and node.phase is Phase.RUNNING
+                and node.phase in LEARNING
             )
             if not only_deltas_added:
                 self._partners.pacing.has_new_snapshot = True
@@ -555,7 +555,7 @@ class Protocol:
         """
         node = self._node
         leader = node.leader(now)
-        if leader is None or node.version_of(leader) < version_min or node.phase is not Phase.RUNNING:
+        if leader is None or node.version_of(leader) < version_min or node.phase not in LEARNING:
             return None
         self._startup.rejoin(leader, now)
         return leader

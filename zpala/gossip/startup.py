@@ -27,7 +27,7 @@ from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.hosts import Host, labels_of
 from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import ProcessEntry, StateData
-from zpala.gossip.phases import ACTIVE, COPYING, Phase, Trigger
+from zpala.gossip.phases import ACTIVE, COPYING, LEARNING, Phase, Trigger
 from zpala.gossip.state_transfer import Donor, Joiner
 
 # A node looks for a running cluster for at least this time, unless all nodes are connected.
@@ -254,7 +254,7 @@ class Startup:
         peer's run id in hex digits.
         """
         node = self._node
-        young = node.phase is Phase.RUNNING and now - node.since < self._young_s and not self._history.resumed
+        young = node.phase in LEARNING and now - node.since < self._young_s and not self._history.resumed
         if not young or not RUN_ID_PATTERN.fullmatch(run) or run >= node.run_id.hex():
             return False
         older_s = int.from_bytes(node.run_id[:4]) - int(run[:8], 16)

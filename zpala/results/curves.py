@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
+from zpala.gossip.phases import LEARNING, Phase
 from zpala.results.atari_scores import experiment_of, game_name, protocol_of, recorded_environment
 from zpala.runs.directory import directory_name, node_directories, read_facts
 from zpala.runs.manifest import Manifest, read_revisions
@@ -112,7 +113,7 @@ def curve(node: str, rows: Sequence[Row]) -> Curve:
     new_env_steps = np.diff(thinned.metric("env_steps"), prepend=0.0)
     points = []
     for row, seconds, env_steps in zip(thinned.rows, elapsed_s, new_env_steps, strict=True):
-        has_trained = row.get("phase", "running") == "running" and seconds > 0 and env_steps > 0
+        has_trained = str(row.get("phase", Phase.RUNNING)) in LEARNING and seconds > 0 and env_steps > 0
         speed = env_steps / seconds if has_trained else None
         points.append({"cluster_env_steps": row["env_steps"], **row, SPS: speed})
     return Curve(node, points)

@@ -14,6 +14,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from zpala.gossip.phases import LEARNING, Phase
+
 if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter
 
@@ -190,7 +192,7 @@ def _format_peers(row: Row) -> str:
     """
     if row.get("gossip/averaged") and row.get("gossip/live"):
         return f"{format_number(row, 'gossip/averaged')}/{format_number(row, 'gossip/live')} peers"
-    expects_peers = row.get("phase", "running") == "running" and (
+    expects_peers = str(row.get("phase", Phase.RUNNING)) in LEARNING and (
         row.get("gossip/exchanges") or row.get("gossip/unmet")
     )
     return "no peer" if expects_peers and row.get("gossip/live") == 0 else ""
