@@ -25,7 +25,7 @@ from typing import Any
 import xxhash
 
 from zpala.cluster import reconciler
-from zpala.cluster.remote.files import CHUNK_BYTES, FileChanged, FileInfo, LocalFolder, Range, copy
+from zpala.cluster.remote.files import CHUNK_BYTES, DirectoryStore, FileChanged, FileInfo, Range, copy
 from zpala.errors import ConfigError, Error, NetworkError
 
 FAULTS_UNTIL_S = 240.0
@@ -88,7 +88,7 @@ def model(version: int) -> bytes:
     return f"{version:08d}".encode() * (CHUNK_BYTES // 8 + 1 if version % 16 == 15 else 1)
 
 
-class Source(LocalFolder):
+class Source(DirectoryStore):
     """The files of ``machine``. The connection may end before any message, and the node may replace its model."""
 
     def __init__(self, world: World, machine: Machine) -> None:
@@ -378,7 +378,7 @@ class World:
             with suppress(FileChanged):
                 copy(
                     Source(self, machine),
-                    LocalFolder(self.folder),
+                    DirectoryStore(self.folder),
                     {file.name: FileInfo(len(content), xxhash.xxh3_128_hexdigest(content))},
                 )
         finally:

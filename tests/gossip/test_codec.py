@@ -61,8 +61,8 @@ SAMPLES: list[m.Message] = [
         processes=DIGEST,
     ),
     m.LogDigest(session=SESSION, run_id=RUN_ID, rounds=(ROUND,), lengths=(m.LogLength(LOG, 200),), total=200),
-    m.StepsRequest(session=SESSION, log=LOG, first=7),
-    m.StepsData(session=SESSION, log=LOG, first=7, checksum=3),
+    m.TransitionsRequest(session=SESSION, log=LOG, first=7),
+    m.TransitionsData(session=SESSION, log=LOG, first=7, checksum=3),
     m.StatusQuery(),
     m.Stop(node="n1"),
     m.Status(

@@ -10,7 +10,7 @@ import pytest
 from tests.gossip.test_protocol import fatals, hello, make, of_type
 from tests.sim.cluster import VirtualCluster, full, ring
 from tests.sim.node import SimulatedNode
-from zpala.gossip.events import Connect, Disconnect, LogMessage, SendUp
+from zpala.gossip.events import Connect, Disconnect, LogMessage, SendRequest
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import Hello, ProcessProgress, Reject, ReportedState, Welcome
 from zpala.gossip.phases import Phase, Trigger
@@ -304,7 +304,7 @@ def test_new_lines_are_connected_and_old_peers_informed() -> None:
     )
     actions = protocol.on_hosts(hosts_of(4), full(4), 0.21)
     assert [action.rank for action in actions if isinstance(action, Connect)] == [2, 3]
-    told = [action for action in actions if isinstance(action, SendUp) and isinstance(action.message, Hello)]
+    told = [action for action in actions if isinstance(action, SendRequest) and isinstance(action.message, Hello)]
     assert [action.rank for action in told] == [1, 2, 3]
     assert {action.message.config_fingerprint["hosts"] for action in told} == {hosts_of(4).agreed(4)}  # type: ignore[union-attr]
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.gossip.test_protocol import ALONE, alone_with_a_session, fatals, hello, make, of_type
 from zpala.gossip.codec import encode
-from zpala.gossip.events import LogMessage, SendUp, Terminate
+from zpala.gossip.events import LogMessage, SendRequest, Terminate
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import Heartbeat, Reject, StateRequest, Stop, UpMessage, Welcome
 from zpala.gossip.protocol import Protocol
@@ -144,7 +144,7 @@ def test_a_forged_maximal_incarnation_does_not_stop_the_real_node(known: int) ->
         actions = [*protocol.on_down(1, reject, None, float(second)), *protocol.on_timer(second + 0.5)]
         said += warnings(actions)
         assert not fatals(actions)
-        for action in of_type(actions, SendUp):
+        for action in of_type(actions, SendRequest):
             encode(action.message)
     assert len(said) == 1
     assert "another program has pretended to be this node" in said[0]

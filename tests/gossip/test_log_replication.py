@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 import pytest
 
 from zpala.gossip import codec, log_replication
-from zpala.gossip.events import Chunk, SendDown, SendUp, StepsArrived, ToLearner
+from zpala.gossip.events import Chunk, SendReply, SendRequest, ToLearner, TransitionsArrived
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.log_replication import DIGEST_INTERVAL_S, LOGS_MAX, LogReplicator
 from zpala.gossip.membership import Liveness, Member, Membership, NodeState
@@ -22,8 +22,8 @@ from zpala.gossip.messages import (
     ReportedState,
     RoundEntry,
     RoundStatus,
-    StepsData,
-    StepsRequest,
+    TransitionsData,
+    TransitionsRequest,
 )
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
@@ -63,16 +63,16 @@ class Node:
     def peer(self, rank: int) -> Member:
         return self.state.members.add(rank)
 
-    def advance(self, seconds: float = DIGEST_INTERVAL_S) -> list[SendUp | SendDown]:
+    def advance(self, seconds: float = DIGEST_INTERVAL_S) -> list[SendRequest | SendReply]:
         """Lets time pass, takes the steps that have arrived, and returns the node's messages."""
         self.now += seconds
         self.logs.advance(self.now)
         sent = []
         for action in self.state.out.take():
-            if isinstance(action, ToLearner) and isinstance(action.event, StepsArrived):
+            if isinstance(action, ToLearner) and isinstance(action.event, TransitionsArrived):
                 self.deliveries.append(list(self._read_unseen()))
                 self.logs.on_taken()
-            elif isinstance(action, SendUp | SendDown):
+            elif isinstance(action, SendRequest | SendReply):
                 codec.encode(action.message)
                 sent.append(action)
         return sent
@@ -91,7 +91,7 @@ class Node:
 
     def receive(self, rank: int, chunk: Chunk, digest: int | None = None) -> None:
         digest = checksum(chunk.data) if digest is None else digest
-        header = StepsData(session=1, log=chunk.log, first=chunk.first, checksum=digest)
+        header = TransitionsData(session=1, log=chunk.log, first=chunk.first, checksum=digest)
         self.logs.on_data(self.peer(rank), header, memoryview(chunk.data), self.now)
 
     @property
@@ -104,18 +104,20 @@ def talk(*nodes: Node, turns: int = 10, loses_news: bool = False) -> None:
     for _ in range(turns):
         for node in nodes:
             for action in node.advance():
-                target = by_rank[action.rank if isinstance(action, SendUp) else action.link[0]]
+                target = by_rank[action.rank if isinstance(action, SendRequest) else action.link[0]]
                 sender = target.peer(node.state.rank)
                 if isinstance(action.message, LogDigest) and not loses_news:
                     target.logs.on_digest(sender, action.message, target.now)
-                elif isinstance(action.message, StepsRequest):
+                elif isinstance(action.message, TransitionsRequest):
                     target.logs.on_request(sender, action.message)
-                elif isinstance(action, SendDown) and isinstance(action.message, StepsData) and action.payload:
+                elif isinstance(action, SendReply) and isinstance(action.message, TransitionsData) and action.payload:
                     target.logs.on_data(sender, action.message, memoryview(action.payload.data), target.now)
 
 
-def requests(sent: list[SendUp | SendDown]) -> list[SendUp]:
-    return [action for action in sent if isinstance(action, SendUp) and isinstance(action.message, StepsRequest)]
+def requests(sent: list[SendRequest | SendReply]) -> list[SendRequest]:
+    return [
+        action for action in sent if isinstance(action, SendRequest) and isinstance(action.message, TransitionsRequest)
+    ]
 
 
 def test_a_new_node_has_all_of_many_logs_in_its_first_delivery() -> None:
@@ -248,7 +250,7 @@ def test_invented_logs_of_the_greatest_length_are_limited_and_fit_into_messages(
     node.receive(1, Chunk(invented[0], COUNT_MAX, b"aa"))
     for log in invented:
         node.receive(1, Chunk(log, STEPS_MAX - 1, b"aa"))
-    node.logs.on_request(node.peer(1), StepsRequest(session=1, log=invented[0], first=COUNT_MAX))
+    node.logs.on_request(node.peer(1), TransitionsRequest(session=1, log=invented[0], first=COUNT_MAX))
     totals = {action.message.total for action in node.advance() if isinstance(action.message, LogDigest)}
     assert totals == {LOGS_MAX * STEPS_MAX}
 

@@ -25,8 +25,8 @@ from zpala.gossip.events import (
     Fatal,
     LogMessage,
     Payload,
-    SendDown,
-    SendUp,
+    SendReply,
+    SendRequest,
     SnapshotLent,
     SnapshotPublished,
     StateCaptured,
@@ -111,7 +111,7 @@ def of_type(actions: list[Any], kind: type) -> list[Any]:
     return [
         action.message
         for action in actions
-        if isinstance(action, SendDown | SendUp) and isinstance(action.message, kind)
+        if isinstance(action, SendReply | SendRequest) and isinstance(action.message, kind)
     ]
 
 
@@ -284,7 +284,7 @@ def test_every_header_that_is_sent_can_be_encoded() -> None:
         b"x", hello(config_fingerprint=config_fingerprint | {"field 3": "y" * 200}), 0.2
     )
     for action in actions:
-        if isinstance(action, SendUp | SendDown):
+        if isinstance(action, SendRequest | SendReply):
             encode(action.message)
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.sim.cluster import VirtualCluster, ring
 from tests.sim.round_learner import STEPS_PER_PERIOD, RoundLearner, Training
 from tests.sim.step_ledger import RECORD
-from zpala.gossip.messages import COUNT_MAX, ExchangeData, StepsData
+from zpala.gossip.messages import COUNT_MAX, ExchangeData, TransitionsData
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
 
@@ -74,7 +74,7 @@ def test_a_step_is_sent_to_each_node_once_and_nodes_average_twice_per_update() -
     sent_steps = []
 
     def count(source: int, target: int, message: Any, content: Any) -> Any:
-        sent_steps.append(len(content) // RECORD.size if isinstance(message, StepsData) else 0)
+        sent_steps.append(len(content) // RECORD.size if isinstance(message, TransitionsData) else 0)
         return content
 
     cluster.network.corrupt = count
@@ -125,7 +125,7 @@ def test_damaged_steps_are_fetched_from_another_node() -> None:
     cluster = running([PERIOD_S] * 3)
 
     def corrupt(source: int, target: int, message: Any, content: Any) -> Any:
-        return content[::-1].copy() if isinstance(message, StepsData) and (source, target) == (0, 1) else content
+        return content[::-1].copy() if isinstance(message, TransitionsData) and (source, target) == (0, 1) else content
 
     cluster.network.corrupt = corrupt
     cluster.run(4.0)

@@ -19,8 +19,8 @@ import numpy as np
 
 from tests.sim.clock import Clock
 from zpala.gossip import codec
-from zpala.gossip.events import Payload, SendDown
-from zpala.gossip.messages import DownMessage, ExchangeData, StateData, StepsData, UpMessage
+from zpala.gossip.events import Payload, SendReply
+from zpala.gossip.messages import DownMessage, ExchangeData, StateData, TransitionsData, UpMessage
 from zpala.gossip.snapshots import Vector
 
 if TYPE_CHECKING:
@@ -207,7 +207,7 @@ class Network:
             message = self._coded(message, codec.decode_up)
             self._travel(connection, "up", 0, self._deliver_up, connection, message)
 
-    def send_down(self, node: SimulatedNode, action: SendDown) -> None:
+    def send_down(self, node: SimulatedNode, action: SendReply) -> None:
         connection = self._routes.get(action.link)
         payload = action.payload
         node.sending += payload is not None
@@ -310,7 +310,7 @@ class Network:
             self._clock.give(source, self._receive, source, rank, message, content)
 
     def _receive(self, node: SimulatedNode, rank: int, message: DownMessage, content: Vector | None) -> None:
-        if content is not None and not isinstance(message, ExchangeData | StateData | StepsData):
+        if content is not None and not isinstance(message, ExchangeData | StateData | TransitionsData):
             self._violations.append(f"a payload with {message}")
         payload = None if content is None else memoryview(content.tobytes())
         node.do(node.protocol.on_down(rank, message, payload, self._clock.now))

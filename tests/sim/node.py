@@ -20,8 +20,8 @@ from zpala.gossip.events import (
     Fatal,
     LogMessage,
     Payload,
-    SendDown,
-    SendUp,
+    SendReply,
+    SendRequest,
     SnapshotPublished,
     ToLearner,
 )
@@ -140,11 +140,11 @@ class SimulatedNode:
         network, clock = self.cluster.network, self.cluster.clock
         self.phases.setdefault(self.protocol.phase, clock.now)
         for action in actions:
-            if isinstance(action, SendUp):
+            if isinstance(action, SendRequest):
                 network.send_up(self, action.rank, action.message)
             elif isinstance(action, ToLearner):
                 clock.later(self.cluster.mail_s, self.learner.receive, self, action.event)
-            elif isinstance(action, SendDown):
+            elif isinstance(action, SendReply):
                 if isinstance(action.message, ExchangeData):
                     self._check_frozen(action.message.xid)
                 network.send_down(self, action)

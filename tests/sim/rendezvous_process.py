@@ -97,9 +97,9 @@ class KeyedProxy:
         todo = deque(actions)
         while todo:
             match todo.popleft():
-                case events.SendUp(rank, message):
+                case events.SendRequest(rank, message):
                     todo.extend(self._send_up(rank, message))
-                case events.SendDown(link, message, payload):
+                case events.SendReply(link, message, payload):
                     todo.extend(self._send_down(link, message, payload))
                 case events.Connect(rank):
                     self._links.setdefault(rank, Link(self._hosts[rank], now))

@@ -22,7 +22,7 @@ from zpala.experience.strategies.pending_steps import Batch, LoggedStep
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import GossipLink, RoundSettings, Strategy
-from zpala.gossip.events import Chunk, ClusterView, DeltaQueued, LoadPeerState, StartTraining, StepsArrived
+from zpala.gossip.events import Chunk, ClusterView, DeltaQueued, LoadPeerState, StartTraining, TransitionsArrived
 from zpala.gossip.log_replication import PAYLOAD_BYTES
 from zpala.gossip.messages import LogId, RoundStatus
 from zpala.gossip.snapshots import Vector
@@ -207,7 +207,7 @@ class RoundLearner(Learner):
             self.state = "catching up"
             self.node.joined()
             self.strategy.join(link)
-        elif isinstance(event, StepsArrived):
+        elif isinstance(event, TransitionsArrived):
             link.have_steps_arrived = True
         elif isinstance(event, LoadPeerState) and self.state in ("learning", "hung"):
             self.peer_state = event
@@ -218,7 +218,7 @@ class RoundLearner(Learner):
             self.state = "learning"
             self.next_update()
         is_resting = self.state == "learning" and self.due_at > self.clock()
-        if is_resting and isinstance(event, StepsArrived | ClusterView | LoadPeerState):
+        if is_resting and isinstance(event, TransitionsArrived | ClusterView | LoadPeerState):
             self.next_update()
 
     def finish(self, reason: str) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from zpala.gossip.hosts import parse_hosts
 from zpala.transport.discovery import BYTES_MAX
-from zpala.transport.hosts_watcher import HostsChange, HostsWatcher
+from zpala.transport.hosts_watcher import HostsWatcher, UpdatedHosts
 from zpala.transport.topology_files import load_topology
 
 TWO = "n0 10.0.0.1:5000\nn1 10.0.0.2:5000\n"
@@ -38,7 +38,7 @@ class Copy:
         self._time += 10**9
         os.utime(self.path, ns=(self._time, self._time))
 
-    def settled(self) -> HostsChange | None:
+    def settled(self) -> UpdatedHosts | None:
         """What comes of the file, which nobody writes any more."""
         assert self.file.poll() is None, "the first look at a change only notes it"
         return self.file.poll()

@@ -20,7 +20,7 @@ from tests.waiting import LIMIT_S, wait_until
 from zpala.errors import Error
 from zpala.gossip import codec, events
 from zpala.gossip import messages as m
-from zpala.gossip.events import Action, Connect, Disconnect, LogMessage, Payload, SendDown, SendUp, ToLearner
+from zpala.gossip.events import Action, Connect, Disconnect, LogMessage, Payload, SendReply, SendRequest, ToLearner
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.snapshots import Vector
@@ -138,7 +138,7 @@ class Stage:
 
     def dial(self) -> bytes:
         """Starts the proxy, which connects to line 1; its routing id there."""
-        self.script.answers["start"] = lambda: [Connect(1), SendUp(1, HELLO)]
+        self.script.answers["start"] = lambda: [Connect(1), SendRequest(1, HELLO)]
         self.start()
         link, frame = receive(self.peer)
         assert codec.decode_up(frame) == HELLO
@@ -173,7 +173,7 @@ def test_what_it_is_asked_to_start_with_happens(stage: Stage) -> None:
 
 
 def test_an_up_message_is_answered_down(stage: Stage) -> None:
-    stage.script.answers["up"] = lambda link, message: [SendDown(link, DONE)]
+    stage.script.answers["up"] = lambda link, message: [SendReply(link, DONE)]
     stage.start()
     peer = stage.dealer()
     peer.send(codec.encode(REQUEST))
@@ -183,8 +183,8 @@ def test_an_up_message_is_answered_down(stage: Stage) -> None:
 
 def test_actions_are_carried_out_in_order_and_what_they_cause_comes_after(stage: Stage) -> None:
     stage.script.answers["up"] = lambda link, message: [
-        SendUp(9, REQUEST),  # nobody was dialled: the link is lost
-        SendDown(link, DONE),
+        SendRequest(9, REQUEST),  # nobody was dialled: the link is lost
+        SendReply(link, DONE),
         ToLearner(events.CaptureState(state_id=1)),
     ]
     stage.script.answers["link lost"] = lambda link, rank: [ToLearner(events.CaptureState(state_id=2))]
@@ -199,7 +199,7 @@ def test_actions_are_carried_out_in_order_and_what_they_cause_comes_after(stage:
 @pytest.mark.parametrize("numel", [10, NUMEL], ids=["small", "large"])
 def test_a_payload_goes_out_and_its_buffer_comes_back_once(stage: Stage, numel: int) -> None:
     stage.script.array = np.arange(numel, dtype=np.float32)
-    stage.script.answers["up"] = lambda link, _: [SendDown(link, DATA, BUFFER), SendDown(link, DONE)]
+    stage.script.answers["up"] = lambda link, _: [SendReply(link, DATA, BUFFER), SendReply(link, DONE)]
     stage.start()
     peer = stage.dealer()
     peer.send(codec.encode(REQUEST))
@@ -211,7 +211,7 @@ def test_a_payload_goes_out_and_its_buffer_comes_back_once(stage: Stage, numel: 
 
 
 def test_a_payload_to_a_peer_that_has_gone_comes_back_at_once(stage: Stage) -> None:
-    stage.script.answers["up"] = lambda link, _: [SendDown(b"\0gone", DATA, BUFFER)]
+    stage.script.answers["up"] = lambda link, _: [SendReply(b"\0gone", DATA, BUFFER)]
     stage.start()
     stage.dealer().send(codec.encode(REQUEST))
     assert stage.script.expect("sent") == (BUFFER,)
@@ -222,7 +222,7 @@ def test_a_peer_that_does_not_read_costs_messages_and_no_time(stage: Stage) -> N
     """While one peer doesn't read its DATA, others are served, and the protocol gets every buffer back."""
     count = 60
     stage.script.answers["up"] = lambda link, got: (
-        [SendDown(link, DATA, BUFFER)] if got == REQUEST else [SendDown(link, DONE)]
+        [SendReply(link, DATA, BUFFER)] if got == REQUEST else [SendReply(link, DONE)]
     )
     stage.start()
     deaf, good = stage.dealer(), stage.dealer()
@@ -299,7 +299,7 @@ def test_other_peers_are_served_during_a_flood(stage: Stage) -> None:
 def test_a_peer_that_vanishes_is_a_lost_link(stage: Stage) -> None:
     stage.dial()
     stage.peer.close()
-    stage.script.answers["waiting"] = lambda waiting: [SendUp(1, REQUEST)]
+    stage.script.answers["waiting"] = lambda waiting: [SendRequest(1, REQUEST)]
     deadline = time.monotonic() + LIMIT_S
     while time.monotonic() < deadline:  # Sends succeed until the kernel has told libzmq.
         stage.proxy.call(stage.script.on_waiting, True)
@@ -352,7 +352,7 @@ def test_stop_sends_leave_and_waits_until_it_is_sent(
         return [LogMessage("info", "leaving")]
 
     stage.script.answers["stop"] = stop
-    stage.script.answers["timer"] = lambda now: [SendDown(link, LEAVE), ToLearner(events.Drained(reason="leave"))]
+    stage.script.answers["timer"] = lambda now: [SendReply(link, LEAVE), ToLearner(events.Drained(reason="leave"))]
     stage.proxy.stop()
     assert codec.decode_down(receive(peer)[0]) == LEAVE
 

@@ -290,7 +290,7 @@ class Connection:
                 self.decision = max(event.decision, self.decision)
                 self._has_view = self._started
                 self.staleness_limit.set_eligible(event.eligible)
-            case events.StepsArrived():
+            case events.TransitionsArrived():
                 self._have_steps_arrived = True
             case events.RunCounts():
                 # A new run id means that the node has given up its run for an older one.

@@ -88,7 +88,7 @@ class DeltaQueued:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StepsArrived:
+class TransitionsArrived:
     """Tells the learner that the store has new transitions from peers. Only their checksums are verified.
 
     The first such event means that the node has caught up with its peers. For backpressure, each further event
@@ -189,7 +189,7 @@ ToLearnerEvent = (
     | LoadPeerState
     | SnapshotLent
     | DeltaQueued
-    | StepsArrived
+    | TransitionsArrived
     | ClusterView
     | RunCounts
     | CaptureState
@@ -238,7 +238,7 @@ class Payload:
 
 
 @dataclass(frozen=True, slots=True)
-class SendUp:
+class SendRequest:
     """Tells the proxy to send a message, or to call ``on_link_lost`` if sending would block."""
 
     rank: int
@@ -246,7 +246,7 @@ class SendUp:
 
 
 @dataclass(frozen=True, slots=True)
-class SendDown:
+class SendReply:
     """Tells the proxy to reply on the incoming connection with the ZeroMQ routing id ``link``."""
 
     link: bytes
@@ -284,7 +284,7 @@ class LogMessage:
     text: str
 
 
-Action = SendUp | SendDown | Connect | Disconnect | Terminate | ToLearner | LogMessage
+Action = SendRequest | SendReply | Connect | Disconnect | Terminate | ToLearner | LogMessage
 
 
 class Outbox(list[Action]):

@@ -15,7 +15,7 @@ import math
 from dataclasses import dataclass
 from itertools import islice
 
-from zpala.gossip.events import Chunk, Payload, StepsArrived
+from zpala.gossip.events import Chunk, Payload, TransitionsArrived
 from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import (
     ENTRIES_SENT_MAX,
@@ -24,8 +24,8 @@ from zpala.gossip.messages import (
     LogLength,
     RoundEntry,
     RoundStatus,
-    StepsData,
-    StepsRequest,
+    TransitionsData,
+    TransitionsRequest,
 )
 from zpala.gossip.snapshots import checksum
 from zpala.gossip.store import StepStore
@@ -120,14 +120,14 @@ class LogReplicator:
                 node.rounds[entry.rank] = entry
                 self._has_changes |= now < self._relays_until
 
-    def on_request(self, member: Member, request: StepsRequest) -> None:
+    def on_request(self, member: Member, request: TransitionsRequest) -> None:
         """Sends the requested transitions, or if the store lacks them, the next ones that it has."""
         (_, first, data), _ = self._store.read(request.log, request.first, PAYLOAD_BYTES)
-        header = StepsData(session=member.session_in, log=request.log, first=first, checksum=checksum(data))
+        header = TransitionsData(session=member.session_in, log=request.log, first=first, checksum=checksum(data))
         if self._node.answer(member, header, Payload("bytes", data=data)):
             self._node.counters["bytes_sent"] += len(data)
 
-    def on_data(self, member: Member, message: StepsData, payload: memoryview | None, now: float) -> None:
+    def on_data(self, member: Member, message: TransitionsData, payload: memoryview | None, now: float) -> None:
         """Stores a chunk of transitions if its size and checksum are valid.
 
         A reply after the timeout is accepted, too, or a slow connection would never deliver anything.
@@ -185,7 +185,9 @@ class LogReplicator:
                 log = node.rng.choice(missing)
                 requested.add(log)
                 self._requests[member] = _Request(log, member.session_out, now, member.ahead[log])
-                node.send(member, StepsRequest(session=member.session_out, log=log, first=self._store.length(log)))
+                node.send(
+                    member, TransitionsRequest(session=member.session_out, log=log, first=self._store.length(log))
+                )
 
     def _deliver(self, now: float) -> None:
         """Notifies the learner of new transitions. The first notification waits until this node has caught up."""
@@ -196,7 +198,7 @@ class LogReplicator:
             self._catching_up_until = None
         elif not (self._has_undelivered and self._learner_is_ready):
             return
-        self._node.out.learner(StepsArrived())
+        self._node.out.learner(TransitionsArrived())
         self._has_undelivered = False
         self._learner_is_ready = False
 

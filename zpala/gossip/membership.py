@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, fields
 from enum import StrEnum
 
 from zpala.gossip import messages as m
-from zpala.gossip.events import Fatal, Outbox, Payload, SendDown, SendUp
+from zpala.gossip.events import Fatal, Outbox, Payload, SendReply, SendRequest
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.phases import ACTIVE, COMMITTED, ENDED, LEARNING, TRANSITIONS, Phase, Trigger
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
@@ -346,12 +346,12 @@ class NodeState:
     def send(self, member: Member, message: m.UpMessage) -> None:
         """Queues a request or heartbeat for the peer; drops it if there is no session."""
         if member.session_out:
-            self.out.append(SendUp(member.rank, message))
+            self.out.append(SendRequest(member.rank, message))
 
     def answer(self, member: Member, message: m.DownMessage, payload: Payload | None = None) -> bool:
         """Queues a reply on the peer's incoming connection; returns False if there is none."""
         if member.link is not None:
-            self.out.append(SendDown(member.link, message, payload))
+            self.out.append(SendReply(member.link, message, payload))
         return member.link is not None
 
     def leave(self, reason: str) -> None:

@@ -361,7 +361,7 @@ class LogDigest:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StepsRequest:
+class TransitionsRequest:
     """Asks a neighbour for the transitions of a log, from the offset ``first`` on."""
 
     session: Count
@@ -370,7 +370,7 @@ class StepsRequest:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StepsData:
+class TransitionsData:
     """The header of a log's transitions from the offset ``first`` on.
 
     ``first`` is higher than requested if the sender has evicted the requested transitions, or never had them.
@@ -425,6 +425,6 @@ class Status:
     returns: dict[Word, Finite] = field(default_factory=dict)  # the node's last logged returns, by metric name
 
 
-UpMessage = Hello | Heartbeat | ExchangeOffer | StateRequest | StatusQuery | Stop | LogDigest | StepsRequest
-DownMessage = Welcome | Reject | ExchangeData | ExchangeDone | StateData | Leave | Status | StepsData
+UpMessage = Hello | Heartbeat | ExchangeOffer | StateRequest | StatusQuery | Stop | LogDigest | TransitionsRequest
+DownMessage = Welcome | Reject | ExchangeData | ExchangeDone | StateData | Leave | Status | TransitionsData
 Message = UpMessage | DownMessage

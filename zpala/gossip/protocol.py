@@ -10,7 +10,7 @@ The proxy makes these calls, and carries out the actions that each returns, in t
 * ``on_up`` for every frame on the ROUTER, and ``on_down`` for every message on a DEALER.
 * ``on_bad_frame`` instead, if the codec raises ProtocolError.
 * ``on_timer`` after polling the sockets until ``deadline()``, but for at most 100 ms.
-* ``on_sent`` exactly once for every ``SendDown`` with a payload, when its bytes have been copied or
+* ``on_sent`` exactly once for every ``SendReply`` with a payload, when its bytes have been copied or
   sending has failed.
 """
 
@@ -28,7 +28,7 @@ from zpala.gossip.events import (
     Action,
     Disconnect,
     Payload,
-    SendDown,
+    SendReply,
     SnapshotLent,
     SnapshotPublished,
     StateCaptured,
@@ -316,7 +316,7 @@ class Protocol:
                 self._record_message(member, now)
                 self._record_progress(member, message, now)
         elif isinstance(message, m.StatusQuery):
-            node.out.append(SendDown(link, self.status(now)))
+            node.out.append(SendReply(link, self.status(now)))
         elif isinstance(message, m.Stop):
             self._on_stop_message(link, message, key, now)
         elif (
@@ -328,7 +328,7 @@ class Protocol:
             self._on_request(member, message, now)
         else:
             self._counters["no_session"] += 1
-            node.out.append(SendDown(link, m.Reject(code="no_session")))
+            node.out.append(SendReply(link, m.Reject(code="no_session")))
         return self._advance(now)
 
     def _on_stop_message(self, link: bytes, stop: m.Stop, key: str | None, now: float) -> None:
@@ -345,9 +345,9 @@ class Protocol:
             reason = "it is part of another program; end that on its machine"
         if reason:
             self._counters["stops_rejected"] += 1
-            node.out.append(SendDown(link, m.Reject(code="stop", mine=clip(reason))))
+            node.out.append(SendReply(link, m.Reject(code="stop", mine=clip(reason))))
             return
-        node.out.append(SendDown(link, self.status(now)))
+        node.out.append(SendReply(link, self.status(now)))
         if node.phase in ENDED | EXITING:
             return  # This node exits by itself.
         self._counters["stops"] += 1
@@ -367,7 +367,7 @@ class Protocol:
                 self._donor.on_request(member, message, now)
             case m.LogDigest() if node.shares_steps and message.run_id == node.run_id:
                 self._logs.on_digest(member, message, now)
-            case m.StepsRequest():
+            case m.TransitionsRequest():
                 self._logs.on_request(member, message)
 
     def _on_heartbeat(self, member: Member, message: m.Heartbeat, now: float) -> None:
@@ -413,7 +413,7 @@ class Protocol:
                 self._exchanges.on_done(member, message, now)
             case m.StateData():
                 self._joiner.on_data(member, message, payload, now)
-            case m.StepsData():
+            case m.TransitionsData():
                 self._logs.on_data(member, message, payload, now)
             case m.Leave(reason=m.UNNEEDED):
                 self._overlay_repair.on_unneeded(member, now)
@@ -452,7 +452,7 @@ class Protocol:
                 source = "an unknown sender" if rank is None else node.hosts[rank].name
                 node.out.log("warning", f"invalid message number {count}, from {source}: {problem}")
             if link is not None:
-                node.out.append(SendDown(link, m.Reject(code="bad_message", mine=problem)))
+                node.out.append(SendReply(link, m.Reject(code="bad_message", mine=problem)))
         return self._advance(now)
 
     def on_link_lost(self, link: bytes | None, rank: int | None, now: float) -> list[Action]:
@@ -577,7 +577,7 @@ class Protocol:
         return self._advance(now)
 
     def on_steps_taken(self, now: float) -> list[Action]:
-        """Acknowledges a ``StepsArrived``, which allows the next one to be sent."""
+        """Acknowledges a ``TransitionsArrived``, which allows the next one to be sent."""
         self._logs.on_taken()
         self._begin_event(now)
         return self._advance(now)

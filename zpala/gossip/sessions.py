@@ -20,7 +20,7 @@ from dataclasses import replace
 from zpala.errors import ExitCode
 from zpala.gossip.arguments import ClusterSpec
 from zpala.gossip.codec import clip
-from zpala.gossip.events import Connect, Disconnect, SendDown, SendUp
+from zpala.gossip.events import Connect, Disconnect, SendReply, SendRequest
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.hosts import HostList, agreed_node_count
 from zpala.gossip.membership import Liveness, Member, NodeState
@@ -126,7 +126,7 @@ class Sessions:
             needs_receiver=member.is_needed,
             reported_state=node.reported_state(),
         )
-        node.out.append(SendUp(member.rank, hello))
+        node.out.append(SendRequest(member.rank, hello))
 
     def grow(self, before: HostList, graph: str, now: float) -> None:
         """Adapts the connections to new nodes, addresses and keys in ``node.hosts``.
@@ -175,7 +175,7 @@ class Sessions:
         )
         if reject is not None:
             self._counters["rejects_sent"] += 1
-            node.out.append(SendDown(link, replace(reject, version=node.reported_state().version)))
+            node.out.append(SendReply(link, replace(reject, version=node.reported_state().version)))
             if reject.code in REFUSALS:
                 node.refused_at[hello.rank] = now
             if reject.code == "config_mismatch":
@@ -196,7 +196,7 @@ class Sessions:
             run_id=node.run_id,
             reported_state=node.reported_state(),
         )
-        node.out.append(SendDown(link, welcome))
+        node.out.append(SendReply(link, welcome))
         if not member.session_out:
             if now - member.dialled_at > REDIAL_AFTER_S:
                 self.redial(member, now)

@@ -20,7 +20,7 @@ _Stamp = tuple[int, int, int]  # mtime in nanoseconds, size, inode
 _log = logging.getLogger(__name__)
 
 
-class HostsChange(NamedTuple):
+class UpdatedHosts(NamedTuple):
     """The nodes of an edited hosts.txt, and the topology that says which of them are neighbours."""
 
     hosts: HostList
@@ -38,7 +38,7 @@ class HostsWatcher:
         self._parsed_stamps: list[_Stamp | None] | None = None  # the stamps at the last reading
         self._problem = ""
 
-    def poll(self) -> HostsChange | None:
+    def poll(self) -> UpdatedHosts | None:
         """Returns the new nodes and topology if hosts.txt has changed, and None otherwise.
 
         A change is read only after the file has stayed the same for two calls, because it may be
@@ -68,7 +68,7 @@ class HostsWatcher:
     def _stamps(self) -> list[_Stamp | None]:
         return [_stamp(self._path), _stamp(Path(self._topology.source))]
 
-    def _parse(self) -> HostsChange | None:
+    def _parse(self) -> UpdatedHosts | None:
         """Returns the nodes and topology of hosts.txt, or None if no node has changed.
 
         Raises ConfigError if the file is invalid, is no extension of the known list of nodes, or has a number
@@ -83,8 +83,8 @@ class HostsWatcher:
         if new_nodes == old_nodes:
             return None
         if len(hosts) == len(self._hosts):
-            return HostsChange(hosts, self._topology)
-        return HostsChange(hosts, load_topology(self._topology.source, len(hosts)))
+            return UpdatedHosts(hosts, self._topology)
+        return UpdatedHosts(hosts, load_topology(self._topology.source, len(hosts)))
 
     def _log_changes(self, hosts: HostList) -> None:
         before = len(self._hosts)

@@ -31,10 +31,10 @@ from zpala.cluster.remote import messages
 from zpala.cluster.remote.connection import SshConnection, Unreachable
 from zpala.cluster.remote.files import (
     FILES_PER_MESSAGE,
+    DirectoryStore,
     FileChanged,
     FileChunk,
     Listing,
-    LocalFolder,
     Range,
     copy,
     node_files,
@@ -242,7 +242,7 @@ class SshBackend:
         self.call(type(None), "keep_shipped", TRANSFER_S, digests=digests)
         copied = self._mirror.directory
         there = _RemoteFolder(self, node_path(Path(messages.RUN), self.host.name))
-        copy(LocalFolder(copied), there, node_files(copied))
+        copy(DirectoryStore(copied), there, node_files(copied))
         self.call(type(None), "start", cwd=shipment.cwd, variables=shipment.variables())
         self._output_size = 0
         self._limiter = ProcessOutput()
@@ -285,7 +285,7 @@ class SshBackend:
 
 
 class _RemoteFolder:
-    """A ``LocalFolder`` on the machine of ``node``. ``path`` is relative to the node's folder there."""
+    """A ``DirectoryStore`` on the machine of ``node``. ``path`` is relative to the node's folder there."""
 
     def __init__(self, node: SshBackend, path: Path) -> None:
         self._node = node

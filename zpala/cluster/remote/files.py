@@ -51,7 +51,7 @@ class FileChanged(RunDirectoryError):
 
 
 class FileStore(Protocol):
-    """A folder on this machine or on another; see ``LocalFolder``."""
+    """A folder on this machine or on another; see ``DirectoryStore``."""
 
     def missing(self, files: Listing) -> dict[str, int]: ...
 
@@ -115,7 +115,7 @@ def _batches(files: Listing, offsets: Mapping[str, int]) -> Iterator[list[Range]
         yield ranges
 
 
-class LocalFolder:
+class DirectoryStore:
     """The files below ``root`` on this machine. The methods raise OSError.
 
     With ``private``, written files are readable only by this user, as a secret key requires. ``contents`` maps file

@@ -29,7 +29,7 @@ from typing import Any
 from zpala.cluster.port_backend import PortBackend
 from zpala.cluster.reconciler import ProcessStage
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.files import PARTIAL, LocalFolder, digest_of, node_files
+from zpala.cluster.remote.files import PARTIAL, DirectoryStore, digest_of, node_files
 from zpala.cluster.remote.messages import NodeSnapshot, RelayedStatus, RemotePaths, RpcReply
 from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import Error, NetworkError
@@ -117,11 +117,11 @@ class Helper:
         )
 
     def files(self, folder: str, operation: str, arguments: Sequence[object]) -> object:
-        """Calls a method of ``LocalFolder`` for ``folder``, a path relative to the node's folder."""
+        """Calls a method of ``DirectoryStore`` for ``folder``, a path relative to the node's folder."""
         if operation == "write" and not self._folder.exists():
             self._folder.mkdir(mode=0o700, parents=True)
             self._is_new = True
-        return getattr(LocalFolder(self._folder / folder, private=True), operation)(*arguments)
+        return getattr(DirectoryStore(self._folder / folder, private=True), operation)(*arguments)
 
     def keep_shipped(self, digests: Mapping[str, str]) -> None:
         """Deletes the earlier uploads that ``digests`` lacks, unless they were changed here."""

@@ -16,11 +16,11 @@ from zpala.cluster.remote.files import (
     GROWING,
     RESERVE_BYTES,
     STEPS,
+    DirectoryStore,
     FileChanged,
     FileInfo,
     FileStore,
     Listing,
-    LocalFolder,
     copy,
 )
 from zpala.cluster.remote.messages import NodeSnapshot
@@ -59,7 +59,7 @@ class Mirror:
         if self.is_ahead_of(view):
             return True
         files, checkpoints = _split(view.files)
-        lacks_files = LocalFolder(self.directory).missing(files) or self._missing(checkpoints)
+        lacks_files = DirectoryStore(self.directory).missing(files) or self._missing(checkpoints)
         return not lacks_files and not self._superseded(checkpoints)
 
     def fetch(self, source: Callable[[str], FileStore], view: NodeSnapshot) -> list[str]:
@@ -81,7 +81,7 @@ class Mirror:
         steps = {name: files.pop(name) for name in sorted(files) if re.fullmatch(STEPS, name)}
         messages = []
         with suppress(FileChanged):  # The node has replaced a file, and the next view lists that.
-            copy(source(""), LocalFolder(self.directory), files)
+            copy(source(""), DirectoryStore(self.directory), files)
             missing = self._missing(checkpoints)
             for name in missing[:1] if view.stage is ProcessStage.TRAINING else missing:
                 messages += self._fetch_checkpoint(source, name, checkpoints[name])
@@ -100,7 +100,7 @@ class Mirror:
         for path in oldest.parent.glob("*.steps"):
             if path < oldest:
                 path.unlink()
-        target = LocalFolder(self.directory)
+        target = DirectoryStore(self.directory)
         if stage is not ProcessStage.TRAINING:
             copy(source, target, files)
         elif target.free_bytes() > STEPS_RESERVE_BYTES:
@@ -112,7 +112,7 @@ class Mirror:
         return [
             name
             for name, files in reversed(checkpoints.items())
-            if files not in self.damaged and LocalFolder(self._checkpoints / name).missing(files)
+            if files not in self.damaged and DirectoryStore(self._checkpoints / name).missing(files)
         ]
 
     def _superseded(self, checkpoints: dict[str, dict[str, FileInfo]]) -> bool:
@@ -126,7 +126,7 @@ class Mirror:
         self._folder.prepare()
         hidden = self._checkpoints / ".fetched.tmp"
         try:
-            copy(source(f"checkpoints/{name}"), LocalFolder(hidden), files)
+            copy(source(f"checkpoints/{name}"), DirectoryStore(hidden), files)
             try:
                 self._folder.install(hidden, name)
             except RunDirectoryError as error:

@@ -17,7 +17,7 @@ from rich import filesize
 
 from zpala.cluster.plan import LaunchPlan
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.files import FileInfo, FileStore, LocalFolder, copy, digest_of
+from zpala.cluster.remote.files import DirectoryStore, FileInfo, FileStore, copy, digest_of
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, list_names
 from zpala.gossip.hosts import Host
@@ -67,7 +67,7 @@ class UploadBundle:
             name = f"{messages.FILES}{file.path}"
             contents.setdefault(name, Path(file.path))
             listing.setdefault(name, FileInfo(file.size, file.checksum, os.access(file.path, os.X_OK)))
-        copy(LocalFolder(Path(), contents=contents), target, listing)
+        copy(DirectoryStore(Path(), contents=contents), target, listing)
         return {name: entry.digest for name, entry in listing.items()}
 
     def variables(self) -> dict[str, str]:

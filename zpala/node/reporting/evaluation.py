@@ -90,7 +90,7 @@ class ControllerBaseline(BaseModel):
     row: dict[str, float]
 
 
-class BestModelComparison(BaseModel):
+class ControllerComparison(BaseModel):
     """The comparison of the best model, which has learned from ``env_steps``, with the controller."""
 
     key: str  # as in ``ControllerBaseline``
@@ -328,7 +328,7 @@ class Evaluator:
 
     def _compare(self, best: Path) -> None:
         if comparison := self._run_process(best, "all").comparison:
-            verdict = BestModelComparison(
+            verdict = ControllerComparison(
                 key=self._baseline_key, env_steps=cluster_env_steps_of(best), comparison=comparison
             )
             write_atomically(self._path / VERDICT_FILE, verdict.model_dump_json())
@@ -496,11 +496,11 @@ def describe_best(run: Path, settings: RunConfig, command: Callable[[str, str], 
     return lines
 
 
-def _stored_verdict(nodes: Path, best: Path) -> BestModelComparison | None:
+def _stored_verdict(nodes: Path, best: Path) -> ControllerComparison | None:
     """Returns the comparison of the model ``best`` with the current controller, if any node has stored one."""
     for file in nodes.glob(f"*/{VERDICT_FILE}"):
         with suppress(OSError, ValueError, RunDirectoryError):
-            verdict = BestModelComparison.model_validate_json(file.read_bytes())
+            verdict = ControllerComparison.model_validate_json(file.read_bytes())
             manifest = newest_manifest(file.parent)
             if manifest and (verdict.key, verdict.env_steps) == (_baseline_key(manifest), cluster_env_steps_of(best)):
                 return verdict

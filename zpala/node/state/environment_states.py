@@ -21,7 +21,11 @@ _ATTRIBUTE = ".return_rms"
 
 
 class EnvironmentStates:
-    """Buffers loaded states until ``pool`` starts. Later, it applies another node's state only while ``is_new``."""
+    """Saves and loads the state of the environments' wrappers, such as the statistics of ``NormalizeReward``.
+
+    A loaded state is buffered until ``pool`` starts. Afterwards, a peer's state is applied only while ``is_new``
+    is true, which means that the node has neither resumed nor begun to train.
+    """
 
     def __init__(self, *, is_new: bool) -> None:
         self.pool: Pool | None = None

@@ -28,8 +28,8 @@ from torch import Tensor, nn
 
 from zpala.rl.learning.executor import Executor
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
-from zpala.rl.learning.kept_attributes import KeptAttributes
 from zpala.rl.learning.optimizers import Optimizer, apply_step, clip_gradient_norm
+from zpala.rl.learning.persistent_attributes import PersistentAttributes
 from zpala.rl.learning.replay_buffer import ReplayBuffer
 from zpala.rl.learning.target_network import TargetNetwork
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -176,8 +176,8 @@ class Algorithm(ABC):
         self.generator = torch.Generator(self.device).manual_seed(context.seed)
         self.max_grad_norm = torch.full((), self.settings.max_grad_norm, dtype=torch.float32, device=self.device)
         self.optimizer.max_grad_norm = self.max_grad_norm
-        self.run_state = KeptAttributes(self)
-        self.node_state = KeptAttributes(self)
+        self.run_state = PersistentAttributes(self)
+        self.node_state = PersistentAttributes(self)
         self._reuse_activations = context.reuse_activations
         # On a GPU, ``_observation`` collects its copies here, so that learning needn't copy again.
         self._device_observations: Tensor | None = None

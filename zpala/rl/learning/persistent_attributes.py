@@ -13,7 +13,7 @@ from zpala.rl.learning.target_network import TargetNetwork
 _MODULES = (nn.Module, TargetNetwork)
 
 
-class KeptAttributes:
+class PersistentAttributes:
     """Reads and writes attributes of ``owner`` by name, so that the owner may rebind them freely."""
 
     def __init__(self, owner: object) -> None:
