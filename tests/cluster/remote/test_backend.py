@@ -159,9 +159,10 @@ def test_an_edit_is_shipped_although_size_and_time_are_the_same(node: SshBackend
     (there(node) / "files/a").write_text("changed by the simulator")
     assert node.tidy() == str(there(node))
     assert sorted(path.name for path in there(node).rglob("*")) == ["a", "files", "output", "shipped.json"]
-    aside = Path(node.call(str, "set_aside_changed"))
+    aside = Path(node.call(str, "set_aside_changed", digests={"files/output": file_digest(file)}))
     assert (aside / "files/a").read_text() == "changed by the simulator"
-    assert not (there(node) / "files/a").exists(), "so the next upload overwrites nothing"
+    assert (aside / "files/output").read_text() == "of the simulator"
+    assert not list((there(node) / "files").iterdir()), "so the next upload overwrites nothing"
     shutil.rmtree(aside)
     shutil.rmtree(there(node) / "files")
     assert node.tidy() == ""

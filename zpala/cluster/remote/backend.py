@@ -233,17 +233,17 @@ class SshBackend:
             self.call(type(None), "set_aside")
         elif not self._mirror.is_complete(self._view()):
             raise Unreachable("its files change, although its node has ended.")
-        if folder := self.call(str, "set_aside_changed", TRANSFER_S):
+        bundle = UploadBundle(plan, self.host, self._open()[1].folder)
+        if folder := self.call(str, "set_aside_changed", TRANSFER_S, digests=bundle.digests):
             self.output.append(
                 f"shipped files were changed on this machine; those versions are now in {printable(folder)}"
             )
-        shipment = UploadBundle(plan, self.host, self._open()[1].folder)
-        digests = shipment.send(_RemoteFolder(self, Path()))
-        self.call(type(None), "keep_shipped", TRANSFER_S, digests=digests)
+        bundle.send(_RemoteFolder(self, Path()))
+        self.call(type(None), "keep_shipped", TRANSFER_S, digests=bundle.digests)
         copied = self._mirror.directory
         there = _RemoteFolder(self, node_path(Path(messages.RUN), self.host.name))
         copy(DirectoryStore(copied), there, node_files(copied))
-        self.call(type(None), "start", cwd=shipment.cwd, variables=shipment.variables())
+        self.call(type(None), "start", cwd=bundle.cwd, variables=bundle.variables())
         self._output_size = 0
         self._limiter = ProcessOutput()
         self._check = (deque(maxlen=SHOWN_LINES), time.monotonic())

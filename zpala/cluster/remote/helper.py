@@ -125,17 +125,18 @@ class Helper:
 
     def keep_shipped(self, digests: Mapping[str, str]) -> None:
         """Deletes the earlier uploads that ``digests`` lacks, unless they were changed here."""
-        changed = self._changed_uploads()
+        changed = self._differing(self._uploads())
         for name in self._uploads().keys() - digests.keys() - changed.keys():
             (self._folder / name).unlink(missing_ok=True)
         (self._folder / _SHIPPED).write_text(json.dumps({**changed, **digests}))
 
-    def set_aside_changed(self) -> str:
-        """Moves the user's files that were changed here to a new folder, and returns that folder or "".
+    def set_aside_changed(self, digests: Mapping[str, str]) -> str:
+        """Moves the user's files that were written here to a new folder, and returns that folder or "".
 
-        Otherwise the next upload would overwrite them.
+        These are the changed uploads, and the other files that an upload with ``digests`` would overwrite.
         """
-        names = [name for name in self._changed_uploads() if name.startswith(f"{messages.FILES}/")]
+        changed = self._differing({**digests, **self._uploads()})
+        names = [name for name in changed if name.startswith(f"{messages.FILES}/")]
         if not names or is_locked(self._folder):
             return ""
         folder = tempfile.mkdtemp(prefix="changed-", dir=self._folder)
@@ -264,7 +265,7 @@ class Helper:
         notes += [self._folder / messages.RUN / name for name in _RUN_FILES]
         notes += [self._directory / name for name in _NODE_FILES]
         notes += self._folder.rglob(f"{PARTIAL}*")
-        if not self._changed_uploads():
+        if not self._differing(self._uploads()):
             notes.append(self._folder / _SHIPPED)
         for file in notes:
             file.unlink(missing_ok=True)
@@ -295,10 +296,11 @@ class Helper:
             return dict(json.loads((self._folder / _SHIPPED).read_text()))
         return {}
 
-    def _changed_uploads(self) -> dict[str, str]:
+    def _differing(self, digests: Mapping[str, str]) -> dict[str, str]:
+        """Returns the items of ``digests`` whose files exist here with another content."""
         return {
             name: digest
-            for name, digest in self._uploads().items()
+            for name, digest in digests.items()
             if (self._folder / name).is_file() and digest_of(self._folder / name) != digest
         }
 

@@ -45,12 +45,18 @@ class UploadBundle:
         self._init_files = plan.init_files if all(map(os.path.exists, plan.init_files)) else []
         self._step_files = plan.step_files if all(map(os.path.exists, plan.step_files)) else []
         self.cwd = f"{self._root}{plan.cwd}"
+        self._contents, self._listing = self._collect()
+        self.digests = {name: entry.digest for name, entry in self._listing.items()}
 
-    def send(self, target: FileStore) -> dict[str, str]:
-        """Copies data, code, settings, hosts.txt and key to ``target``, and returns their digests.
+    def send(self, target: FileStore) -> None:
+        """Copies data, code, settings, hosts.txt and key to ``target``.
 
         Raises the errors of ``copy``. Data must still have the digests in the run's manifest.
         """
+        copy(DirectoryStore(Path(), contents=self._contents), target, self._listing)
+
+    def _collect(self) -> tuple[dict[str, Path | bytes], dict[str, FileInfo]]:
+        """Returns the source and the description of each file, by its name on the machine."""
         plan = self._plan
         manifest = self._manifest
         topology = Path(manifest.settings["gossip.topology"])
@@ -67,8 +73,7 @@ class UploadBundle:
             name = f"{messages.FILES}{file.path}"
             contents.setdefault(name, Path(file.path))
             listing.setdefault(name, FileInfo(file.size, file.checksum, os.access(file.path, os.X_OK)))
-        copy(DirectoryStore(Path(), contents=contents), target, listing)
-        return {name: entry.digest for name, entry in listing.items()}
+        return contents, listing
 
     def variables(self) -> dict[str, str]:
         """Returns the user's environment variables, and those by which the node finds its files."""
