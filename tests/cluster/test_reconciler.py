@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
@@ -111,11 +112,18 @@ def training(rank: int, unmet: set[int], until: float) -> TrackedNode:
 
 
 @pytest.mark.parametrize(
-    ("trains", "lifetime_s", "pauses_s"),
-    [(True, 599, [1, 5, 25]), (False, 7200, [1, 5, 25]), (True, 600, 10 * [0])],
-    ids=["crash loop", "no progress", "stable"],
+    ("env_steps", "lifetime_s", "pauses_s"),
+    [
+        (range(1, 12), 599, [1, 5, 25]),
+        (11 * [0], 7200, [1, 5, 25]),
+        (11 * [50], 7200, [0, 1, 5, 25]),
+        (range(1, 12), 600, 10 * [0]),
+    ],
+    ids=["crash loop", "no progress", "repeats lost steps", "stable"],
 )
-def test_a_killed_node_is_restarted_by_the_restart_policy(trains: bool, lifetime_s: int, pauses_s: list[int]) -> None:
+def test_a_killed_node_is_restarted_by_the_restart_policy(
+    env_steps: Sequence[int], lifetime_s: int, pauses_s: list[int]
+) -> None:
     node = track_node(0, ObservedStatus(), 0.0)
     now = 0
     pauses = []
@@ -128,8 +136,7 @@ def test_a_killed_node_is_restarted_by_the_restart_policy(trains: bool, lifetime
         assert isinstance(actions[0], StartNode)
         pauses.append(now - node.since)
         node = after_status(after_action(node, actions[0], None, now), ObservedStatus(ProcessStage.TRAINING), now)
-        if trains:
-            node = after_row(node, frozenset(), now)
+        node = after_row(node, frozenset(), now, env_steps[len(node.starts) - 1])
         now += lifetime_s
         node = after_status(node, ObservedStatus(ProcessStage.ENDED), now)
     assert pauses[1:] == pauses_s

@@ -167,6 +167,8 @@ class TrackedNode:
     tries: int = 0  # number of actions that have not changed its stage; see ``TRIES_MAX``
     rows: tuple[float, float] | None = None  # arrival times of its process's first and last metrics
     unmet: frozenset[int] = frozenset()  # the ranks that it has never heard of, according to its latest metrics
+    furthest: float = 0  # the highest cluster env_steps that any of its processes has logged
+    has_advanced: bool = False  # Its last process has raised ``furthest``, instead of only repeating lost steps.
 
     @property
     def has_joined(self) -> bool:
@@ -271,7 +273,7 @@ def after_action(node: TrackedNode, action: NodeAction, error: Error | None, now
     """Returns what is known about ``node`` after ``action``, which may have raised ``error``."""
     if isinstance(action, StartNode):
         node = replace(node, starts=(*node.starts, now), attempts=action.attempts, late=action.late, since=now)
-        node = replace(node, failures=(), probed=False)
+        node = replace(node, failures=(), probed=False, has_advanced=False)
         node = replace(node, was_alive=node.was_alive or not error, signal=0, dismissed=False)
     elif isinstance(action, ProbePeers):
         node = replace(node, probed=True)
@@ -287,7 +289,9 @@ def after_action(node: TrackedNode, action: NodeAction, error: Error | None, now
     return replace(node, busy=False, failures=(*node.failures, error), tries=tries)
 
 
-def after_row(node: TrackedNode, unmet: frozenset[int], now: float) -> TrackedNode:
+def after_row(node: TrackedNode, unmet: frozenset[int], now: float, cluster_env_steps: float = 0) -> TrackedNode:
+    if cluster_env_steps > node.furthest:
+        node = replace(node, furthest=cluster_env_steps, has_advanced=True)
     return replace(node, rows=(node.rows[0] if node.rows else now, now), unmet=unmet)
 
 
@@ -463,7 +467,7 @@ class _Run:
                 return StartNode(node.rank)
             return StartNode(node.rank, True, "the node is not running: starting it")
         lifetime_s = node.since - node.starts[-1]
-        restart = plan_restart(node.attempts, made_progress=node.has_joined, crashed_after_s=lifetime_s)
+        restart = plan_restart(node.attempts, made_progress=node.has_advanced, crashed_after_s=lifetime_s)
         must_report = self._desired.goal is Goal.DETACH or not self._observed.begun
         if restart is None or (must_report and node.failures):
             return None
