@@ -73,10 +73,14 @@ def code_checksum(path: Path) -> str:
     Comments, docstrings, formatting and the block ``if __name__ == "__main__"`` don't change it.
     """
     try:
-        code = repr(_code_of(ast.parse(source_bytes(path))))
+        return _tree_checksum(source_bytes(path))
     except (SyntaxError, ValueError, RecursionError):
         return checksum(path)
-    return hashlib.sha256(code.encode()).hexdigest()
+
+
+@functools.lru_cache(maxsize=1024)  # A command asks for the same files several times.
+def _tree_checksum(code: bytes) -> str:
+    return hashlib.sha256(repr(_code_of(ast.parse(code))).encode()).hexdigest()
 
 
 def _code_of(tree: object) -> object:
