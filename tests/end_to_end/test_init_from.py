@@ -61,7 +61,12 @@ def test_a_new_run_continues_an_earlier_checkpoint(processes: Processes, algorit
     newest = load_checkpoint(checkpoint_paths(origin.path.parent)[-1])
     assert not all(np.allclose(newest.model[name], array, atol=1e-6) for name, array in origin.model.items())
 
-    train("new", budget, "--lr", 1e-12, second=("--init-from", origin.path, "--set", "run.init_state=true"))
+    go_back = "--init-from", origin.path, "--set", "run.init_state=true"
+    spent = processes.node(hosts, "--algorithm", algorithm, "--run-dir", "spent", "--total-env-steps", 1500, *go_back)
+    assert spent.end() == ExitCode.USAGE
+    spent.wait_for("--total-env-steps")
+
+    train("new", budget, "--lr", 1e-12, second=go_back)
     ends = [load_checkpoint(processes.folder / "new/nodes" / name) for name in ("n0", "n1")]
     own_steps = sum(end.summary.env_steps for end in ends)
     for end in ends:

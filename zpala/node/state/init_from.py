@@ -58,6 +58,11 @@ class InitialWeights:
         check_resumable(checkpoint, now, network)
         earlier_id = checkpoint.summary.run.nonce
         env_steps = checkpoint.summary.cluster_env_steps
+        if env_steps >= (budget := now.settings["run.total_env_steps"]):
+            raise ConfigError(
+                f"run.init_state: {self.furthest} has {env_steps:,} env_steps, which count towards the budget of "
+                f"{budget:,}. Increase --total-env-steps."
+            )
         run_id = earlier_id[:8] + xxhash.xxh32_hexdigest(f"{earlier_id} {env_steps}".encode())
         run = {**checkpoint.state["run"], "nonce": run_id, "counts": [[INHERITED, 0, env_steps]]}
         return replace(checkpoint, state={**checkpoint.state, "run": run})
