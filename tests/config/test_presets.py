@@ -87,3 +87,9 @@ def test_paac_has_the_network_of_its_code() -> None:
     spec = find_format(paac.environment).spec
     network = build_network(spec, paac.network, seed=1)
     assert network.describe() == "nips_cnn 4-16-32-2592-256 relu, policy 6, value 1"
+
+
+def test_a_preset_with_another_algorithm_loses_the_settings_that_only_its_own_has() -> None:
+    preset = {"preset": "sac-simulator", "environment.id": "Pendulum-v1"}
+    assert load_config(None, preset).network.critic_layer_norm
+    assert not load_config(None, {**preset, "algorithm.name": "ppo"}).network.critic_layer_norm

@@ -34,6 +34,7 @@ _TUNED = (
     "network.hidden_sizes",
     "network.activation",
     "network.separate_critic",
+    "network.critic_layer_norm",
     "network.dueling",
     "network.squash_actions",
     "network.log_std_init",
