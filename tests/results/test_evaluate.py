@@ -488,6 +488,10 @@ def test_no_other_checkpoint_stands_in_for_the_best_model(run: Path) -> None:
     (run / "hosts.txt").write_text("chief gpu0:5670\nn0 gpu1:5670\nn1 gpu2:5670\n")
     with pytest.raises(ConfigError, match="chief"):
         load_trained(run / "best")
+    folder = CheckpointFolder(run / "nodes/n0/checkpoints", "n0")
+    folder.keep_as_best(folder.write_model(CheckpointContent({}, {}, {"evaluation_task": "an earlier one"})))
+    with pytest.raises(ConfigError, match="nodes/n0/checkpoints/best"):
+        load_trained(run / "best")
 
 
 @pytest.mark.slow

@@ -226,6 +226,12 @@ def _best_model(run: Path, nodes: Mapping[str, Path]) -> Path:
     listed = _node_names(next(iter(nodes.values())).resolve().parent.parent)
     absent = ", ".join(name for name in listed if name not in nodes)
     best = best_checkpoint(nodes.values())
+    kept = [path for node in nodes.values() if is_checkpoint(path := node / "checkpoints" / BEST)]
+    if best is None and kept:
+        raise ConfigError(
+            f"{run}: no model has an evaluation with the run's current environment, controller, --eval-arg and "
+            f"--best-by. For the best model of earlier evaluations, name its folder: {kept[0]}"
+        )
     if best is None and absent:
         raise ConfigError(
             f"{run}: there is no checkpoint {BEST!r}, because no evaluation took place on "
