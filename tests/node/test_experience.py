@@ -233,6 +233,6 @@ def test_one_line_says_that_the_oldest_steps_go(tmp_path: Path, caplog: pytest.L
     for _ in range(6):
         log.append(steps, is_new=False)
         log.writer.flush()
-        lines.append(caplog.text.count("has reached 2 MB, so its oldest steps go"))
+        lines.append(caplog.text.count("has reached 2 MB, so its oldest steps are deleted"))
     log.writer.close()
     assert lines == [0, 0, 0, 1, 1, 1]

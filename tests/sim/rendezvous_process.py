@@ -75,14 +75,14 @@ class KeyedProxy:
         self._links: dict[int, Link] = {}
         self._incoming: dict[bytes, tuple[KeyedProxy, int, Link]] = {}
         self._identities = itertools.count()
-        self._news: CachedStatus | None = None
+        self._cached_status: CachedStatus | None = None
         self._timer_at = math.inf
 
-    def news(self) -> CachedStatus | None:
+    def cached_status(self) -> CachedStatus | None:
         """Returns the state at the last call, as the real proxy does."""
-        news = self._news
-        self._news = CachedStatus(self.protocol.status(self._clock.now), self.protocol.has_peer)
-        return news
+        previous = self._cached_status
+        self._cached_status = CachedStatus(self.protocol.status(self._clock.now), self.protocol.has_peer)
+        return previous
 
     def change_hosts(self, hosts: HostList, topology: Topology) -> None:
         self._hosts = hosts
