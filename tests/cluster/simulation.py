@@ -242,7 +242,7 @@ class Launcher:
             self.nodes[rank] = rules.after_status(node, observed_status, world.now)
             process = world.machines[rank].process
             if process and process.joined and observed_status.stage is rules.ProcessStage.TRAINING:
-                self.nodes[rank] = rules.after_row(self.nodes[rank], frozenset(), world.now, world.now)
+                self.nodes[rank] = rules.after_row(self.nodes[rank], frozenset(), world.now, int(world.now))
             worker.report = None
             return
         action, worker.action, error = worker.action, None, None

@@ -47,7 +47,6 @@ from zpala.gossip.hosts import labels_of
 from zpala.runs.directory import STOP_REQUEST, node_path
 from zpala.runs.follower import NodeFollower
 from zpala.runs.log_file import parse_log_line
-from zpala.runs.metrics_log import scalars
 from zpala.runs.process_status import read_process_facts
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_after, signal_name
 
@@ -174,7 +173,8 @@ class ControlLoop:
             outdated = self._is_remote and row is not rows[-1]  # Hours of rows may arrive at once.
             self._display.take_row(name, row, outdated=outdated)
             ranks = re.findall(r"\b[0-9]{1,5}\b", str(row.get("gossip/unmet", "")))
-            cluster_env_steps = scalars(row).get("charts/cluster_env_steps", 0)
+            logged = row.get("cluster_env_steps")
+            cluster_env_steps = logged if isinstance(logged, int) else 0  # Another machine's rows are untrusted.
             node = after_row(node, frozenset(map(int, ranks)), time.monotonic(), cluster_env_steps)
         shown.state = replace(node.last, phase=shown.phase).state
         if node.busy and shown.state is DisplayState.NOT_STARTED:

@@ -167,7 +167,7 @@ class TrackedNode:
     tries: int = 0  # number of actions that have not changed its stage; see ``TRIES_MAX``
     rows: tuple[float, float] | None = None  # arrival times of its process's first and last metrics
     unmet: frozenset[int] = frozenset()  # the ranks that it has never heard of, according to its latest metrics
-    furthest: float = 0  # the highest cluster env_steps that any of its processes has logged
+    furthest: int = 0  # the highest cluster env_steps that any of its processes has logged
     has_advanced: bool = False  # Its last process has raised ``furthest``, instead of only repeating lost steps.
 
     @property
@@ -289,7 +289,7 @@ def after_action(node: TrackedNode, action: NodeAction, error: Error | None, now
     return replace(node, busy=False, failures=(*node.failures, error), tries=tries)
 
 
-def after_row(node: TrackedNode, unmet: frozenset[int], now: float, cluster_env_steps: float = 0) -> TrackedNode:
+def after_row(node: TrackedNode, unmet: frozenset[int], now: float, cluster_env_steps: int = 0) -> TrackedNode:
     if cluster_env_steps > node.furthest:
         node = replace(node, furthest=cluster_env_steps, has_advanced=True)
     return replace(node, rows=(node.rows[0] if node.rows else now, now), unmet=unmet)
