@@ -38,7 +38,8 @@ def test_any_node_continues_the_furthest_checkpoint_and_the_budget_is_spent_once
     assert second.end() == ExitCode.INTERRUPTED
     furthest = load_checkpoint(nodes / "n1").state
 
-    budget = furthest["cluster_env_steps"] + 400
+    window_env_steps = sum(length for _, length, *_ in furthest["report"]["episodes"])
+    budget = furthest["cluster_env_steps"] + window_env_steps + 400
     third = node(processes, "--name", "n5", "--total-env-steps", budget)
     assert third.end() == ExitCode.FINISHED, third.text
     last = load_checkpoint(nodes / "n5").state
@@ -52,7 +53,7 @@ def test_any_node_continues_the_furthest_checkpoint_and_the_budget_is_spent_once
     assert other.end() == ExitCode.USAGE
     assert "seed 1, not 2" in other.text
 
-    # A node that returns doesn't report the episodes of its old model.
+    # The run has advanced by more than the node's window of episodes, so the node forgets them when it returns.
     before = load_checkpoint(nodes / "n1").state
     assert (
         node(processes, "--name", "n1", "--total-env-steps", last["cluster_env_steps"] + 20).end() == ExitCode.FINISHED
