@@ -26,12 +26,13 @@ from tests.end_to_end.processes import (
     column,
     launched_nodes,
 )
-from tests.waiting import LIMIT_S
+from tests.waiting import LIMIT_S, wait_until
 from zpala.cluster.plan import load_plan
 from zpala.cluster.status import StatusPoller
 from zpala.cluster.stop import stop
 from zpala.errors import ExitCode, RunDirectoryError
 from zpala.runs.checkpoints import load_checkpoint
+from zpala.runs.metrics_log import read_rows
 from zpala.transport.discovery import read_hosts
 
 HERE = Path(__file__).parent
@@ -162,6 +163,14 @@ def launch(processes: Processes) -> tuple[Process, list[int]]:
     """``zpala launch`` with two nodes that have begun to learn; their process ids."""
     process = processes("launch", "-n", "2", *SMALL, *LONG, "--run-dir", "run")
     process.wait_for("1/1 peers")
+
+    def has_updated(name: str) -> bool:
+        process.read_on()
+        metrics = processes.folder / "run/nodes" / name / "metrics.jsonl"
+        return metrics.exists() and any(row["updates"] for row in read_rows(metrics))
+
+    # A joining node can average before its first update, and writes no checkpoint until then.
+    wait_until(lambda: has_updated("n0") and has_updated("n1"))
     pids = launched_nodes(process.pid)
     assert len(pids) == 2
     assert all(map(alive, pids))
