@@ -139,7 +139,7 @@ class SlurmStateUnknown(NetworkError):
 
 
 class SlurmUnanswered(SlurmStateUnknown):
-    """A Slurm command got no answer from Slurm's controller. The command may have taken effect anyway."""
+    """A Slurm command got no answer from slurmctld. The command may have taken effect anyway."""
 
 
 class SecurityError(Error):

@@ -1,8 +1,8 @@
 """Averages a model with peers: the learner's side of gossip.
 
-The thread that owns the model uses this module: a node's learner, or your own training loop
-(``zpala.Gossip``). ``Connection`` receives the proxy's events, and decides when the learner waits.
-``ModelBuffers`` copies to and from the model, and ``TransportThreads`` runs the proxy.
+The thread that owns the model uses this module: a node's learner, or your own training loop (``zpala.Gossip``). The
+*proxy* is the thread that runs the gossip protocol. ``Connection`` receives the proxy's events, and decides when the
+learner waits. ``ModelBuffers`` copies to and from the model, and ``TransportThreads`` runs the proxy.
 
 ``gossip.events`` defines snapshot, delta, version and state. To *publish* is to hand a snapshot to
 the proxy, and to *capture* is to copy the model's state for a state transfer to another node.
@@ -38,7 +38,9 @@ _log = logging.getLogger(__name__)
 
 
 class Connection:
-    """One node's link for averaging its model with peers, open from ``__enter__`` to ``__exit__``.
+    """The learner's interface to the gossip protocol, for averaging its model.
+
+    It is open from ``__enter__`` to ``__exit__``.
 
     Methods that receive events raise ``Interrupted`` if the process has to stop, and ``Error`` if
     the peers have rejected this node or another thread has failed.
@@ -136,8 +138,8 @@ class Connection:
     def sync(self, progress: ProcessProgress, *, hold_back: bool = False) -> int:
         """Applies parameter deltas and publishes a snapshot between two updates, and blocks at the staleness limit.
 
-        With ``hold_back``, it publishes only while it blocks. It returns the staleness: the number of updates since new
-        parameters last arrived from a neighbour, or 0 if there is no neighbour.
+        With ``hold_back``, the snapshot is published only if the call blocks. The result is the staleness: the number
+        of updates since new parameters last arrived from a neighbour, or 0 if there is no neighbour.
         """
         self.applied.clear()
         self._receive()
@@ -159,7 +161,7 @@ class Connection:
         self._publish(progress)
 
     def drain(self, reason: str, progress: ProcessProgress, limit_s: float) -> None:
-        """Ends the run for ``reason``, and averages until the neighbours' parameters are close."""
+        """Ends the run for ``reason``, and averages until this node's parameters are close to its neighbours'."""
         deadline = time.monotonic() + limit_s
         self._buffers.changed = True  # SAC and DQN also learn in a round that is never completed.
         progress = progress._replace(learns=True)  # Every node takes part in the final average.
@@ -173,7 +175,10 @@ class Connection:
         self._apply()
 
     def _check_staleness(self) -> float | None:
-        """Returns the deadline of the wait for a peer, or None. Tells the proxy when a wait begins or ends."""
+        """Returns the time until which the staleness limit blocks the learner, or None if the learner may continue.
+
+        It tells the proxy thread when such a wait begins or ends.
+        """
         until = self.staleness_limit.ask(self._position, time.monotonic())
         must_wait = until is not None
         if must_wait != self._learner_waits:
@@ -202,20 +207,24 @@ class Connection:
             self._publish(progress)
 
     def serve(self, progress: ProcessProgress, rollout_env_steps: int) -> None:
-        """Answers the peers during a long rollout or update, without changing the parameters."""
+        """Serves state transfers and reports ``progress`` in a long rollout or update, without changing the model."""
         self._receive()
         self._capture()
         self.proxy.call(self.protocol.on_progress, progress, rollout_env_steps)
 
     def keep_state(self) -> None:
-        """Saves a copy of the current state, and serves state transfers from it until the next call of ``updated``.
+        """Copies the model's state, and serves state transfers from that copy until the next call of ``updated``.
 
         The receiving nodes learn from the same batch themselves, so they must not get a half-finished update.
         """
         self._buffers.keep_state()
 
     def updated(self, optimizer_steps: int = 0, learned: int = 0) -> None:
-        """Records that an update has ended, with these totals of optimiser steps and of shared env_steps."""
+        """Records that an update has ended.
+
+        ``optimizer_steps`` is the total so far. ``learned`` is the number of shared env_steps that the model has
+        learned from, and is a lower bound of the model version.
+        """
         if self._position == self._update_began:
             self._count_step()
         self.version = max(self.version, learned)
@@ -232,11 +241,14 @@ class Connection:
         self.version += 1
 
     def report_round(self, own_round: RoundStatus) -> None:
-        """Announces the transitions in the ``StepStore`` and this node's round status to the other nodes."""
+        """Announces to the other nodes this node's new transitions, and its progress in collecting the next batch."""
         self.proxy.call(self.protocol.on_round, own_round)
 
     def confirm_steps(self) -> bool:
-        """Returns whether transitions have arrived since the last call, and re-arms the proxy's notification."""
+        """Returns whether peers' transitions have arrived since the last call.
+
+        If so, it asks the proxy thread to report the next arrival, too.
+        """
         if not self._have_steps_arrived:
             return False
         self._have_steps_arrived = False
@@ -244,7 +256,10 @@ class Connection:
         return True
 
     def copy_leader(self) -> None:
-        """Requests the state of the neighbour with the highest version. ``state_loads`` grows once it is loaded."""
+        """Requests a state transfer from the neighbour with the highest model version.
+
+        The counter ``state_loads`` grows once that state is loaded.
+        """
         self.proxy.call(self.protocol.on_behind)
 
     def decide(self, args: str) -> None:
@@ -259,7 +274,7 @@ class Connection:
     # ---- between the proxy and the model ---------------------------------------------------------
 
     def _receive(self, limit_s: float = 0.0) -> None:
-        """Handles all events of the proxy, and waits up to ``limit_s`` for the first."""
+        """Handles all queued events from the proxy thread, and waits up to ``limit_s`` for the first one."""
         self._control.supervisor.raise_if_failed()
         if self._control.interrupted():
             raise Interrupted
@@ -305,7 +320,7 @@ class Connection:
                 raise Error(event.text, event.exit_code)
 
     def _apply(self) -> None:
-        """Loads a peer's state if one has arrived, adds the deltas, and serves any request for this node's state."""
+        """Loads any state received from a peer, adds the averaging deltas, and serves any state transfer request."""
         if (peer_state := self._buffers.load_peer_state()) is not None:
             if self._started:
                 self.version = max(self.version, peer_state.version)

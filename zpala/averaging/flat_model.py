@@ -141,7 +141,7 @@ class FlatModel(FlatVector):
                 buffer.copy_(torch.where(changed.to(buffer.device), view.to(buffer), buffer))
 
     def _buffers(self) -> Iterator[tuple[str, Tensor, Tensor]]:
-        """Yields the name, the part of the flat vector, and the data of each averaged buffer.
+        """Yields the name, the slice of the flat vector, and the data of each averaged buffer.
 
         A buffer whose shape has changed, such as a table that has grown for longer inputs, is left
         out.

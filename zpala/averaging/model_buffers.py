@@ -1,7 +1,7 @@
-"""Copies between a model and the arrays that the proxy lends; ``gossip.events`` has the ownership rules.
+"""Copies between a model and the transfer buffers that the proxy (the gossip thread) lends to the learner.
 
-This module runs in the learner thread. An array belongs to one thread at a time, so there are no
-locks.
+This module runs in the learner thread. An array belongs to one thread at a time, so there are no locks.
+``gossip.events`` has the ownership rules.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ ALONE_S = 0.1  # shortest time between two snapshots of a node without live peer
 
 
 class ModelBuffers:
-    """Queues the proxy's requests, and serves them when the learner is between two optimiser steps."""
+    """Copies snapshots, averaging deltas and state transfers between a model and the proxy thread's buffers.
+
+    It queues the proxy's requests, and serves them when the learner is between two optimiser steps.
+    """
 
     def __init__(self, model: AveragedModel, clock: Callable[[], float] = time.monotonic) -> None:
         # The connection stores the proxy's requests in these four attributes.
@@ -56,7 +59,10 @@ class ModelBuffers:
 
     @torch.no_grad()
     def snapshot(self, *, urgent: bool, alone: bool) -> int | None:
-        """Copies the parameters into the lent buffer if a snapshot is due, and returns the buffer's index, or None."""
+        """Copies the parameters into the buffer that the proxy thread has lent, if a snapshot is due.
+
+        It returns the buffer's index, or None if nothing was copied.
+        """
         now = self._clock()
         interval_s = max(self._copy_s / PUBLISH_SHARE, ALONE_S if alone else 0.0)
         # The buffer of a delta becomes free only when a snapshot contains the delta, so such a
@@ -75,7 +81,7 @@ class ModelBuffers:
 
     @torch.no_grad()
     def add_deltas(self) -> list[DeltaQueued]:
-        """Adds the queued deltas to the parameters, and returns them."""
+        """Adds the queued averaging deltas to the parameters, and returns those deltas."""
         deltas = self._take_deltas()
         for delta in deltas:
             self._model.add(self._buffers[delta.buffer].to(self._model.device, non_blocking=True))
@@ -91,7 +97,7 @@ class ModelBuffers:
 
     @torch.no_grad()
     def load_peer_state(self) -> LoadPeerState | None:
-        """Loads a peer's state if one has arrived, and returns its description."""
+        """Loads a peer's state if one has arrived, and returns the event that announced it, or else None."""
         peer_state = self.peer_state
         if peer_state is not None:
             self._take_deltas()  # These deltas belong to the parameters that are replaced.
@@ -117,7 +123,7 @@ class ModelBuffers:
 
     @torch.no_grad()
     def keep_state(self) -> None:
-        """Makes ``capture`` copy the current state until the next call of ``updated``."""
+        """Saves a copy of the model's state, which ``capture`` uses instead of the live model until ``updated``."""
         self._kept_state = {
             name: torch.empty_like(vector, device=self._model.device) for name, vector in self._state.items()
         }

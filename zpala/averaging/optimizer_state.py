@@ -120,7 +120,7 @@ class OptimizerStates:
                     state[name] = type(example)(slots[slot].item())
 
     def _places(self, vectors: Mapping[str, Tensor], index: int) -> tuple[Tensor, list[Tensor]]:
-        """Returns the views for the slots and the state tensors of the parameter ``index``."""
+        """Returns the views into ``vectors`` for the parameter ``index``: its optimiser scalars and state tensors."""
         entry = self._model.entries[index]
         tensors = [entry.view(vector) for name, vector in vectors.items() if name.startswith("state ")]
         return vectors[NUMBERS][SLOTS * index : SLOTS * (index + 1)], tensors
@@ -162,7 +162,7 @@ def _unwrapped(optimizer: Optimizer) -> Optimizer:
 def _state_layout(
     optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, shape: tuple[int, ...]
 ) -> StateLayout | None:
-    """Finds the layout of the state by a dummy step with a copy of the optimiser.
+    """Finds the layout of a parameter's optimiser state by a dummy step with a copy of the optimiser.
 
     The step uses a small parameter of ``shape``. The result is None if the state can't be copied.
     That includes an optimiser that wraps another optimiser, because its dummy step would change the model.

@@ -28,7 +28,10 @@ _log = logging.getLogger(__name__)
 
 
 class SeedCheck:
-    """Compares ``parameters``, a view of the trainable parameters, with a peer's after the first optimiser steps."""
+    """Detects a peer with the same seed and data, by comparing parameters after the first optimiser steps.
+
+    ``parameters`` is a tensor view of the trainable parameters.
+    """
 
     def __init__(self, parameters: Tensor, hosts: HostList) -> None:
         self._parameters = parameters
@@ -40,7 +43,7 @@ class SeedCheck:
         self._ends_at = math.inf
 
     def count_step(self, version: int) -> bool:
-        """Counts a step, and returns whether its parameters must be held back from the peers."""
+        """Counts an optimiser step, and returns whether the new parameters must be withheld from the peers."""
         if self._steps > 0 or not torch.equal(self._parameters, self._initial):
             self._steps += 1
         if self._steps == COMPARED_STEPS:

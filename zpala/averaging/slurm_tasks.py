@@ -20,10 +20,10 @@ TASKS_PER_MACHINE = 16  # distance between the first ports of two jobs that shar
 
 
 def step_hosts(peers: str, environ: Mapping[str, str]) -> tuple[HostList, str]:
-    """Returns a host for every task of this process's step, and this process's own host:port.
+    """Returns a host for every task of this process's Slurm job step, and this process's own host:port.
 
-    ``slurm:PORT`` sets the port of each machine's first task. Otherwise it follows from the job's
-    id, so that jobs which share a machine don't collide. Raises ConfigError outside a step.
+    ``slurm:PORT`` sets the port of each machine's first task. Otherwise that port follows from the job's id, so that
+    jobs which share a machine don't collide. Raises ConfigError outside a job step.
     """
     port = peers.removeprefix(SLURM)
     if port and not (port.isdecimal() and 1 <= int(port) <= 65_535):

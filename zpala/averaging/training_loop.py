@@ -284,7 +284,7 @@ def _peers_key(peers: str | Path) -> str:
 
 
 def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure: bool) -> tuple[HostList, RankClaim]:
-    """Reads ``peers``, and claims this process's rank by listening, unless ``rank`` has done so."""
+    """Reads ``peers``, and claims a rank by listening on its port, unless ``zpala.rank`` has already claimed one."""
     path = user_path(peers)
     peers_key = _peers_key(peers)
     try:
@@ -325,7 +325,10 @@ def _leave(connection: Connection, claim: RankClaim, listener: int, owner_pid: i
 
 
 class TrainingLoopModel:
-    """The ``AveragedModel`` of a user's training loop. Buffers and optimisers have their own memory."""
+    """The ``AveragedModel`` of a user's training loop.
+
+    The model's buffers and the optimisers' state live outside the flat vector, and are copied when needed.
+    """
 
     def __init__(self, flat: FlatModel, optimizers: OptimizerStates) -> None:
         self.schema = Schema(flat.entries, flat.numel, flat.trainable_from)

@@ -27,7 +27,7 @@ class ProcessHooks:
 
 
 class TransportThreads:
-    """Runs ``protocol`` in a proxy, and tells it of nodes that are appended to ``hosts_file``."""
+    """Runs the gossip ``protocol`` in the proxy thread, and watches ``hosts_file`` for new nodes in another thread."""
 
     def __init__(
         self, protocol: Protocol, claim: RankClaim, cluster: ClusterSpec, control: ProcessHooks, hosts_file: Path | None

@@ -60,8 +60,8 @@ class BackendReport(NamedTuple):
 class ActionExecutor:
     """Polls each of the ``backends`` in its own thread, and dispatches actions to these threads.
 
-    ``observed_statuses`` has the nodes' initial statuses. ``used`` names the nodes that may have left files on their
-    machines.
+    ``observed_statuses`` has the nodes' initial statuses. ``used`` has the names of the nodes whose remote machines may
+    still have files to download.
     """
 
     def __init__(

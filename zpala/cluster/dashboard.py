@@ -225,7 +225,7 @@ class WatchedRun:
 
 
 def _node(report: NodeReport, rows: Mapping[str, dict[str, float]]) -> dict[str, Any]:
-    """Returns a node's row on the page. The status reply takes precedence over the older logged ``rows``."""
+    """Returns a node's row in the dashboard's table. Its status reply overrides its logged metrics in ``rows``."""
     observed_status = report.observed_status
     logged = rows.get(directory_name(report.host.name), {})
     row = {**logged, **metrics_of(observed_status.status)} if observed_status.status else logged

@@ -82,7 +82,7 @@ class LaunchResult(NamedTuple):
 def choose_nodes(
     nodes: int | None, machines: RemoteOptions, resumed: Path | None, default: int = 1
 ) -> int | RemoteOptions:
-    """Returns ``machines`` if the run uses other machines, or else its number of local nodes.
+    """Returns the options ``machines`` if the run uses ssh or Slurm, or else the number of local nodes to start.
 
     ``nodes`` is the option -n, and ``resumed`` is the directory of the run to resume. Raises
     ConfigError if options for different kinds of machines are mixed.

@@ -126,8 +126,8 @@ class NodeRow:
 class Display:
     """Shows the progress of a run. Use it as a context manager around the run.
 
-    ``facts`` are further lines for ``introduce``. With ``verbose``, it shows every column, and the
-    nodes' INFO lines.
+    ``facts`` are extra lines that ``introduce`` prints at the start. With ``verbose``, the display shows every column,
+    and the nodes' INFO log lines.
 
     Attributes:
         seeds: The run directories of all seeds that train concurrently with this one, for a table of their progress.
@@ -202,7 +202,7 @@ class Display:
             self._messages.told.setdefault(line, Counter())[""] += 1
 
     def log(self, name: str, line: LogLine) -> None:
-        """Shows a node's log line if it is a notice or above INFO, or if the display is verbose."""
+        """Shows a node's log line if it reports a long wait or is above INFO, or if the display is verbose."""
         if line.text.startswith(NOTICE_PREFIX) and not self._verbose:
             self._messages.add_notice(name, line.text)
         elif self._verbose or line.level > logging.INFO:
@@ -312,7 +312,7 @@ class Display:
         return "  ".join([*parts, self._time_left()]).rstrip()
 
     def _totals(self) -> dict[str, float]:
-        """Returns the run's row of metrics. The counts of peers are those of the worst node."""
+        """Aggregates the nodes' newest metrics for the whole run. Peer counts come from the worst-connected node."""
         nodes = list(self.nodes.values())
         healthy = [node for node in nodes if node.state not in (DisplayState.FAILED, DisplayState.QUEUED)]
         # A node that has ended early has a stale return and speed.
@@ -329,7 +329,7 @@ class Display:
         return totals
 
     def _env_steps(self) -> int:
-        """Returns the largest total that a node reports, or the sum of the nodes' own counts."""
+        """Returns the run's env_steps: the sum of the nodes' own counts, or a node's cluster-wide count if larger."""
         rows = [node.row for node in self.nodes.values()]
         sum_of_nodes = sum(int(row.get("env_steps", 0)) for row in rows)
         return max([sum_of_nodes, *(int(row.get("cluster_env_steps", 0)) for row in rows)])
@@ -395,7 +395,7 @@ class Display:
         return cells
 
     def _sparkline(self) -> str:
-        """Returns a sparkline of the cluster's return, scaled from its minimum to its maximum."""
+        """Returns a sparkline of the cluster's training return over time, scaled from its minimum to its maximum."""
         if len(self._returns) < 2 or self._console.options.ascii_only:
             return ""
         last = len(self._returns) - 1
@@ -589,7 +589,7 @@ def zpala_executable() -> str:
 
 
 def _connectivity(row: Mapping[str, float]) -> tuple[float, float]:
-    """Returns the share of its live peers that a node averages with, and the number of live peers."""
+    """Returns the fraction of its live peers with which a node averages its model, and the number of live peers."""
     live = row["gossip/live"]
     return row.get("gossip/averaged", 0) / max(live, 1), live
 

@@ -30,7 +30,7 @@ _FILE = "plan.json"
 
 @dataclass(frozen=True, slots=True)
 class RemoteOptions:
-    """The options of ``zpala launch`` for other machines. A resumed run keeps the earlier value of an omitted one."""
+    """The options of ``zpala launch`` for ssh and Slurm. A resumed run keeps the earlier value of an omitted option."""
 
     peers: Path | None = None
     python: str | None = None
@@ -75,7 +75,7 @@ class LaunchPlan(BaseModel):
         return _folder_of(self.id) / f"{host.rank}{SUFFIX}"
 
     def take_options(self, machines: RemoteOptions) -> None:
-        """Takes the options that a command has given, and keeps the earlier values of the rest."""
+        """Updates the plan with the options given in ``machines``. Omitted options keep their earlier values."""
         if machines.python is not None:
             self.python = machines.python or None
         if machines.setup is not None:

@@ -25,9 +25,9 @@ class NodeAbsent(NetworkError):
 
 
 class PortBackend:
-    """Observes and stops the node ``host``, whose ``directory`` the user may have named.
+    """Observes and stops the node ``host`` through its TCP port, and through its ``directory`` if that is known.
 
-    ``launched`` says that ``zpala launch`` has started the run, so that its directory is complete.
+    ``launched`` says that ``zpala launch`` has started the run, so a node without files has not started yet.
     """
 
     poll_s = 0.2
@@ -95,7 +95,7 @@ class PortBackend:
         raise error
 
     def perform(self, action: NodeAction) -> None:
-        """Asks the node to stop, which is the only action that its port allows."""
+        """Asks the node to stop, whatever the ``action``: this backend can do nothing else."""
         self._stop()
 
     def _stop(self) -> None:
@@ -123,7 +123,7 @@ class PortBackend:
         return None if self._directory is None else read_process_facts(self._directory)
 
     def _run_id(self) -> bytes:
-        """Returns the run id for a stop request, or b"", which matches any run."""
+        """Returns the run id that a stop request must name, so that it can't stop another run. b"" matches any run."""
         if self._directory is None:
             return b""
         own = self._facts()

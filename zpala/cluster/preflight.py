@@ -45,7 +45,10 @@ class PreflightRequest(BaseModel):
 
 
 class PreflightReport(BaseModel):
-    """The result of a preflight check: the manifest with the environment's spaces and lines to show, or an error."""
+    """The result of a preflight check, or its error.
+
+    The ``manifest`` includes the environment's observation and action spaces. ``facts`` are lines to show to the user.
+    """
 
     manifest: Manifest
     facts: list[str] = []

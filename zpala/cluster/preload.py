@@ -10,5 +10,5 @@ from zpala.system.child_process import StartMethod, start_fork_server
 
 
 def preload_nodes() -> StartMethod:
-    """Starts the fork server for all local nodes, and returns the start method for them."""
+    """Starts the fork server for all local nodes, and returns the multiprocessing start method to use for them."""
     return start_fork_server("zpala.node.node", "zpala.cli.commands", "torch.utils.tensorboard")

@@ -38,7 +38,7 @@ class ProcessStage(StrEnum):
     """The lifecycle stage of a node's process, for the reconciler. The user sees a ``DisplayState``."""
 
     IDLE = auto()  # It has not been started since the run was last launched as a whole.
-    OUTDATED = auto()  # A process of a lost connection, or with other settings, still runs.
+    OUTDATED = auto()  # An earlier process still runs: its connection was lost, or it has other settings.
     CHECKING = auto()
     READY = auto()  # It has passed its preflight check. Until it is released, it ends if the connection closes.
     QUEUED = auto()  # Its job waits for Slurm.
@@ -123,7 +123,7 @@ def ended(exit_code: int | None, *, has_reason: bool) -> ObservedStatus:
 
 
 class Goal(Enum):
-    """The state to which a command drives the nodes."""
+    """The outcome that a zpala command wants for the nodes, such as training to the end or stopping."""
 
     RUN = auto()  # They train to the end of the run, and their files are fetched.
     DETACH = auto()  # They train, and the command returns.
@@ -172,13 +172,16 @@ class TrackedNode:
 
     @property
     def has_joined(self) -> bool:
-        """Whether its process has logged metrics, or was training before this command started."""
+        """Whether the node's process has logged metrics, or was training before this command started."""
         return self.rows is not None or (self.was_alive and not self.starts)
 
 
 @dataclass(frozen=True, slots=True)
 class ObservedState:
-    """The nodes by rank at the time ``now``. ``begun`` says whether the nodes may train."""
+    """The reconciler's input: all tracked nodes, indexed by rank, at the monotonic time ``now``.
+
+    ``begun`` says that the preflight phase of the launch is over, so the nodes may train.
+    """
 
     now: float
     nodes: Sequence[TrackedNode]
@@ -187,7 +190,7 @@ class ObservedState:
 
 @dataclass(frozen=True, slots=True)
 class StartNode:
-    """Copies the run to the node's machine, and starts its process. The user sees ``reason``."""
+    """The action that uploads the run's files to a node's machine, and starts the node. The user sees ``reason``."""
 
     rank: int
     late: bool = False
@@ -239,7 +242,7 @@ NodeAction = StartNode | ProbePeers | ReleaseNode | SignalNode | FetchFiles
 Action = NodeAction | LauncherAction
 
 
-# ---- remembering ---------------------------------------------------------------------------------
+# ---- tracking the nodes --------------------------------------------------------------------------
 
 
 def track_node(rank: int, observed_status: ObservedStatus, now: float, *, used: bool = False) -> TrackedNode:
@@ -265,12 +268,12 @@ def after_status(node: TrackedNode, observed_status: ObservedStatus, now: float)
 
 
 def submitted(node: TrackedNode, action: NodeAction) -> TrackedNode:
-    """Returns what is known about ``node`` while ``action`` is under way."""
+    """Returns a copy of ``node`` that is marked as busy, because ``action`` has been dispatched to its backend."""
     return replace(node, busy=True, used=node.used or isinstance(action, ReleaseNode))
 
 
 def after_action(node: TrackedNode, action: NodeAction, error: Error | None, now: float) -> TrackedNode:
-    """Returns what is known about ``node`` after ``action``, which may have raised ``error``."""
+    """Returns a copy of ``node`` that records the completed ``action``, and the ``error`` that it raised, if any."""
     if isinstance(action, StartNode):
         node = replace(node, starts=(*node.starts, now), attempts=action.attempts, late=action.late, since=now)
         node = replace(node, failures=(), probed=False, has_advanced=False)
@@ -307,7 +310,7 @@ def reconcile(desired: DesiredState, observed: ObservedState) -> list[Action]:
     if desired.goal is Goal.DETACH and is_finished(observed):  # Only the run's files are left to fetch.
         desired = replace(desired, goal=Goal.RUN)
     run = _Run(desired, observed)
-    limits_s = {Goal.KILL: ENDING_S, Goal.STOP: desired.stop_s + ABSENT_S}  # Machines are untrusted.
+    limits_s = {Goal.KILL: ENDING_S, Goal.STOP: desired.stop_s + ABSENT_S}  # A faulty machine may stall forever.
     gives_up = observed.now > desired.since + limits_s.get(desired.goal, math.inf)
     if gives_up or desired.goal is Goal.LEAVE or (run.is_stopping and not observed.begun):
         return [LauncherAction.FINISH]
@@ -334,7 +337,7 @@ def must_attach(observed_statuses: Sequence[ObservedStatus], *, may_fetch: bool)
 
 
 def renewed(observed_status: ObservedStatus) -> ObservedStatus:
-    """Resets the status of an ended node to IDLE, for a launch that starts all nodes anew."""
+    """Returns the status with the stage ENDED reset to IDLE, for a launch that starts all nodes anew."""
     if observed_status.stage is not ProcessStage.ENDED:
         return observed_status
     return replace(observed_status, stage=ProcessStage.IDLE, exit_code=None, failure=None)
@@ -350,10 +353,10 @@ def is_fetched(node: TrackedNode) -> bool:
 
 
 def is_apart(node: TrackedNode, observed: ObservedState) -> bool:
-    """Returns whether ``node`` is on the losing side of a network partition.
+    """Returns whether ``node`` is on the side of a network partition that has to be stopped.
 
-    Each side would spend the whole budget. A side that has finished wins. Otherwise the larger side wins after
-    ``APART_S``, and the lowest rank breaks a tie.
+    Each side would spend the run's whole env_steps budget, so only one side is kept. That is a side that has finished,
+    or else the larger side once the partition has lasted ``APART_S``. The lowest rank breaks a tie.
     """
     for other in (observed.nodes[rank] for rank in node.unmet if rank < len(observed.nodes)):
         if node.rank not in other.unmet or node.rows is None or other.rows is None:
@@ -373,7 +376,7 @@ def _group(node: TrackedNode, observed: ObservedState) -> tuple[int, int]:
 
 
 def never_reached(observed: ObservedState) -> list[int]:
-    """Returns the ranks of the nodes that never ran, or that the others have never heard of."""
+    """Returns the ranks of the nodes that never ran, that no peer has heard of, or that a partition has cut off."""
     trained = [node for node in observed.nodes if node.rows is not None]
     ranks = []
     for node in observed.nodes:
@@ -410,7 +413,7 @@ def exit_status(observed: ObservedState) -> int:
 
 
 class _Run:
-    """The facts about the whole run on which the next action of each node depends."""
+    """Decides each node's next action in one call of ``reconcile``, using the state of the whole run."""
 
     def __init__(self, desired: DesiredState, observed: ObservedState) -> None:
         self._desired = desired
@@ -436,7 +439,10 @@ class _Run:
         return is_queued or (is_training and (node.has_joined or not node.late))
 
     def step(self, node: TrackedNode) -> Action | None:
-        """Returns the node's next action, assuming that its machine is reachable: WAIT, a real one, or None if done."""
+        """Returns the node's next ``NodeAction``, WAIT if none is due yet, or None if nothing is left to do for it.
+
+        The node's machine is assumed to be reachable.
+        """
         if not node.last.is_alive:
             if start := self._start(node):
                 return start
@@ -458,7 +464,10 @@ class _Run:
         return LauncherAction.WAIT if node.last.fetched else FetchFiles(node.rank)
 
     def _start(self, node: TrackedNode) -> Action | None:
-        """Starts a node that was never started, was killed, or had ended before this command."""
+        """Returns ``StartNode`` for a node that was never started, was killed, or had ended before this command.
+
+        It returns WAIT during the restart backoff, and None if the node must not be started.
+        """
         is_due = node.last.stage is ProcessStage.IDLE or node.last.was_killed or not node.was_alive
         if not (is_due and self._desired.starts) or self.is_stopping or self._over_at is not None:
             return None
@@ -477,7 +486,7 @@ class _Run:
         return StartNode(node.rank, self._observed.begun, f"starting it again{count}", restart.failures + 1)
 
     def _signal(self, node: TrackedNode) -> SignalNode | None:
-        """Returns the signal that asks a live node to end, or None if the node shall continue."""
+        """Returns the action that signals a live node to end, or None if the node should keep running."""
         if node.last.stage is ProcessStage.OUTDATED:
             return SignalNode(node.rank, signal.SIGTERM, "ending the process of an earlier launch")
         if self.is_stopping:
@@ -485,7 +494,7 @@ class _Run:
         if is_apart(node, self._observed):
             reason = "it can't reach the other nodes, and would spend the budget again: stopping it"
             return SignalNode(node.rank, signal.SIGTERM, reason)
-        # Within ``DRAIN_S``, every node that has taken part in the run has logged its last row.
+        # Within ``DRAIN_S``, every node that has taken part in the run has logged its last row of metrics.
         grace_s = 0.0 if node.late or node.last.stage is ProcessStage.QUEUED else DRAIN_S
         is_over = self._over_at is not None and self._now >= self._over_at + grace_s
         if is_over and (not node.has_joined or node.last.stage is not ProcessStage.TRAINING):
@@ -509,7 +518,10 @@ class _Run:
         return SignalNode(node.rank, signal.SIGKILL, reason) if desired.kills else None
 
     def preparation(self, actions: list[Action], *, is_waiting: bool) -> list[Action]:
-        """Returns the actions before the run begins. ``is_waiting`` says that some node is still busy."""
+        """Returns the next actions of the preflight phase: the nodes' ``actions``, port probes, then BEGIN or FINISH.
+
+        ``is_waiting`` says that some node has an action or its preflight check still to complete.
+        """
         nodes = self._observed.nodes
         present = [node for node in nodes if not node.last.problem]
         problems = [node.last.problem for node in nodes if node.last.problem]

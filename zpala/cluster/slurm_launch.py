@@ -60,9 +60,9 @@ _log = logging.getLogger(__name__)
 class SlurmLaunch:
     """Runs ``command`` as Slurm jobs, in the locked directory ``run``.
 
-    Call ``open``, ``submit`` for every rank, and ``prepare``. Then release its ``submission``, and ``watch``.
-    Before that release, ``close`` cancels the new jobs, and deletes the directory of a new run.
-    ``check`` may raise to end a wait for Slurm.
+    Call ``open``, ``submit`` for every rank, and ``prepare``. Then release the held jobs through ``submission``, and
+    call ``watch``. Before that release, ``close`` cancels the new jobs, and deletes the directory of a new run.
+    ``check`` is called between retries of Slurm's commands, and may raise to cancel them.
     """
 
     def __init__(

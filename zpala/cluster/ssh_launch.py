@@ -223,7 +223,10 @@ def changed_settings(before: Manifest, now: Manifest) -> str:
 
 
 def check_changes(run: Path, changes: str, before: Manifest, now: Manifest, *, attaches: bool) -> None:
-    """Refuses ``changes`` to a run that is still running, and warns of edited files."""
+    """Raises RunDirectoryError if a command that ``attaches`` to a run would make ``changes`` to its settings.
+
+    It also warns about code and data files that differ between the manifests ``before`` and ``now``.
+    """
     if changes and attaches:
         raise RunDirectoryError(
             f"{run}: this run is still running, and the command changes it: "

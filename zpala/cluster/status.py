@@ -59,7 +59,7 @@ class StatusPoller:
     """Polls the nodes of a run that another command has started. It keeps its connections until closed.
 
     ``peers`` is a hosts.txt or a run directory. A run directory also shows how nodes have ended, and where the keys of
-    a launch are. With ``fetches``, the caller must have locked that directory.
+    a launch are. ``fetches`` allows downloading remote nodes' files into that directory, which the caller must lock.
     """
 
     def __init__(self, peers: Path, key: Path | None, answer_s: float = ANSWER_S, *, fetches: bool = False) -> None:
@@ -127,7 +127,7 @@ class StatusPoller:
         ]
 
     def _keys(self, hosts: HostList, folder: Path) -> Sequence[SecretKey]:
-        """Returns the key of ``launch -n`` whose hosts.txt is in ``folder``, or the user's keys."""
+        """Returns the secret key that a local launch generated for the run in ``folder``, or else the user's keys."""
         plan = find_plan(folder) if self._key is None else None
         if plan is not None and not plan.folder and plan.hosts[0].key == hosts[0].key:
             return [read_key(plan.key_file(plan.hosts[0]))]
@@ -189,7 +189,7 @@ def compared(hosts: Sequence[Host], observed_statuses: Sequence[ObservedStatus])
 
 
 def _other_node(host: Host, status: Status) -> str:
-    """Returns advice if another node than ``host`` has answered on its port."""
+    """Returns advice if ``status`` comes from a different node than the expected ``host``, or else ""."""
     # A line without a name may spell the node's address in another way.
     if not host.address or host.name in (status.node, host.host_port):
         return ""
@@ -197,7 +197,10 @@ def _other_node(host: Host, status: Status) -> str:
 
 
 def _is_warm(status: Status) -> bool:
-    """Returns whether a node has trained long enough to have averaged. A node in a state transfer has not."""
+    """Returns whether a node has trained long enough to be expected to have averaged its model with a peer.
+
+    The result is False during a state transfer.
+    """
     progress = status.reported_state.progress
     return status.reported_state.phase in LEARNING and progress.learns and progress.updates >= WARM_UPDATES
 

@@ -68,7 +68,7 @@ def stop(peers: Path, key: Path | None) -> list[StopResult]:
 
 
 def _take_over(run: Path, stack: ExitStack) -> bool:
-    """Locks ``run`` and returns True, unless a launcher has the lock."""
+    """Locks the run directory until ``stack`` closes, and returns True. Returns False if a launcher holds the lock."""
     try:
         stack.callback(os.close, lock(run))
     except RunDirectoryError:

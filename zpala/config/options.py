@@ -20,7 +20,7 @@ from zpala.errors import ConfigError
 
 
 class Option(NamedTuple):
-    """A short name for a frequent setting. Its help is the description of the setting."""
+    """A command-line flag for a frequently used setting, such as --lr. Its help text is the setting's description."""
 
     flag: str
     placeholder: str | None  # stands for the value in --help; a switch has none
@@ -110,7 +110,7 @@ def parse_assignment(text: str) -> tuple[str, object]:
 
 
 def parse_argument(table: str, text: str) -> tuple[str, object]:
-    """Parses one entry of a table: "size=8" of --env-arg gives ``("environment.args.size", 8)``."""
+    """Parses one entry of a dict-valued setting: "size=8" of --env-arg gives ``("environment.args.size", 8)``."""
     if table == "run.target":
         return _parse_target(text)
     name, separator, value = text.partition("=")

@@ -138,8 +138,8 @@ def _without_values_for_others(
 ) -> list[SettingsSource]:
     """Returns ``sources`` without the hyperparameters that were tuned for another algorithm.
 
-    A TOML file or preset may be written for DQN while the command line selects PPO. Its values for
-    DQN are then dropped, and a warning lists them. They are kept if ``algorithm`` is a subclass of
+    A TOML file or preset may be written for DQN while the command line selects PPO. The file's values
+    for DQN are then dropped, and a warning lists them. They are kept if ``algorithm`` is a subclass of
     the file's algorithm, or if neither the file nor its preset names an algorithm.
     ``sources`` has the highest precedence first.
     """

@@ -212,7 +212,7 @@ class RunConfig(Section):
 
     @property
     def targets(self) -> list[Target]:
-        """The thresholds that stop training once all are reached. A target for the return comes first."""
+        """The metric thresholds that stop training once all are reached. The episode return's is listed first."""
         targets = [parse_target(name, bound, self.measure) for name, bound in self.target.items() if bound is not None]
         if self.target_return is not None:
             targets.insert(0, Target(ScoreMetric(RETURN), self.target_return))

@@ -85,7 +85,10 @@ def bench(config: Config, *, as_json: bool = False) -> int:
 
 
 def endless(config: Config, directory: Path | None = None) -> Config:
-    """Returns ``config`` without a step limit, target, evaluation, controller, periodic checkpoint or W&B."""
+    """Returns a copy of ``config`` for benchmarks, which trains forever.
+
+    It has no step limit, target score, evaluation, hand-written controller, periodic checkpoint or W&B logging.
+    """
     run = RunConfig(
         seed=config.run.seed,
         deterministic=config.run.deterministic,
@@ -135,7 +138,10 @@ class SpeedMeter:
             self.speed = _speed(first, totals, env_steps, totals.updates - first.updates)
 
     def _after_step(self, totals: Totals) -> None:
-        """Measures part of a long rollout, in whole steps of all environments, because workers finish in bursts."""
+        """Measures the speed within a rollout that is too long to wait for.
+
+        It counts only steps that all environments have completed, because worker processes finish in bursts.
+        """
         first = self._first_step = self._first_step or totals
         steps = totals.rollout_steps - first.rollout_steps
         if steps >= MEASURED_STEPS and totals.time_s - self._rollout_began_s >= LONG_ROLLOUT_S:
@@ -144,7 +150,7 @@ class SpeedMeter:
 
 
 def _speed(first: Totals, last: Totals, env_steps: int, rollouts: float) -> NodeSpeed:
-    """Returns the speed between two totals that are ``env_steps`` and ``rollouts`` apart."""
+    """Returns the throughput between two snapshots of a node's counters, ``env_steps`` and ``rollouts`` apart."""
     seconds = last.time_s - first.time_s
     stages_s = {name: last.stages_s.get(stage, 0.0) - first.stages_s.get(stage, 0.0) for stage, name in STAGES.items()}
     stages_s["other"] = max(0.0, seconds - sum(stages_s.values()))

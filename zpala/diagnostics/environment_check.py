@@ -89,7 +89,7 @@ def examine(
 
 @dataclass(slots=True)
 class _Play:
-    """The statistics of one pool's random steps."""
+    """The statistics from stepping one environment pool with random actions."""
 
     results: list[NDArray[np.float32]] = field(default_factory=list)  # see ``first_results``
     durations: list[float] = field(default_factory=list)  # seconds per step, measured in the thread that steps

@@ -1,4 +1,4 @@
-"""Runs the user's controller in the same process as the environment instance, and validates its actions."""
+"""Runs the user's hand-written controller (such as a PID) in the environment's process, and checks its actions."""
 
 from __future__ import annotations
 
@@ -30,9 +30,11 @@ Act = Callable[[Any], Any]  # from an observation to an action
 
 
 class Controller:
-    """The controllers of one environment instance: each slot gets a new controller in every episode.
+    """Runs the user's hand-written controller for one environment instance.
 
-    It raises ConfigError for an action that doesn't fit, and passes on the exceptions of the user's code.
+    Each slot (an agent or a sub-environment) gets a fresh copy of the controller in every episode.
+
+    It raises ConfigError for an invalid action, and passes on the exceptions of the user's code.
     """
 
     def __init__(self, setting: ControllerSetting, format: StorageFormat) -> None:
@@ -56,10 +58,10 @@ class Controller:
         begins: NDArray[np.bool_],
         given: Mapping[int, Any] = MappingProxyType({}),
     ) -> None:
-        """Computes the controller's action for each slot, and stores it beside the observation in ``rows``.
+        """Computes the hand-written controller's action for each observation, and stores it beside that in ``rows``.
 
-        ``begins`` is True for the first observation of an episode. A slot in ``given`` uses that action instead of
-        calling its controller.
+        ``observations`` and ``given`` are keyed by slot, the index into ``rows``. ``begins`` is True for the first
+        observation of an episode. A slot in ``given`` uses that action instead of calling its controller.
         """
         spec = self._format.spec
         actions = np.zeros((len(rows), *spec.actions.shape), np.float32 if self._is_continuous else np.int64)
@@ -79,7 +81,10 @@ class Controller:
         self.repeat(rows)
 
     def repeat(self, rows: NDArray[Any]) -> None:
-        """Writes the latest actions into ``rows``, as placeholders for final observations, which get no action."""
+        """Writes the controller's latest actions into the stored observations ``rows``.
+
+        For an episode's final observation they are placeholders, because the controller isn't called for it.
+        """
         self._format.spec.store_controller_actions(rows, self._actions)
 
     @property

@@ -120,12 +120,12 @@ class EnvironmentConfig(Section):
 
     @property
     def is_corrected(self) -> bool:
-        """Whether the policy is a residual policy, which corrects the controller's action in every step."""
+        """Whether the policy is a residual policy, which corrects the hand-written controller's every action."""
         return self.controller is not None and not self.compare_only
 
     @property
     def controller_names(self) -> list[str]:
-        """The name of the controller's code, without arguments. A constant action has none."""
+        """A list with the hand-written controller's name, such as "pid.py:act"; empty if the setting names no code."""
         return [CodeReference.parse(self.controller).name] if isinstance(self.controller, str) else []
 
     @property
@@ -160,7 +160,7 @@ class EnvironmentConfig(Section):
         return max(1, min(self.num_envs, cores // self.cores))
 
     def with_controller_in_loop(self) -> EnvironmentConfig:
-        """Returns a copy in which the controller runs in every step, and its action is added to the observation."""
+        """Returns a copy in which the hand-written controller's action is computed and stored with each observation."""
         return self.model_copy(update={"compare_only": False})
 
     def with_args(self, args: Mapping[str, Any]) -> EnvironmentConfig:

@@ -18,7 +18,7 @@ PART_BYTES = 2**21
 
 
 class ImportedSteps(NamedTuple):
-    """Consecutive transitions of a log in an earlier run, starting at position ``first``."""
+    """Consecutive transitions of an experience log in an earlier run, starting at position ``first``."""
 
     run: Path
     log: LogId
@@ -27,7 +27,7 @@ class ImportedSteps(NamedTuple):
 
 
 def step_files(run: Path) -> list[Path]:
-    """Returns the files of the logs of all nodes of ``run``, oldest first. Raises ConfigError if it has none."""
+    """Returns the experience log files of all nodes of ``run``, oldest first. Raises ConfigError if it has none."""
     paths = [path for node in run.glob("nodes/*") for path in log_files(node) if path.lstat().st_size]
     if not paths:
         raise ConfigError(
@@ -45,12 +45,12 @@ def read_runs(
 ) -> Iterator[ImportedSteps]:
     """Yields the transitions of ``runs``, oldest first, in the format of a new run whose files have this ``header``.
 
-    Transitions are deduplicated by log and position, because several runs may contain the same log.
+    Transitions are deduplicated by experience log and position, because several runs may contain the same log.
     Unless ``insists`` is set, the earlier environment must have had the same code and settings as the new one.
 
     Raises:
         ConfigError: A run has no transitions, or they are invalid or incompatible with the new run.
-        RunDirectoryError: A file is damaged, or is no log of this version.
+        RunDirectoryError: A file is damaged, or is not an experience log in the current format.
     """
     lengths: Counter[LogId] = Counter()
     empty = list(dict.fromkeys(runs))

@@ -47,7 +47,7 @@ _log = logging.getLogger(__name__)
 
 
 class ArrayLayout(BaseModel):
-    """Describes how one array of an observation or action is encoded in a field of a record.
+    """Describes how one array of an observation or action is encoded in a logged transition.
 
     The original values are ``stored * scale + start``, clipped to ``bounds``, and rounded if ``dtype`` is an integer
     type. The lists in ``scale``, ``start`` and ``bounds`` have one number per element, or one for all elements.
@@ -71,7 +71,7 @@ class ArrayLayout(BaseModel):
 
 
 class SpaceLayout(BaseModel, frozen=True):
-    """Describes how the environment's observations and actions are encoded in the records."""
+    """Describes how the environment's observations and actions are encoded in logged transitions."""
 
     observations: list[ArrayLayout] = []
     actions: list[ArrayLayout] = []
@@ -81,7 +81,7 @@ class SpaceLayout(BaseModel, frozen=True):
 
 
 class LogFileHeader(BaseModel, frozen=True):
-    """Describes the records in one log file."""
+    """The header of an experience log file, which describes the binary format of its transitions."""
 
     format: Literal["zpala steps 1"] = "zpala steps 1"
     log: LogId
@@ -97,7 +97,7 @@ class LogFileHeader(BaseModel, frozen=True):
 
 
 class LogFilePart(NamedTuple):
-    """A chunk of intact transitions from a log file. Its first frame begins at the byte ``offset``."""
+    """Consecutive intact transitions from an experience log file, which were read from the byte ``offset`` on."""
 
     path: Path
     header: LogFileHeader
@@ -106,17 +106,20 @@ class LogFilePart(NamedTuple):
 
 
 def fields_of(dtype: np.dtype[Any]) -> list[tuple[str, str, tuple[int, ...]]]:
-    """Returns the description of a record for a ``LogFileHeader``."""
+    """Returns the name, type and shape of each field of a structured ``dtype``, for ``LogFileHeader.fields``."""
     return [(name, dtype[name].base.str, dtype[name].shape) for name in dtype.names or ()]
 
 
 def log_files(node: Path) -> list[Path]:
-    """Returns the files of all logs in a node's directory, oldest first."""
+    """Returns all experience log files in a node's directory, oldest first."""
     return sorted((node / FOLDER).glob("*.steps"))
 
 
 def read_files(nodes: Iterable[Path], part_bytes: float = math.inf) -> Iterator[LogFilePart]:
-    """Yields the parts of all files in the directories of ``nodes``, oldest first, and warns of unreadable ones."""
+    """Yields the logged transitions in the node directories ``nodes``, oldest file first, as ``read_file`` does.
+
+    An unreadable file causes only a warning.
+    """
     for path in sorted((path for node in nodes for path in log_files(node)), key=lambda path: path.name):
         try:
             yield from read_file(path, part_bytes)
@@ -132,8 +135,8 @@ def read_file(
     ``start`` is a part that an earlier call has yielded. Reading then resumes at the beginning of that part.
 
     Raises:
-        RunDirectoryError: The file can't be read, or is no log of this version. With ``is_strict``,
-            a damaged frame is an error, too.
+        RunDirectoryError: The file can't be read, or is not an experience log in the current format. With
+            ``is_strict``, damaged data is an error, too.
     """
     try:
         # In an untrusted run, a symbolic link could name any file, and a FIFO or a device might never end.
@@ -162,7 +165,7 @@ def read_file(
 
 
 def _joined(contents: Iterator[bytes], size: float) -> bytes:
-    """Joins the next ``contents`` until they have ``size`` bytes."""
+    """Concatenates items from ``contents`` until the result has at least ``size`` bytes, or none are left."""
     taken = []
     while size > 0 and (content := next(contents, None)) is not None:
         taken.append(content)
@@ -189,10 +192,10 @@ def _frame(content: bytes) -> bytes:
 
 
 class LogWriter:
-    """Appends chunks to the log files in the directory ``node``, in a background thread.
+    """Appends chunks of transitions to the experience log files in the directory ``node``, in a background thread.
 
     A write error loses the queued chunks, and only the first error is logged. The oldest files are deleted so that all
-    files together stay below ``bytes_max``. ``header`` describes the records.
+    files together stay below ``bytes_max``. ``header`` describes the transitions' binary format.
     """
 
     def __init__(self, node: Path, header: LogFileHeader, bytes_max: int) -> None:
@@ -267,7 +270,7 @@ class LogWriter:
             self._end = (log, first)
 
     def _begin_file(self, log: LogId, first: int, kept_bytes: int) -> Path:
-        """Deletes the oldest files until the others have at most ``kept_bytes``, and returns a new file's path."""
+        """Deletes the oldest files until the rest fit into ``kept_bytes``, and returns a new file's path."""
         new = self._node / FOLDER / f"{log.number:020d}-{first:015d}.steps"
         new.parent.mkdir(exist_ok=True)
         new.unlink(missing_ok=True)  # A node that was killed imports the steps of earlier runs again.

@@ -40,7 +40,7 @@ _log = logging.getLogger(__name__)
 
 
 class ExperienceLog:
-    """Delivers each transition once to the log files, the store, the replay buffer and the strategy.
+    """Delivers each transition once to the log files, the in-memory store, the replay buffer and the ``Strategy``.
 
     Only the learner's thread uses this class.
 
@@ -75,12 +75,15 @@ class ExperienceLog:
 
     @property
     def is_kept(self) -> bool:
-        """Whether log files or a replay buffer need the transitions, so that lock-step collection must append them."""
+        """Whether log files or a replay buffer need the transitions, so that even lock-step rollouts are appended."""
         return self.writer is not None or self.replay is not None
 
     @property
     def has_room(self) -> bool:
-        """Whether fewer transitions are pending than the store can hold. False applies backpressure to replication."""
+        """Whether fewer transitions await learning than the in-memory store can hold.
+
+        False applies backpressure to the replication of the peers' transitions.
+        """
         return self.store is not None and self.strategy.steps.waiting.total() < self.store.capacity
 
     @property
@@ -99,7 +102,8 @@ class ExperienceLog:
     def append(self, steps: Steps, *, is_new: bool) -> None:
         """Appends transitions that this node has just collected.
 
-        With ``is_new``, they become pending in the strategy. Pass False if they are already in a lock-step rollout.
+        With ``is_new``, the strategy queues them for a later batch. Pass False if the environments ran in lock step,
+        because the transitions are then in the next update's rollout already.
         """
         own = self.strategy.log
         chunk = Chunk(own, self.strategy.steps.lengths[own], steps.tobytes())
@@ -112,7 +116,7 @@ class ExperienceLog:
         self._tell_strategy(chunk, steps, np.arange(len(steps) if is_new else 0))
 
     def receive(self, on_imported: Callable[[Steps], None] | None = None) -> int:
-        """Validates the store's unseen transitions from disks and peers, and returns their number.
+        """Validates the transitions that have newly reached the ``StepStore`` from disks and peers, and counts them.
 
         The valid transitions go to the replay buffer and the strategy. ``on_imported`` is called with the transitions
         of earlier runs, one chunk at a time.
@@ -156,20 +160,20 @@ class ExperienceLog:
             self.backlog -= Counter({log: chunk.first + len(steps) - length})
 
     def _needed(self, chunk: Chunk, steps: Steps, is_possible: NDArray[np.bool_]) -> Numbers:
-        """Returns the indices of the valid, non-imported ``steps`` of ``chunk`` that the strategy needs."""
+        """Returns the indices of the valid ``steps`` that the strategy needs, without those of earlier runs."""
         indices = np.flatnonzero(is_possible & (steps[VERSION] != IMPORTED))
         first_needed = self.strategy.first_needed(chunk.log, int(steps[SLOT].max(initial=0)) + 1)
         return indices[chunk.first + indices >= first_needed]
 
     def _unseen(self) -> Iterator[tuple[Chunk, Numbers]]:
-        """Yields the store's transitions that are not validated yet, in small chunks with their serial numbers."""
+        """Yields the transitions in the ``StepStore`` that are not validated yet, in chunks with serial numbers."""
         if self.store is not None:
             for log, length in self.store.lengths().items():
                 while (seen := self.strategy.steps.lengths[log] + self.backlog[log]) < length:
                     yield self.store.read(log, seen, CHUNK_BYTES)
 
     def pack(self, batch: Batch, rollout_for: Callable[[int, int], Rollout]) -> Rollout:
-        """Returns a rollout with the transitions of ``batch``, and the reused transitions that extend its fragments.
+        """Returns a rollout with the transitions of ``batch``, and any earlier ones that extend its short sequences.
 
         ``rollout_for(rows, columns)`` returns the rollout to fill.
         """
@@ -212,7 +216,7 @@ class ExperienceLog:
         return is_possible
 
     def _tell_strategy(self, chunk: Chunk, steps: Steps, needed: Numbers) -> None:
-        """Advances the strategy's high-water mark past ``chunk``, and passes it the ``steps`` at indices ``needed``."""
+        """Passes the ``steps`` at the indices ``needed`` to the strategy, and marks all of ``chunk`` as read."""
         log, first, data = chunk
         size = steps.itemsize
         fields = zip(needed.tolist(), steps[SLOT][needed].tolist(), steps[VERSION][needed].tolist(), strict=True)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Progress:
-    """Counts env_steps and updates. The strategy advances the counters, and ``load_state`` sets ``earlier_*``."""
+    """Counts env_steps and updates. The ``Strategy`` advances the counters, and a resume restores ``earlier_*``."""
 
     budget: int  # ``run.total_env_steps``
     cluster_env_steps: int = 0  # the env_steps of all nodes and processes, as far as this node knows
@@ -21,7 +21,7 @@ class Progress:
 
     @property
     def fraction(self) -> float:
-        """The share of the budget that all nodes have used, at most 1."""
+        """The fraction of ``run.total_env_steps`` that all nodes together have completed, at most 1."""
         return min(self.cluster_env_steps / self.budget, 1.0)
 
     @property

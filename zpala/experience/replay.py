@@ -15,9 +15,9 @@ from zpala.rl.learning.replay_buffer import ReplayBuffer, Transitions
 class LogReplayBuffer(ReplayBuffer):
     """Samples from the last ``capacity`` transitions that this node has received or collected, whatever their age.
 
-    Observations and actions stay in the store. The buffer has one column, and a transition's row is its serial number
-    in the store, modulo ``capacity``. An n-step target follows the transitions of one slot, also across rounds.
-    Checkpoints don't contain the buffer, because it can be rebuilt from the log.
+    Observations and actions stay in the node's ``StepStore``. The buffer has one column, and a transition's row is its
+    serial number in that store, modulo ``capacity``. An n-step target follows the transitions of one environment or
+    agent, also across updates. Checkpoints don't contain the buffer, because it can be rebuilt from the experience log.
     """
 
     def __init__(self, capacity: int, *, clips_rewards: bool, pinned: bool) -> None:
@@ -26,12 +26,15 @@ class LogReplayBuffer(ReplayBuffer):
         self._reward_max = 1.0 if clips_rewards else np.inf
 
     def view(self, store: StepStore, dtype: np.dtype[np.void]) -> None:
-        """Reads from ``store`` from now on. It must hold at least ``capacity`` records of ``dtype``."""
+        """Backs the buffer with ``store``, which must have room for ``capacity`` transitions of ``dtype``."""
         self._store = store
         self._steps = store.rows.view(dtype)[:, 0]
 
     def admit(self, log: LogId, steps: Steps, serials: Numbers) -> None:
-        """Makes the next validated ``steps`` of ``log`` available for sampling. They are stored at ``serials``."""
+        """Makes the next validated ``steps`` of the experience ``log`` available for sampling.
+
+        ``serials`` are their serial numbers in the ``StepStore``.
+        """
         self.added += len(steps)
         self.imported += int(np.count_nonzero(steps[VERSION] == IMPORTED))
         self._move_to(int(serials.max(initial=-1)) + 1)
@@ -51,12 +54,12 @@ class LogReplayBuffer(ReplayBuffer):
         self, batch_size: int, generator: torch.Generator, *, n_steps: int = 1, gamma: float = 1.0
     ) -> Transitions:
         store = self._store
-        with store.lock:  # The proxy overwrites the oldest steps with those of peers.
+        with store.lock:  # The gossip proxy overwrites the oldest transitions with those of peers.
             self._move_to(store.count - store.capacity + self.capacity)
             return super().sample(batch_size, generator, n_steps=n_steps, gamma=gamma)
 
     def _move_to(self, newest: int) -> None:
-        """Slides the sampled window forward until it ends before serial number ``newest``, and evicts older entries."""
+        """Evicts the transitions that are older than the ``capacity`` ones before the serial number ``newest``."""
         oldest = max(self._oldest, newest - self.capacity)
         if oldest > self._oldest:
             dropped = np.arange(self._oldest, min(oldest, self._newest)) % self.capacity

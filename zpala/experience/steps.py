@@ -42,7 +42,7 @@ _COPIED = ("observations", "actions", "rewards", "raw_rewards", "terminated", "t
 
 
 class StepFormat:
-    """Converts a rollout's cells to records, and validates the untrusted records from disks and peers."""
+    """Encodes transitions as fixed-size binary records, and validates the untrusted records from disks and peers."""
 
     def __init__(self, spec: EnvironmentSpec, extra: Mapping[str, PerStep]) -> None:
         self.spec = spec
@@ -57,9 +57,10 @@ class StepFormat:
         self.dtype = np.dtype([(VERSION, np.dtype(np.int64), ()), *numbers, *fields])
 
     def records(self, rollout: Rollout, stamps: Numbers, rows: Numbers, columns: Numbers) -> Steps:
-        """Returns records of the rollout's cells at ``rows`` and ``columns``.
+        """Encodes the rollout's transitions at ``rows`` (time steps) and ``columns`` as a NumPy structured array.
 
-        ``stamps``, i64[T, environments, 4], has the ``STAMP`` fields for each row and environment.
+        ``stamps``, i64[T, environments, 4], has each transition's restart count, episode number, step number and
+        policy version.
         """
         arrays = rollout.arrays()
         steps = np.empty(len(rows), self.dtype)
@@ -76,7 +77,10 @@ class StepFormat:
         return steps
 
     def can_convert(self, dtype: np.dtype[Any]) -> bool:
-        """Returns whether ``dtype`` matches this format, apart from a controller's action and ``extra`` tensors."""
+        """Returns whether ``dtype`` matches this format, apart from ``extra`` tensors and the controller's action.
+
+        The controller is the user's hand-written policy, whose action is stored with each observation.
+        """
         spec = self.spec
         if (row := spec.controller) is not None:
             spec = replace(spec, observation_shape=row.observation.shape, observation_dtype=row.observation.dtype)
@@ -87,8 +91,8 @@ class StepFormat:
     def converted(self, steps: Steps) -> Steps:
         """Returns a copy of ``steps`` in this format, with zeros for the algorithm's ``extra`` tensors.
 
-        Continuous actions are clipped, because PPO stores its samples unclipped. If this format has a controller's
-        action and ``steps`` doesn't, each transition's own action is used in its place.
+        Continuous actions are clipped, because PPO stores its samples unclipped. If this format has the action of the
+        user's controller and ``steps`` doesn't, each transition's own action is used in its place.
         """
         copy = np.zeros(len(steps), self.dtype)
         for name in set(self.dtype.names or ()) - {"observations", NEXT, *self.extra}:
@@ -131,7 +135,7 @@ class StepFormat:
 
 
 def _bytes_of(steps: Steps, name: str) -> NDArray[np.uint8]:
-    """Returns a view u8[N, B] of one field."""
+    """Returns the field ``name`` of the N transitions as a view of raw bytes, u8[N, bytes]."""
     return steps[name].reshape(len(steps), math.prod(steps.dtype[name].shape)).view(np.uint8)
 
 
@@ -155,14 +159,14 @@ class TrajectoryLinker:
         self._open: dict[int, tuple[int, int]] = {}
 
     def number_of(self, log: LogId) -> int:
-        """Returns the integer that stands for ``log`` in ``link``."""
+        """Returns the integer that identifies the experience ``log`` in calls of ``link``."""
         return self._log_numbers.setdefault(log, len(self._log_numbers))
 
     def link(self, logs: Numbers | int, steps: Steps, places: Numbers) -> Numbers:
         """Records that ``steps`` are stored at the indices ``places``, and returns the places of their predecessors.
 
-        ``logs`` has the ``number_of`` each transition's log, or one number for all. The transitions of each slot must
-        come in order. A transition without a predecessor gets ``NO_STEP``.
+        ``logs`` identifies each transition's experience log by its ``number_of``, or is one number for all. The
+        transitions of each environment must come in order. A transition without a predecessor gets ``NO_STEP``.
         """
         streams = logs * SLOTS_MAX + steps[SLOT].astype(np.int64)
         numbers = steps[EPISODE].astype(np.int64) << 32 | steps[STEP]
@@ -199,8 +203,8 @@ class RolloutPacker:
     def pack(self, logs: Numbers, steps: Steps, rollout: Rollout, places: Places | None = None) -> None:
         """Fills ``rollout`` with ``steps``, which must fit into it. ``logs`` is as for ``TrajectoryLinker.link``.
 
-        Without ``places``, too few transitions are spread over the columns, leaving the last rows empty. Empty cells
-        are marked as invalid.
+        ``places`` gives each transition's row and column. Without it, transitions that don't fill the rollout are
+        spread over its columns, leaving the last rows empty. Empty cells are marked as invalid.
         """
         rows, columns = places or _places(logs, steps, rollout)
         cells = self._first_cell + rows * rollout.num_envs + columns
@@ -229,7 +233,10 @@ class RolloutPacker:
 
 
 def places_of_whole_fragments(lengths: Sequence[int], num_steps: int) -> Places:
-    """Places fragments with these ``lengths`` in columns of ``num_steps`` rows, splitting only longer fragments."""
+    """Returns each transition's row and column in a rollout, for trajectory fragments of these ``lengths``.
+
+    A column has ``num_steps`` rows. A fragment is split only if it is longer than a column.
+    """
     cells: list[int] = []
     first = 0
     for length in lengths:
@@ -242,7 +249,10 @@ def places_of_whole_fragments(lengths: Sequence[int], num_steps: int) -> Places:
 
 
 def _places(logs: Numbers, steps: Steps, rollout: Rollout) -> Places:
-    """Returns the row and column in ``rollout`` for each of ``steps``, which must be sorted by log and slot."""
+    """Returns the row and column in ``rollout`` for each of ``steps``.
+
+    ``steps`` must be sorted by experience log, and then by ``SLOT``.
+    """
     origins = steps[SLOT].astype(np.int64)
     if len(steps) < rollout.valid.numel() or logs.min() < logs.max() or origins.max() >= rollout.num_envs:
         columns, rows = np.divmod(np.arange(len(steps)), math.ceil(len(steps) / rollout.num_envs))

@@ -71,7 +71,7 @@ class LoadPeerState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotLent:
-    """Gives the learner the buffer for its next snapshot."""
+    """Lends the learner the buffer for its next snapshot of the parameters."""
 
     buffer: int
 
@@ -89,10 +89,10 @@ class DeltaQueued:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransitionsArrived:
-    """Tells the learner that the store has new transitions from peers. Only their checksums are verified.
+    """Tells the learner that transitions from peers have been stored. Only their sizes and checksums are verified.
 
-    The first such event means that the node has caught up with its peers. For backpressure, each further event
-    waits until the learner has acknowledged the previous one with ``Protocol.on_steps_taken``.
+    The first such event means that the node has caught up with its peers. For backpressure, each further event waits
+    until the learner has acknowledged the previous one with ``Protocol.on_steps_taken``.
     """
 
 
@@ -105,11 +105,11 @@ class ClusterView:
     """
 
     eligible: tuple[int, ...] = ()  # the ranks that the learner may wait for; see ``staleness``
-    rounds: tuple[tuple[int, RoundStatus], ...] = ()  # the rank and round of every other live node
+    rounds: tuple[tuple[int, RoundStatus], ...] = ()  # the rank and round status of every other live node
     leading: int = -1  # the highest version of a reachable neighbour that learns
     round_trip_s: float = 0.0  # the mean round-trip time of a request for transitions
     live: int = 0  # the number of other live nodes in this run
-    unmet: tuple[int, ...] = ()  # the ranks that this process has never heard of
+    unmet: tuple[int, ...] = ()  # the ranks from which no heartbeat has ever arrived
     lost: tuple[int, ...] = ()  # the ranks that fell silent before they had finished or left
     refused: tuple[int, ...] = ()  # the ranks with a configuration mismatch, or in another run
     joining: int = 0  # the number of live neighbours that don't learn yet
@@ -160,7 +160,7 @@ class RunCounts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CaptureState:
-    """Tells the learner to copy its state between two updates, for nodes that join."""
+    """Tells the learner to copy its parameters and optimiser state between two updates, for nodes that join."""
 
     state_id: int
 
@@ -202,7 +202,7 @@ ToLearnerEvent = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotPublished:
-    """Describes a new snapshot of the learner."""
+    """Describes a new snapshot of the parameters, which the learner has published."""
 
     version: int
     applied_through: int  # the sequence number of the last delta in the snapshot
@@ -239,7 +239,7 @@ class Payload:
 
 @dataclass(frozen=True, slots=True)
 class SendRequest:
-    """Tells the proxy to send a message, or to call ``on_link_lost`` if sending would block."""
+    """Tells the proxy to send a message to the peer ``rank``, or to call ``on_link_lost`` if that would block."""
 
     rank: int
     message: UpMessage

@@ -121,7 +121,7 @@ class Exchanges:
         self._node.send(member, offer)
 
     def on_offer(self, member: Member, message: ExchangeOffer, now: float) -> None:
-        """Answers with this node's snapshot, or declines."""
+        """Answers a peer's offer to average with a snapshot of this node's parameters, or declines the offer."""
         if (message.xid.rank, message.xid.incarnation) != (member.rank, member.incarnation):
             self._counters["foreign_offers"] += 1
             return
@@ -139,7 +139,7 @@ class Exchanges:
             self._send_data(exchange, snapshot)
 
     def _refusal(self, member: Member, now: float) -> str | None:
-        """Returns the reason to decline the peer's offer, or None if there is none."""
+        """Returns the reason to decline the peer's offer to average parameters, or None to accept it."""
         node = self._node
         if node.phase in EXITING:
             return "leaving"
@@ -163,7 +163,7 @@ class Exchanges:
         return self.current
 
     def _freeze(self, exchange: Exchange, now: float) -> Snapshot | None:
-        """Freezes and returns this node's snapshot, or aborts the exchange and returns None."""
+        """Returns a read-only snapshot of this node's parameters, or aborts the exchange and returns None."""
         needed = 2 if self._shadow.moves else 1
         if self._pool.free < needed or not self._shadow.ready:
             self._abort(exchange, "buffers", now)
@@ -180,7 +180,10 @@ class Exchanges:
     # ---- the peer's answers ----------------------------------------------------------------------
 
     def on_data(self, member: Member, message: ExchangeData, payload: memoryview | None, now: float) -> None:
-        """Checks the peer's snapshot, and computes the delta. Then the initiator sends DATA; the responder commits."""
+        """Validates the peer's parameters, and computes the averaging delta.
+
+        Then the exchange's initiator sends its own parameters, whereas the responder queues the delta for its learner.
+        """
         exchange = self._find(member, message.xid)
         if exchange is None or exchange.state is ExchangeState.SENT:
             self._counters["late"] += 1
@@ -235,7 +238,7 @@ class Exchanges:
             self._abort(self.current, TIMEOUT, now)
 
     def on_pause_ended(self, now: float) -> None:
-        """Extends the wait for DONE, which may have arrived during this process's pause."""
+        """Extends the wait for the peer's DONE message, which may have arrived while this process was paused."""
         if self.current is not None and self.current.state is ExchangeState.SENT:
             self.current.deadline = max(self.current.deadline, now + self._timeout_s)
 

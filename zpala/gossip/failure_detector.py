@@ -54,9 +54,10 @@ class FailureDetector:
         self._relay_s = 0.0  # the longest time that a relayed heartbeat needs to reach this node
 
     def set_topology(self, topology: Topology, rank: int) -> None:
-        """Computes the relay time for the node ``rank``.
+        """Computes the longest time that a relayed heartbeat needs to reach the node ``rank``.
 
-        At every hop, an entry waits for the next heartbeat that has room for it, and its age is rounded up.
+        At every hop, a process table entry waits for the next heartbeat that has room for it, and its age is rounded
+        up.
         """
         heartbeats_per_hop = math.ceil((topology.size - 1) / (ENTRIES_SENT_MAX - 1))
         hop_s = heartbeats_per_hop * self._settings.heartbeat_s + AGE_UNIT_S
@@ -64,11 +65,14 @@ class FailureDetector:
 
     @property
     def distant_dead_s(self) -> float:
-        """The silence after which a node that is not a neighbour counts as dead."""
+        """The seconds without a heartbeat after which a node that is not a neighbour counts as dead."""
         return DISTANT_DEAD_FACTOR * self._settings.dead_s + self._relay_s
 
     def newest(self, rank: int, incarnation: int) -> ProcessRecord:
-        """Returns the row of ``rank``. If ``incarnation`` is newer, the row's process is reaped first."""
+        """Returns the process table's row for ``rank``, after adding it if necessary.
+
+        A newer ``incarnation`` replaces the row's process, whose env_steps move to ``earlier_env_steps``.
+        """
         process = self.processes.get(rank)
         if process is None or process.entry.incarnation < incarnation:
             earlier = 0 if process is None else process.entry.total_env_steps
@@ -91,7 +95,7 @@ class FailureDetector:
         return before
 
     def record_entry(self, entry: ProcessEntry, now: float) -> None:
-        """Records a heartbeat, unless a newer one is known or its node has restarted since."""
+        """Records the heartbeat in ``entry``, unless a newer heartbeat or a newer process of that rank is known."""
         process = self.newest(entry.rank, entry.incarnation)
         heard_at = now - entry.age * AGE_UNIT_S
         if entry.incarnation == process.entry.incarnation and heard_at >= process.heard_at:
@@ -120,7 +124,7 @@ class FailureDetector:
     # ---- verdicts --------------------------------------------------------------------------------
 
     def update_liveness(self, now: float) -> list[Member]:
-        """Marks silent peers as SUSPECT or DEAD; returns the members that changed."""
+        """Marks silent peers as SUSPECT or DEAD, and returns the peers whose liveness has changed."""
         changed = []
         for member in self._members:
             silence = now - member.heard_at
@@ -132,7 +136,7 @@ class FailureDetector:
         return changed
 
     def others(self, now: float) -> list[ProcessEntry]:
-        """Returns the entry of every live node that is not a neighbour."""
+        """Returns the process table's entry for every other live node that is not a neighbour."""
         since = now - self.distant_dead_s
         return [
             process.entry
@@ -141,14 +145,14 @@ class FailureDetector:
         ]
 
     def live(self, neighbours: Iterable[Member], now: float) -> list[ProcessEntry]:
-        """Returns the entries of the live ``neighbours``, and of all live distant nodes."""
+        """Returns a ``ProcessEntry`` for each live peer in ``neighbours``, and for each live non-neighbour."""
         return [member.entry for member in neighbours if member.live] + self.others(now)
 
     def lost(self, trained_until: float) -> tuple[int, ...]:
-        """Returns the ranks that are suspected or dead without having finished or left, and so may have trained on.
+        """Returns the suspected or dead ranks that have not finished or left, and so may have kept training.
 
-        ``trained_until`` is the time at which training ended. Later silence of a distant node doesn't count,
-        because the nodes that relay its heartbeats leave.
+        ``trained_until`` is the time at which training ended. If a node that is not a neighbour falls silent later, it
+        doesn't count, because the nodes that relay its heartbeats leave.
         """
         since = trained_until - self._settings.dead_s - self._relay_s
         ranks = []

@@ -89,8 +89,8 @@ class KnownProcesses:
     def follow_run(self) -> None:
         """Resets the process table if this node's run id has changed.
 
-        The step counts start from 0, or from this node's checkpoint of the new run. If the node had
-        no run before, the nodes that it heard of while waiting stay listed.
+        The env_steps counts start from 0, or from this node's checkpoint of the new run. If this node had no run
+        before, the table keeps the nodes that this node heard of while waiting.
         """
         if self._node.run_id == self._run_id:
             return
@@ -129,7 +129,7 @@ class KnownProcesses:
         self.decision = max(self.decision, decision)
 
     def merge(self, entries: Iterable[ProcessEntry], run_id: bytes, now: float) -> None:
-        """Updates the table with the entries that a peer in the run ``run_id`` reports."""
+        """Merges into the process table the entries that a peer in the run ``run_id`` reports."""
         own_key = self._node.rank, self._incarnation
         for entry in entries:
             if run_id and run_id == self._run_id:
@@ -138,7 +138,10 @@ class KnownProcesses:
             self.record_sign_of_life(entry, run_id, now)
 
     def _record_env_steps(self, entry: ProcessEntry) -> None:
-        """Stores the entry's counts and updates the total. Lower and impossibly large counts are ignored."""
+        """Stores the entry's env_steps counts, and updates the cluster's total.
+
+        Counts that are lower than the known ones, or impossibly large, are ignored.
+        """
         process = self.detector.newest(entry.rank, entry.incarnation)
         known = process.entry
         is_reaped = entry.incarnation < known.incarnation
@@ -154,11 +157,11 @@ class KnownProcesses:
         process.counted |= not is_reaped
 
     def record_sign_of_life(self, entry: ProcessEntry, run_id: bytes, now: float) -> None:
-        """Passes an entry that a peer in the run ``run_id`` reports to the failure detector.
+        """Passes a process table entry to the failure detector. A peer in the run ``run_id`` has reported the entry.
 
-        Reports from another run are ignored. If this node or the peer has no run yet, only the entries of waiting
-        and leaving nodes are used. Otherwise two runs that form at the same time would each count the other's
-        nodes, and start.
+        Reports from another run are ignored. If this node or the peer has no run yet, only the entries of waiting and
+        leaving nodes are used. Otherwise two runs that form at the same time would each count the other's nodes, and
+        start.
         """
         if run_id and self._run_id:
             is_relevant = run_id == self._run_id and entry.phase in TRANSITIONS
@@ -170,7 +173,7 @@ class KnownProcesses:
     # ---- to other nodes --------------------------------------------------------------------------
 
     def entries(self, now: float) -> tuple[ProcessEntry, ...]:
-        """Returns the entries for one heartbeat. Those that don't fit come first in the next."""
+        """Returns the process table's entries for one heartbeat. Entries that don't fit come first in the next one."""
         self.set_own(0)
         node = self._node
         others = [rank for rank in self._processes if rank != node.rank]
@@ -218,7 +221,10 @@ class KnownProcesses:
         return tuple(rank for rank in range(len(node.hosts)) if rank != node.rank and self._heard_at(rank) == -math.inf)
 
     def refused(self) -> tuple[int, ...]:
-        """Returns the ranks that had a configuration mismatch or another run, and no heartbeat in this run since."""
+        """Returns the ranks whose handshake failed because of other settings or another run id.
+
+        A rank is left out if it has sent a heartbeat in this run since then.
+        """
         refusals = sorted(self._node.refused_at.items())
         return tuple(rank for rank, refused_at in refusals if self._heard_at(rank) <= refused_at)
 
@@ -233,11 +239,14 @@ class KnownProcesses:
         return all(episodes.return_count for episodes in (self._node.progress.episodes, *means))
 
     def decides(self, now: float) -> bool:
-        """Returns whether this node has the lowest rank of all live nodes, even joining ones."""
+        """Returns whether this node sets the environment arguments for all nodes.
+
+        The live node with the lowest rank does so, even if it is still joining.
+        """
         return all(self._node.rank < entry.rank for entry in self.detector.live(self._node.members, now))
 
     def rate(self, now: float) -> float:
-        """Takes a sample of the cluster's env_steps, and returns their rate per second."""
+        """Records the cluster's current count of env_steps, and returns the cluster's recent env_steps per second."""
         env_steps = self._own_env_steps
         self._last_update = self._last_update or (now, env_steps)
         updated_at, env_steps_before = self._last_update
@@ -252,7 +261,7 @@ class KnownProcesses:
         return (self._growth - growth_before) / (now - since) if now > since else 0.0
 
     def own_fraction(self) -> float:
-        """Returns this process's fraction of the cluster's env_steps in the window of ``rate``."""
+        """Returns this process's fraction of the cluster's env_steps, over the time window that ``rate`` measures."""
         if not self._samples:
             return 1.0
         _, growth_before, own_before = self._samples[0]
@@ -311,7 +320,7 @@ class Heartbeats:
         self.send_view(now)
 
     def send_view_if_changed(self, now: float) -> None:
-        """Sends the learner a ``ClusterView`` if one of its urgent fields has changed."""
+        """Sends the learner a ``ClusterView`` at once, if one of the fields listed in ``_Urgent`` has changed."""
         if self._urgent(now) != self._told:
             self.send_view(now)
 

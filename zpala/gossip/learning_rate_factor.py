@@ -57,10 +57,11 @@ class LearningRateFactor:
         self.value = 1.0 / math.sqrt(1.0 - self._independence * (1.0 - 1.0 / self.nodes))
 
     def exchanged(self, live: int, square_distance: float, square_moved: float) -> None:
-        """Updates the estimate of rho after an exchange, for at least two ``live`` nodes.
+        """Updates the estimated correlation between the nodes' parameter updates, after an exchange with a peer.
 
-        ``square_distance`` is D^2. ``square_moved`` is the sum of |u|^2 over this node's updates
-        since its last exchange.
+        ``live`` is the number of live nodes, at least 2. ``square_distance`` is the squared distance between the two
+        nodes' parameters. ``square_moved`` is the sum of the squared norms of this node's updates since its last
+        exchange.
         """
         self._exchanges += SMOOTHING * (1.0 - self._exchanges)
         self._updates_per_exchange += SMOOTHING * (self._updates - self._updates_per_exchange)

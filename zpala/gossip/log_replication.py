@@ -48,7 +48,10 @@ class _Request:
 
 
 class LogReplicator:
-    """Pulls the transitions that ``store`` lacks, serves those that it has, and notifies the learner of new ones."""
+    """Replicates experience logs: pulls missing transitions from peers, and serves them the stored ones.
+
+    It notifies the learner when new transitions have arrived.
+    """
 
     def __init__(self, node: NodeState, store: StepStore) -> None:
         self.round_trip_s = 0.0  # a moving average over requests, or 0 before the first
@@ -74,7 +77,7 @@ class LogReplicator:
         return min([digest_at, *(request.sent_at + timeout_s for request in self._requests.values())])
 
     def on_heartbeat(self, has_distant_nodes: bool) -> None:
-        """Schedules some high-water marks to be announced again, so that a lost digest does no harm."""
+        """Schedules the lengths of some experience logs to be announced again, so that a lost digest does no harm."""
         for log in list(islice(self._known, ENTRIES_SENT_MAX // 2)):
             self._known[log] = self._known.pop(log)  # The logs take turns.
             self._untold[log] = None
@@ -84,9 +87,9 @@ class LogReplicator:
     # ---- from the learner ------------------------------------------------------------------------
 
     def on_round(self, own_round: RoundStatus) -> None:
-        """Schedules a digest with the learner's round status and the new high-water mark of its log.
+        """Schedules an anti-entropy digest with the learner's ``RoundStatus`` and the new length of its experience log.
 
-        The first call announces all logs in the store, because the learner may have loaded some from disk.
+        The first call announces all stored experience logs, because the learner may have loaded some from disk.
         """
         node = self._node
         earlier = node.rounds.get(node.rank)
@@ -121,7 +124,7 @@ class LogReplicator:
                 self._has_changes |= now < self._relays_until
 
     def on_request(self, member: Member, request: TransitionsRequest) -> None:
-        """Sends the requested transitions, or if the store lacks them, the next ones that it has."""
+        """Sends the requested transitions. If they aren't stored, sends the next stored ones of that experience log."""
         (_, first, data), _ = self._store.read(request.log, request.first, PAYLOAD_BYTES)
         header = TransitionsData(session=member.session_in, log=request.log, first=first, checksum=checksum(data))
         if self._node.answer(member, header, Payload("bytes", data=data)):
@@ -163,7 +166,7 @@ class LogReplicator:
     # ---- after every event -----------------------------------------------------------------------
 
     def advance(self, now: float) -> None:
-        """Requests missing transitions, notifies the learner of received ones, and sends a digest if one is due."""
+        """Requests missing transitions, notifies the learner of received ones, and sends a ``LogDigest`` if due."""
         self._ask(now)
         self._deliver(now)
         if self._has_changes and now >= self._told_at + DIGEST_INTERVAL_S:
@@ -190,7 +193,7 @@ class LogReplicator:
                 )
 
     def _deliver(self, now: float) -> None:
-        """Notifies the learner of new transitions. The first notification waits until this node has caught up."""
+        """Notifies the learner of new transitions, at first only once this node has caught up with its peers' logs."""
         if self._catching_up_until is not None:
             self._catching_up_until = min(self._catching_up_until, now + self._node.settings.exchange_timeout_s)
             if now < self._catching_up_until and any(map(self._lacks_steps_of, self._node.live())):
@@ -203,9 +206,9 @@ class LogReplicator:
         self._learner_is_ready = False
 
     def _lacks_steps_of(self, member: Member) -> bool:
-        """Returns whether this node has yet to catch up with the peer's logs.
+        """Returns whether this node has yet to catch up with the peer's experience logs.
 
-        The total from the peer's first digest also covers the logs that the peer hasn't announced yet.
+        The peer's first digest gives the total length of all its logs, including those that it hasn't announced yet.
         """
         total = member.first_total
         return total is None or total > self._store.total or not self._reached.issuperset(member.ahead)
@@ -235,7 +238,10 @@ class LogReplicator:
     # ---- the logs --------------------------------------------------------------------------------
 
     def _accepts(self, log: LogId) -> bool:
-        """Returns whether a peer may append to ``log``, which must not be this node's own, or exceed ``LOGS_MAX``."""
+        """Returns whether this node accepts a peer's transitions for the experience log ``log``.
+
+        It rejects those for the log that it writes itself, and for a new log if it already stores ``LOGS_MAX`` logs.
+        """
         is_own = log == (self._node.rank, self._node.round.log)
         return not is_own and (log in self._known or len(self._known) < LOGS_MAX)
 

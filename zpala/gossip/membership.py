@@ -208,7 +208,7 @@ class Membership:
     # ---- messages from peers ---------------------------------------------------------------------
 
     def record_progress(self, member: Member, reported_state: m.ReportedState, run_id: bytes, now: float) -> None:
-        """Records the progress that ``member`` reports. A report with fewer updates is ignored."""
+        """Records the training progress that the peer reports. A report with fewer updates than the last is ignored."""
         new_updates = reported_state.progress.updates - member.updates
         if new_updates < 0:
             return
@@ -231,7 +231,7 @@ class Membership:
         member.session_out = 0
 
     def record_final_exchange(self, member: Member, distance: float) -> None:
-        """Records the relative distance in an exchange between two finished nodes."""
+        """Updates which peers count as converged, from the parameter distance in an exchange between finished nodes."""
         if distance < DRAIN_DISTANCE:
             member.has_converged = True
         else:  # The exchange has moved this node away from all its neighbours.
@@ -241,7 +241,7 @@ class Membership:
     # ---- faulty learners -------------------------------------------------------------------------
 
     def is_stalled(self, member: Member, now: float) -> bool:
-        """Returns whether the peer's learner hangs. Its proxy may still send heartbeats."""
+        """Returns whether the peer's learner hangs, even if the peer's network thread still sends heartbeats."""
         limit_s = max(self._settings.dead_s, STALL_PERIODS * member.update_period_s)
         return member.updates >= WARM_UPDATES and now - member.progress_at > limit_s
 
@@ -328,11 +328,11 @@ class NodeState:
 
     @property
     def announcement(self) -> tuple[Phase, bytes, str, bool]:
-        """The values whose change triggers an immediate heartbeat."""
+        """This node's phase, run id, finish reason and whether it learns. A change triggers an immediate heartbeat."""
         return self.phase, self.run_id, self.finish_reason, self.progress.learns
 
     def fire(self, trigger: Trigger, now: float) -> bool:
-        """Makes the transition that ``TRANSITIONS`` has for ``trigger``; returns False if there is none."""
+        """Moves this node to the phase that ``TRANSITIONS`` lists for ``trigger``; returns False if it lists none."""
         if trigger not in TRANSITIONS[self.phase]:
             return False
         self.phase = TRANSITIONS[self.phase][trigger]
@@ -375,7 +375,10 @@ class NodeState:
 
     @property
     def averaged_within_s(self) -> float:
-        """The time for which an exchange counts as recent. One exchange can last three timeouts; see ``exchange``."""
+        """The seconds for which a parameter exchange counts as recent.
+
+        This is at least three exchange timeouts, because one exchange can last that long; see ``exchange``.
+        """
         return max(AVERAGED_WITHIN_S, 3 * self.settings.exchange_timeout_s)
 
     def averaged_with(self, member: Member, now: float) -> bool:
@@ -407,29 +410,29 @@ class NodeState:
         return all(peer.reported_state.phase in ENDED and peer.has_converged for peer in self.live())
 
     def eligible(self, now: float) -> tuple[int, ...]:
-        """Returns the ranks that the learner may wait for at its staleness limit."""
+        """Returns the ranks of the peers whose parameters the learner may wait for at its staleness limit."""
         if self.phase not in LEARNING or not self.averages:
             return ()
         return tuple(peer.rank for peer in self.in_run() if self.members.may_wait_for(peer, now))
 
     def round_of(self, member: Member) -> m.RoundStatus | None:
-        """Returns the last round that the peer's current process has reported, if any."""
+        """Returns the last ``RoundStatus`` that the peer's current process has reported, if any."""
         entry = self.rounds.get(member.rank)
         return entry.round if entry is not None and entry.incarnation == member.incarnation else None
 
     def version_of(self, member: Member) -> int:
-        """Returns the peer's latest known version. Its round status may be more recent than its last heartbeat."""
+        """Returns the peer's latest known model version, from its last heartbeat or its ``RoundStatus``."""
         return max(member.reported_state.version, (self.round_of(member) or m.RoundStatus()).learned)
 
     def can_average(self, version: int, other_version: int) -> bool:
-        """Returns whether two models may be averaged.
+        """Returns whether two models with these versions may be averaged. Without shared transitions, they always may.
 
-        Nodes that share their transitions make the same updates. So averaging with a model that is more than half a
-        round behind would only undo progress.
+        Nodes that share their transitions make the same updates. So their versions may differ by at most half the
+        env_steps of one update, because averaging with an older model would only undo progress.
         """
         return not self.shares_steps or 2 * abs(version - other_version) <= self.round.size
 
     def leader(self, now: float) -> Member | None:
-        """Returns the reachable neighbour that learns and has the highest version."""
+        """Returns the neighbour with the highest model version among the reachable ones that train a model."""
         learners = [peer for peer in self.reachable(now) if peer.learns and peer.reported_state.phase in ACTIVE]
         return max(learners, key=self.version_of, default=None)

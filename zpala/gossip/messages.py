@@ -208,7 +208,7 @@ class RoundStatus(NamedTuple):
     In a *round*, the nodes together collect the transitions for one update.
     """
 
-    log: Count = 0  # the ``LogId.number`` of the log that the node writes
+    log: Count = 0  # the ``LogId.number`` of the experience log that the node writes
     slots: SlotCount = 0
     learned: Count = 0  # the env_steps that the node's model has learned from
     size: Count = 0  # the env_steps per round
@@ -217,7 +217,7 @@ class RoundStatus(NamedTuple):
 
 
 class RoundEntry(NamedTuple):
-    """The ``RoundStatus`` of one process, which digests relay. The entry with the higher ``serial`` is newer."""
+    """One process's ``RoundStatus``, as a ``LogDigest`` relays it. The entry with the higher ``serial`` is newer."""
 
     rank: Rank
     incarnation: Count
@@ -292,7 +292,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExchangeOffer:
-    """Asks a peer for an exchange."""
+    """Asks a peer to exchange parameters, so that both nodes can average them."""
 
     session: Count
     xid: ExchangeId
@@ -301,7 +301,7 @@ class ExchangeOffer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExchangeData:
-    """The header of the sender's snapshot for an exchange."""
+    """The header of the message that carries the sender's parameters in an exchange."""
 
     session: Count
     xid: ExchangeId
@@ -325,7 +325,10 @@ class ExchangeDone:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateRequest:
-    """Asks a peer for its parameters (part 0) or an optimiser vector, to join the run."""
+    """Asks a peer for one part of its training state, to join the run.
+
+    Part 0 is the parameters. The optimiser's vectors follow, and then any extra state.
+    """
 
     session: Count
     state_id: Count = 0  # 0 asks for the first part of any recent state.
@@ -335,7 +338,7 @@ class StateRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateData:
-    """The header of the vector that a ``StateRequest`` has asked for."""
+    """The header of the part of a training state that a ``StateRequest`` has asked for."""
 
     session: Count
     state_id: Count
@@ -349,7 +352,7 @@ class StateData:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogDigest:
-    """An anti-entropy digest: the sender's high-water marks of some logs, and the latest round of each node."""
+    """An anti-entropy digest: the lengths of some of the sender's experience logs, and the nodes' ``RoundStatus``."""
 
     session: Count
     run_id: RunId
@@ -362,7 +365,7 @@ class LogDigest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransitionsRequest:
-    """Asks a neighbour for the transitions of a log, from the offset ``first`` on."""
+    """Asks a neighbour for the transitions of an experience log, from the offset ``first`` on."""
 
     session: Count
     log: LogId
@@ -371,7 +374,7 @@ class TransitionsRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransitionsData:
-    """The header of a log's transitions from the offset ``first`` on.
+    """The header of an experience log's transitions from the offset ``first`` on.
 
     ``first`` is higher than requested if the sender has evicted the requested transitions, or never had them.
     """

@@ -71,7 +71,10 @@ class OverlayRepair:
         self._log_substitutes(now)
 
     def on_unneeded(self, member: Member, now: float) -> None:
-        """Handles a peer's LEAVE ``UNNEEDED``: removes the peer, or asks for a new session if it is needed again."""
+        """Handles a peer's message that neither node needs their connection (LEAVE with the reason ``UNNEEDED``).
+
+        It removes the peer, or repeats the handshake if this node needs the peer again.
+        """
         if not member.is_needed:
             self._sessions.remove(member, now)
             return

@@ -25,10 +25,11 @@ BAD_DATA = frozenset({"size", "checksum", "nonfinite", "norm"})
 
 
 class OfferRateLimit:
-    """Limits the rate of offers. Replies to peers are never delayed.
+    """Limits how often this node offers a peer to average parameters. Replies to peers are never delayed.
 
-    An offer needs a new snapshot, and the proxy must have used less than ``max_share`` of a core. An urgent offer
-    needs neither. All offers wait for the back-off after a declined offer.
+    An offer requires that the learner has published new parameters, and that the proxy thread has used less than
+    ``max_share`` of a CPU core. An urgent offer requires neither. All offers wait for the back-off after a declined
+    offer.
     """
 
     def __init__(self, max_share: float) -> None:
@@ -42,14 +43,17 @@ class OfferRateLimit:
         self._paid_at = min(paid_at, now + DEBT_S)
 
     def ready_at(self, urgent: bool) -> float:
-        """Returns the earliest time of the next offer; inf if it needs a new snapshot first."""
+        """Returns the earliest time of the next offer to average; inf until the learner publishes new parameters."""
         if urgent:
             return self.not_before
         return max(self.not_before, self._paid_at) if self.has_new_snapshot else math.inf
 
 
 class PartnerSelector:
-    """Chooses the peer for each exchange. After a failed exchange, it backs off, quarantines the peer or rejoins."""
+    """Chooses the peer for each parameter exchange, and reacts to failed exchanges.
+
+    After a failure, it backs off, quarantines the peer, or makes this node load the peer's training state.
+    """
 
     def __init__(self, node: NodeState, exchanges: Exchanges, startup: Startup) -> None:
         self.due_at = math.inf  # The time to call ``offer`` again, if no event comes before.
@@ -60,7 +64,7 @@ class PartnerSelector:
         exchanges.ended = self._on_ended
 
     def offer(self, now: float) -> None:
-        """Starts an exchange with a random peer, or sets ``due_at`` if it is too early."""
+        """Offers a parameter exchange to a random peer. If it is too early, sets the retry time ``due_at``."""
         node = self._node
         self.due_at = math.inf
         if not node.averages:
@@ -87,7 +91,7 @@ class PartnerSelector:
         self._exchanges.offer(member, now)
 
     def _urgent_peers(self, possible: list[Member], draining: bool) -> list[Member]:
-        """Returns the peers in ``possible`` to average with at once, regardless of CPU cost."""
+        """Returns the peers in ``possible`` to average with at once, regardless of the proxy's CPU time limit."""
         if draining:
             finished = [member for member in possible if member.reported_state.phase in ENDED]
             return [member for member in finished if not member.has_converged]
@@ -145,10 +149,10 @@ class PartnerSelector:
             member.avoid_until = now + member.no_news_wait_s
 
     def _on_diverged(self, exchange: Exchange, now: float) -> None:
-        """Loads the peer's state if this node is the outlier: too distant from more than half of the live nodes.
+        """Handles a peer whose parameters are too distant to average: loads its state if this node is the outlier.
 
-        Only this node and its peers are counted. In a tie, the node with the lower version loads the other node's
-        state.
+        This node is the outlier if it is too distant from more than half of the live nodes, counting only itself and
+        its peers. In a tie, the node with the lower model version loads the other node's state.
         """
         node = self._node
         member = exchange.peer

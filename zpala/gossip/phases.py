@@ -52,7 +52,7 @@ class Phase(StrEnum):
 
 
 class Trigger(Enum):
-    """A cause of a transition. The values label the arrows of the manual's diagram."""
+    """An event that moves a node from one ``Phase`` to another. The values label the arrows of the manual's diagram."""
 
     # ``startup`` fires these.
     RUN_STARTED = "it has the best model of the waiting nodes, and starts the run"

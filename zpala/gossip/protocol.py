@@ -456,7 +456,7 @@ class Protocol:
         return self._advance(now)
 
     def on_link_lost(self, link: bytes | None, rank: int | None, now: float) -> list[Action]:
-        """Drops the session of a failed reply on ``link``, or of a failed request to ``rank``."""
+        """Drops a peer's session after a failed send: a reply on the connection ``link``, or a request to ``rank``."""
         members = self._node.members
         if self._begin_event(now):
             if link is not None and (member := members.by_link(link)) is not None:
@@ -473,7 +473,7 @@ class Protocol:
         return self._advance(now)
 
     def on_cost(self, seconds: float, now: float) -> list[Action]:
-        """Charges the proxy's CPU time to the rate limit for offers (``gossip.max_share``)."""
+        """Charges the proxy thread's CPU time to ``gossip.max_share``, the rate limit for offers to average."""
         self._partners.pacing.cost(seconds, now)
         return []
 
@@ -500,7 +500,7 @@ class Protocol:
     # ---- from the learner ------------------------------------------------------------------------
 
     def on_published(self, published: SnapshotPublished, buffer: int, now: float) -> list[Action]:
-        """Takes the snapshot in ``buffer``, and lends the learner a buffer for its next one."""
+        """Takes the learner's new parameter snapshot in ``buffer``, and lends the learner a buffer for the next."""
         if buffer != self._lent:
             raise ValueError(f"the learner has published buffer {buffer}, which was not lent to it")
         node = self._node
@@ -565,28 +565,28 @@ class Protocol:
         self._node.out.learner(SnapshotLent(buffer=self._lent))
 
     def on_waiting(self, waiting: bool, now: float) -> list[Action]:
-        """Records whether the learner is at its staleness limit, which makes offers urgent."""
+        """Records whether the learner waits at its staleness limit. If so, offers to average skip the rate limit."""
         self._node.learner_waits = waiting
         self._begin_event(now)
         return self._advance(now)
 
     def on_round(self, own_round: m.RoundStatus, now: float) -> list[Action]:
-        """Announces the learner's new transitions and its round status to the other nodes."""
+        """Announces the learner's new transitions to all nodes, and its progress towards the next update's batch."""
         if self._begin_event(now):
             self._logs.on_round(own_round)
         return self._advance(now)
 
     def on_steps_taken(self, now: float) -> list[Action]:
-        """Acknowledges a ``TransitionsArrived``, which allows the next one to be sent."""
+        """Records that the learner has handled a ``TransitionsArrived`` event, so that it may be sent the next one."""
         self._logs.on_taken()
         self._begin_event(now)
         return self._advance(now)
 
     def on_behind(self, now: float) -> list[Action]:
-        """Starts a state transfer from the neighbour with the highest version, because the learner is behind.
+        """Starts to download the training state of the most advanced neighbour, because the learner has fallen behind.
 
-        The neighbour must be ahead of the learner's last ``on_round``, and of the last state that this node has
-        loaded.
+        The neighbour's model version must exceed the version in the learner's last ``on_round`` call, and that of the
+        last peer state that this node has loaded.
         """
         node = self._node
         version = max(node.round.learned, self._loaded_version)

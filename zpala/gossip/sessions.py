@@ -129,10 +129,10 @@ class Sessions:
         node.out.append(SendRequest(member.rank, hello))
 
     def grow(self, before: HostList, graph: str, now: float) -> None:
-        """Adapts the connections to new nodes, addresses and keys in ``node.hosts``.
+        """Adapts the connections to new nodes, addresses and keys in ``node.hosts``, which replaces ``before``.
 
-        Connected peers get another HELLO, which tells them of the new list. ``graph`` is the digest
-        of the new topology.
+        Connected peers get another HELLO, which tells them of the new host list. ``graph`` is the digest of the new
+        topology.
         """
         hosts = self._node.hosts
         self._rank_of_key = _ranks_by_key(hosts)
@@ -334,7 +334,7 @@ class Sessions:
         return True
 
     def on_reject(self, member: Member, reject: Reject, now: float) -> None:
-        """Repeats the HELLO, warns, or stops this node. ``reject.mine`` is the peer's value."""
+        """Reacts to a peer's REJECT: repeats HELLO, warns, or stops this node. ``reject.mine`` is the peer's value."""
         node = self._node
         rank = member.rank
         peer = self._label(rank)
@@ -432,7 +432,10 @@ class Sessions:
         self._warn_once(rank, "unknown_line", text)
 
     def _on_other_run(self, rank: int, reject: Reject) -> None:
-        """Stops this node if it is alone, and the other run has several nodes or more updates."""
+        """Handles a peer's rejection for being in another run, by stopping this node or by warning.
+
+        This node stops if it has no connected peer, and the other run has several nodes or a higher model version.
+        """
         text = (
             f"{self._label(rank)} belongs to another run ({reject.mine}) than this node "
             f"({reject.yours}); stop the old run, or use other ports for the new one"

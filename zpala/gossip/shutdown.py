@@ -76,7 +76,7 @@ class Shutdown:
         return all(_reaches(episodes.metric_mean(index), target) for index, target in enumerate(self._goal.targets))
 
     def finish(self, reason: str, now: float) -> None:
-        """Begins the drain after the learner's last update. A node without a run leaves instead."""
+        """Begins the final averaging after the learner's last update. A node that is in no run leaves instead."""
         node = self._node
         if node.fire(Trigger.LEARNER_FINISHED, now):
             node.finish_reason = node.finish_reason or reason
@@ -86,7 +86,7 @@ class Shutdown:
             self.stop(Trigger.STOP_REQUESTED, reason, now)
 
     def stop(self, trigger: Trigger, reason: str, now: float) -> None:
-        """Makes this node leave alone, after its current exchange or ``STOP_S``."""
+        """Makes only this node leave the run, when its current exchange ends or ``STOP_S`` seconds have passed."""
         if self._node.fire(trigger, now):
             self.due_at = now + STOP_S
             self._stop_reason = reason

@@ -82,10 +82,11 @@ class BufferPool:
 
 
 class ShadowParameters:
-    """The last published snapshot plus the queued deltas that it doesn't contain.
+    """The parameters that the learner will have after applying all queued deltas to its last published snapshot.
 
-    While the shadow's buffer is shared, the pool must keep one buffer free, for a copy-on-write of the shadow or
-    for the learner's next snapshot. So callers of ``freeze`` check ``moves`` first.
+    While an exchange or a send also references these parameters' buffer, the ``BufferPool`` must keep one buffer free.
+    It is needed for a copy-on-write, or for the learner's next snapshot. So callers of ``freeze`` check ``moves``
+    first.
     """
 
     def __init__(self, pool: BufferPool) -> None:
@@ -110,11 +111,11 @@ class ShadowParameters:
 
     @property
     def moves(self) -> bool:
-        """Whether ``freeze`` needs a free buffer, because it must add deltas and the current buffer is shared."""
+        """Whether ``freeze`` needs a free buffer for a copy-on-write: it must add deltas, but its buffer is shared."""
         return self.ready and self._missing > 0 and not self._pool.is_exclusive(self._buffer)
 
     def publish(self, buffer: int, version: int, applied_through: int) -> None:
-        """Takes ownership of a new snapshot's buffer, and releases the deltas that the snapshot contains."""
+        """Takes ownership of the learner's new parameter snapshot, and frees the deltas that it already contains."""
         if applied_through > self.sequence:
             raise ValueError(f"the learner says it applied delta {applied_through}, but only {self.sequence} exist")
         while len(self._deltas) > self.sequence - applied_through:
@@ -136,7 +137,10 @@ class ShadowParameters:
         return self.sequence
 
     def freeze(self) -> int:
-        """Adds the pending deltas; returns the shadow's buffer, which is read-only until the caller releases it."""
+        """Adds the pending deltas to the shadow parameters, and returns the index of the buffer with the result.
+
+        That buffer is read-only until the caller releases it.
+        """
         while self._missing:
             before = self._buffer
             if not self._pool.is_exclusive(before):
@@ -152,7 +156,10 @@ class ShadowParameters:
 
 
 class SquaredNorms(NamedTuple):
-    """Squared norms, which are inf or nan if an element is not finite."""
+    """The squared norms of a peer's parameters, and of their difference from this node's.
+
+    They are inf or nan if an element is not finite.
+    """
 
     norm: float  # ||peer||^2
     distance: float  # ||peer - own||^2
@@ -234,7 +241,7 @@ def _block_square_norm(block: Vector) -> float:
 
 
 class Snapshot(NamedTuple):
-    """A read-only reference to the shadow parameters. Its owner must release the buffer."""
+    """A read-only reference to this node's parameters for one exchange. Its owner must release the buffer."""
 
     buffer: int
     version: int
@@ -244,7 +251,7 @@ class Snapshot(NamedTuple):
 
 
 class Snapshots:
-    """Freezes this node's shadow, and compares it with a peer's snapshot."""
+    """Takes read-only snapshots of this node's parameters, and computes the averaging delta to a peer's snapshot."""
 
     def __init__(self, schema: Schema, pool: BufferPool, shadow: ShadowParameters) -> None:
         self._nbytes = schema.nbytes
@@ -270,9 +277,9 @@ class Snapshots:
         return self._last[1]._replace(buffer=buffer)
 
     def compare(self, own: Snapshot, payload: memoryview | None, checksum: int, out: int) -> tuple[float, str | None]:
-        """Checks the peer's snapshot in ``payload``, and writes the delta to the buffer ``out``.
+        """Validates the peer's parameters in ``payload``, and writes the averaging delta to the buffer ``out``.
 
-        Returns the relative distance, and the reason why the snapshot can't be used, or None.
+        Returns the relative distance between the two parameter vectors, and the reason to reject the peer's, or None.
         """
         if payload is None or payload.nbytes != self._nbytes:
             return math.inf, "size"

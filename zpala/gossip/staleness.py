@@ -64,13 +64,19 @@ class StalenessLimit:
         self._asked_at = 0.0
 
     def set_eligible(self, eligible: Iterable[int]) -> None:
-        """Sets the eligible ranks, and forgets the versions of all others, which may restart."""
+        """Sets the ranks that the learner may wait for.
+
+        It forgets the model versions of all other ranks, because those nodes may restart with lower versions.
+        """
         self._eligible = frozenset(eligible)
         for rank in self._applied_versions.keys() - self._eligible:
             del self._applied_versions[rank]
 
     def record_delta(self, rank: int, peer_version: int, updates: int) -> bool:
-        """Records a delta that is applied after ``updates`` updates; returns whether ``peer_version`` is new."""
+        """Records that the learner has applied a peer's parameter delta, after making ``updates`` updates in total.
+
+        Returns whether ``peer_version`` is newer than any applied from that peer. Only then is the staleness reset.
+        """
         if peer_version <= self._applied_versions.get(rank, -1):
             return False
         self._applied_versions[rank] = peer_version
@@ -81,9 +87,9 @@ class StalenessLimit:
         return updates - self._fresh_at_update
 
     def ask(self, updates: int, now: float) -> float | None:
-        """Returns None if the next update may start, or else the deadline of the wait.
+        """Returns None if the learner may start its next update, or else the time at which it may stop waiting.
 
-        A waiting learner must apply its deltas, and ask again by that time.
+        A waiting learner must apply its queued parameter deltas, and call this method again by that time.
         """
         if self._wait_since is not None:
             self.waited_s += now - self._asked_at

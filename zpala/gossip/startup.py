@@ -47,7 +47,10 @@ def run_to_join(peers: Sequence[Member]) -> bytes:
 
 
 def leads(rank: int, version: int, seen: Sequence[ProcessEntry]) -> bool:
-    """Returns whether the node ``rank`` should start the run, given the other live nodes."""
+    """Returns whether the node ``rank`` is the leader that starts the run. ``seen`` lists the other live nodes.
+
+    All of them must still be waiting. The node with the highest model version leads; in a tie, the lowest rank does.
+    """
     return all(node.phase == Phase.WAITING and (-version, rank) < (-node.version, node.rank) for node in seen)
 
 
@@ -90,7 +93,7 @@ class Startup:
         return min((end for end in ends if end > now), default=math.inf)
 
     def step(self, now: float) -> None:
-        """Advances this node towards RUNNING, unless the learner is loading or capturing a state."""
+        """Advances this node towards the phase RUNNING, unless the learner is loading or copying a training state."""
         self._report_earlier_training()
         if self._joiner.arrived or self._donor.capturing:
             return
@@ -163,7 +166,7 @@ class Startup:
         return [host for host in hosts if hosts.is_present(host.rank)]
 
     def captured(self, version: int, now: float) -> None:
-        """Handles a state that the learner has captured: starts the run if this node is still WAITING."""
+        """Starts the run if this node is WAITING, now that the learner has copied its training state for joiners."""
         if self._node.phase is Phase.REJOINING:
             self._donor.withdraw()  # The capture was requested before this node began to rejoin.
         elif self._node.fire(Trigger.RUN_STARTED, now):
@@ -184,7 +187,10 @@ class Startup:
         node.fire(Trigger.DONORS_LOST, now)
 
     def _report_earlier_training(self) -> None:
-        """Warns or fails if this node joins a run in which it has trained, without resuming it."""
+        """Warns if this node joins a run in which its rank has trained before, without resuming from a checkpoint.
+
+        The node fails instead if the user has asked for a new run.
+        """
         node = self._node
         if self._predecessor_noticed or not self._known.has_predecessor or node.run_id in (b"", self._own_run_id):
             return
@@ -204,12 +210,12 @@ class Startup:
             )
 
     def _donors(self) -> list[Member]:
-        """Returns the connected peers that can send a state, preferring those that learn."""
+        """Returns the connected peers that can send their training state, preferring those that train a model."""
         connected = [member for member in self._node.live() if member.established]
         return [member for member in connected if member.learns] or connected
 
     def state_loaded(self, state: StateData, now: float) -> None:
-        """Enters RUNNING with the state that the learner has loaded, and serves that state to other joiners."""
+        """Enters RUNNING once the learner has loaded a peer's training state, and serves it to joining nodes."""
         node = self._node
         self._joiner.reset()
         self._donor.hold(state, self._joiner.extra_state, now)
@@ -225,16 +231,17 @@ class Startup:
     # ---- joining again ---------------------------------------------------------------------------
 
     def rejoin(self, source: Member | None, now: float) -> None:
-        """Begins to replace this running node's state with that of ``source``, or of any peer."""
+        """Begins to replace this running node's training state with that of ``source``, or of any peer if None."""
         self._source = source
         self._failures_before = self._node.counters["adoption_failures"]
         self._donor.withdraw()
         self._node.fire(Trigger.STATE_OUTDATED, now)
 
     def _merge(self, now: float) -> None:
-        """When a lone node first finds training peers, loads the state of the most advanced one if that is ahead.
+        """When a node that has trained alone first finds training peers, loads the most advanced peer's state.
 
-        Averaging instead would undo some of that peer's progress.
+        It does so only if that peer's model version is higher. Averaging instead would undo some of that peer's
+        progress.
         """
         node = self._node
         donors = self._donors()
@@ -266,7 +273,7 @@ class Startup:
         return True
 
     def _join_again(self, now: float) -> None:
-        """Advances the state transfer of a rejoin, or gives up."""
+        """Advances the download of a peer's training state while REJOINING, or gives up if no peer can send one."""
         donors = [donor for donor in self._donors() if self._source in (None, donor)]
         failures = self._node.counters["adoption_failures"] - self._failures_before
         if failures < REJOIN_FAILURES and donors:
@@ -276,6 +283,6 @@ class Startup:
             self.stay(now)
 
     def stay(self, now: float) -> None:
-        """Cancels a rejoin, so that this node keeps its own state."""
+        """Cancels the download of a peer's training state in the phase REJOINING, so that this node keeps its own."""
         if self._node.fire(Trigger.COPY_CANCELLED, now):
             self._joiner.reset()

@@ -29,7 +29,7 @@ PAUSE_S = 0.4  # The back-off after a failed transfer.
 
 
 class Joiner:
-    """Downloads a peer's state. If the transfer fails, it tries another peer."""
+    """Downloads a peer's training state (parameters and optimiser state). If that fails, it tries another peer."""
 
     def __init__(self, node: NodeState, parts: Mapping[str, Vector]) -> None:
         # The header of the last part, from the end of the transfer until the learner has loaded the state; else None.
@@ -53,7 +53,10 @@ class Joiner:
         self.donor = None
 
     def advance(self, donors: Collection[Member], now: float) -> None:
-        """Chooses one of ``donors``, repeats a request after a reconnect, or abandons a failed donor."""
+        """Drives the state transfer: abandons a failed donor, and chooses one of ``donors`` if there is no current one.
+
+        After a reconnect to the current donor, it repeats the last request.
+        """
         donor = self.donor
         if donor is not None:
             if now >= self.give_up_at or self._is_gone(donor, donors):
@@ -97,7 +100,7 @@ class Joiner:
         self._node.send(donor, request)
 
     def _age_max_s(self, now: float) -> float:
-        """Returns the maximum age of an outdated state that this node accepts from the donor."""
+        """Returns the maximum age in seconds at which this node accepts an outdated training state from the donor."""
         # An outdated state would undo the updates of a running node. With shared transitions, the node would
         # immediately be behind again.
         if self._node.committed or self._node.shares_steps:
@@ -113,7 +116,10 @@ class Joiner:
         self.reset()
 
     def on_data(self, member: Member, message: StateData, payload: memoryview | None, now: float) -> None:
-        """Checks and stores one part. Then requests the next part, or tells the learner to load the state."""
+        """Checks and stores one part of the donor's training state, such as its parameters or an optimiser vector.
+
+        Then it requests the next part. After the last part, it tells the learner to load the state.
+        """
         if member is not self.donor:
             return
         # This is the first answer, or the donor no longer has the state that was asked for.
@@ -142,7 +148,7 @@ class Joiner:
         self._node.out.learner(peer_state)
 
     def _store(self, payload: memoryview | None, digest: int) -> bool:
-        """Stores the current part, and returns whether it is intact."""
+        """Stores the training state's part that has just arrived, and returns whether it is intact."""
         if self._part == len(self._parts):
             self.extra_state = bytes(payload or b"")
             return checksum(self.extra_state) == digest
@@ -165,7 +171,7 @@ def _intact_vector(payload: memoryview | None, nbytes: int, digest: int) -> Vect
 
 
 class Donor:
-    """Sends this node's state to any number of nodes that join."""
+    """Sends this node's training state (parameters and optimiser state) to any number of nodes that join."""
 
     def __init__(self, node: NodeState, parts: Mapping[str, Vector], known: KnownProcesses) -> None:
         self.capturing = False  # Whether the learner is writing to the state parts.
@@ -182,7 +188,11 @@ class Donor:
         self._transfers: dict[tuple[int, int], float] = {}
 
     def on_request(self, member: Member, request: StateRequest, now: float) -> None:
-        """Sends the requested part, or the first part of a recent state as soon as there is one."""
+        """Sends the requested part of this node's training state, if that state is still available.
+
+        Otherwise the transfer starts from the first part of a recent state, which the learner may have to capture
+        first.
+        """
         held = self._held
         is_recent = now - self._held_since < request.age_max_ms / 1000
         if held is not None and request.state_id == self._state_id:
@@ -196,7 +206,7 @@ class Donor:
             self.advance(now)
 
     def advance(self, now: float) -> None:
-        """Captures a new state if a peer waits for one, and no peer downloads the old one."""
+        """Asks the learner to copy its training state anew, if a peer waits for that and no transfer is active."""
         if self._waiting and not self.capturing:
             timeout_s = self._node.settings.exchange_timeout_s
             self._transfers = {
@@ -208,7 +218,7 @@ class Donor:
                 self.capture()
 
     def withdraw(self) -> None:
-        """Stops sending this node's state, because it is about to be replaced."""
+        """Stops serving this node's training state to peers, because that state is about to be replaced."""
         self._held = None
         self._waiting.clear()
         self._transfers.clear()
@@ -220,7 +230,10 @@ class Donor:
         self._node.out.learner(CaptureState(state_id=self._state_id))
 
     def on_captured(self, captured: StateCaptured, now: float) -> bool:
-        """Begins to serve the captured state and returns True, if that state is the last one requested."""
+        """Begins to serve the training state that the learner has copied, and returns True.
+
+        It returns False instead if ``captured`` doesn't answer the pending ``CaptureState``.
+        """
         if not self.capturing or captured.state_id != self._state_id:
             return False
         self.capturing = False
@@ -228,7 +241,7 @@ class Donor:
         return True
 
     def hold(self, state: StateCaptured | StateData, extra_state: bytes, now: float) -> None:
-        """Begins to serve the state that is now in ``arrays``, and sends its first part to the waiting peers."""
+        """Begins to serve the training state that is now in ``arrays``, and sends its first part to waiting peers."""
         self._state_id += 1
         self._held = state
         self._held_since = now

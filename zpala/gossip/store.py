@@ -23,7 +23,7 @@ INDEX_BYTES = 20  # Index memory per transition: two int64 entries, plus a margi
 
 @dataclass(slots=True)
 class _Index:
-    """The log offset and the serial number of each stored transition of one log, both ascending."""
+    """The offset and the serial number of each stored transition of one experience log, both ascending."""
 
     positions: array[int] = field(default_factory=lambda: array("q"))
     serials: array[int] = field(default_factory=lambda: array("q"))
@@ -57,7 +57,7 @@ class StepStore:
             return dict(self._lengths)
 
     def add(self, chunk: Chunk) -> range:
-        """Stores the transitions of ``chunk`` beyond its log's high-water mark, and returns their serial numbers."""
+        """Stores the transitions of ``chunk`` that extend its experience log, and returns their serial numbers."""
         steps = np.frombuffer(chunk.data, np.uint8).reshape(-1, self.step_bytes)
         stop = chunk.first + len(steps)
         with self.lock:
@@ -78,11 +78,11 @@ class StepStore:
             return serials
 
     def read(self, log: LogId, first: int, bytes_max: int) -> tuple[Chunk, NDArray[np.int64]]:
-        """Returns a copy of consecutive transitions of ``log``, and their serial numbers.
+        """Returns a copy of consecutive transitions of the experience log ``log``, and their serial numbers.
 
-        The chunk begins at the first stored transition whose offset is at least ``first``. It has at most
-        ``bytes_max`` bytes, or one transition. If there is no such transition, the chunk is empty and begins at the
-        log's end.
+        The chunk begins at the first stored transition whose offset is at least ``first``. Its size is at most
+        ``bytes_max``, unless a single transition is larger. If no such transition is stored, the chunk is empty and
+        begins at the log's end.
         """
         with self.lock:
             index = self._indices.get(log, _Index())

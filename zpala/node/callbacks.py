@@ -71,7 +71,7 @@ def find_callback(text: str) -> Callable[[], Any]:
 
 
 class Callbacks:
-    """Creates and calls the user's callbacks on one node, and serves their requests to the run.
+    """Creates and calls the user's callbacks on one node, and carries out their requests, such as ``stop``.
 
     This class implements ``TrainingRun`` of ``zpala/callback.py``. A callback's exception becomes an ``Error``.
     """
@@ -117,11 +117,11 @@ class Callbacks:
 
     @property
     def arguments(self) -> Arguments:
-        """The environment attributes that callbacks have set, which a new pool must apply."""
+        """The environment attributes that callbacks have set, which a new environment pool must apply."""
         return _parse_arguments(self._args)
 
     def resume_decision(self, decision: EnvArgsUpdate) -> EnvArgsUpdate:
-        """Restores the environments' arguments from a checkpoint, and returns the update that is now in effect."""
+        """Restores from a checkpoint the environment arguments that callbacks had set, and returns those in effect."""
         # Only callbacks set these arguments. Without this check, an untrusted checkpoint could inject some.
         if not self._callbacks:
             return EnvArgsUpdate()
@@ -185,7 +185,7 @@ class Callbacks:
             raise ConfigError(f"a callback has set {args} for the environments of all nodes: {error}.") from error
 
     def _apply_args(self, args: str) -> None:
-        """Sets the attributes in the JSON ``args``. Raises ValueError if one doesn't exist."""
+        """Sets the environment attributes in the JSON ``args``. Raises ValueError if one doesn't exist."""
         self._set_args(_parse_arguments(args))
         self._args = args
 
@@ -196,7 +196,10 @@ class Callbacks:
         return {name: argument.value for name, argument in _parse_arguments(self._args).items()}
 
     def set_env_args(self, args: Mapping[str, Any]) -> None:
-        """Sets attributes on the environments of all nodes. Only the deciding node's call has an effect."""
+        """Sets attributes on the environments of all nodes.
+
+        Only the call on the live node with the lowest rank has an effect.
+        """
         arguments = _parse_arguments(self._args)
         for name, value in args.items():
             calls = arguments[name].calls if name in arguments else 0

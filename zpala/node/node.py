@@ -77,7 +77,7 @@ _log = logging.getLogger(__name__)
 
 
 class StopTraining(Exception):
-    """Raised by the ``watch`` of ``run_node`` to end training at once, with exit status 0."""
+    """Raised by the ``watch`` hook of ``run_node`` to end training at once, with exit status 0."""
 
 
 def run_node(
@@ -90,8 +90,9 @@ def run_node(
 
     Every error is logged, except ``RunDirectoryError``, which is raised.
 
-    ``watch`` is a hook for benchmarks: it gets the totals before every wait for the environments, and may raise
-    ``StopTraining``. With ``watch``, the node prints nothing on stdout, and writes no final checkpoint.
+    ``watch`` is a hook for benchmarks: it gets the ``Totals`` (steps, updates and times) before every wait for the
+    environments, and may raise ``StopTraining``. With ``watch``, the node prints nothing on stdout, and writes no final
+    checkpoint.
     """
     with (
         Console(followed=FOLLOWED_VARIABLE in os.environ, quiet=watch is not None) as console,
@@ -176,7 +177,7 @@ class Node:
         stack.callback(setup.algorithm.executor.close)
 
     def _open_log(self, stack: ExitStack) -> None:
-        """Chooses the strategy, and opens the experience log."""
+        """Chooses the experience-sharing strategy, and opens the experience log."""
         setup = self._setup
         self._log = open_log(
             setup.run_config,
@@ -223,7 +224,7 @@ class Node:
         self._manifest = add_revision(self._directory.path, setup.manifest)
 
     def _start_collecting(self) -> None:
-        """Starts the environments, and centres a new normaliser on their first observations."""
+        """Starts the environments, and centres a new model's observation normaliser on their first observations."""
         setup = self._setup
         algorithm = setup.algorithm
         self._updates = build_updates(self._config, algorithm, self.report, self._directory.faults_path)
@@ -234,7 +235,10 @@ class Node:
             algorithm.network.inputs.start(observations.to(algorithm.device))
 
     def _continue_rendezvous(self, rendezvous_client: ThreadedRendezvousClient) -> None:
-        """Loads the checkpoint of any node with the most env_steps, in case this node finds no live peer."""
+        """Loads the run's most advanced checkpoint, whichever node wrote it, in case this node finds no live peer.
+
+        It also takes the run id and the host list from the rendezvous.
+        """
         setup = self._setup
         rendezvous_client.await_checkpoints(self._check)
         if (furthest := furthest_checkpoint(setup.run, setup.earlier)) is not None:
@@ -245,7 +249,7 @@ class Node:
         self._hosts = rendezvous_client.hosts()
 
     def _skip_to(self, cluster_env_steps: int) -> None:
-        """Tells the metrics that another node's model, at ``cluster_env_steps``, has replaced the checkpoint's."""
+        """Tells the metrics that another node's model, at ``cluster_env_steps``, has replaced the resumed model."""
         if (earlier := self._setup.earlier) is not None:
             self.report.skip(cluster_env_steps - earlier.summary.cluster_env_steps)
 
@@ -257,7 +261,7 @@ class Node:
         self._learner = Learner(self._link, self._collector, self._updates, self._report_work)
 
     def _prepare_results(self, stack: ExitStack) -> None:
-        """Prepares checkpoints, evaluations and the rows of metrics."""
+        """Creates the checkpoint saver, the evaluator and the metrics writer."""
         setup = self._setup
         run = self._config.run
         folder = CheckpointFolder(self._directory.checkpoints_path, self._name, run.checkpoint_limit)
@@ -327,7 +331,7 @@ class Node:
             raise Interrupted
 
     def _obey_stop_file(self) -> None:
-        """Watches for the file of ``zpala stop``, which reaches the node while its port doesn't answer.
+        """Starts watching for the stop file, which ``zpala stop`` writes if the node's port doesn't answer.
 
         With a rendezvous, ``ThreadedRendezvousClient`` watches for stop requests instead.
         """
@@ -337,7 +341,7 @@ class Node:
     # ---- environments ----------------------------------------------------------------------------
 
     def _start_environments(self) -> Tensor:
-        """Starts a new pool, with seeds that no earlier pool had, and returns its first observations."""
+        """Starts a new environment pool, with seeds that no earlier pool had, and returns its first observations."""
         setup = self._setup
         settings = self._config.environment
         rank = setup.claim.rank
@@ -373,7 +377,7 @@ class Node:
         self._start_environments()
 
     def _stop_environments(self) -> None:
-        """Closes the pool. If a thread hangs, the process will exit without a normal shutdown."""
+        """Closes the environment pool. If one of its threads hangs, the process will exit without a normal shutdown."""
         if self._simulators.pool is not None and not self._pool.close():
             _log.warning("a simulator is still in a call; the process ends anyway")
             self._shutdown.abandoned = True

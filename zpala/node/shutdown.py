@@ -31,9 +31,9 @@ class ShutdownHandler:
 
     Use it as a context manager around the node's whole lifetime, in the main thread.
 
-    SIGINT, SIGTERM, SIGUSR1 and, unless nohup ignores it, SIGHUP set ``signal``, which every wait polls. A second
-    Ctrl-C ends the process at once, unless it comes within ``SAME_SIGNAL_S``. Repeats of the other signals are ignored,
-    because schedulers send them again while the checkpoint is written.
+    SIGINT, SIGTERM, SIGUSR1 and, unless nohup ignores it, SIGHUP set the attribute ``signal``, which all blocking calls
+    poll. A second Ctrl-C ends the process at once, unless it comes within ``SAME_SIGNAL_S``. Repeats of the other
+    signals are ignored, because schedulers send them again while the checkpoint is written.
     """
 
     def __init__(self) -> None:
@@ -90,7 +90,7 @@ class ShutdownHandler:
 
     @property
     def level(self) -> int:
-        """The level at which to log ``cause``."""
+        """The logging level for the message about why the node has ended early (``cause``)."""
         is_failure = self.early_status in (ExitCode.UNEXPECTED, ExitCode.NETWORK)
         return logging.ERROR if is_failure else logging.WARNING
 

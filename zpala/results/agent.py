@@ -38,7 +38,10 @@ class PolicyStep(NamedTuple):
 
 
 def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
-    """Returns settings with one worker process per environment instance, unless instances shared one in training."""
+    """Returns settings that give each environment instance its own worker process, if it may need one.
+
+    It may need one if training used worker processes, or only a single instance of the user's environment.
+    """
     was_alone = settings.num_envs == 1 and not is_vector(settings) and not is_shipped(settings)
     if settings.worker_count or was_alone:
         return settings.model_copy(update={"workers": EVALUATION_MAX})
@@ -49,7 +52,7 @@ def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
 def playing_pool(
     settings: EnvironmentConfig, instances: Sequence[Instance], seeds: Sequence[int], options: PoolOptions
 ) -> Iterator[Pool]:
-    """Yields a started pool for a trained agent, whose wrappers keep their statistics frozen."""
+    """Yields a started environment pool for evaluation. The wrappers' running statistics are frozen."""
     with (
         preserved_random_states if options.reseeds else nullcontext(),
         Pool(isolated(settings), instances, seeds, replace(options, frozen=True)) as pool,
@@ -66,7 +69,7 @@ def playing_pool(
 
 @contextmanager
 def recording_pool(settings: EnvironmentConfig, seed: int, options: PoolOptions) -> Iterator[Pool]:
-    """Yields a ``playing_pool`` for recording one environment instance, whose first reset gets ``seed``."""
+    """Yields an environment pool for a video or episode plot of one instance, whose first reset gets ``seed``."""
     count = settings.num_envs if takes_num_envs(settings.id) else 1  # A vector factory may support only one size.
     with (
         temporary_instances(count, evaluation=True) as instances,
@@ -93,7 +96,7 @@ def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iter
 
 
 def controller_turns(pool: Pool) -> Iterator[PolicyStep]:
-    """Steps ``pool`` with the controller's actions indefinitely, and yields before every step."""
+    """Steps the environments with the user's hand-written controller indefinitely, and yields before every step."""
     ended: list[Episode] = []
     while True:
         actions = pool.format.spec.controller_actions(pool.row.next_observation)

@@ -1,4 +1,4 @@
-"""Compares an agent with the controller, by the paired returns of episodes with the same seeds."""
+"""Compares an agent with the user's hand-written controller, by the paired returns of episodes with the same seeds."""
 
 from __future__ import annotations
 
@@ -87,7 +87,10 @@ class Comparison:
         return f"{text} ({certainty})\n{details}"
 
     def next_steps(self, command: Callable[[str], str]) -> list[str]:
-        """Returns lines of advice. ``command("eval")`` must return the command that evaluates the same agent."""
+        """Returns lines that advise the user what to do after this verdict.
+
+        ``command`` maps a subcommand, "eval" or "plot", to its command line for the same agent.
+        """
         lines = [] if self.verdict == "better" else ["keep your controller: the agent has not shown a better return"]
         if self.worst_seed is not None and any(self.wins):
             lines.append(f"worst episode: {command('plot')} --episode --seed {self.worst_seed}")
@@ -114,7 +117,10 @@ def _rounded(value: float, digits: int, sign: str = "") -> str:
 
 
 def compare(agents: Sequence[Sequence[Outcome]], controller: Sequence[Outcome]) -> Comparison:
-    """Compares the episodes of one agent, or of one agent per seed, with the controller's, paired by index."""
+    """Compares the episodes of one agent, or of one per training seed, with the hand-written controller's.
+
+    Episodes are paired by index.
+    """
     returns, crashed, lengths = (
         np.array([[outcome[name] for outcome in outcomes] for outcomes in (controller, *agents)], dtype)
         for name, dtype in (("return", float), ("crashed", bool), ("length", int))

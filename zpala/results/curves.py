@@ -349,7 +349,7 @@ def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
 
 
 def controller_value(run: RunCurves, metric: str | None) -> float | None:
-    """Returns the controller's logged value of ``metric``, if there is one. The metric None means the return."""
+    """Returns the hand-written controller's logged value of ``metric``, if any. None means the episode return."""
     name = "return" if metric in (None, NODE_RETURN, CLUSTER_RETURN) else str(metric)
     # Only each node's last row counts, because the controller may have changed when the run resumed.
     for node_curve in sorted(run.curves, key=lambda node_curve: -(node_curve.newest("cluster_env_steps") or 0)):
@@ -415,7 +415,7 @@ def _thinned(count: int) -> list[int]:
 
 
 def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
-    """Returns a line for each point of each node. A missing value is an empty field."""
+    """Returns the learning curves as CSV, with a line for each point of each node. A missing value is left empty."""
     further = [*metric_names(runs, "env/"), *metric_names(runs, EVAL), *crash_metrics(runs)]
     further += metric_names(runs, CONTROLLER_METRICS)
     if metric is not None:

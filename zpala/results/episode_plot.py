@@ -1,4 +1,4 @@
-"""``zpala plot --episode``: plots one episode of the agent, and the controller's episode with the same seed."""
+"""``zpala plot --episode``: plots an episode of the agent, and of any hand-written controller with the same seed."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ Panel = tuple[str, ...]  # the names of the quantities that share their axes
 
 @dataclass(slots=True)
 class EpisodeTrace:
-    """One episode, with the names of its quantities and the bounds of its actions."""
+    """The observations, actions, rewards and info values at each step of one episode, and the action bounds."""
 
     points: list[Point]
     bounds: dict[str, list[float]]
@@ -71,7 +71,10 @@ def draw_episode(
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> str:
-    """Plots the quantities that match the patterns ``show``, writes all quantities as CSV, and returns a summary."""
+    """Plots an episode's observations, actions, rewards and info values, writes them as CSV, and returns a summary.
+
+    The glob patterns ``show`` select the quantities to plot. The CSV file has all of them.
+    """
     check_picture(out)
     points = points_file(out, _FIRST_COLUMNS)
     trained = load_trained(run, overrides=overrides, trust=trust)
@@ -115,7 +118,7 @@ def draw_episode(
 
 
 def _play(trained: TrainedModel, player: str, seed: int, limit: float) -> EpisodeTrace:
-    """Plays the episode whose reset gets ``seed``, with the agent or the controller."""
+    """Plays one episode from ``reset(seed=seed)``. ``player`` selects the agent or the hand-written controller."""
     config, parameters, wrapper_states, manifest = trained
     settings = config.environment
     options = PoolOptions(states=wrapper_states, reseeds=True)
@@ -130,7 +133,7 @@ def _play(trained: TrainedModel, player: str, seed: int, limit: float) -> Episod
 
 
 def _record(steps: Iterator[PolicyStep], pool: Pool, limit: float) -> EpisodeTrace:
-    """Records one episode of the first environment. With several agents, quantities get the agent's name as suffix."""
+    """Records one episode of the pool's first environment. With several agents, names end with the agent's name."""
     suffixes = [f" of {agent}" for agent in pool.format.agents] or [""]
     row = pool.row.part(slice(len(suffixes)))
     trace = EpisodeTrace([], {})
@@ -186,7 +189,10 @@ def _group(name: str) -> str:
 
 
 def _panels(names: Sequence[str], patterns: Sequence[str]) -> list[Panel]:
-    """Returns a panel for each name that a pattern matches, or for the first few of each group."""
+    """Returns the names to draw in each subplot: one name, or all matches of a comma-separated pattern.
+
+    Without ``patterns``, it takes the first few names of each group in ``SHOWN``, such as the observations.
+    """
     if not names:
         raise ConfigError("the simulator has crashed in its first step, so there is nothing to draw.")
     if not patterns:
@@ -212,7 +218,10 @@ def _matching(names: Sequence[str], pattern: str) -> list[str]:
 
 
 def _draw_panel(axes: Axes, names: Panel, traces: Mapping[str, EpisodeTrace]) -> None:
-    """Draws the first quantity in the agent's and the controller's colours, and each other one in its own colour."""
+    """Draws the series ``names`` in one subplot, solid for the agent and dashed for the hand-written controller.
+
+    The first series has a colour for each of the two players. Each further series has one colour for both.
+    """
     further_colours = ((colour, colour) for colour in cycle(("black", *COLOURS[2:])))
     for name, colours in zip(names, chain([COLOURS], further_colours), strict=False):
         for colour, dashes, trace in zip(colours, ("-", "--"), traces.values(), strict=False):

@@ -260,7 +260,8 @@ def evaluate_runs(
     """Evaluates each agent that ``load_agents`` selects, and the average of their parameters.
 
     With the runs of several seeds, only the average of each run plays, and the last score has the
-    statistics over the seeds. Any controller plays the same episodes, unless ``players`` leaves it out.
+    statistics over the seeds. The user's hand-written controller, if any, plays the same episodes, unless
+    ``players`` leaves it out.
     """
     _check_device(options.device)
     are_seeds = are_separate_runs(runs)
@@ -357,7 +358,7 @@ def _average(name: str, checkpoints: Sequence[Checkpoint]) -> EvaluatedAgent:
 
 
 def _score_of_seeds(scores: Sequence[Score]) -> Score:
-    """Returns the statistics over the seeds' mean returns. Only the seeds are independent."""
+    """Combines one score per training seed. Statistics are over their mean returns, since only runs are independent."""
     means = np.array([score.mean for score in scores])
     return Score(
         node=f"{len(scores)} seeds",
@@ -376,7 +377,7 @@ def _score_of_seeds(scores: Sequence[Score]) -> Score:
 
 
 def relative_distance(parameters: Parameters, mean: Parameters) -> float:
-    """Returns ``||parameters - mean|| / ||mean||``, without the running statistics."""
+    """Returns ``||parameters - mean|| / ||mean||``, without the normaliser's running statistics."""
     names = [name for name in mean if not name.startswith(STATISTICS)]
     difference = sum(float(np.sum(np.square(parameters[name].astype(np.float64) - mean[name]))) for name in names)
     norm = sum(float(np.sum(np.square(mean[name].astype(np.float64)))) for name in names)
@@ -436,7 +437,10 @@ def play(
 
 
 def environment_seeds(seed: int, episodes: int, count: int) -> list[int]:
-    """Returns the seeds of ``count`` environments and one for sampling actions, after ``episodes`` played episodes."""
+    """Derives seeds for ``count`` environments, and a last one for sampling actions.
+
+    ``episodes`` is the number played so far, so that replacement environments get new seeds.
+    """
     *words, sampler_seed = np.random.SeedSequence([_SEED_SALT, seed, episodes]).generate_state(count + 1).tolist()
     return [*(word & 0x7FFFFFFF for word in words), sampler_seed]
 

@@ -67,10 +67,11 @@ class OnnxPolicy(nn.Module):
             self.outputs.append("next_state")
 
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
-        """Returns the actions, the policy f32[B, P], and any next state: an LSTM's, then the past actions.
+        """Returns the actions, the policy head's output f32[B, P], and the next recurrent state if there is one.
 
         The ``inputs`` are the observation's arrays [B, ...], then any action masks i8[B, A], then
-        any controller's actions, then any state f32[B, S]. The policy holds logits, action values, or means and
+        any actions of the user's hand-written controller, then any recurrent state f32[B, S]. That state is the LSTM's,
+        followed by the past actions. The policy head's output holds logits, action values, or means and
         logarithms of standard deviations.
         """
         arrays = list(inputs)
@@ -122,7 +123,7 @@ class OnnxPolicy(nn.Module):
 
 
 def _controller_leaf(format: StorageFormat) -> LeafEncoder | None:
-    """Describes the controller's action as a further array of the observation, if the policy needs it."""
+    """Returns the encoder for the hand-written controller's action, an input of a residual policy, or else None."""
     space: Any = format.action_space
     if format.spec.controller is None:
         return None
@@ -132,7 +133,10 @@ def _controller_leaf(format: StorageFormat) -> LeafEncoder | None:
 
 
 def stored(leaf: LeafEncoder, values: Tensor) -> Tensor:
-    """Reimplements ``leaf.write`` in PyTorch, so that ONNX can export it: [B, ...] to [B, *shape]."""
+    """Encodes one array of the observation [B, ...] as the network's input [B, *shape].
+
+    It reimplements ``leaf.write`` in PyTorch, so that ONNX can export it.
+    """
     if isinstance(leaf, OneHotEncoder):
         columns = values.reshape(-1, math.prod(leaf.space_shape))[:, torch.from_numpy(leaf.number)]
         return (columns == torch.from_numpy(leaf.value)).to(torch.float32)
@@ -203,7 +207,7 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
 
 
 def _samples(policy: Policy) -> Iterator[OnnxTestCase]:
-    """Yields random observations and masks, with the policy's actions for them."""
+    """Yields random observations and action masks, with the policy's actions for them."""
     format = policy.format
     generator = np.random.default_rng(0)
     for step in range(OBSERVATIONS):
@@ -235,7 +239,7 @@ def _samples(policy: Policy) -> Iterator[OnnxTestCase]:
 
 
 def _random_observation(space: spaces.Space[Any], generator: np.random.Generator) -> Any:
-    """Samples ``space``, without huge numbers, whose rounding would fail the comparison."""
+    """Samples ``space``, but avoids huge numbers, whose rounding would fail the check of ONNX against PyTorch."""
     match space:
         case spaces.Dict():
             return {key: _random_observation(inner, generator) for key, inner in space.items()}

@@ -26,7 +26,7 @@ from zpala.runs.trained_models import are_separate_runs, load_agents, load_seeds
 
 @dataclass(frozen=True, slots=True)
 class GameEvaluations:
-    """The evaluations of several games. Each protocol has a summary of its own."""
+    """The evaluations of several games, summarised separately for each Atari protocol, such as sticky actions."""
 
     evaluations: Mapping[str, Evaluation]  # by ``game_name``
     seeds: Mapping[str, int]  # the number of independent runs of each game

@@ -79,7 +79,7 @@ _drawing = threading.Lock()  # matplotlib's settings belong to the whole process
 
 @dataclass(frozen=True, slots=True)
 class _Panel:
-    """One subplot: the curves of ``metric`` over an axis in ``AXES``. The metric None means the return."""
+    """One subplot: the curves of ``metric``, or of the episode return if that is None, against the x axis ``over``."""
 
     experiments: Mapping[str, Sequence[RunCurves]]  # the runs by their label
     over: str
@@ -128,7 +128,7 @@ def plot_runs(
 ) -> str:
     """Draws ``runs`` into the file ``out``, if given, and returns a table of results to print.
 
-    The options are those of the command.
+    The options are those of ``zpala plot``.
     """
     if out is not None:
         check_picture(out)
@@ -174,7 +174,10 @@ def _by_label(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
 
 
 def _benchmarks(panels: Sequence[_Panel]) -> list[_Benchmark]:
-    """Returns one benchmark for each label and protocol, with the games that have reference scores and a return."""
+    """Groups the Atari games' return curves by experiment label and Atari protocol.
+
+    Games without human and random reference scores, and runs without a return, are left out.
+    """
     lines: dict[tuple[str, str], dict[str, list[tuple[Vector, Vector]]]] = {}
     for panel in panels:
         if panel.game not in reference_scores():
@@ -226,7 +229,7 @@ def _table(runs: Sequence[RunCurves], panel: _Panel) -> str:
 
 
 def _mean_speed(curve: Curve) -> float | None:
-    """Returns the env_steps per second up to the last point of training."""
+    """Returns a node's mean env_steps per second, up to the last point of ``curve`` at which it was training."""
     is_training = ~np.isnan(curve.metric(SPS))
     speeds = curve.metric("env_steps")[is_training] / curve.metric("time_s")[is_training]
     return speeds[-1] if len(speeds) else None
@@ -256,7 +259,7 @@ def _summary(panel: _Panel) -> list[str]:
 
 
 def _controllers(panel: _Panel) -> dict[str, float]:
-    """Returns the controllers' values of the panel's metric by legend label, averaged over seeds."""
+    """Returns the hand-written controllers' values of the subplot's metric by legend label, averaged over seeds."""
     values = {}
     for label, seeds in panel.experiments.items():
         if known := [value for run in seeds if (value := controller_value(run, panel.metric)) is not None]:

@@ -164,7 +164,11 @@ class Policy:
         self.format.pack_mask(self._observations[slot], mask)
 
     def _choose(self, active_slots: list[int]) -> NDArray[Any]:
-        """Returns an action for each slot. Slots that are not in ``active_slots`` have their memory reset."""
+        """Returns an action for each agent's slot, which is its row in the batch.
+
+        Agents that are not in ``active_slots`` begin a new episode in the next call, with an empty LSTM state and no
+        past actions.
+        """
         memory = self.format.memory
         if memory is not None:
             self.format.past_actions(self._observations)[self._episode_starts.numpy()] = 0.0

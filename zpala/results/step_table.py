@@ -32,7 +32,10 @@ _log = logging.getLogger(__name__)
 
 
 def units_of(environment: StorageFormat) -> SpaceLayout:
-    """Describes how stored observations and actions turn into those of the environment (``environments/spaces/``)."""
+    """Returns the layout that decodes the experience log's observations and actions into the environment's units.
+
+    It inverts the encoding of ``environments/spaces/``.
+    """
     encoder = environment.encoder
     offsets = [part.offset for part in encoder.parts[: len(encoder.leaves)]] or [0]
     observations = []
@@ -72,7 +75,7 @@ def _shortest(numbers: ArrayLike) -> list[float]:
 
 
 def read_steps(run: Path) -> Columns:
-    """Returns the columns of ``Run.steps``."""
+    """Returns the transitions in the experience logs of ``run``, as the columns of ``Run.steps``."""
     check_run_format(run)
     nodes = node_directories(run)
     tables = list(_tables(nodes))
@@ -92,13 +95,13 @@ def read_steps(run: Path) -> Columns:
 
 
 def _first_indices(names: NDArray[np.object_]) -> NDArray[np.int64]:
-    """Returns where each of the ``names`` first appears. These integers sort much faster than strings."""
+    """Replaces each name by the index of its first occurrence. Integers sort much faster than strings."""
     firsts: dict[str, int] = {}
     return np.array([firsts.setdefault(name, index) for index, name in enumerate(names)])
 
 
 def _tables(nodes: list[Path]) -> Iterator[Columns]:
-    """Yields the columns of each file, oldest first, without the transitions that an earlier file already has."""
+    """Yields a table for each experience log file, oldest first, without transitions that an earlier file has."""
     lengths: Counter[LogId] = Counter()
     for file in read_files(nodes):
         log, first, data = file.chunk
@@ -138,7 +141,11 @@ def _columns(file: LogFilePart, steps: Steps) -> Columns:
 
 
 def _in_units(prefix: str, stored: NDArray[Any], arrays: list[ArrayLayout]) -> Columns:
-    """Returns a column for each number of the ``arrays`` in the field ``stored`` [N, ...]."""
+    """Decodes the logged observations or actions ``stored`` [N, ...] into one column per scalar.
+
+    ``arrays`` describes where and how each array of the space is stored in a row. Column names begin with
+    ``prefix``.
+    """
     rows = np.ascontiguousarray(stored).reshape(len(stored), -1).view(np.uint8)
     bytes_left = rows.shape[1]
     columns = {}
@@ -156,7 +163,7 @@ def _in_units(prefix: str, stored: NDArray[Any], arrays: list[ArrayLayout]) -> C
 
 
 def _decoded(values: NDArray[Any], array: ArrayLayout) -> NDArray[Any]:
-    """Converts the stored ``values`` [N, width] to the environment's [N, *shape]."""
+    """Decodes ``values`` [N, width] from the experience log into the environment's units and shape [N, *shape]."""
     if array.one_hot:
         blocks = np.split(values, np.cumsum(array.one_hot[:-1], dtype=int), axis=1)
         values = np.stack([block.argmax(axis=1) for block in blocks], axis=1)

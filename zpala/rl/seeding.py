@@ -21,8 +21,8 @@ _REPLACEMENT = 3
 def environment_seeds(seed: int, node_index: int, count: int, start: int = 0) -> list[int]:
     """Returns a seed for each of a node's ``count`` environments.
 
-    The seeds are in [0, 2**31), because every environment accepts an integer of 31 bits. ``start`` numbers the node's
-    starts from 0, and each start gets different seeds.
+    The seeds are in [0, 2**31), because every environment accepts an integer of 31 bits. ``start`` is 0 at the node's
+    first start. After a restart it is a different number, so that the seeds differ, too.
     """
     spawn_key = [_ENVIRONMENTS, node_index, 0]
     if start:

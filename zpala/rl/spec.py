@@ -24,7 +24,10 @@ class MaskedRow(NamedTuple):
 
 
 class ControllerRow(NamedTuple):
-    """The layout of a row of bytes that stores an observation, any action mask, and then the controller's action."""
+    """The layout of a row of bytes that stores an observation, any action mask, and then the controller's action.
+
+    The controller is the user's hand-written policy, which a residual policy corrects.
+    """
 
     observation: ObservationPart  # the observation, including any action mask
     action: ObservationPart  # f32[D] in the environment's units, or a one-hot vector for each discrete choice
@@ -56,7 +59,7 @@ class EnvironmentSpec:
     action_memory: bool = False  # whether the last of the ``parts`` has averages of the past actions
 
     def num_slots(self, num_envs: int) -> int:
-        """Returns the number of slots of ``num_envs`` environments, with one slot per agent."""
+        """Returns the number of slots (rollout columns) for ``num_envs`` environments: one for each agent in each."""
         return num_envs * self.agents
 
     def with_masks(self) -> EnvironmentSpec:
@@ -71,7 +74,7 @@ class EnvironmentSpec:
         )
 
     def with_controller(self, limit: float = 1.0) -> EnvironmentSpec:
-        """Returns a copy whose observations are rows of bytes that end with the controller's action."""
+        """Returns a copy whose observations are rows of bytes that end with the action of the user's controller."""
         observation = ObservationPart("observation", self.observation_shape, self.observation_dtype, 0)
         shape = self.actions.shape if isinstance(self.actions, Box) else (sum(self.actions.sizes),)
         action = ObservationPart(CONTROLLER_ACTION, shape, np.dtype(np.float32), aligned(observation.nbytes))
@@ -84,7 +87,7 @@ class EnvironmentSpec:
         )
 
     def controller_actions(self, rows: NDArray[Any]) -> Actions:
-        """Returns a copy of the controller's actions in the stored observations ``rows`` [N, ...]."""
+        """Returns a copy of the actions of the user's controller, from the stored observations ``rows`` [N, ...]."""
         stored = self._controller_view(rows)
         if isinstance(self.actions, Box):
             return stored.copy()
@@ -92,7 +95,10 @@ class EnvironmentSpec:
         return np.stack([block.argmax(axis=1) for block in blocks], axis=1).reshape(len(rows), *self.actions.shape)
 
     def store_controller_actions(self, rows: NDArray[Any], actions: Actions) -> None:
-        """Writes ``actions``, which are in the rollout's format, into the stored observations ``rows`` [N, ...]."""
+        """Writes the ``actions`` of the user's controller into the stored observations ``rows`` [N, ...].
+
+        ``actions`` have the same format as a rollout's actions.
+        """
         if not isinstance(self.actions, Box):
             choices = zip(actions.reshape(-1, len(self.actions.sizes)).T, self.actions.sizes, strict=True)
             actions = np.hstack([np.equal.outer(choice, np.arange(size)) for choice, size in choices])
@@ -104,12 +110,15 @@ class EnvironmentSpec:
 
     @property
     def bare_part(self) -> ObservationPart | None:
-        """The observation's part of a row that also stores a mask or the controller's action, or else None."""
+        """The location of the observation itself within its stored row of bytes.
+
+        It is None unless that row also has an action mask or the action of the user's controller.
+        """
         row = self.masked or self.controller
         return None if row is None else row.observation
 
     def bare(self) -> EnvironmentSpec:
-        """Returns a copy whose observations have neither a mask nor the controller's action."""
+        """Returns a copy whose observations have neither an action mask nor the action of the user's controller."""
         if (part := self.bare_part) is None:
             return self
         return replace(self, observation_shape=part.shape, observation_dtype=part.dtype, masked=None, controller=None)

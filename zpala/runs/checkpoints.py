@@ -147,7 +147,7 @@ class Checkpoint(CheckpointContent):
 class CheckpointFolder:
     """Writes and removes the checkpoints of one node. Only one thread may write at a time.
 
-    It keeps ``limit`` checkpoints besides the best one and the archive. The methods raise OSError.
+    It keeps ``limit`` checkpoints besides "best" and the archived final-N and best-N. The methods may raise OSError.
     """
 
     def __init__(self, path: Path, node: str, limit: int = DEFAULT_LIMIT) -> None:
@@ -190,7 +190,7 @@ class CheckpointFolder:
         return target
 
     def write_model(self, content: CheckpointContent) -> Path:
-        """Writes a hidden checkpoint to evaluate. Pass it to ``keep_as_best`` or remove it."""
+        """Writes a temporary checkpoint to evaluate. Pass the returned folder to ``keep_as_best``, or remove it."""
         path = self._path / f".{secrets.token_hex(4)}.tmp"
         with _creating(path):
             _write_files(path, content, self._node, allow_partial=False)
@@ -228,19 +228,25 @@ class CheckpointFolder:
             _move(copy, self._path / name)
 
     def keep_only(self, names: Collection[str]) -> None:
-        """Deletes all checkpoints but "best", the archive and the folders in ``names``."""
+        """Deletes the numbered checkpoints and "final", except for those in ``names``."""
         for path in checkpoint_paths(self._path):
             if path.name not in names:
                 _remove(path)
 
     def _archive_finished(self) -> None:
-        """Archives "final" as final-BUDGET if it ends a finished run, so the name is the same on all nodes."""
+        """Copies the checkpoint "final" to final-N if its run has finished.
+
+        N is ``run.total_env_steps``, so the name is the same on all nodes.
+        """
         state = _read_summary(self._path / FINAL)
         if state is not None and state.finish_reason in FINISH_REASONS:
             self._archive(self._path / FINAL, state.budget, "the model of the finished run")
 
     def _archive(self, source: Path, number: int, description: str) -> None:
-        """Copies the checkpoint ``source`` to the archive as NAME-``number``, unless that has the same model."""
+        """Keeps a permanent copy of the checkpoint ``source``, such as best-``number``, without its replay buffer.
+
+        Nothing is copied if a copy with that number has the same model already.
+        """
         name = f"{source.name}-{number}"
         target = self._path / name
         copies = 1
@@ -293,7 +299,7 @@ def checkpoint_paths(folder: Path) -> list[Path]:
 
 
 def archived_paths(folder: Path) -> list[Path]:
-    """Returns the archive in ``folder``: the results of a run that later training would have replaced."""
+    """Returns the checkpoints final-N and best-N in ``folder``, which keep results from before the run was resumed."""
     return sorted(path for path in folder.glob("*-*") if re.fullmatch(ARCHIVED, path.name) and is_checkpoint(path))
 
 
@@ -317,7 +323,7 @@ def verified_replay(path: Path) -> Path:
 
 
 def newest_state(node: Path) -> CheckpointSummary | None:
-    """Returns the state of the newest checkpoint in a node's directory that has all its files."""
+    """Returns the state.json of the newest complete checkpoint in the node directory ``node``, or None."""
     states = map(_read_state, reversed(checkpoint_paths(node / "checkpoints")))
     return next(filter(None, states), None)
 
@@ -344,7 +350,7 @@ def best_checkpoint(nodes: Iterable[Path], measure: ScoreMetric | None = None, l
 
 
 def task_of(path: Path) -> str | None:
-    """Returns the ``Manifest.task`` of checkpoint ``path``, or None if it is incomplete."""
+    """Returns the checksum of the environment that checkpoint ``path`` was trained on, or None if it is incomplete."""
     return (_read_state(path) or CheckpointSummary()).task
 
 
@@ -354,7 +360,7 @@ def cluster_env_steps_of(path: Path) -> int:
 
 
 def _best_in(folder: Path) -> Path:
-    """Returns the path of a node's best model, also while a new one replaces the old one."""
+    """Returns the path of the best checkpoint in ``folder``. It is "next_best" while "best" is being replaced."""
     return folder / (_NEXT_BEST if is_checkpoint(folder / _NEXT_BEST) else BEST)
 
 
@@ -388,7 +394,10 @@ def refers_to_best(path: Path) -> bool:
 
 
 def named_folder(path: Path) -> Path:
-    """Returns the run, node or checkpoint that the user means by a path to it or into it."""
+    """Returns the folder of the run, node or checkpoint that ``path`` refers to.
+
+    A file, or a folder called "nodes" or "checkpoints", refers to its parent.
+    """
     folder = path.parent if path.is_file() else path
     if folder.name in ("nodes", "checkpoints") and folder.is_dir():
         return folder.parent
@@ -477,7 +486,7 @@ def _read(path: Path, complete: bool) -> Checkpoint:
 
 
 def _read_state(path: Path) -> CheckpointSummary | None:
-    """Returns the state of a checkpoint, or None if it can't be read or any file is missing."""
+    """Returns a checkpoint's state.json, or None if that is unreadable or any file of the checkpoint is missing."""
     with suppress(*_UNREADABLE):
         if all((path / name).exists() for name in _load(path / _CHECKSUMS)["files"]):
             return _read_summary(path)
@@ -485,7 +494,7 @@ def _read_state(path: Path) -> CheckpointSummary | None:
 
 
 def _read_summary(path: Path) -> CheckpointSummary | None:
-    """Returns the state of a checkpoint, also if the files for resuming are missing."""
+    """Returns a checkpoint's state.json, even if the files for resuming are missing. Returns None if unreadable."""
     with suppress(*_UNREADABLE):
         if is_checkpoint(path):
             return CheckpointSummary.model_validate_json((path / _STATE).read_bytes())
@@ -503,7 +512,7 @@ def _read_states(paths: Iterable[Path]) -> dict[Path, CheckpointSummary]:
 
 
 def _written_by(path: Path) -> object:
-    """Returns the version of zpala that wrote a checkpoint. All formats keep it in this place."""
+    """Returns the version of zpala that wrote a checkpoint. Every checkpoint format keeps it in state.json."""
     with suppress(*_UNREADABLE):
         return _load(path / _STATE)["zpala_version"]
     return "(unknown version)"
@@ -539,7 +548,7 @@ def _creating(path: Path) -> Iterator[None]:
 
 
 def _move(source: Path, target: Path) -> None:
-    """Replaces ``target`` with ``source``. For crash safety, ``source`` is removed only after the copy is committed."""
+    """Moves the checkpoint ``source`` over ``target``. For crash safety, it completes a copy before it deletes."""
     _copy(source, target)
     _remove(source)
 

@@ -23,7 +23,10 @@ FOLDER = "code"
 
 
 def take_snapshot(run: Path, manifest: Manifest) -> None:
-    """Replaces the code snapshot of ``run`` with the sources and the topology of ``manifest``. Raises OSError."""
+    """Copies the source files and the gossip topology file of ``manifest`` into the code snapshot of ``run``.
+
+    It replaces any earlier snapshot, and may raise OSError.
+    """
     if (run / FOLDER).is_symlink():
         (run / FOLDER).unlink()
     shutil.rmtree(run / FOLDER, ignore_errors=True)
@@ -39,7 +42,7 @@ def take_snapshot(run: Path, manifest: Manifest) -> None:
 
 
 def protect(run: Path) -> None:
-    """Lets only the owner write the files that decide which code the nodes of ``run`` execute."""
+    """Removes other users' write permission from ``run`` and its code snapshot, manifests and settings."""
     for path in _deciding_paths(run):
         path.chmod(stat.S_IMODE(path.stat().st_mode) & ~0o022)
 
@@ -60,7 +63,7 @@ def snapshot_variables(run: Path) -> dict[str, str]:
 
 
 def load_snapshot_objects() -> None:
-    """Makes the run's stored objects, such as lambdas, loadable if this node runs a code snapshot."""
+    """Registers the run's pickled user objects, such as lambdas, if this node runs from a code snapshot."""
     if root := os.environ.get(SNAPSHOT_VARIABLE):
         manifest = _checked_manifest(Path(root).parent)
         add_pickles(manifest.pickles())

@@ -106,7 +106,7 @@ class NodeDirectory:
 
     @property
     def faults_path(self) -> Path:
-        """The folder in which a batch is saved if its loss is NaN or infinite."""
+        """The folder in which a training batch is saved if its loss is NaN or infinite."""
         return self.path / "faults"
 
     @property
@@ -241,7 +241,7 @@ def create_node_directory(
 
 
 def _log_checkpoints_of_other_nodes(run: Path, node: str) -> None:
-    """Tells the user if ``node`` starts without a checkpoint although other nodes have some."""
+    """Logs that ``node`` starts without a checkpoint, if other nodes of ``run`` have checkpoints."""
     others = sorted({path.parts[-3] for path in (run / "nodes").glob("*/checkpoints/*")})
     if not others:
         return
@@ -319,7 +319,7 @@ def _try_lock(descriptor: int, operation: int) -> bool:
 
 
 def _earlier_processes(file: Path) -> list[dict[str, object]]:
-    """Returns a summary of each process in a node's run.json, oldest first."""
+    """Returns a summary of each earlier process of a resumed node, from its run.json, oldest first."""
     try:
         last = json.loads(file.read_text(encoding="utf-8"))
         summary = {key: last.get(key) for key in ("started", "finished", "exit_code", "host", "commit")}

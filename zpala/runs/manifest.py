@@ -87,7 +87,7 @@ class Manifest(BaseModel, frozen=True):
     format_version: int = FORMAT_VERSION
     revision: int = 0  # its number in the node's directory, from 1, or 0 before it is written
     task: str  # the ``task_checksum``; stored transitions and returns stay valid while it is unchanged
-    controller: str = ""  # the checksum of the controller that a residual policy depends on, or ""
+    controller: str = ""  # the checksum of the hand-written controller that a residual policy corrects, or ""
     settings: dict[str, Any]  # by dotted name, including those that are None
     workers: int = 0  # the number of worker processes, also if the setting is "auto"
     spaces: dict[str, str]  # see ``EnvironmentSpec.spaces``
@@ -97,7 +97,7 @@ class Manifest(BaseModel, frozen=True):
     data: dict[str, DataFile] = {}  # by their paths relative to the working directory
 
     def learning(self) -> dict[str, object]:
-        """Returns the settings, spaces and checksums of files that affect learning, by name.
+        """Returns all that affects learning, by name: settings, Gymnasium spaces and the checksums of the user's files.
 
         File paths lose their folders, so that the result is equal on all machines.
         """
@@ -108,7 +108,10 @@ class Manifest(BaseModel, frozen=True):
 
     @property
     def evaluation_task(self) -> str:
-        """A checksum of the task, ``run.eval_args`` and the controller. Evaluations are comparable if it is equal."""
+        """A checksum of the environment, ``run.eval_args`` and the hand-written controller of a residual policy.
+
+        Two evaluations are comparable if this checksum is equal.
+        """
         args = {name: _comparable(value) for name, value in self.settings.items() if name.startswith("run.eval_args")}
         return digest([self.task, self.controller, args])
 
@@ -193,7 +196,7 @@ def newest_manifest(node: Path) -> Manifest | None:
 
 
 def add_revision(node: Path, manifest: Manifest) -> Manifest:
-    """Saves ``manifest`` in a node's directory if it has changed, and returns it with its number."""
+    """Saves ``manifest`` in a node's directory if it has changed, and returns it with its revision number."""
     newest = newest_manifest(node)
     number = 0 if newest is None else newest.revision
     renumbered = manifest.model_copy(update={"revision": number})
@@ -245,7 +248,7 @@ def digest(value: object) -> str:
 
 
 def task_checksum(config: Config) -> str:
-    """Returns a checksum of the settings and code of the environment in training, which decide its transitions."""
+    """Returns a checksum of the training environment's code, and of the settings that affect its transitions."""
     settings = {
         name: _comparable(value)
         for name, value in config.values().items()
@@ -266,7 +269,7 @@ def _source_file(path: Path) -> SourceFile:
 
 
 def _at_origin(value: object) -> object:
-    """Returns a setting's value with the launcher's paths in place of those of shipped files."""
+    """Maps the paths of uploaded files in a setting's value back to their paths on the launcher's machine."""
     if isinstance(value, list):
         return [_at_origin(entry) for entry in value]
     return original_path(value) if isinstance(value, str) else value

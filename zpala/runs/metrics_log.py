@@ -147,7 +147,7 @@ def parse_rows(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
 
 
 def summarise(row: Row, *, verbose: bool = False) -> dict[str, str]:
-    """Formats the main metrics of ``row`` by their labels, for ``node``, ``launch`` and ``status``.
+    """Returns the main metrics of ``row`` as text by label, for ``zpala node``, ``launch`` and ``status``.
 
     The commands print them in a line, or as the columns of a table. An empty text is left out.
     """
@@ -220,7 +220,10 @@ def format_return(value: object, crashed_share: object = None) -> str:
 
 
 def returns_of(row: Row) -> dict[str, float]:
-    """Returns the finite mean returns and shares of crashed episodes in ``row``, of the run and of the node."""
+    """Returns the mean episode return and the share of crashed episodes, both run-wide and for this node, by name.
+
+    Metrics that are missing from ``row`` or not finite are left out.
+    """
     returns = {}
     for name in (*_OF_RUN, *_OF_NODE):
         value = row.get(name)
@@ -241,14 +244,17 @@ def format_training_return(row: Row) -> str:
 
 
 def describe_training_return(row: Row) -> str:
-    """Returns the result of a run without evaluations from its last ``row``, or "" if no episode has ended."""
+    """Formats the training return in ``row`` as the result of a run that had no evaluation.
+
+    The text is "" if no episode has ended.
+    """
     episodes = row.get("charts/cluster_return_count", row.get("charts/episodic_return_count"))
     # Scripts read the number after the first word.
     return f"return {format_training_return(row)} (training return of the last {episodes} episodes)" if episodes else ""
 
 
 def format_evaluation(row: Row, measure: str) -> str:
-    """Formats an evaluation's return, and the metric ``measure`` that ranks models."""
+    """Formats an evaluation's mean return, followed by the ranking metric ``measure`` if that is another one."""
     text = f"evaluation return {format_return(row.get(EVAL_RETURN), row.get(EVAL_CRASHED))}"
     if EVAL + measure == EVAL_RETURN:
         return text

@@ -40,7 +40,11 @@ def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: ScoreMetric)
 
 
 def _sort_key(outcomes: Sequence[Outcome], measure: ScoreMetric, worst: float) -> tuple[float, float, float]:
-    """Returns a key that prefers fewer crashes beyond ``CRASHED_MAX``, then a better mean, then fewer crashes."""
+    """Returns a key that is larger for a better model. A crashed episode counts as ``worst`` in the mean.
+
+    Keys compare the share of crashed episodes above ``CRASHED_MAX``, then the mean of ``measure``, then the whole share
+    of crashed episodes.
+    """
     crashes = [worst for outcome in outcomes if outcome["crashed"]]
     merits = [
         measure.merit(outcome[measure.name])

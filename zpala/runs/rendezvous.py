@@ -41,7 +41,10 @@ _ENTRY_BYTES_MAX = 100_000
 
 
 class RendezvousEntry(BaseModel, frozen=True):
-    """The entry that one process of a node publishes in the rendezvous. It contains no secrets."""
+    """The address, public key and status that one process of a node publishes in the rendezvous folder.
+
+    It contains no secrets.
+    """
 
     rank: int = Field(ge=0, lt=RANKS_MAX)
     start: int  # the incarnation number of this process within its node, from 1
@@ -56,7 +59,7 @@ class RendezvousEntry(BaseModel, frozen=True):
     answers: bool = False  # whether it has started its environment instances, and answers on its port
     has_met: bool = False  # whether it has ever been connected to a peer
     env_steps: int = 0  # the steps that this process has made itself
-    cluster_env_steps: int = 0  # including the steps in its log that await an update
+    cluster_env_steps: int = 0  # including the steps in its experience log that await an update
     status: str = Field("", pattern="^([0-9a-f]{2})*$")  # its newest ``Status`` message
     exit_code: int | None = None
 
@@ -66,14 +69,14 @@ class RendezvousEntry(BaseModel, frozen=True):
 
     @property
     def host(self) -> Host:
-        """The process as a line of hosts.txt."""
+        """The rank, name, addresses and public key of this process, as a ``Host`` like those of hosts.txt."""
         addresses = tuple(map(str, self.addresses))
         name = node_name(self.rank)
         return Host(self.rank, name, addresses[0], self.port, self.key, 0, addresses=addresses)
 
 
 class FolderListing(NamedTuple):
-    """The names in the folder, and the ``start`` of each node's newest process, by rank."""
+    """The file names in the rendezvous folder, and the newest incarnation number of each node, by rank."""
 
     names: frozenset[str]
     starts: dict[int, int]
@@ -87,7 +90,7 @@ class FolderListing(NamedTuple):
         return cls(frozenset(names), starts)
 
     def is_finished(self, goal: str = "") -> bool:
-        """Returns whether the run has reached ``goal``, or by default any goal."""
+        """Returns whether the run has finished under the stop conditions with the digest ``goal``, by default any."""
         return any(name.startswith(_FINISHED + goal) for name in self.names)
 
     def must_stop(self, entry: RendezvousEntry) -> bool:
@@ -95,7 +98,7 @@ class FolderListing(NamedTuple):
 
 
 class Rendezvous:
-    """Reads and writes the folder of the run directory ``run``. The methods raise OSError.
+    """Reads and writes the rendezvous folder in the run directory ``run``. The methods may raise OSError.
 
     With ``checks``, reading raises SecurityError if another user could have written the folder.
     """
@@ -114,7 +117,7 @@ class Rendezvous:
             os.close(descriptor)
 
     def read(self, rank: int, start: int) -> RendezvousEntry | None:
-        """Returns the entry of a process, or None if it is not written or not visible yet."""
+        """Returns the entry of incarnation ``start`` of node ``rank``, or None if it isn't written or visible yet."""
         path = self.path / f"{node_name(rank)}.{start}"
         with (
             suppress(OSError, ValidationError),
@@ -128,11 +131,11 @@ class Rendezvous:
         return None
 
     def newest(self, rank: int) -> RendezvousEntry | None:
-        """Returns the entry of the newest process of the node ``rank``, or None. No entry has ``start`` 0."""
+        """Returns the entry of the newest process of the node ``rank``, or None."""
         return self.read(rank, self.listing().starts.get(rank, 0))
 
     def create(self, entry: RendezvousEntry) -> bool:
-        """Writes the first version of ``entry``. Returns False if another process has its name."""
+        """Creates the file of ``entry``. Returns False if another process has claimed that rank and incarnation."""
         try:
             (self.path / entry.file_name).touch(0o644, exist_ok=False)
         except FileExistsError:
@@ -147,7 +150,7 @@ class Rendezvous:
         (self.path / f"{entry.file_name}.stop").touch(0o644)
 
     def finish(self, goal: str) -> None:
-        """Records that the run has reached ``goal``, a digest of the settings that end it."""
+        """Marks the run as finished. ``goal`` is a digest of its stop conditions, such as the step budget."""
         (self.path / f"{_FINISHED}{goal}").touch(0o644)
 
     def reopen(self) -> None:
@@ -161,15 +164,15 @@ def new_facts(launcher: Launcher, nodes: int = 0) -> RunFacts:
 
 
 def facts_of(run: Path) -> RunFacts | None:
-    """Returns the launch facts of ``run`` if its nodes use the rendezvous, and otherwise None."""
+    """Returns the launch.json of ``run`` if its nodes use a rendezvous folder, and otherwise None."""
     facts = read_facts(run)
     return facts if facts.launcher in (Launcher.DIRECTORY, Launcher.SLURM) else None
 
 
 def open_rendezvous(run: Path) -> RunFacts:
-    """Creates the directory ``run`` and its rendezvous folder unless they exist, and returns the launch facts.
+    """Creates the directory ``run`` and its rendezvous folder unless they exist, and returns its launch.json.
 
-    Its hosts.txt is empty. It raises SecurityError if another user could write the folder.
+    The run's hosts.txt is empty. Raises SecurityError if another user could write the rendezvous folder.
     """
     deadline = time.monotonic() + VISIBLE_S
     reserve_run(run, "", new_facts(Launcher.DIRECTORY))
@@ -217,7 +220,7 @@ def node_name(rank: int) -> str:
 
 
 def rank_of(name: str) -> int | None:
-    """Returns 3 for "n3", and None if ``name`` is not the name of such a node."""
+    """Returns the rank in a node's name, such as 3 for "n3", or None if ``name`` has another form."""
     match = re.fullmatch(_NAME, name)
     return int(match[1]) if match and int(match[1]) < RANKS_MAX else None
 

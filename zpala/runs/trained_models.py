@@ -105,7 +105,7 @@ def load_agents(
 
 
 def are_separate_runs(runs: Sequence[Path]) -> bool:
-    """Returns whether ``runs`` are several runs, not the directories of one on several machines."""
+    """Returns True if ``runs`` are different runs, and False if they are one run's directories from its machines."""
     folders = {_named_run(run).resolve() for run in runs}
     if len(folders) < 2:
         return False
@@ -254,7 +254,10 @@ def _best_model(run: Path, nodes: Mapping[str, Path]) -> Path:
 
 
 def _load_current(folders: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]:
-    """Loads the checkpoints that belong in the run's average, and says why the others don't."""
+    """Loads a checkpoint from each folder. Returns those fit for averaging, and why each other one is left out.
+
+    A checkpoint is left out if it is unreadable or stale, or comes from another run or a removed node.
+    """
     checkpoints = []
     missing = []
     for folder in folders:
@@ -303,7 +306,7 @@ def _cluster_env_steps(checkpoint: Checkpoint) -> int:
 
 
 def _is_listed(checkpoint: Checkpoint, other: Checkpoint) -> bool:
-    """Returns whether the node of ``checkpoint`` is in the hosts.txt of ``other``'s run, if any."""
+    """Returns whether the hosts.txt of ``other``'s run lists the node of ``checkpoint``, or lists no node at all."""
     other_node = other.path.resolve().parent.parent
     names = _node_names(other_node.parent.parent)
     return not names or checkpoint.path.resolve().parent.parent.name in names

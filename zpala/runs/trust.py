@@ -69,7 +69,7 @@ def note_as_trusted(manifest: Manifest) -> None:
 
 
 def settings_for_playing(manifest: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
-    """Returns the settings of ``manifest`` that a trained model needs, with ``overrides``.
+    """Returns the settings of ``manifest`` that are needed to run a trained model, changed by ``overrides``.
 
     ``place`` names the run in messages. If ``environment.workers`` is "auto", worker processes are
     used only if training used them.
@@ -82,9 +82,10 @@ def settings_for_playing(manifest: Manifest, place: Path, overrides: Mapping[str
 
 
 def settings_of_agent(manifest: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
-    """Returns ``settings_for_playing`` with the residual policy's own controller, which can't be overridden.
+    """Returns ``settings_for_playing``, but ignores any override of the user's hand-written controller.
 
-    Any other policy gets no controller, so the code of a baseline controller needs no trust.
+    A residual policy keeps the controller that it was trained to correct. Any other policy gets no controller, so
+    the code of a baseline controller needs no trust.
     """
     overrides = {name: value for name, value in overrides.items() if name != "environment.controller"}
     if not manifest.controller:
@@ -95,7 +96,7 @@ def settings_of_agent(manifest: Manifest, place: Path, overrides: Mapping[str, o
 def settings_for_comparing(
     manifest: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool
 ) -> tuple[Config, Config | None]:
-    """Returns the settings with which the agent plays, and those of the controller that it is compared with, if any."""
+    """Returns the settings for evaluating the agent, and those for its hand-written baseline controller, or None."""
     config = settings_for_playing(manifest, place, {**overrides, "environment.compare_only": True}, trust=trust)
     agent = settings_of_agent(manifest, place, overrides, trust=trust) if manifest.controller else config
     if config.environment.controller is None:
@@ -104,7 +105,7 @@ def settings_for_comparing(
 
 
 def settings_for_resuming(run: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
-    """Returns the config.toml of ``run``, changed by ``overrides``."""
+    """Returns the settings in the config.toml of ``run``, changed by ``overrides``, after the trust check."""
     check_run_format(run)
     source = file_source(run / "config.toml")
     # zpala launch --peers keeps a manifest in the run directory itself. Otherwise any node's manifest will do,
@@ -123,7 +124,7 @@ def _admitted(
     trust: bool,
     prefixes: tuple[str, ...] = ("",),
 ) -> dict[str, Any]:
-    """Returns the ``stored`` settings with these ``prefixes``, and makes their code loadable.
+    """Checks a run's ``stored`` settings for trust, returns those with ``prefixes``, and makes their code loadable.
 
     ``given`` has the settings of the current command. Without ``trust``, it raises RunDirectoryError if the other
     settings could execute code that this user has not trained with here.
@@ -139,7 +140,10 @@ def _admitted(
 
 
 def _without_code(settings: Mapping[str, Any], given: Mapping[str, object], place: Path) -> dict[str, Any]:
-    """Drops the settings that need trust. Raises RunDirectoryError unless ``given`` replaces each of them."""
+    """Drops the settings that could run code.
+
+    Raises RunDirectoryError unless ``given``, the settings of the current command, replaces each of them.
+    """
     replaced = _flattened(given)
     untrusted = _needing_trust(settings)
     listed = [f"{name} = {value!r}" for name, value in untrusted.items() if name not in replaced]
@@ -190,7 +194,7 @@ def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
 
 
 def _flattened(settings: Mapping[str, object]) -> dict[str, object]:
-    """Splits each table of arguments into settings such as ``environment.args.size``."""
+    """Flattens settings that are dictionaries, such as ``environment.args`` into ``environment.args.size``."""
     entries: dict[str, object] = {}
     for name, value in settings.items():
         if name in TABLES and isinstance(value, Mapping):
@@ -284,7 +288,7 @@ def _folder_checksum(folder: Path) -> str:
 
 
 def _with_recorded_code(settings: Mapping[str, Any], manifest: Manifest, place: Path, *, trust: bool) -> dict[str, Any]:
-    """Registers a run's pickled objects, and points the settings at copies of missing files."""
+    """Registers a run's pickled objects, and points the settings at the manifest's copies of missing source files."""
     add_pickles(manifest.pickles())
     if all(os.path.exists(shipped_path(file.path)) for file in manifest.sources.values()):
         return dict(settings)
@@ -298,7 +302,7 @@ def _with_recorded_code(settings: Mapping[str, Any], manifest: Manifest, place: 
 
 
 def _write_copies(manifest: Manifest, place: Path) -> dict[str, Path]:
-    """Writes the manifest's sources to a new folder on ``sys.path``. Returns each copy by its original path."""
+    """Writes the manifest's source files to a temporary folder on ``sys.path``. Maps original paths to the copies."""
     copies = {}
     try:
         folder = Path(tempfile.mkdtemp(prefix="zpala-sources-")).resolve()
@@ -327,7 +331,10 @@ def _write_copies(manifest: Manifest, place: Path) -> dict[str, Path]:
 
 
 def _with_copies(value: object, copies: Mapping[str, Path]) -> object:
-    """Replaces a missing file in a setting by one in the working directory, or else by its copy."""
+    """Replaces the path of a missing source file in a setting's value.
+
+    A file of that name in the working directory is preferred to the manifest's copy in ``copies``.
+    """
     if isinstance(value, list):
         return [_with_copies(entry, copies) for entry in value]
     for original, copy in copies.items():

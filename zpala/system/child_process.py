@@ -177,7 +177,7 @@ class ChildProcess:
         return reader, child_ends.enter_context(Connection(writing))
 
     def _send_function(self, function: Callable[..., object], arguments: Sequence[object]) -> None:
-        """Waits until the child is ready, then sends it the function, its arguments and the stored objects.
+        """Waits until the child is ready, then sends it the function, its arguments and the user's pickles.
 
         Sending the function this late delays the slow import of its module until the child is in
         its process group and handles signals.

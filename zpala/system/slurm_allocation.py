@@ -1,4 +1,4 @@
-"""Reads the cores and memory of a Slurm job, and hides the job from the user's programs."""
+"""Reads the cores and memory of a Slurm job, and hides the job's task layout from subprocesses."""
 
 from __future__ import annotations
 

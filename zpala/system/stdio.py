@@ -109,7 +109,7 @@ def end_process(status: int) -> NoReturn:
 
 
 def reopen_standard_streams() -> None:
-    """Replaces ``sys.stdout`` and ``sys.stderr`` after a child has redirected their files."""
+    """Replaces ``sys.stdout`` and ``sys.stderr`` in a child process that has redirected its descriptors 1 and 2."""
     sys.stdout = sys.__stdout__ = _open(STDOUT, sys.stdout)  # type: ignore[misc, assignment]
     sys.stderr = sys.__stderr__ = _open(STDERR, sys.stderr)  # type: ignore[misc, assignment]
 

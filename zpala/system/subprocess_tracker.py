@@ -22,7 +22,7 @@ class SubprocessTracker:
 
     @contextmanager
     def started_by(self, simulator: int) -> Iterator[None]:
-        """Assigns the subprocesses that this thread starts in the block to ``simulator``."""
+        """Assigns the subprocesses that this thread starts in the block to environment instance ``simulator``."""
         before = _children_of_this_thread()
         try:
             yield
@@ -35,7 +35,7 @@ class SubprocessTracker:
 
     @contextmanager
     def killed_after(self, simulator: int) -> Iterator[None]:
-        """Kills the subprocesses of ``simulator`` and their descendants after the block.
+        """Kills the subprocesses of environment instance ``simulator``, and their descendants, after the block.
 
         If this instance has more subprocesses than every other instance, none is killed. One of them may be shared
         by all instances, such as a display server.

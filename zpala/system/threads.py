@@ -29,9 +29,9 @@ class ThreadSupervisor:
 
 
 class BackgroundThread:
-    """A background thread that runs ``body(worker)``, and reports its errors to ``supervisor``.
+    """A background thread that runs ``body(self)``, and reports its errors to ``supervisor``.
 
-    ``body`` calls ``worker.ready()`` once, and returns soon after ``worker.stopping`` is set. The
+    ``body`` must call ``ready()`` once, and return soon after the event ``stopping`` is set. The
     thread is a daemon, so that it doesn't keep the process alive if it hangs.
     """
 

@@ -26,7 +26,7 @@ def torch_variables() -> dict[str, str]:
 
 
 def prepare_import() -> None:
-    """Sets zpala's defaults for missing variables, unless PyTorch is imported already."""
+    """Sets those environment variables of ``torch_variables`` that are unset, unless PyTorch is imported already."""
     if "torch" not in sys.modules:
         for name, value in torch_variables().items():
             os.environ.setdefault(name, value)

@@ -48,7 +48,7 @@ def tell(subject: str) -> None:
 
 
 def waiting_for(subject: str) -> AbstractContextManager[None]:
-    """Logs notices about ``subject`` while the ``with`` block runs."""
+    """Logs "waiting for ``subject``" periodically while the ``with`` block runs."""
     return reminders(lambda waited_s: tell(f"{subject} ({waited_s:.0f} s)"))
 
 

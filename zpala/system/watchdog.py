@@ -43,7 +43,10 @@ def _variables_of(pid: str) -> list[bytes]:
 
 
 def watch(grace_s: float, mark: str) -> None:
-    """Waits until the parent exits, sends SIGTERM to the child, and kills the group within ``grace_s`` seconds."""
+    """Waits until the parent exits, then sends SIGTERM to the watched child process.
+
+    Once the child has ended, or after ``grace_s`` seconds, it kills the process group and all processes with ``mark``.
+    """
     try:
         with suppress(OSError, ValueError):  # the child has ended, or there is none
             child = int(sys.stdin.buffer.read())

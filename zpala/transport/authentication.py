@@ -33,7 +33,7 @@ class HandshakeFailures:
         self._logged: set[str] = set()
 
     def log(self, text: str) -> None:
-        """Logs ``text``, unless it or ``LOGGED_MAX`` other texts have been logged."""
+        """Logs ``text``, unless it was logged before, or ``LOGGED_MAX`` other texts have been logged."""
         if text not in self._logged and len(self._logged) < LOGGED_MAX:
             self._logged.add(text)
             _log.log(self._level, "%s", text)

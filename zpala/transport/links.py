@@ -172,7 +172,7 @@ class OutgoingLinks:
             link.hello = None
 
     def _transmit(self, link: _Link, frame: bytes) -> bool:
-        """Sends a frame over the first address that works, and closes the sockets to the others."""
+        """Sends a frame to the peer's first working address, and closes the sockets to its other addresses."""
         for dealer in link.dealers:
             if sockets.try_to_send(dealer.socket, [frame]):
                 self._disconnect(link, keep=dealer)

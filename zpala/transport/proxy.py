@@ -280,7 +280,7 @@ class Proxy:
                     _log.log(logging.getLevelNamesMapping()[level.upper()], text)
 
     def _send_up(self, rank: int, message: m.UpMessage) -> Iterable[events.Action]:
-        """Sends over the outgoing connection, and returns the protocol's reaction to a failure."""
+        """Sends a message to the peer ``rank``. If that fails, returns the gossip protocol's resulting actions."""
         now = time.monotonic()
         sent = self._links.send(rank, codec.encode(message), now, keep=isinstance(message, m.Hello))
         return () if sent else self._protocol.on_link_lost(None, rank, now)
@@ -288,7 +288,7 @@ class Proxy:
     def _send_down(
         self, link: bytes, message: m.DownMessage, payload: events.Payload | None
     ) -> Iterable[events.Action]:
-        """Replies over the incoming connection ``link``, and returns the protocol's reaction."""
+        """Replies over the incoming connection ``link``, and returns the gossip protocol's resulting actions."""
         parts: list[Any] = [link, codec.encode(message)]
         if payload is not None:
             parts.append(self._protocol.payload_bytes(payload))

@@ -116,7 +116,7 @@ class SshBackend:
                     self._fetch()
 
     def tidy(self) -> str:
-        """Deletes the run from the machine, and returns the folder if other files remain there."""
+        """Deletes the run's files from the remote machine. Returns the node's folder if files remain in it, or ""."""
         with self._errors():
             fetched = node_files(self._mirror.directory)
             has_files = bool(self._mirror.damaged) or self.call(bool, "tidy", TRANSFER_S, fetched=fetched)
@@ -285,7 +285,7 @@ class SshBackend:
 
 
 class _RemoteFolder:
-    """A ``DirectoryStore`` on the machine of ``node``. ``path`` is relative to the node's folder there."""
+    """An RPC proxy for a ``DirectoryStore`` on the machine of ``node``. ``path`` is relative to the node's folder."""
 
     def __init__(self, node: SshBackend, path: Path) -> None:
         self._node = node

@@ -29,7 +29,7 @@ from zpala.transport.discovery import read_hosts
 
 
 def check(folder: Path, name: str) -> None:
-    """Raises the errors that the node ``name`` would raise, with its files in ``folder``."""
+    """Runs the preflight check of the node ``name`` on its uploaded files in ``folder``, and raises any error."""
     file = folder / messages.MANIFEST
     shipped = parse_manifest(file.read_text(encoding="utf-8"), file)
     if ":" in shipped.settings["environment.id"] and shipped.settings["environment.workers"] != 0:
@@ -66,7 +66,10 @@ def _refuse_other_code(shipped: Manifest, here: Manifest) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Runs ``zpala <arguments>`` after the preflight check and a line on stdin. It dies if stdin closes."""
+    """Runs the preflight check, waits for the helper's line on stdin, and then runs ``zpala <arguments>``.
+
+    If stdin closes before that line arrives, the process kills its own process group.
+    """
     end_on_signals()
     end_programs_with_this_process()
     prepare_import()

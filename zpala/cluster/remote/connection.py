@@ -141,12 +141,12 @@ class SshConnection:
             _end(self._socket, self._process)
 
     def install_command(self, python: str, requirement: str) -> str:
-        """Returns a command for the user that installs ``requirement`` for a ``python`` there."""
+        """Returns a shell command with which the user can pip-install ``requirement`` into the remote ``python``."""
         command = f"{_quoted(python)} -m pip install {shlex.quote(requirement)}"
         return command if self._is_local else shlex.join(["ssh", self._login, command])
 
     def _log_in(self) -> tuple[socket.socket, str, str]:
-        """Starts the helper, and returns a socket to it, its zpala version and its Python."""
+        """Starts the remote helper, and returns a socket to it, its zpala version and the path of its Python."""
         deadline = time.monotonic() + (IMPORT_S if self._is_local else LOGIN_S)
         while True:
             stream, process = self._start()
@@ -166,7 +166,7 @@ class SshConnection:
                 raise Unreachable("the connection was closed.")
 
     def _command(self) -> list[str]:
-        # The login shell may be csh or fish, so it only starts another. Only a login shell of bash
+        # The login shell may be csh or fish, so it only starts sh or bash. Only a login shell of bash
         # knows commands such as ``module``.
         shell = "sh -c" if self._setup is None else "bash -lc"
         words = [shell, shlex.quote(_SCRIPT), "zpala", shlex.quote(self._setup or ":")]
@@ -206,7 +206,7 @@ class SshConnection:
                     stream.sendall(messages.PING)
 
     def _start_error(self, status: int | None, output: str) -> Error:
-        """Returns the error for a failed start, given ssh's exit ``status`` (None after a timeout) and its stderr."""
+        """Explains why the remote helper didn't start, given ssh's exit ``status`` (None on timeout) and its stderr."""
         last_line = output.rpartition("\n")[2]
         if status == _SSH_FAILED:
             return _ssh_failure(self._login, output)
@@ -298,10 +298,10 @@ def _quoted(path: str) -> str:
 
 
 def _read_greeting(stream: socket.socket, deadline: float) -> tuple[str, str]:
-    """Waits for the helper to announce itself, and returns its zpala version and its Python.
+    """Waits for the remote helper's greeting line, and returns its zpala version and the path of its Python.
 
     Output of login scripts is skipped. ``deadline`` is a monotonic time, and is extended once the
-    login has succeeded. It raises TimeoutError after that, and EOFError if the stream ends.
+    login has succeeded. It raises TimeoutError at the deadline, and EOFError if the stream ends.
     """
     pattern = re.compile(b"\n" + messages.GREETING + rb"([!-~]{1,40}) ([^\n]{1,4096})\n")
     received = b""
@@ -321,7 +321,7 @@ def _read_greeting(stream: socket.socket, deadline: float) -> tuple[str, str]:
 
 
 def _follow_errors(stream: socket.socket, process: subprocess.Popen[bytes], lines: deque[bytes]) -> None:
-    """Appends the stderr of ``process`` to ``lines``, and disconnects when the helper writes ``FAREWELL``."""
+    """Appends the stderr of ``process`` to ``lines``, and disconnects when the remote helper says that it is done."""
     pipe: Any = process.stderr
     with pipe:
         while line := pipe.readline(1000):

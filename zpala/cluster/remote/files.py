@@ -34,7 +34,7 @@ CHECKPOINT = rf"checkpoints/(best|final|{ARCHIVED}|[0-9]{{6,12}})/[a-z]{{1,20}}\
 
 
 class FileInfo(NamedTuple):
-    """A file's size in bytes, its ``file_digest`` or "" for a log, and whether it is executable."""
+    """A file's size in bytes, its digest ("" for an append-only log file), and whether it is executable."""
 
     size: NonNegativeInt
     digest: Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")]
@@ -47,7 +47,7 @@ FileChunk = tuple[str, FileInfo, int, bytes]  # a file's name and info, an offse
 
 
 class FileChanged(RunDirectoryError):
-    """A file no longer has the content that was listed. The message is its name."""
+    """A file has changed between being listed and being copied. The error's message is the file's name."""
 
 
 class FileStore(Protocol):

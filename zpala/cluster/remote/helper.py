@@ -78,7 +78,7 @@ echo $? > {status}
 
 
 class Helper:
-    """Executes the launcher's remote calls. Each public method is a call, and ``open`` must be called first."""
+    """The RPC server on a node's machine. The launcher calls its public methods remotely, beginning with ``open``."""
 
     def __init__(self) -> None:
         self._folder = Path()
@@ -97,8 +97,8 @@ class Helper:
     def view(self, launch: str, output_size: int) -> NodeSnapshot:
         """Returns a snapshot of the node's process and files, with its stderr from the offset ``output_size`` on.
 
-        ``launch`` is a digest of the run and a nonce of the launch. The exit status of another launch is ignored, and a
-        process of a run with another digest is outdated.
+        ``launch`` identifies the current launch: a digest of the manifest and hosts.txt, followed by a nonce. An exit
+        status from another launch is ignored. A process that was launched with another digest is reported as OUTDATED.
         """
         stage = self._stage(launch)  # first, so that the files of an ended node are complete
         has_ended = stage is ProcessStage.ENDED or (stage is ProcessStage.IDLE and self._held is not None)
@@ -124,16 +124,20 @@ class Helper:
         return getattr(DirectoryStore(self._folder / folder, private=True), operation)(*arguments)
 
     def keep_shipped(self, digests: Mapping[str, str]) -> None:
-        """Deletes the earlier uploads that ``digests`` lacks, unless they were changed here."""
+        """Records ``digests`` (file name to digest) as the current upload, and deletes the files of earlier uploads.
+
+        A file is kept if it is in ``digests``, or if it was modified on this machine.
+        """
         changed = self._differing(self._uploads())
         for name in self._uploads().keys() - digests.keys() - changed.keys():
             (self._folder / name).unlink(missing_ok=True)
         (self._folder / _SHIPPED).write_text(json.dumps({**changed, **digests}))
 
     def set_aside_changed(self, digests: Mapping[str, str]) -> str:
-        """Moves the user's files that were written here to a new folder, and returns that folder or "".
+        """Moves user files that were modified on this machine to a backup folder. Returns that folder, or "" if none.
 
-        These are the changed uploads, and the other files that an upload with ``digests`` would overwrite.
+        It moves earlier uploads that have since changed, and any other files that the next upload would overwrite.
+        ``digests`` has the digests of the next upload, by file name.
         """
         changed = self._differing({**digests, **self._uploads()})
         names = [name for name in changed if name.startswith(f"{messages.FILES}/")]
@@ -146,7 +150,7 @@ class Helper:
         return folder
 
     def set_aside(self) -> None:
-        """Moves the node's logs and checkpoints to a new folder, to make room for newer ones."""
+        """Moves the node's outdated logs and checkpoints to a backup folder, before the launcher uploads newer ones."""
         if not is_locked(self._folder):
             folder = tempfile.mkdtemp(prefix="outdated-", dir=self._folder)
             (self._folder / messages.RUN).rename(Path(folder, messages.RUN))
@@ -176,7 +180,7 @@ class Helper:
         return list(filter(None, reasons))
 
     def start(self, cwd: str, variables: Mapping[str, str]) -> None:
-        """Starts the node's process. It runs the preflight check, and trains after ``release``."""
+        """Starts the node's process, which runs the preflight check and then waits for ``release`` before it trains."""
         folder = self._folder
         command = [sys.executable, "-P", "-m", "zpala.cluster.remote.bootstrap", "zpala", "node"]
         command += ["--peers", str(folder / messages.HOSTS), str(folder / messages.CONFIG)]
@@ -237,7 +241,7 @@ class Helper:
             time.sleep(0.05)
 
     def ask(self, answer_s: float) -> RelayedStatus:
-        """Asks the node for its status, because the user's machine may not reach its port."""
+        """Queries the node's status on behalf of the user's machine, which may be unable to reach the node's port."""
         hosts = parse_hosts((self._folder / messages.HOSTS).read_text(), messages.HOSTS)
         host = next(host for host in hosts if host.name == self._name)
         key = read_key(self._folder / messages.KEY)
@@ -249,10 +253,10 @@ class Helper:
         return RelayedStatus(phase=observed_status.phase, status=status, round_trip_s=observed_status.round_trip_s)
 
     def tidy(self, fetched: Mapping[str, Sequence[object]]) -> bool:
-        """Deletes what was shipped or ``fetched``, and zpala's bookkeeping files. Returns whether others remain.
+        """Deletes the uploads, the ``fetched`` files and zpala's bookkeeping files. Returns whether any files remain.
 
-        ``fetched`` is ``node_files`` of the launcher's copy. The files that remain are replay buffers in
-        checkpoints, and those that the user's code has written.
+        ``fetched`` lists the node's files that the launcher has downloaded, in the format of ``node_files``. The files
+        that remain are replay buffers in checkpoints, and those that the user's code has written.
         """
         if not self._folder.exists() or is_locked(self._folder):
             return self._folder.exists()
@@ -275,7 +279,7 @@ class Helper:
         return self._folder.exists()
 
     def close(self) -> None:
-        """Undoes a start whose node was never released. A node that trains is left alone."""
+        """Kills a node that still waits for ``release``, and deletes its folder if new. A training node continues."""
         self._stop_listening()
         if self._held is not None and self._held.poll() is None:
             os.killpg(self._held.pid, signal.SIGKILL)
@@ -291,13 +295,13 @@ class Helper:
         return node_path(self._folder / messages.RUN, self._name)
 
     def _uploads(self) -> dict[str, str]:
-        """Returns the digests with which the files here were shipped, by their names."""
+        """Returns the digest that each file had when it was uploaded to this machine, by file name."""
         with suppress(FileNotFoundError, ValueError):
             return dict(json.loads((self._folder / _SHIPPED).read_text()))
         return {}
 
     def _differing(self, digests: Mapping[str, str]) -> dict[str, str]:
-        """Returns the items of ``digests`` whose files exist here with another content."""
+        """Returns the items of ``digests`` (file name to digest) whose files on this machine have another digest."""
         return {
             name: digest
             for name, digest in digests.items()
@@ -319,7 +323,7 @@ class Helper:
         return ProcessStage.OUTDATED if is_running and is_locked(self._folder) else ProcessStage.IDLE
 
     def _number(self, name: str) -> int | None:
-        """Returns the integer in one of the node's files, or None if it is missing or empty."""
+        """Returns the integer in the file ``name`` of the node's folder, or None if that file is missing or empty."""
         with suppress(OSError, ValueError):
             return int((self._folder / name).read_text())
         return None
@@ -376,7 +380,7 @@ def _serve_token(listener: socket.socket, token: bytes) -> None:
 
 
 def _connection_problem(host: Host, token: bytes) -> str:
-    """Returns the address of ``host`` and the reason, unless its port answers with ``token``."""
+    """Connects to ``host``, and returns "" if it sends ``token``, or else its address and what went wrong."""
     try:
         with socket.create_connection((host.address, host.port), REACH_S) as connection:
             answer = connection.recv(len(token))

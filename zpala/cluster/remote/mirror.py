@@ -45,7 +45,7 @@ class Mirror:
         self.damaged: list[Listing] = []  # checkpoints that are not fetched again
 
     def is_ahead_of(self, view: NodeSnapshot) -> bool:
-        """Returns whether the copy has a newer checkpoint than a machine on which no node trains.
+        """Returns whether the mirror has a newer checkpoint than the remote machine, while the node isn't training.
 
         This happens after a node has moved to another machine and back.
         """
@@ -55,7 +55,7 @@ class Mirror:
         return state is not None and state.env_steps > view.env_steps
 
     def is_complete(self, view: NodeSnapshot) -> bool:
-        """Returns whether ``fetch`` has nothing to do. Raises OSError."""
+        """Returns whether the mirror is up to date with the remote files that ``view`` lists. It may raise OSError."""
         if self.is_ahead_of(view):
             return True
         files, checkpoints = _split(view.files)
@@ -63,7 +63,7 @@ class Mirror:
         return not lacks_files and not self._superseded(checkpoints)
 
     def fetch(self, source: Callable[[str], FileStore], view: NodeSnapshot) -> list[str]:
-        """Downloads the new files in ``view``, and deletes the checkpoints that the machine no longer has.
+        """Downloads the new files that ``view`` lists, and deletes local checkpoints that the remote node has deleted.
 
         While the node trains, it downloads only one checkpoint and a part of the experience log, so that a pending
         signal needn't wait long. ``source`` returns a folder on the machine, by its path within the node's directory.
@@ -80,7 +80,7 @@ class Mirror:
         files, checkpoints = _split(view.files)
         steps = {name: files.pop(name) for name in sorted(files) if re.fullmatch(STEPS, name)}
         messages = []
-        with suppress(FileChanged):  # The node has replaced a file, and the next view lists that.
+        with suppress(FileChanged):  # The node has replaced a file, and the next snapshot lists the new one.
             copy(source(""), DirectoryStore(self.directory), files)
             missing = self._missing(checkpoints)
             for name in missing[:1] if view.stage is ProcessStage.TRAINING else missing:
@@ -92,7 +92,7 @@ class Mirror:
         return messages
 
     def _fetch_steps(self, source: FileStore, files: Listing, stage: ProcessStage) -> None:
-        """Deletes the experience log files that are older than the machine's ``files``, and downloads new bytes.
+        """Downloads new bytes of the remote experience log ``files``, and deletes local ones older than all of them.
 
         A newer local file is kept, because a replacement machine may not have received it yet.
         """
@@ -108,7 +108,7 @@ class Mirror:
                 copy(source, target, {name: FileInfo(min(files[name].size, offset + STEPS_BYTES), "")})
 
     def _missing(self, checkpoints: dict[str, dict[str, FileInfo]]) -> list[str]:
-        """Returns the names of the intact ``checkpoints`` that the copy lacks, the newest first."""
+        """Returns the names of the remote ``checkpoints`` that the mirror lacks, newest first, except damaged ones."""
         return [
             name
             for name, files in reversed(checkpoints.items())
@@ -116,7 +116,7 @@ class Mirror:
         ]
 
     def _superseded(self, checkpoints: dict[str, dict[str, FileInfo]]) -> bool:
-        """Returns whether the copy has checkpoints that the node has replaced by intact ones."""
+        """Returns whether the mirror has old checkpoints that the remote node's intact ``checkpoints`` replace."""
         can_resume = any(not re.fullmatch(f"{BEST}|{ARCHIVED}", name) for name in checkpoints)
         if not can_resume or any(map(self.damaged.count, checkpoints.values())):
             return False
@@ -138,7 +138,7 @@ class Mirror:
 
 
 def _split(listing: Listing) -> tuple[dict[str, FileInfo], dict[str, dict[str, FileInfo]]]:
-    """Separates a node's other files from those of its checkpoints, which it groups by folder."""
+    """Splits a node's file listing into the files outside of checkpoints, and the files of each checkpoint by name."""
     files = {}
     checkpoints: dict[str, dict[str, FileInfo]] = {}
     for name, entry in listing.items():

@@ -56,7 +56,7 @@ class UploadBundle:
         copy(DirectoryStore(Path(), contents=self._contents), target, self._listing)
 
     def _collect(self) -> tuple[dict[str, Path | bytes], dict[str, FileInfo]]:
-        """Returns the source and the description of each file, by its name on the machine."""
+        """Returns two dicts by remote file name: each file's local path or bytes, and its ``FileInfo``."""
         plan = self._plan
         manifest = self._manifest
         topology = Path(manifest.settings["gossip.topology"])
@@ -76,7 +76,7 @@ class UploadBundle:
         return contents, listing
 
     def variables(self) -> dict[str, str]:
-        """Returns the user's environment variables, and those by which the node finds its files."""
+        """Returns the node's environment variables: those of ``--export``, and those that locate the uploaded files."""
         variables = {**self._plan.variables, SHIPPED_VARIABLE: self._root, FOLLOWED_VARIABLE: "1"}
         folders = [f"{self._root}{path}" for path in _search_folders(self._manifest, self._plan.cwd)]
         if folders:
@@ -85,7 +85,7 @@ class UploadBundle:
         return variables
 
     def _config(self) -> str:
-        """Returns the node's config.toml, with its own directory, key and probe port."""
+        """Returns the text of the node's config.toml, with its own run directory, key file and ``node.probe_port``."""
         tables = toml_tables(self._plan.config)
         init_from = tables["run"].pop("init_from", None)
         if self._init_files:
@@ -129,7 +129,7 @@ def data_files(paths: Sequence[Path]) -> tuple[dict[str, DataFile], str]:
 
 
 def _walk(top: Path, files: list[Path], left_out: list[Path]) -> None:
-    """Adds the files below ``top`` to ``files``, and keys and ignored entries to ``left_out``."""
+    """Adds the files below ``top`` to ``files``, but secret keys and git-ignored paths to ``left_out``."""
     ignored = _ignored_by_git(top)
     for folder, children, names in os.walk(top, followlinks=True):
         entries = [Path(folder, name) for name in sorted(children + names) if name[0] != "."]
@@ -146,7 +146,10 @@ def _walk(top: Path, files: list[Path], left_out: list[Path]) -> None:
 
 
 def _ignored_by_git(top: Path) -> set[Path]:
-    """Returns the entries below ``top`` that git ignores. Naming an ignored folder ships it."""
+    """Returns the files and folders below ``top`` that git ignores.
+
+    If ``top`` itself is ignored, its contents are not listed, so ``--data`` still uploads them.
+    """
     command = ["git", "-c", "core.fsmonitor=false", "-C", str(top), "ls-files", "-z"]
     command += ["--others", "--ignored", "--exclude-standard", "--directory"]
     with suppress(OSError, subprocess.SubprocessError):  # There is no git or no repository.
@@ -162,7 +165,7 @@ def _is_secret_key(file: Path) -> bool:
 
 
 def _is_data_folder(folder: Path) -> bool:
-    """Returns False for __pycache__, a virtual environment, the runs, and a loop of links."""
+    """Returns False for folders that ``--data`` skips: __pycache__, virtualenvs, run directories and symlink loops."""
     target = folder.resolve()
     is_loop = any(parent.resolve() == target for parent in folder.parents)
     is_tool = folder.name == "__pycache__" or os.path.exists(folder / "pyvenv.cfg")

@@ -88,7 +88,7 @@ class RendezvousBackend:
         return _training(entry)
 
     def perform(self, action: NodeAction) -> None:
-        """Asks the node to stop, which is the only action that its files allow."""
+        """Writes a stop request into the rendezvous, whatever the ``action``: this backend can do nothing else."""
         try:
             if (entry := self._entry()) is not None:
                 self._rendezvous.request_stop(entry)
@@ -180,7 +180,7 @@ class SlurmBackend(RendezvousBackend):
                 write_history(self._run, self.host.rank, history)
 
     def _job(self) -> tuple[Job | None, SlurmStateUnknown | None]:
-        """Returns the node's job, or else the reason why it may have one that squeue doesn't list."""
+        """Returns the node's Slurm job or None, and an error if Slurm can't tell whether the node has a job."""
         try:
             job = self._queue.by_rank().get(self.host.rank)
         except SlurmStateUnknown as doubt:

@@ -48,7 +48,7 @@ _log = logging.getLogger(__name__)
 
 
 class Job(NamedTuple):
-    """A line of squeue."""
+    """A Slurm job, parsed from one line of squeue's output."""
 
     id: str
     state: str  # Slurm's job state, such as PENDING
@@ -96,7 +96,8 @@ class SlurmClient:
     def of_this_shell(cls, cluster: str = "", earlier: Mapping[str, str] | None = None) -> SlurmClient:
         """Returns a client for ``cluster`` (the option -M), or else for the cluster that this shell's variables name.
 
-        The site variables of an ``earlier`` command are the defaults.
+        ``earlier`` has the Slurm environment variables that an earlier command used. This shell's variables override
+        them.
         """
         site = {**(earlier or {}), **{name: value for name, value in os.environ.items() if _SITE.match(name)}}
         if cluster := cluster or site.get("SBATCH_CLUSTERS") or site.get("SLURM_CLUSTERS", ""):
@@ -109,7 +110,7 @@ class SlurmClient:
 
         Raises:
             ConfigError: There is no such command.
-            SlurmUnanswered: The controller has not answered.
+            SlurmUnanswered: The Slurm controller has not answered.
             NetworkError: The command has failed, and the message has its stderr.
         """
         result = self._execute(command)
@@ -122,12 +123,12 @@ class SlurmClient:
         return result.stdout, words
 
     def jobs(self, selection: str) -> list[Job]:
-        """Returns the jobs that an option of squeue selects, including jobs that have just ended."""
+        """Returns the jobs that the squeue option ``selection`` matches, including jobs that have just ended."""
         lines, _ = self.call("squeue", "--noheader", "--all", "--states=all", selection, f"-O{_FORMAT}")
         return [job for job in map(parse_job, lines.splitlines()) if job is not None]
 
     def cluster_name(self) -> str:
-        """Returns the name of the cluster that answers, or "" if the site doesn't tell it."""
+        """Returns the name of the cluster that answers, or "" if scontrol doesn't report it."""
         try:
             match = re.search(r"^ClusterName *= *(\S+)", self.call("scontrol", "show", "config")[0], re.MULTILINE)
         except SlurmUnanswered:
@@ -143,7 +144,7 @@ class SlurmClient:
         self.call("scontrol", "update", f"JobId={job}", f"ExcNodeList={','.join(filter(None, machines))}")
 
     def stop_job(self, job: Job, rendezvous: Rendezvous, entry: RendezvousEntry | None) -> None:
-        """Ends a job, with a checkpoint if its node's ``entry`` says that it runs."""
+        """Stops ``job`` with a checkpoint if the rendezvous ``entry`` shows that its node runs, or else cancels it."""
         if job.is_running and entry is not None and (entry.job, entry.exit_code) == (job.id, None):
             # A cancelled job gets only Slurm's KillWait as grace period, which is too short to save a replay buffer.
             self.call("scancel", "--batch", "--state=RUNNING", "--signal=INT", job.id)

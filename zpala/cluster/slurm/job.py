@@ -100,10 +100,10 @@ def is_cancelled(job: Job) -> bool:
 
 
 def lead_s(node: Path, checkpoint_s: float, limit_s: float) -> float:
-    """Returns how long before the time limit the node with the directory ``node`` is stopped.
+    """Returns how many seconds before the job's time limit to stop the node, whose directory is ``node``.
 
-    The job doesn't train in that time, so only a node whose checkpoints include a replay buffer gets all of
-    ``checkpoint_s``.
+    That time is lost for training, so only a node whose checkpoints include a replay buffer gets all of
+    ``checkpoint_s``. The result is at most a quarter of the time limit ``limit_s``.
     """
     if not any(node.glob(f"checkpoints/*/{REPLAY_FILE}")):
         checkpoint_s = CHECKPOINT_S
@@ -204,7 +204,10 @@ class JobSupervisor:
         return self._requeue() if self._comes_back else self._end(ExitCode.STOPPED, self._problem)
 
     def _give_up(self, exit_code: int, problem: str) -> int:
-        """Ends the job, or moves it once if its machine may be the cause: a faulty machine fails job after job."""
+        """Ends the job of a failing node, or requeues it once on another machine if its machine may be the cause.
+
+        A faulty machine would otherwise fail one job after another.
+        """
         starts = self._rendezvous.listing().starts
         entries = [self._rendezvous.read(rank, start) for rank, start in starts.items()]
         if self._history.moves or not any(map(_works_elsewhere, filter(None, entries))):
@@ -246,7 +249,7 @@ class JobSupervisor:
         return exit_code
 
     def _describe_end(self, exit_code: int, logs: Sequence[GrowingFile]) -> str:
-        """Returns how the node has ended, with the last error in its new ``logs``."""
+        """Describes how the node has ended: its exit status, and the last error among the new lines of ``logs``."""
         lines = [parse_log_line(text, 0) for file in logs for text in file.take_lines()]
         errors = [
             line.text.removeprefix("zpala: ")
@@ -350,7 +353,10 @@ class JobSupervisor:
         self._is_requeued = True
 
     def _finish(self, exit_code: int) -> int:
-        """Cancels the run's pending jobs, and ends this job. A job that isn't cancelled ends as soon as it starts."""
+        """Cancels the pending jobs of the finished run, and ends this job.
+
+        Errors of Slurm are ignored, because a remaining job ends as soon as it starts.
+        """
         with suppress(Error):
             jobs = Queue(self._run, self._slurm).all_jobs()
             if waiting := [job.id for job in jobs if not (job.is_running or job.has_ended)]:

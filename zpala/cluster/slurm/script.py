@@ -39,9 +39,9 @@ ANNOUNCEMENT = f"TZ=UTC printf '%(%FT%T)T.000Z INFO [script] job %s {PREPARES}\\
 
 
 def _slurm_defaults() -> str:
-    """Returns a shell line that undoes the effects of ``--setup`` on Slurm's commands.
+    """Returns a shell line that puts Slurm's commands on PATH, and unsets variables that would change their behaviour.
 
-    The job's Python must not inherit the changes that this line makes.
+    The user's ``--setup`` may have changed both. The job's Python process must not inherit this line's changes.
     """
     folder = shlex.quote(os.path.dirname(shutil.which("squeue") or "/usr/bin/squeue"))
     variables = 'SLURM_CLUSTERS SLURM_TIME_FORMAT "${!SQUEUE_@}" "${!SCANCEL_@}"'
@@ -49,11 +49,11 @@ def _slurm_defaults() -> str:
 
 
 def server_lines() -> str:
-    """Returns the lines that start the shell outside the container.
+    """Returns the batch script's lines that start a bash coprocess, which runs Slurm's commands outside any container.
 
     A request is a line with the words of a command, each after a separator. A reply is "STATUS OUTPUT", terminated by a
-    zero byte. Without its own timeout, ``read`` would end after a site's TMOUT. The commands must survive the SIGTERM
-    that follows a requeue, which they wouldn't under the program ``timeout``.
+    zero byte. ``read`` has an explicit timeout, because it would otherwise use the cluster's TMOUT. The program
+    ``timeout`` is not used, because the commands must survive the SIGTERM that follows a requeue.
     """
     return rf"""set +eu +o posix; trap - ERR EXIT  # A set-up may have changed these.
 # This shell calls Slurm for zpala, which may run in a container.
@@ -75,12 +75,14 @@ disown"""
 
 
 def program_lines(command: Sequence[str]) -> str:
-    """Returns the lines that run the job's Python, after ``server_lines``.
+    """Returns the batch script's lines that run ``command``, the job's Python supervisor. They follow ``server_lines``.
 
-    Slurm sends SIGTERM to all processes of a job, also to the one that mounts Apptainer's image. The Python may then
-    die of SIGBUS before it has requeued the job. The script doesn't requeue at a time limit, because only the Python
-    counts the starts without progress. Without ``trap -``, the Python would start with SIGINT ignored.
-    The script polls, because bash loses the exit status if a signal interrupts ``wait`` just as the Python ends.
+    Slurm sends SIGTERM to all processes of a job, also to the one that mounts Apptainer's image. The supervisor may
+    then die of SIGBUS before it has requeued the job, so the script itself requeues after a preemption. It doesn't
+    requeue at a time limit, because only the supervisor counts the node's starts without progress.
+
+    Without ``trap -``, the supervisor would start with SIGINT ignored. The script polls, because bash loses the exit
+    status if a signal interrupts ``wait`` just as the supervisor ends.
     """
     return rf"""{{
     (trap - INT QUIT; exec {shlex.join(command)}) <&0 &
@@ -120,7 +122,10 @@ def fixed_variables(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def preparation_lines(variables: Mapping[str, str], setup: str | None) -> list[str]:
-    """Returns the shell lines for ``--export`` and ``--setup``. No option of sbatch can filter these variables."""
+    """Returns the batch script's lines that export the ``variables`` of ``--export``, and run the ``setup`` command.
+
+    The script sets the variables itself, so that no option of sbatch can filter them out.
+    """
     lines = _export_lines(variables)
     if setup:
         lines += [f"{{ {setup}\n}} </dev/null || exit", *_export_lines(fixed_variables(variables))]
@@ -140,7 +145,10 @@ class ScriptSlurmClient(SlurmClient):
         self._unanswered = 0
 
     def import_variables(self, names: Iterable[str]) -> None:
-        """Sets environment variables to the job's values, which a container may have replaced. Raises ConfigError."""
+        """Copies the environment variables ``names`` from the batch script, since a container may have replaced them.
+
+        Raises ConfigError if this process has no connection to the script.
+        """
         for name in names:
             if (result := self._execute(["printenv", name])).returncode == 0:
                 os.environ[name] = result.stdout

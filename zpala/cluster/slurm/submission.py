@@ -45,7 +45,7 @@ class JobLimitReached(ConfigError):
 
 
 class SbatchOptions(NamedTuple):
-    """The parts of the value of ``--slurm``."""
+    """The parsed value of ``--slurm``: the arguments for sbatch, the cluster's name, and the ignored options."""
 
     arguments: list[str]  # the words that sbatch gets
     cluster: str  # the cluster that -M names, or ""
@@ -153,7 +153,10 @@ class Submission:
             raise ConfigError(f"{text}\n{SEE_SINFO}") from None
 
     def confirm(self) -> list[Job]:
-        """Cancels the run's stray jobs, and returns all others once squeue lists the new ones."""
+        """Waits until squeue lists the newly submitted jobs, and returns the run's live jobs.
+
+        Stray jobs, such as those of an sbatch call that timed out, are cancelled.
+        """
 
         def attempt() -> list[Job]:
             jobs = self._cancel_strays()
@@ -183,7 +186,7 @@ class Submission:
         new = list(self.ids.values())
         self.ids = {}
         try:
-            if new:  # A site's sbatch may have made them unrecognisable.
+            if new:  # A cluster's sbatch wrapper may have changed the paths that identify them.
                 self.patiently(partial(self.queue.slurm.call, "scancel", *new))
             self.patiently(self._cancel_strays)
         except Error as error:
@@ -212,7 +215,7 @@ class Submission:
         return notices
 
     def _cancel_strays(self) -> list[Job]:
-        """Cancels the jobs that are neither existing nor new, and returns the others."""
+        """Cancels the run's live jobs that are in neither ``existing`` nor ``ids``, and returns its other live jobs."""
         known = {*self.ids.values(), *(job.id for job in self.existing.values())}
         jobs = self._living_jobs()
         if strays := [job.id for job in jobs if job.id not in known]:
@@ -224,7 +227,7 @@ class Submission:
         return [job for job in self.queue.all_jobs() if not job.has_ended]
 
     def _unlisted_node(self, nodes: int) -> RendezvousEntry | None:
-        """Returns the rendezvous entry of a node that has no job, but whose heartbeat advances, or None."""
+        """Returns the rendezvous entry of a node that still writes heartbeats but has no job in squeue, or None."""
         rendezvous = Rendezvous(self.run)
         entries = [
             rendezvous.newest(rank)

@@ -33,9 +33,9 @@ STUCK = (
 
 
 class _Referee:
-    """Finds the lost lives and the stuck agents of ``count`` games.
+    """Detects lost lives and stuck games (no reward or lost life for a long time) in ``count`` Atari games.
 
-    ALE can't provide these. Its ``episodic_life`` resets the game at every lost life, and its
+    ALE's own options don't suffice. Its ``episodic_life`` resets the game at every lost life, and its
     ``life_loss_info`` doesn't distinguish lost lives from ended episodes.
     """
 
@@ -47,7 +47,10 @@ class _Referee:
             self._idle_steps_max = math.inf
 
     def judge(self, row: StepRow, lives_before: Any, lives: Any) -> NDArray[np.bool_]:
-        """Flags lost lives and stuck games in the step ``row``, and returns which games are stuck."""
+        """Marks stuck games as truncated in ``row``, and returns a mask of them.
+
+        With ``environment.life_loss``, it also marks each lost life as terminated.
+        """
         # When an episode has ended, ``lives`` may already belong to the next one. Some games (Qbert)
         # have 0 lives for a few frames before the episode ends. That counts as one end, not two, as
         # in OpenAI baselines' EpisodicLifeEnv.
@@ -76,7 +79,10 @@ def atari_vector(rom: str, num_envs: int, num_threads: int, settings: Environmen
 
 
 class AtariVectorAdapter(VectorEnvAdapter):
-    """ALE's vector environment. It counts the steps itself, because ALE's time limit includes the initial no-ops."""
+    """Adapts ALE's vector environment.
+
+    The adapter enforces ``max_episode_steps`` itself, because ALE's time limit includes the initial no-ops.
+    """
 
     def __init__(self, env: VectorEnv[Any, Any, Any], settings: EnvironmentConfig) -> None:
         super().__init__(env)
@@ -109,7 +115,7 @@ class AtariVectorAdapter(VectorEnvAdapter):
 
 
 class SingleAtariAdapter(SingleEnvAdapter):
-    """One game inside Gymnasium's preprocessing, and then inside the user's wrappers."""
+    """Adapts a single Atari game, wrapped first in Gymnasium's preprocessing and then in the user's wrappers."""
 
     def __init__(self, rom: str, settings: EnvironmentConfig) -> None:
         arguments = atari_arguments(settings)
@@ -134,7 +140,7 @@ class SingleAtariAdapter(SingleEnvAdapter):
 
 
 class _Game(AtariEnv):
-    """ale-py's environment, whose episodes begin as in its vector environment: with FIRE, and then with no-ops."""
+    """ale-py's single environment, with a reset like that of ale-py's vector environment: FIRE, and then no-ops."""
 
     def __init__(self, rom: str, arguments: AtariArguments) -> None:
         self._arguments = arguments

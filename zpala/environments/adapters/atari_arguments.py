@@ -54,7 +54,7 @@ class AtariArguments(Section):
 
 
 def atari_arguments(settings: EnvironmentConfig) -> AtariArguments:
-    """Returns the arguments of the id, changed by ``environment.args``, or raises UnsupportedEnvironment."""
+    """Returns the game's registered arguments, overridden by ``environment.args``, or raises UnsupportedEnvironment."""
     for name in settings.args:
         if name in _SETTING_INSTEAD:
             raise UnsupportedEnvironment(
@@ -82,7 +82,10 @@ def _registered_arguments(env_id: str) -> dict[str, Any]:
 
 
 def atari_protocol(settings: EnvironmentConfig) -> str:
-    """Describes the evaluation protocol, such as "sticky actions (0.25)". Scores are comparable only within one."""
+    """Describes the Atari evaluation protocol, such as "sticky actions (0.25)".
+
+    Scores are comparable only under the same protocol.
+    """
     arguments = atari_arguments(settings).model_dump(exclude_defaults=True, exclude={"render_mode"})
     probability = arguments.pop("repeat_action_probability", 0)
     parts = [f"sticky actions ({probability})" if probability else "no sticky actions"]

@@ -29,7 +29,7 @@ MASK_METHOD = "action_masks"  # The method that offers a mask to sb3-contrib's M
 
 
 class StepResult(NamedTuple):
-    """The results of a step that the rollout doesn't store, for an instance's n environments."""
+    """The step results that aren't written into the rollout, for the n environments of one environment instance."""
 
     rewards: Any  # the raw rewards, as one number or f64[n]
     stepped: Any  # whether the step is valid, as one value or bool[n]
@@ -77,14 +77,17 @@ class EnvAdapter(ABC):
 
     @abstractmethod
     def own_observations(self) -> Mapping[int, Any]:
-        """Returns the latest observation, before ``environment.wrappers``, of each slot whose next action is used."""
+        """Returns the latest observations before ``environment.wrappers``, by slot (one per agent or environment).
+
+        Slots whose next action will be ignored are left out.
+        """
 
     @abstractmethod
     def step_info(self) -> Any:
         """Returns the first environment's ``info`` of the latest step."""
 
     def remember(self, actions: NDArray[Any], row: StepRow) -> None:
-        """Adds the averages of past actions to the observations that ``step`` has written, if the format has them."""
+        """Writes the moving averages of past actions into the observations of ``row``, if action memory is on."""
         memory = self.format.memory
         if memory is None:
             return
@@ -96,10 +99,10 @@ class EnvAdapter(ABC):
         self.format.past_actions(row.next_observation)[...] = self.past_actions = averages
 
     def store(self, observation: Any, mask: Any, rows: NDArray[Any], terminated: bool) -> None:
-        """Writes one observation and its mask into ``rows`` [1, ...].
+        """Writes one observation and its action mask into ``rows`` [1, ...].
 
-        A terminal observation may have NaN, because some environments end an episode when their physics diverges,
-        and its value isn't used.
+        A terminal observation with NaN is stored as zeros instead of raising NotFinite. Some environments end an
+        episode when their physics diverges, and no value is bootstrapped from a terminal observation.
         """
         self.format.pack(observation, rows)
         if self.format.spec.masked is not None:
@@ -111,7 +114,7 @@ class EnvAdapter(ABC):
 
 
 class SingleEnvAdapter(EnvAdapter):
-    """An ordinary Gymnasium environment."""
+    """Adapts a single ``gymnasium.Env``."""
 
     def __init__(self, env: gymnasium.Env[Any, Any]) -> None:
         super().__init__(env, env.observation_space, env.action_space)

@@ -196,7 +196,10 @@ def describe_simulator(settings: EnvironmentConfig, simulator: EnvAdapter) -> St
 
 
 def final_format(settings: EnvironmentConfig, simulator: EnvAdapter, first: Any) -> StorageFormat:
-    """Extends the format with any controller's action, and with a mask if the reset's result ``first`` has one."""
+    """Returns the storage format with room for an action mask and the hand-written controller's action, if needed.
+
+    ``first`` is the result of the first reset, which shows whether the environment has action masks.
+    """
     format = simulator.format
     spec = format.spec
     if not isinstance(spec.actions, Box) and simulator.has_mask(first, sum(spec.actions.sizes)):
@@ -207,7 +210,7 @@ def final_format(settings: EnvironmentConfig, simulator: EnvAdapter, first: Any)
 
 
 def _protocol(settings: EnvironmentConfig) -> str:
-    """Returns the environment's name and all its settings as one line, which nodes compare."""
+    """Returns one line with the environment's name and arguments, so nodes can check that they share one task."""
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
         return f"atari {named.rom}, {atari_protocol(settings)}, life_loss={settings.life_loss}"

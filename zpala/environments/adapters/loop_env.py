@@ -22,7 +22,7 @@ _STOP = object()  # A sentinel in the action queue that ends the episode.
 
 
 class AgentHandle:
-    """The solver's end of one episode. ``LoopEnv`` describes how the user's function calls it."""
+    """The ``agent`` that the user's ``simulate`` function calls for actions in one episode; see ``LoopEnv``."""
 
     class Stopped(BaseException):
         """The episode is over, so the solver must stop. ``except Exception`` doesn't catch it."""
@@ -34,7 +34,7 @@ class AgentHandle:
         self._is_over = False
 
     def act(self, observation: Any, reward: float = 0.0) -> Any:
-        """Reports the result of the previous action, and waits for the next one."""
+        """Reports the observation and reward that followed the previous action, and waits for the next action."""
         self._report((observation, reward, False, False, {}))
         action = self._actions.get()
         if action is _STOP:
@@ -45,7 +45,7 @@ class AgentHandle:
     def end(
         self, observation: Any, reward: float, *, terminated: bool = False, info: dict[str, Any] | None = None
     ) -> None:
-        """Reports the result of the last action."""
+        """Ends the episode with its final observation and reward."""
         if self._last is None:
             raise RuntimeError("the function of the LoopEnv ended without calling agent.act")
         self._report((observation, reward, terminated, not terminated, info or {}))
@@ -142,7 +142,7 @@ class LoopEnv(gymnasium.Env[Any, Any]):
         return self._next_step()
 
     def close(self) -> None:
-        """Stops the running episode, and waits until the function has returned."""
+        """Stops the running episode, and waits until the user's ``simulate`` function has returned."""
         thread, self._thread = self._thread, None
         self._wants_action = False
         self._actions.put(_STOP)

@@ -30,7 +30,7 @@ ByAgent = Mapping[Hashable, Any]
 
 
 class PettingZooAdapter(EnvAdapter):
-    """A ``ParallelEnv``. If it has wrappers, ``inner`` is the ``RecordRawAgentRewards`` below them."""
+    """Adapts a ``ParallelEnv``. If that has wrappers, ``inner`` is the innermost one, ``RecordRawAgentRewards``."""
 
     def __init__(self, env: Any, max_episode_steps: int | None = None, inner: Any = None) -> None:
         self.agents = list(getattr(env, "possible_agents", None) or ())
@@ -154,7 +154,10 @@ class PettingZooAdapter(EnvAdapter):
         return agents
 
     def _add_to_return(self, rewards: ByAgent, raw_rewards: NDArray[np.float32]) -> float:
-        """Writes the ``raw_rewards``, adds them to each agent's return, and returns the change of their mean."""
+        """Adds each agent's raw reward to its return, and returns the change in the agents' mean return.
+
+        The raw rewards are also written into the output array ``raw_rewards``.
+        """
         if self._inner_rewards is not None:
             rewards = self._inner_rewards.pop_raw_rewards(rewards)
         for agent in self._active:
@@ -174,7 +177,10 @@ class PettingZooAdapter(EnvAdapter):
         terminations: ByAgent,
         rows: NDArray[Any],
     ) -> None:
-        """Stores the observations of ``agents``, and writes the active agents' observations to ``rows``."""
+        """Encodes the observations of ``agents``, and writes one observation per possible agent into ``rows``.
+
+        An inactive agent's row repeats the observation of an active agent, if there is one.
+        """
         self._observations = observations
         acting = self.acting = np.zeros(len(self.agents), np.bool_)
         acting[[self._slots[agent] for agent in self._active]] = True

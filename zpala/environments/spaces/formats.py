@@ -56,12 +56,12 @@ class StorageFormat:
         return Rollout(self.spec, 1, columns).row(0, 0, columns)
 
     def bare(self, rows: NDArray[Any]) -> NDArray[Any]:
-        """Returns a view of the observations in ``rows``, without masks and the controller's actions."""
+        """Returns an array view of the observations in ``rows``, without action masks and the controller's actions."""
         part = self.spec.bare_part
         return rows if part is None else unpack([part], rows)[part.name]
 
     def past_actions(self, rows: NDArray[Any]) -> NDArray[np.float32]:
-        """Returns a view f32[N, S] of the averages of past actions in ``rows``. ``memory`` must be set."""
+        """Returns an array view f32[N, S] of the moving averages of past actions in ``rows``. It needs ``memory``."""
         return unpack(self.spec.parts[-1:], self.bare(rows))[PART]
 
     def pack(self, observations: Any, rows: NDArray[Any]) -> None:

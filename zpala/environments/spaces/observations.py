@@ -51,8 +51,8 @@ Keys = tuple[str | int, ...]  # the keys and indices that lead to an array in a 
 class ObservationEncoder:
     """Converts each observation of a Gymnasium space to one array of ``shape`` and ``dtype``.
 
-    ``memory_size`` reserves a last part for that many averages of past actions, which ``pack`` leaves unchanged.
-    The constructor raises ValueError if a part of the space can't be encoded.
+    ``memory_size`` reserves room at the array's end for that many moving averages of past actions, which ``pack``
+    leaves unchanged. The constructor raises ValueError if a subspace can't be encoded.
     """
 
     def __init__(self, space: spaces.Space[Any], memory_size: int = 0) -> None:

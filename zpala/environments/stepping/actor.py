@@ -1,7 +1,7 @@
 """Actor threads. Each runs some environment instances, either directly or in a worker process.
 
-The pool gives an actor a request and its slots of the rollout, and wakes it over an inproc socket. From then on,
-only the actor may access these slots, until it answers on the socket. So the rollout needs no lock.
+The pool gives an actor a request and its slots (columns) of the rollout, and wakes it over an inproc socket. Only
+the actor may then access these slots, until it answers on the socket. So the rollout needs no lock.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _socket_numbers = itertools.count()
 
 
 class ActiveCall(NamedTuple):
-    """The call that an actor is making, and the time at which it began."""
+    """The environment call (such as a step or reset) that an actor is making, and its start time."""
 
     simulator: int
     call: CallKind
@@ -37,7 +37,10 @@ class ActiveCall(NamedTuple):
 
 
 class Actor:
-    """A thread that carries out the pool's requests, one at a time."""
+    """A thread that starts and steps some of the pool's environments, directly or through a worker process.
+
+    It serves one request at a time, and doesn't run the policy.
+    """
 
     def __init__(self, job: RunnerSpec, in_worker: bool, limits: CallTimeouts) -> None:
         self.active_call: ActiveCall | None = None  # Only the actor's thread writes it.
@@ -61,12 +64,12 @@ class Actor:
     # ---- in the pool's thread --------------------------------------------------------------------
 
     def send(self, request: RunnerRequest, row: StepRow | None) -> None:
-        """Starts the work, and returns at once."""
+        """Passes ``request`` to the actor's thread without blocking. The thread writes step results into ``row``."""
         self._work = (request, row)
         self.socket.send(b"", zmq.DONTWAIT)
 
     def wait_for_reply(self) -> bool:
-        """Waits at most ``POLL_INTERVAL_S`` seconds. If it returns True, call ``take_reply``."""
+        """Waits at most ``POLL_INTERVAL_S`` seconds, and returns whether a reply is ready for ``take_reply``."""
         try:
             self.socket.recv()
         except zmq.Again:
@@ -84,11 +87,14 @@ class Actor:
         return self._result
 
     def abandon(self, active_call: ActiveCall, problem: str) -> None:
-        """Abandons a worker's call, which the reply then reports as a crash with ``problem``."""
+        """Stops waiting for a call in the worker process. The reply reports a crash with the message ``problem``."""
         self._abandoned = (active_call, problem)
 
     def stop(self) -> None:
-        """Tells the thread to close its environment instances and to end. A worker's call is interrupted."""
+        """Tells the actor's thread to close its environment instances and exit.
+
+        An environment call that is running in a worker process is interrupted.
+        """
         if not self._is_stopping:
             self._is_stopping = True
             with suppress(zmq.Again):
@@ -154,7 +160,7 @@ class Actor:
         return self._worker.reply
 
     def _loss(self, problem: str) -> Crash:
-        """Ends the current call, whose worker is gone, and returns its crash."""
+        """Clears the active call after its worker process has died or was abandoned, and returns a ``Crash``."""
         active_call = self.active_call
         assert active_call is not None  # noqa: S101
         self.active_call = None  # A lost call's duration must not raise the adaptive timeouts.
@@ -191,7 +197,7 @@ class Actor:
 
 
 class ActorRuntime:
-    """The pool's access to time and to actors. A test replaces it with a simulation."""
+    """Reads the clock, creates actor threads and polls them for the pool. Tests replace it with a simulation."""
 
     def now(self) -> float:
         return time.monotonic()

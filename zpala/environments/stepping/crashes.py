@@ -55,7 +55,10 @@ class Crash:
 
     @classmethod
     def of(cls, error: BaseException, simulator: int, call: CallKind, is_vector: bool) -> Crash:
-        """Builds a ``Crash`` from a call's exception. A vector environment's exception has no known culprit."""
+        """Builds a ``Crash`` from the exception of an environment call.
+
+        For a vector environment, ``culprits`` is empty unless a ``NotFinite`` error names the sub-environments.
+        """
         if isinstance(error, NotFinite):
             problem = f"{error}, which is not a finite number"
             return cls(simulator, call, problem, culprits=error.culprits)
@@ -85,7 +88,7 @@ class SimulatorTraceback(Exception):
 
 
 class CrashMonitor:
-    """Applies the rules of this module to the crashes of one pool.
+    """Logs the crashes of one environment pool, and decides whether to retry or to end the zpala command.
 
     With ``strict``, the first crash ends the command. A failed start is still retried if ``has_worked`` reports
     that an instance of this run has stepped, on another node or before a resume.
@@ -114,8 +117,8 @@ class CrashMonitor:
     def judge(self, crash: Crash, where: str, retry_states: Sequence[RetryState], longest: int, now: float) -> None:
         """Logs a crash, or raises the error that ends the command.
 
-        ``where`` begins the message. ``longest`` is the length of the longest episode so far,
-        finished or not.
+        ``where`` is the message's prefix, which names the environment. ``longest`` is the length of the longest
+        episode so far, finished or not.
         """
         if crash.call is CallKind.CONTROL:
             if crash.is_timeout or not crash.ended_worker:  # A retry wouldn't help.

@@ -36,7 +36,7 @@ class EpisodeTracker:
         self._seeds: list[int | None] = [None] * num_envs
 
     def started(self, environment: int, args: Mapping[str, Any], seed: int | None = None) -> None:
-        """Records that a new environment instance has begun an episode with the attributes ``args``."""
+        """Records that a new environment instance has begun its first episode, with attribute overrides ``args``."""
         self._restarts[environment] += 1
         self._earlier_steps[environment] = 0
         self._args[environment] = args
@@ -61,7 +61,7 @@ class EpisodeTracker:
         return None if seed is None else (seed + 1) % 2**31
 
     def end(self, environment: int, next_args: Mapping[str, Any]) -> Episode:
-        """Returns the running episode, and begins the next with the attributes ``next_args``."""
+        """Ends the running episode and returns it. The next episode has the attribute overrides ``next_args``."""
         episode = self.running(environment)
         self.longest = max(self.longest, episode.length)
         self._earlier_steps[environment] += episode.length

@@ -76,7 +76,7 @@ class PoolOptions:
 
 @dataclass(slots=True, eq=False)
 class ActorGroup:
-    """The environment instances of one actor."""
+    """The environment instances that one actor thread steps together, and the pool's bookkeeping for them."""
 
     actor: Actor
     simulators: range  # their indices in the pool
@@ -96,26 +96,26 @@ class ActorGroup:
 
     @property
     def is_ready(self) -> bool:
-        """Whether ``send`` would step an environment instance."""
+        """Whether the group can be stepped: its actor is idle, and at least one environment instance is up."""
         return self.request is None and self.is_up
 
 
 class ReadyGroups(NamedTuple):
-    """The groups that have finished a step and written it into their row, and the episodes that have ended."""
+    """The result of ``Pool.recv``: the actor groups that have finished a step, and the episodes that have ended."""
 
     groups: list[ActorGroup]
     episodes: list[Episode]
 
 
 class Pool:
-    """Starts, steps, replaces and closes the environment instances of n environments. It is not thread-safe.
+    """Runs n environments: it starts, steps, replaces and closes their instances. It is not thread-safe.
 
     Every method that waits may raise the errors of ``PoolOptions.check``, and
 
     * ``ConfigError``, if the environment can't be created or breaks Gymnasium's interface,
     * ``EnvironmentFailed``, if a crash ends the command (see ``crashes.py``) or a thread hangs.
 
-    Each environment has one of the ``instances``, and one of the ``seeds`` in [0, 2**31).
+    ``instances`` has each environment's identity (index and directory), and ``seeds`` has its seed in [0, 2**31).
     """
 
     format: StorageFormat  # ``start`` sets it.
@@ -184,6 +184,7 @@ class Pool:
         """Starts the environment instances, and writes their first observations into ``row.next_observation``.
 
         It returns when at least one instance is up, and each of the others is up, has failed, or is a straggler.
+        ``args`` are the initial attribute overrides; see ``set_args``.
         """
         self._args = args or {}
         began = self._threads.now()
@@ -201,17 +202,17 @@ class Pool:
         self.set_args(self._args)
 
     def write_into(self, row: StepRow) -> None:
-        """Copies the next observations into ``row``, which becomes every group's row of the latest step."""
+        """Makes the rollout row ``row`` every actor group's latest step, and copies the next observations into it."""
         for group in self.groups:
             row.next_observation[group.columns] = group.row.next_observation
             group.row = row.part(group.columns)
 
     def send(self, groups: Sequence[ActorGroup], actions: NDArray[Any], row: StepRow) -> None:
-        """Begins a step of ``groups``, and returns at once. None of them may be stepping.
+        """Begins an environment step in each of the actor ``groups`` without blocking. None may be stepping already.
 
-        ``actions`` and ``row`` cover the slots of all environments. The caller must not access a group's slots
-        until ``recv`` returns that group. The steps of a group that isn't ready are marked as invalid, and ``recv``
-        doesn't return it.
+        ``actions`` and ``row`` cover the rollout slots (columns) of all environments. The caller must not access a
+        group's slots until ``recv`` returns that group. The steps of a group that isn't ready are marked as invalid,
+        and ``recv`` doesn't return it.
         """
         for group in groups:
             group.row = row.part(group.columns)
@@ -226,19 +227,22 @@ class Pool:
             group.state = {}
 
     def recv(self, wait_s: float = POLL_INTERVAL_S) -> ReadyGroups:
-        """Waits at most ``wait_s`` seconds for any actor, and returns what has finished."""
+        """Waits at most ``wait_s`` seconds for any actor, and returns the groups and episodes that have finished."""
         groups = self._receive(wait_s)
         return ReadyGroups(groups, self.take_episodes())
 
     def has_stepped(self, groups: Sequence[ActorGroup]) -> bool:
-        """Returns whether ``groups`` have finished their step, and any environment instance is up."""
+        """Returns whether all ``groups`` have finished their step, and the pool has at least one instance up."""
         for group in groups:
             if group.request is not None and (self._options.deterministic or group.is_up):
                 return False
         return any(group.is_up for group in self.groups)
 
     def step(self, actions: NDArray[Any], row: StepRow | None = None) -> list[Episode]:
-        """Steps all environments together, by default into ``row``; returns the ended episodes."""
+        """Steps all environments synchronously, and returns the episodes that have ended.
+
+        The step's results are written into ``row``, or by default into ``self.row``.
+        """
         self.send(self.groups, actions, row or self.row)
         while not self.has_stepped(self.groups):
             self._receive(POLL_INTERVAL_S)
@@ -255,7 +259,10 @@ class Pool:
         return self._answer
 
     def take_last_steps(self) -> list[ActorGroup]:
-        """Returns the groups whose step has ended without a crash since ``recv``. Only ``close`` may follow."""
+        """Returns the actor groups that have finished a step without a crash since the last ``recv``.
+
+        It is meant for shutdown: afterwards, the caller may only ``close`` the pool.
+        """
         stepping = {group.actor: group for group in self.groups if group.is_stepping}
         finished = []
         for actor in self._threads.answered(list(stepping), 0.0):
@@ -290,7 +297,10 @@ class Pool:
         return have_all_ended
 
     def release(self) -> Actor:
-        """Removes and returns the only actor without closing its instance, for ``PoolOptions.kept``."""
+        """Detaches and returns the pool's only actor, so that another pool can reuse its open environment instance.
+
+        The other pool receives the actor as ``PoolOptions.kept``.
+        """
         return self.groups.pop().actor
 
     # ---- without waiting -------------------------------------------------------------------------
@@ -306,7 +316,7 @@ class Pool:
 
     @property
     def positions(self) -> NDArray[np.int64]:
-        """A view i64[n, 3] of each environment's restart count, episode count, and steps in the current episode."""
+        """An array view i64[n, 3] of each environment's restart count, episode count and current episode length."""
         return self._episode_tracker.positions
 
     def down(self) -> list[int]:
@@ -329,9 +339,10 @@ class Pool:
             group.state = state
 
     def set_args(self, args: Arguments) -> None:
-        """Overrides attributes of every instance at its next reset, or of a vector environment at its next step.
+        """Overrides attributes of every environment instance at its next reset.
 
-        An attribute that ``args`` no longer has gets its original value again.
+        A vector environment gets the overrides at its next step. An attribute that is no longer in ``args`` is
+        restored to its original value.
         """
         if (unknown := args.keys() - self._changeable) and ANY_NAME not in self._changeable:
             raise UnsupportedEnvironment(
@@ -342,7 +353,7 @@ class Pool:
         self._args = args
 
     def time_left(self) -> float:
-        """Estimates the seconds that the caller has for other work until a group needs actions."""
+        """Estimates the seconds until the next actor group finishes its step. The caller is free until then."""
         stepping = [group for group in self.groups if group.is_stepping]
         if self._threads.answered([group.actor for group in stepping], 0.0):
             return 0.0
@@ -384,7 +395,10 @@ class Pool:
             self._request(group, starts=starts)
 
     def _receive(self, wait_s: float) -> list[ActorGroup]:
-        """Starts the instances that are due, processes replies, and returns the groups that finished a step."""
+        """Processes the actors' replies, and returns the actor groups that have finished a step.
+
+        First, each idle group that is down starts the environment instances whose backoff has expired.
+        """
         self._options.check()
         now = self._threads.now()
         for group in self.groups:
@@ -459,7 +473,7 @@ class Pool:
             )
 
     def _allocate(self, started: StartResult) -> None:
-        """Creates ``row`` and assigns slots to the groups, when the first instance has started."""
+        """Allocates ``self.row`` and assigns its columns to the actor groups, once the first instance has started."""
         self.format = started.format
         self._placeholder = started.observations[0]
         self.row = self.format.empty_row(self.num_envs)
@@ -489,7 +503,7 @@ class Pool:
         group.step_s += weight * (now - group.sent_at - group.step_s)
 
     def _leave_out(self, group: ActorGroup, numbers: range | set[int]) -> None:
-        """Marks the steps of the instances ``numbers`` of ``group`` as invalid."""
+        """Marks the latest step as invalid for the environment instances with the indices ``numbers`` in ``group``."""
         for number in numbers:
             row = self._row_of(group, number)
             row.valid[...] = row.terminated[...] = row.truncated[...] = False
@@ -515,7 +529,10 @@ class Pool:
         self._monitor.judge(crash, where, self._retry_states, longest, now)
 
     def _penalise(self, group: ActorGroup, crash: Crash, penalty: float) -> None:
-        """Stores a terminal step with reward ``-penalty`` for each culprit, and resets the failure count."""
+        """Stores a terminal step with reward ``-penalty`` for each environment in ``crash.culprits``.
+
+        A penalised crash also resets the instance's failure count, so its retry has no backoff.
+        """
         simulator = group.simulators[crash.simulator]
         agents = self.format.spec.agents
         acting = self._acting.get(simulator, True)
@@ -529,7 +546,7 @@ class Pool:
             self._retry_states[simulator].failures = 0
 
     def _cut_off(self, group: ActorGroup, number: int, args: Arguments) -> None:
-        """Truncates the running episodes of an instance that has crashed or has lost its worker."""
+        """Truncates the running episodes of an environment instance that has crashed or lost its worker process."""
         if group.is_stepping:
             row = self._row_of(group, number)
             row.terminated[~row.valid] = row.truncated[~row.valid] = False
@@ -545,7 +562,7 @@ class Pool:
                 self._monitor.episode_crashed(episode.length)
 
     def _check_calls(self, now: float) -> None:
-        """Abandons each call that has exceeded its timeout, and tells the user about a long wait."""
+        """Abandons each environment call that has exceeded its timeout, and tells the user about a long wait."""
         # A longer gap means that the caller was busy, or that all processes were paused.
         elapsed_s = min(now - self._checked_at, 5 * POLL_INTERVAL_S)
         self._checked_at = now
@@ -588,7 +605,7 @@ class Pool:
         return f"{indices} ({self._settings.label})"
 
     def _place(self, simulator: int, crash: Crash) -> str:
-        """Returns the start of a message, such as "environment 3 (CartPole-v1), env_step 12"."""
+        """Returns the prefix of a crash's error message, such as "environment 3 (CartPole-v1), env_step 12"."""
         name = self._name(simulator)
         if crash.call is CallKind.FIRST_RESET:
             return f"{name}, the first reset"

@@ -96,9 +96,9 @@ def preflight_pool(
 
 
 def random_steps(pool: Pool) -> Iterator[list[Episode]]:
-    """Steps with random legal actions without end, and yields the episodes that each step ends.
+    """Steps the pool's environments forever with random legal actions, and yields each step's ended episodes.
 
-    An environment gets the same actions whatever the number of the others.
+    An environment's actions don't depend on the number of environments in the pool.
     """
     observations = pool.row.next_observation
     generators = [np.random.default_rng(column) for column in range(len(observations))]
@@ -107,7 +107,7 @@ def random_steps(pool: Pool) -> Iterator[list[Episode]]:
 
 
 def first_results(pool: Pool) -> NDArray[np.float32]:
-    """Returns the first environment's last observation, reward and flags as one vector."""
+    """Returns environment 0's latest observation, reward, ``terminated`` and ``truncated`` as one flat vector."""
     row = pool.row.part(slice(pool.format.spec.agents))
     results = (row.next_observation, row.reward, row.terminated, row.truncated)
     return np.concatenate([array.ravel() for array in results], dtype=np.float32)
@@ -135,8 +135,8 @@ def try_environment(
 ) -> PreflightResult:
     """Runs the preflight check on one instance with the index ``first_index``, and resolves ``workers = "auto"``.
 
-    A ``deterministic`` decision depends on no measured time. With ``keep``, the instance stays open if training can
-    reuse it. ``nodes`` nodes share this machine's memory.
+    With ``deterministic``, the number of workers doesn't depend on measured times. With ``keep``, the environment
+    instance stays open if training can reuse it. ``nodes`` is the number of nodes that share this machine's memory.
 
     Raises:
         ConfigError: The environment can't be created or is not supported, or the controller fails.
@@ -249,10 +249,11 @@ def _has_programs(simulator: EnvAdapter) -> bool:
 
 
 def _obstacle_to_sharing(settings: EnvironmentConfig, first_index: int, alone: list[NDArray[np.float32]]) -> str:
-    """Returns why two instances can't share a thread of one process, or "" if they can.
+    """Returns why two environment instances can't share a thread of one process, or "" if they can.
 
-    The first instance must reproduce ``alone``, its results without a second instance. An empty ``alone`` is
-    measured here. Only values that are reproducible in a solo run are compared, because the others may be noise.
+    ``alone`` is the first instance's trajectory in a solo run; if it is empty, a solo run is made here. The instance
+    must reproduce that trajectory beside a second instance. Only values that are reproducible in a solo run are
+    compared, because the others may be noise.
     """
     alone = alone[:COMPARED_STEPS]
     steps = len(alone) or 2
@@ -289,7 +290,7 @@ def _smallest_pool(
 def is_shipped(settings: EnvironmentConfig) -> bool:
     """Returns whether the environment and its wrappers are Gymnasium's own, or an Atari game.
 
-    Their instances can share a process, and leave nothing behind.
+    Such environments can share a process, and leave no subprocesses, open ports or global state behind.
     """
     named = resolve(settings.id)
     if any(CodeReference.parse(wrapper).place for wrapper in settings.wrappers):

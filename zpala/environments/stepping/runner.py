@@ -98,7 +98,7 @@ class StartResult(NamedTuple):
 
 @dataclass(slots=True)
 class RunnerReply:
-    """The results of a request that the rollout doesn't store, for a runner's n environments."""
+    """An ``EnvRunner``'s reply for its n environments, with the results that aren't written into the rollout."""
 
     rewards: NDArray[np.float64]  # [n], before wrappers have changed them
     stepped: NDArray[np.bool_]  # [n], whether the step is valid
@@ -295,7 +295,7 @@ class EnvRunner:
             self._propose(number, row.next_observation, row.terminated | row.truncated | ~row.valid)
 
     def _propose(self, number: int, rows: NDArray[Any], begins: NDArray[np.bool_]) -> None:
-        """Adds the controller's actions to an environment instance's new observations ``rows``."""
+        """Runs the user's hand-written controller for instance ``number``, and stores its actions in ``rows``."""
         simulator = self._simulators[number]
         setting = self._job.settings.controller
         self._begin_call(number, CallKind.CONTROL)
@@ -328,7 +328,7 @@ class EnvRunner:
         self._next_copy_at = began + (time.monotonic() - began) / STATE_COPY_SHARE
 
     def _copy_state(self, number: int, reply: RunnerReply) -> None:
-        """Adds an instance's wrapper state to the reply, unless it has crashed and the state is not finite."""
+        """Adds an instance's wrapper state to the reply. A crashed instance's state is skipped if it isn't finite."""
         try:
             state = read_wrapper_state(self._simulators[number].env)
         except Exception as error:  # The user's code can raise anything.

@@ -16,7 +16,7 @@ LONGEST_PAUSE_S = 10.0  # This cap on the backoff bounds the recovery delay afte
 
 
 class CallKind(Enum):
-    """The kinds of calls that have a timeout. Each value completes the message "waiting for environment 3"."""
+    """The kinds of environment calls that have a timeout. Each value completes "waiting for environment 3 ..."."""
 
     SPAWN = "to get its worker process"
     CREATE = "to be created"
@@ -29,7 +29,7 @@ class CallKind(Enum):
 
 
 class CallTimeouts:
-    """Gives each call its timeout, from ``environment.timeout_s`` and from earlier calls."""
+    """Computes each environment call's timeout from ``environment.timeout_s`` and the longest call so far."""
 
     def __init__(self, settings: EnvironmentConfig) -> None:
         self._settings = settings

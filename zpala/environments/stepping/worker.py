@@ -53,7 +53,10 @@ class WorkerLost(Exception):
 
 
 class WorkerProcess:
-    """The actor's end of a worker process. Every wait ends when ``is_abandoned`` returns True."""
+    """The handle through which an actor thread controls a worker process.
+
+    A wait for the worker's next message is aborted when ``is_abandoned`` returns True.
+    """
 
     def __init__(self, job: RunnerSpec, announce: Announce, is_abandoned: Callable[[], bool]) -> None:
         self.reply = RunnerReply.empty(job)  # the newest results of the current request
@@ -65,10 +68,9 @@ class WorkerProcess:
         _limit_transfers(self._process.connection, job.settings.start_limit_s)
 
     def serve(self, request: RunnerRequest, row: StepRow | None) -> None:
-        """Has the worker carry out ``request``, and copies its steps into ``row``.
+        """Runs ``request`` in the worker process, and copies the step results into the rollout row ``row``.
 
-        After ``WorkerLost``, ``reply`` and ``row`` have the results of the calls that have
-        returned.
+        If it raises ``WorkerLost``, ``self.reply`` and ``row`` keep the results of the completed environment calls.
         """
         self.reply = RunnerReply.empty(self._job)
         self._is_busy = True
@@ -99,7 +101,10 @@ class WorkerProcess:
                     deadline = None
 
     def _receive(self, deadline: float | None = None) -> WorkerMessage:
-        """Returns the next message. The pool enforces the timeout by abandoning the call."""
+        """Waits for the worker's next message. Raises WorkerLost if the worker dies or ``deadline`` passes.
+
+        The pool enforces the timeouts of environment calls through ``is_abandoned``, which has the same effect.
+        """
         connection = self._process.connection
         has_ended = False
         with suppress(EOFError, OSError):
@@ -190,7 +195,7 @@ class _Server:
             self._actor.close()
 
     def interrupt(self, *_: object) -> None:
-        """Handles the actor's signal to leave the current call."""
+        """Raises KeyboardInterrupt to abort the current environment call, unless the worker is already closing."""
         if not self._is_closing:
             raise KeyboardInterrupt
 

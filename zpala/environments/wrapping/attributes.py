@@ -25,7 +25,7 @@ Arguments = Mapping[str, AttributeOverride]
 
 
 class AttributeUpdater:
-    """Applies the callbacks' attribute overrides to one environment instance."""
+    """Sets the attributes that training callbacks, such as a curriculum, override on one environment instance."""
 
     def __init__(self, env: Any) -> None:
         self._env = env

@@ -53,7 +53,7 @@ def read_wrapper_state(env: Any) -> WrapperState:
 
 
 def load_wrapper_state(env: Any, state: WrapperState, *, fixed: bool = False) -> None:
-    """Restores ``state`` in ``env`` and its wrappers. A layer without an entry stays unchanged.
+    """Restores ``state`` in ``env`` and its wrappers. A wrapper without saved state stays unchanged.
 
     ``fixed`` freezes the running statistics of wrappers that have Gymnasium's property
     ``update_running_mean``, as an evaluation needs.
@@ -126,7 +126,7 @@ def _has_state(layer: Any) -> bool:
 
 
 def _statistics(layer: Any) -> Iterator[tuple[str, Any]]:
-    """Yields (dotted name, object) for the running statistics of a layer without ``state_dict``."""
+    """Yields (dotted name, object) for the running statistics of a wrapper or environment without ``state_dict``."""
     if _has_state(layer):
         return
     for attribute, value in vars(layer).items():

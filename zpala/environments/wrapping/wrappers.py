@@ -28,7 +28,7 @@ class RecordRawRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
     """A wrapper that sums an environment's rewards before other wrappers scale or clip them.
 
     It is applied innermost, so that reported returns are those of the environment itself. It also
-    keeps the latest observation, for the controller.
+    keeps the latest raw observation, for the user's hand-written controller.
     """
 
     total = 0.0
@@ -50,7 +50,7 @@ class RecordRawRewards(gymnasium.Wrapper[Any, Any, Any, Any]):
         return returned
 
     def pop_raw_reward(self, reward: float = 0.0) -> float:
-        """Returns the total since the last call, or the wrappers' ``reward`` if the total is invalid."""
+        """Returns the sum of raw rewards since the last call, or ``reward`` if they aren't finite scalars."""
         total = self.total
         self.total = 0.0
         if self.has_non_scalar_rewards or not math.isfinite(total):
@@ -75,7 +75,7 @@ def parse_wrapper(text: str) -> tuple[CodeReference, list[Any], dict[str, Any]]:
 
 
 def wrapper_label(text: str) -> str:
-    """Normalises "dir/file.py:Mine(b=2,a=1)" to "file.py:Mine(a=1, b=2)", which nodes compare."""
+    """Normalises "dir/file.py:Mine(b=2,a=1)" to "file.py:Mine(a=1, b=2)", so nodes can compare their wrappers."""
     reference, args, kwargs = parse_wrapper(text)
     arguments = ", ".join([*map(repr, args), *(f"{key}={kwargs[key]!r}" for key in sorted(kwargs))])
     return f"{reference.label}({arguments})" if arguments else reference.label

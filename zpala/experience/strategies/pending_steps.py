@@ -24,7 +24,7 @@ Positions = list[tuple[LogId, dict[int, Count]]]
 
 
 class LoggedStep(NamedTuple):
-    """A transition: its position in its log, the version of the policy that chose its action, and its record."""
+    """A transition's position in its experience log, the version of the policy that acted, and its encoded bytes."""
 
     position: int
     version: int
@@ -42,7 +42,10 @@ class ConsumerOffsets(BaseModel):
 
 
 class PendingSteps:
-    """Queues the pending transitions of all logs in ``streams``, and passes consumed transitions to ``on_used``."""
+    """Queues the transitions that no update has consumed yet, and passes each to ``on_used`` once it is consumed.
+
+    ``streams`` has one queue for each experience log and slot. A slot is an environment, or one agent in one.
+    """
 
     def __init__(self, on_used: Callable[[Stream, list[LoggedStep]], None]) -> None:
         self.streams: Batch = {}
@@ -52,7 +55,10 @@ class PendingSteps:
         self._on_used = on_used
 
     def add(self, log: LogId, length: int, steps: Iterable[tuple[int, LoggedStep]]) -> None:
-        """Adds ``steps`` of ``log`` as (slot, transition) pairs, and sets the log's high-water mark to ``length``."""
+        """Queues ``steps`` for learning, and records that the experience ``log`` has been read up to ``length``.
+
+        ``steps`` are (slot, transition) pairs. Transitions that are already consumed go straight to ``on_used``.
+        """
         for slot, step in steps:
             if step.position >= self.first_pending(log, slot):
                 self.streams.setdefault((log, slot), []).append(step)
@@ -62,12 +68,12 @@ class PendingSteps:
         self.lengths[log] = length
 
     def first_pending(self, log: LogId, slot: int = ALL_SLOTS) -> int:
-        """Returns the consumer offset of ``slot`` in ``log``: no transition before this position is pending."""
+        """Returns the position in ``log`` before which all transitions of the environment ``slot`` are consumed."""
         positions = self._offsets.get(log, {})
         return max(positions.get(ALL_SLOTS, 0), positions.get(slot, 0))
 
     def consume(self, stream: Stream, position: int) -> None:
-        """Consumes the transitions of ``stream`` before ``position``."""
+        """Dequeues the transitions of ``stream`` before the log ``position``, and advances its consumer offset."""
         log, slot = stream
         steps = self.streams.get(stream, [])
         if count := bisect_left(steps, (position,)):
@@ -84,14 +90,17 @@ class PendingSteps:
         self._offsets = dict(self.positions())
 
     def consume_log(self, log: LogId, length: int) -> None:
-        """Sets the high-water mark of ``log`` to ``length``, and consumes the whole log."""
+        """Records that the experience ``log`` has ``length`` transitions, and marks all of them as consumed."""
         for stream in [stream for stream in self.streams if stream[0] == log]:
             self.consume(stream, length)
         self.lengths[log] = length
         self._offsets[log] = {ALL_SLOTS: length}
 
     def load_offsets(self, positions: Positions, own: LogId) -> None:
-        """Loads the consumer offsets of another model. The offsets of this process's log ``own`` never move back."""
+        """Loads the consumer offsets of another model, which say how far it has consumed each experience log.
+
+        ``own`` is the log that this process writes. Its offsets never move back.
+        """
         own_first = self.first_pending(own)
         self._offsets = {log: dict(slots) for log, slots in positions}
         # The loaded offsets are clamped, because no model can have consumed transitions that don't exist yet.
@@ -102,7 +111,7 @@ class PendingSteps:
             self.consume(stream, self.first_pending(*stream))
 
     def positions(self) -> Positions:
-        """Returns the consumer offsets compactly, listing only the slots that are ahead of their log's offset."""
+        """Returns each experience log's consumer offset, and the offsets of any environments that are ahead of it."""
         firsts = dict(self.lengths)
         for (log, _), steps in self.streams.items():
             firsts[log] = min(firsts[log], steps[0].position)

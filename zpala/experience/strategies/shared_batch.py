@@ -30,7 +30,11 @@ _log = logging.getLogger(__name__)
 
 
 class SharedBatch(SharingStrategy):
-    """Closes rounds, drops stale transitions, and extends short fragments with reused transitions."""
+    """Builds each update's batch from the transitions of all nodes.
+
+    It announces this node's cut-off for the batch, and drops stale transitions. It also extends short trajectory
+    fragments with transitions from earlier batches.
+    """
 
     NAME = "a shared batch"
 
@@ -83,9 +87,10 @@ class SharedBatch(SharingStrategy):
         return writer.closed_at if writer.closed >= self._target else 0
 
     def _expects_steps(self) -> bool:
-        """Returns whether a peer has yet to close this round, or transitions before its cut-off are still missing.
+        """Returns whether a peer's cut-off for this batch, or a transition before that cut-off, has yet to arrive.
 
-        A peer that hasn't closed the round doesn't block it if its model is more than half a batch behind or ahead.
+        The cut-off is a position in the peer's experience log. This node doesn't wait for the cut-off of a peer whose
+        model is more than half a batch behind or ahead.
         """
         return any(
             self.steps.lengths[log] < peer.closed_at
@@ -129,7 +134,10 @@ class SharedBatch(SharingStrategy):
         return super().first_needed(log, slots) - self._reused_max * slots
 
     def reused_steps(self, batch: Batch) -> Batch | None:
-        """Extends each fragment to span a whole number of rounds, so that every transition is used equally often."""
+        """Returns the earlier transitions to prepend to each trajectory fragment in ``batch``, or None to reuse none.
+
+        An extended fragment spans a whole number of batches, so that every transition is used equally often.
+        """
         slots = max(len(batch), self.run_slots())  # The batch may include slots of nodes that are gone.
         rounds = math.ceil(self.settings.shortest * slots / self.size)
         if rounds <= 1:
@@ -143,7 +151,10 @@ class SharedBatch(SharingStrategy):
         return reused
 
     def _keep_for_reuse(self, stream: Stream, steps: list[LoggedStep]) -> None:
-        """Keeps ``steps`` to extend later fragments. At the memory limit, evicts the least recently used stream."""
+        """Keeps the consumed ``steps`` to extend the trajectory fragments of later batches.
+
+        At the memory limit, it evicts the transitions of the least recently used environment.
+        """
         if self._reused_max:
             self._used[stream] = (self._used.pop(stream, []) + steps)[-self._reused_max :]
         if len(self._used) * self._reused_max > 2 * self.settings.size_max:

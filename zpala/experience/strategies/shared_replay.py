@@ -76,7 +76,7 @@ class SharedReplay(SharingStrategy):
         return self._paid_steps < self.needed
 
     def _learn_meanwhile(self, sampler: Sampler, spare_s: float) -> float:
-        """Makes one due optimiser step in any case, and further ones only while they delay no environment."""
+        """Makes one optimiser step if one is due, and further ones only while no environment waits for an action."""
         began = self._clock()
 
         def time_left() -> float:

@@ -38,7 +38,10 @@ class RoundAction(Enum):
 
 
 class SharingStrategy(Strategy):
-    """Exchanges transitions with the peers, and keeps the model's version near theirs. ``clock`` returns seconds."""
+    """Exchanges transitions with the peers, and loads a neighbour's model if this node's falls too far behind.
+
+    ``clock`` returns the time in seconds.
+    """
 
     SHARES_STEPS = True
 
@@ -121,7 +124,7 @@ class SharingStrategy(Strategy):
         link.updated(self.progress.learned)
 
     def try_to_finish(self, link: GossipLink) -> bool:
-        """Announces the last transitions, and loads a neighbour's model if that is more than half a round ahead.
+        """Announces the last transitions, and loads a neighbour's model if that is more than half a batch ahead.
 
         Otherwise this node's outdated model would pull the final average back.
         """
@@ -164,20 +167,20 @@ class SharingStrategy(Strategy):
 
     @property
     def needed(self) -> int:
-        """The number of env_steps that this round's batch needs: ``size``, except for one round after a resize."""
+        """The number of env_steps that the next batch needs: ``size``, except once after ``size`` has changed."""
         return self._target - self.progress.learned
 
     # ---- decisions -------------------------------------------------------------------------------
 
     def set_view(self, view: ClusterView) -> None:
-        """Stores the protocol's newest view of the other nodes, and adapts the rounds to it."""
+        """Stores the gossip protocol's newest status of the other nodes, and adapts the batching to it."""
         if view is not self._view:
             self._view = view
             self._peers = {LogId(rank, peer.log): peer for rank, peer in view.rounds}
             self._resize()
 
     def decide(self) -> RoundAction:
-        """Returns whether to update, to load a neighbour's state, or to wait."""
+        """Returns whether to make an update, to load a neighbour's training state, or to wait."""
         now = self._clock()
         is_full = self.is_full
         # A follower resumes learning if no neighbour learns, or if its environments have been paused for longer than
@@ -248,14 +251,14 @@ class SharingStrategy(Strategy):
 
     @property
     def _target(self) -> int:
-        """The value of ``progress.learned`` at the end of this round.
+        """The number of env_steps that the model will have learned from after the next update.
 
-        It is a multiple of ``size``, so that nodes whose counts differ become aligned again.
+        It is a multiple of the batch ``size``, so that nodes whose counts differ become aligned again.
         """
         return (self.progress.learned + self.size // 2) // self.size * self.size + self.size
 
     def _span(self) -> int:
-        """Returns the env_steps in which every slot can contribute ``settings.shortest`` transitions.
+        """Returns the batch size at which every environment or agent contributes ``settings.shortest`` transitions.
 
         The result is capped at ``settings.size_max``, but is never less than the configured batch size.
         """
@@ -295,7 +298,7 @@ class SharingStrategy(Strategy):
 
     @abstractmethod
     def _resize(self) -> None:
-        """Adapts the sizes of rounds and segments to the slots of the live nodes."""
+        """Adapts the batching to the number of environments and agents on the live nodes."""
 
     def _own_round(self) -> RoundStatus:
         return RoundStatus(self.log.number, self._slots, self.progress.learned, self.size)
@@ -308,7 +311,7 @@ class SharingStrategy(Strategy):
         return False
 
     def _owes_learning(self) -> bool:
-        """Returns whether ``_learn_meanwhile`` must make further optimiser steps before this round can end."""
+        """Returns whether ``_learn_meanwhile`` must make further optimiser steps before the next update."""
         return False
 
     def _learn_meanwhile(self, sampler: Sampler, spare_s: float) -> float:

@@ -40,7 +40,7 @@ TURN_S = 0.1  # ``advance`` waits at most this long, so that the node can serve 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundSettings:
-    """The settings from which a strategy derives the size and timing of its rounds."""
+    """The settings for the size and timing of a strategy's rounds. A round collects the batch for one update."""
 
     num_steps: int  # the rows of a batch
     slots: int  # the columns of a batch: the run's slots if the nodes share transitions, otherwise this node's
@@ -76,25 +76,25 @@ class GossipLink(Protocol):
     def view(self) -> ClusterView: ...
 
     def average(self) -> None:
-        """Averages with the peers between two optimiser steps of one update, without blocking."""
+        """Averages parameters with the peers between two optimiser steps of one update, without blocking."""
 
     def listen(self, wait_s: float) -> None:
-        """Averages, loads a requested peer state, and passes the peers' transitions to ``Strategy.add``.
+        """Averages parameters, loads any requested peer state, and passes peers' transitions to ``Strategy.add``.
 
         It waits at most ``wait_s`` seconds for an event.
         """
 
     def offer(self, own_round: RoundStatus) -> None:
-        """Announces this node's logged transitions and its round status to the peers."""
+        """Announces to the peers this node's logged transitions and its progress towards the next update."""
 
     def catch_up(self) -> None:
         """Waits until this node has replicated the transitions that its neighbours have."""
 
     def copy_leader(self) -> None:
-        """Requests the state of the neighbour whose model has learned from the most env_steps."""
+        """Requests the training state of the neighbour whose model has learned from the most env_steps."""
 
     def keep_state(self) -> None:
-        """Saves a copy of the current state, to serve the peers that request it during the next update."""
+        """Snapshots the training state, to serve the peers that request it during the next update."""
 
     def updated(self, version: int) -> None:
         """Records the end of an update. The model's version grows by one, or to ``version`` if that is higher."""
@@ -103,7 +103,8 @@ class GossipLink(Protocol):
 class Strategy(ABC):
     """Decides when a node updates its model, and from which transitions.
 
-    ``log`` identifies the log that this process writes, and ``slots`` is the number of this node's slots.
+    ``log`` identifies the experience log that this process writes. ``slots`` is the number of this node's environments
+    times the number of agents in each.
     """
 
     NAME: ClassVar[str]
@@ -128,7 +129,7 @@ class Strategy(ABC):
 
     @abstractmethod
     def begin_round(self, link: GossipLink) -> float:
-        """Returns the factor on this round's learning rate."""
+        """Begins to collect the next update's batch, and returns the factor on that update's learning rate."""
 
     @abstractmethod
     def advance(self, sampler: Sampler, link: GossipLink) -> bool:
@@ -142,7 +143,10 @@ class Strategy(ABC):
         self.count(link.view)
 
     def commit(self, batch: Batch | int, link: GossipLink, learning_s: float) -> None:
-        """Records an update, and consumes its transitions. In lock step, ``batch`` is just their number."""
+        """Records an update, and marks its transitions as consumed.
+
+        If the environments run in lock step, ``batch`` is just the number of transitions.
+        """
         if isinstance(batch, int):
             self.steps.consume_log(self.log, self.steps.first_pending(self.log) + batch)
             self.progress.learned += batch
@@ -160,7 +164,7 @@ class Strategy(ABC):
     # ---- the state -------------------------------------------------------------------------------
 
     def offsets(self) -> dict[str, Any]:
-        """Returns the ``ConsumerOffsets`` as JSON."""
+        """Returns the ``ConsumerOffsets`` as a JSON object: how far the model has consumed each experience log."""
         return {"learned": self.progress.learned, "logs": self.steps.positions()}
 
     def load_offsets(self, saved: object) -> None:
@@ -172,46 +176,56 @@ class Strategy(ABC):
 
     @abstractmethod
     def state_loaded(self) -> None:
-        """Resets the measurements of the old model after a peer's state has been loaded."""
+        """Resets the strategy's measurements of learning, after a peer's model has replaced this node's."""
 
     def count(self, view: ClusterView) -> None:
         self.progress.cluster_env_steps = view.other_env_steps + self.progress.env_steps
 
     @abstractmethod
     def run_slots(self, hosts: int) -> int:
-        """Estimates the total number of slots on all nodes. ``hosts`` is the number of listed nodes."""
+        """Estimates the number of slots (one per environment and agent) on all nodes.
+
+        ``hosts`` is the number of nodes that the run's settings list.
+        """
 
     def config_fingerprint(self, agents: int) -> str:
-        """Describes the round settings that all nodes must share. ``agents`` is the number of slots per environment."""
+        """Describes the strategy's settings that all nodes must share. Each environment has ``agents`` agents."""
         return self.NAME
 
     # ---- steps and batches -----------------------------------------------------------------------
 
     def first_needed(self, log: LogId, slots: int) -> int:
-        """Returns the first position in another process's ``log`` that ``add`` needs. That process has ``slots``."""
+        """Returns the position of the first transition that ``add`` needs from another process's experience ``log``.
+
+        ``slots`` is the number of that process's environments times the number of agents in each.
+        """
         return STEPS_MAX
 
     def add(self, log: LogId, length: int, steps: Iterable[tuple[int, LoggedStep]] = ()) -> None:
-        """Adds ``steps`` of ``log`` as (slot, transition) pairs, and sets the log's high-water mark to ``length``."""
+        """Queues ``steps`` for learning, and records that the experience ``log`` has been read up to ``length``.
+
+        ``steps`` are (slot, transition) pairs. A slot is the index of an environment, or of one agent in one.
+        """
         self.steps.add(log, length, steps)
         self._ready = None
 
     def rest(self, stepped: Iterable[int], resting: Iterable[int]) -> None:
-        """Records which of this node's slots have produced a transition, and which are ``resting``.
+        """Records which local slots (environments or agents) have produced a transition, and which are ``resting``.
 
-        A slot rests after a crash, or while its agent is absent. A batch doesn't wait for it to complete a segment.
+        A slot rests after a crash, or while its agent is absent. Its transitions may then enter a batch without
+        filling a segment, the fixed-length sequence in which a slot's transitions usually do.
         """
         self._resting = self._resting.difference(stepped).union(resting)
         self._ready = None
 
     def skip_own(self) -> None:
-        """Discards this node's pending transitions, before the node returns to lock-step collection."""
+        """Discards this node's unconsumed transitions, before its environments return to running in lock step."""
         self.steps.consume_log(self.log, self.steps.lengths[self.log])
         self._count_own_steps()
 
     @property
     def needed(self) -> int:
-        """The number of env_steps that this round's batch needs."""
+        """The number of env_steps that the next update's batch needs."""
         return self.size
 
     @property
@@ -219,7 +233,9 @@ class Strategy(ABC):
         return self.ready(at_least=self.needed) >= self.needed
 
     def ready(self, at_least: int = 0) -> int:
-        """Returns the number of pending transitions that may enter a batch, which usually requires whole segments.
+        """Returns the number of pending (not yet consumed) transitions that may enter a batch now.
+
+        An environment's transitions usually may do so only in complete segments, which are sequences of a fixed length.
 
         If fewer than ``at_least`` transitions are pending in total, it returns that total as a cheap upper bound.
         """
@@ -230,7 +246,7 @@ class Strategy(ABC):
         return self._ready
 
     def batch(self) -> Batch:
-        """Returns the ``needed`` transitions of this round's update, grouped by stream and in log order."""
+        """Returns the next update's ``needed`` transitions, in order for each stream (one environment or agent)."""
         room = self.needed
         segments = []
         for stream, steps in self.steps.streams.items():
@@ -247,11 +263,14 @@ class Strategy(ABC):
         return {stream: self.steps.streams[stream][:count] for stream, count in sorted(counts.items()) if count}
 
     def reused_steps(self, batch: Batch) -> Batch | None:
-        """Returns the consumed transitions to prepend to each stream in ``batch``, or None if no reuse is needed."""
+        """Returns already consumed transitions to prepend to each sequence in ``batch``, or None to reuse none."""
         return None
 
     def take_skipped(self) -> Batch:
-        """Removes and returns the transitions that the replay buffer needs, but that enter no batch of this node."""
+        """Removes and returns the transitions that this node has skipped by loading a peer's model.
+
+        They enter no batch of this node, but its replay buffer needs them.
+        """
         return {}
 
     def _count_own_steps(self) -> None:
@@ -261,7 +280,11 @@ class Strategy(ABC):
         self.progress.open_env_steps = 0
 
     def _cut_segments(self, expected: int, shortest: int) -> None:
-        """Sets the segment lengths for a slot that contributes about ``expected`` transitions per round."""
+        """Sets the lengths of the segments in which an environment's consecutive transitions enter a batch.
+
+        Each environment contributes about ``expected`` transitions to a batch. Its first segment has at least
+        ``min(shortest, expected)`` transitions.
+        """
         self._segment_steps = self._first_steps = min(expected, SEGMENT_STEPS)
         if shortest := min(shortest, expected):
             self._segment_steps = min(math.ceil(expected / SEGMENTS), SEGMENT_STEPS)
@@ -270,7 +293,7 @@ class Strategy(ABC):
         self._ready = None
 
     def _segment_ends(self, stream: Stream) -> range:
-        """Returns the possible numbers of pending transitions that ``stream`` may contribute to the batch."""
+        """Returns the possible numbers of transitions that one environment's ``stream`` may contribute to the batch."""
         count = len(self.steps.streams[stream])
         if self._may_wait(stream):
             return range(self._first_steps, count + 1, self._segment_steps)
@@ -282,12 +305,12 @@ class Strategy(ABC):
         return sum(ends[-1] for stream in self.steps.streams if (ends := self._segment_ends(stream)))
 
     def _may_wait(self, stream: Stream) -> bool:
-        """Returns whether the transitions of ``stream`` stay out of batches until their segment is complete."""
+        """Returns whether the transitions of ``stream`` enter batches only in complete, fixed-length segments."""
         _, slot = stream
         return slot not in self._resting
 
     def _closed_length(self, log: LogId) -> float:
-        """Returns the position in ``log`` before which transitions have priority for this round's batch."""
+        """Returns the position in the experience ``log`` before which transitions have priority for the next batch."""
         return math.inf
 
     def _keep_for_reuse(self, stream: Stream, steps: list[LoggedStep]) -> None:  # noqa: B027 - optional

@@ -1,4 +1,4 @@
-"""Fills rollouts: gets actions from the algorithm, sends them to the pool, and logs the transitions.
+"""Fills rollouts: gets actions from the algorithm, sends them to the environments, and records the transitions.
 
 ``LockStepCollector`` steps all environments together. It is the fastest collector for fast environments, and the only
 one whose results don't depend on timing. With ``AsyncCollector``, no worker waits for another. Its batches come from
@@ -35,22 +35,22 @@ FAST_STEP_S = 0.01  # Lock step is noticeably faster for environments whose step
 
 
 class Collector(Protocol):
-    """Fills rollouts with the steps of a pool's environments, and reports their episodes."""
+    """Fills rollouts with the steps of an environment pool, and reports their episodes."""
 
     def attach(self, pool: Pool) -> Tensor:
         """Begins the next rollout with the first observations of the started ``pool``, and returns them."""
 
     def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch | int]:
-        """Returns the next rollout, and its batch or number of env_steps for ``Strategy.commit``.
+        """Returns the next rollout, and the argument for ``Strategy.commit``: a ``Batch``, or a number of env_steps.
 
-        It calls ``meanwhile`` at every wait.
+        It calls ``meanwhile`` whenever it waits for the environments or the peers.
         """
 
     def release_episodes(self) -> None:
         """Passes to the callbacks the episodes that ``EpisodeOrder`` still holds back, because training has ended."""
 
     def log_last_steps(self) -> None:
-        """Logs the transitions that have finished while the node was stopping."""
+        """Appends to the experience log the transitions that finished while the node was stopping."""
 
 
 def new_rollout(algorithm: Algorithm, spec: EnvironmentSpec, rows: int, slots: int) -> Rollout:
@@ -86,7 +86,10 @@ class _Stepping:
         self.report.ended += self.order.restart()
 
     def _stamp(self, t: int, slots: slice) -> None:
-        """Records restart, episode, step and model version of the steps that ``slots`` will make in row ``t``."""
+        """Records the metadata of the transitions that the rollout's columns ``slots`` will get at time step ``t``.
+
+        The metadata are the environment's restart, episode and step numbers, and the model version.
+        """
         agents = self.buffer.spec.agents
         environments = slice(slots.start // agents, slots.stop // agents)
         self._stamps[t, environments, :-1] = self.pool.positions[environments]
@@ -175,7 +178,7 @@ class LockStepCollector(_Stepping):
         wait(pool.groups, rollout.num_steps)
 
     def _log_rows(self) -> None:
-        """Appends the finished rows that aren't logged yet to the experience log."""
+        """Appends to the experience log the rollout's finished time steps (rows) that it doesn't have yet."""
         first = self._logged_rows
         if self.log.is_kept and first < self._finished_rows:
             rows, slots = self.buffer.arrays()["valid"][first : self._finished_rows].nonzero()
@@ -185,10 +188,10 @@ class LockStepCollector(_Stepping):
 
 
 class AsyncCollector(_Stepping):
-    """Steps each environment at its own pace, as the strategy's ``Sampler``, and packs its batches into rollouts.
+    """Steps each environment at its own pace, and packs the batches that the ``Strategy`` selects into rollouts.
 
-    One forward pass chooses the actions of all environments that have finished their step. Steps in progress continue
-    during the update.
+    It is the strategy's ``Sampler``. One forward pass chooses the actions of all environments that have finished their
+    step. Steps in progress continue during the update.
     """
 
     def __init__(self, updates: Updater, log: ExperienceLog, slots: int) -> None:
@@ -267,7 +270,7 @@ class AsyncCollector(_Stepping):
             self.log.append(self.log.format.records(self.buffer, self._stamps, rows, np.array(slots)), is_new=True)
 
     def _step(self, idle: Sequence[ActorGroup]) -> None:
-        """Chooses actions for the ``idle`` groups, and sends them.
+        """Chooses actions for the ``idle`` groups of environments, and sends the actions to the pool.
 
         The single forward pass may cover busy groups, too; their results are dropped.
         """
@@ -324,7 +327,7 @@ class HybridCollector:
         self._current.log_last_steps()
 
     def _suits_lock_step(self, link: GossipLink) -> bool:
-        """Returns whether the next batch can consist only of this node's next transitions."""
+        """Returns whether lock step is possible: the node has no peers, and no pending transitions worth keeping."""
         if link.view.live or link.view.joining:
             return False
         # Switching to lock step skips this node's few pending transitions, which is acceptable only if they were cheap.

@@ -1,9 +1,9 @@
 """Compiles the algorithm's acting and learning functions (*steps*) in a long run, if they take much of its time.
 
-Meanwhile, training continues with the plain (eager) steps. The learner only traces a step (``rl/learning/tracing.py``).
-A child process compiles the trace, so the node stays responsive to peers and signals, and never allocates the
-compiler's memory. The compiled libraries stay in a cache folder, which all nodes and runs of the user on this machine
-share. A file lock lets only one node compile at a time.
+Meanwhile, training continues with the plain (eager) steps. A step's compiled form is a shared library. The learner only
+traces a step (``rl/learning/tracing.py``). A child process compiles the trace, so the node stays responsive to peers
+and signals, and never allocates the compiler's memory. The compiled libraries stay in a cache folder, which all nodes
+and runs of the user on this machine share. A file lock lets only one node compile at a time.
 
 With ``run.deterministic``, a step is compiled either before its first use or never, because the two
 forms round differently.
@@ -106,7 +106,7 @@ def _obstacle(config: Config) -> str | None:
 
 
 class Compiler(Executor):
-    """Runs the algorithm's steps of acting and learning, and compiles them in the background.
+    """Runs the algorithm's acting and learning functions (*steps*), and compiles them in the background.
 
     A step runs eagerly until its compiled form is ready. After a failure, no further steps are compiled. In a
     deterministic run, ``act`` and ``learn`` block until the step is compiled instead. They then raise Error if
@@ -161,7 +161,7 @@ class Compiler(Executor):
             self._job = None
 
     def _call(self, purpose: str, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
-        """Calls the compiled form of ``function`` if it is ready, or else times the plain one."""
+        """Calls the compiled form of ``function`` if it is ready, or else runs it eagerly and measures the time."""
         tensors = (*inputs, *fixed.values())
         key = (function, *[None if tensor is None else tensor.shape for tensor in tensors])
         step = self._steps.get(key)
@@ -179,7 +179,7 @@ class Compiler(Executor):
         return outputs
 
     def _wait_for(self, step: _Step) -> None:
-        """Blocks until ``step`` is compiled and loaded, or compiling has failed."""
+        """Blocks until the function ``step`` is compiled and loaded, or compiling has failed."""
         while step.compiled is None and not self._failed:
             if self._interrupted():
                 raise Interrupted
@@ -187,7 +187,11 @@ class Compiler(Executor):
             time.sleep(POLL_INTERVAL_S)
 
     def _advance(self, step: _Step, may_compile: bool) -> None:
-        """Traces ``step``, and loads its library or starts or polls its job, without waiting."""
+        """Advances the compilation of ``step`` without blocking.
+
+        It traces the function, and loads its shared library if the cache has one. Otherwise it polls the compile job,
+        or starts one if ``may_compile``.
+        """
         if self._failed:
             return
         if self._obstacle is not None:
@@ -227,7 +231,7 @@ class Compiler(Executor):
 
 
 class _Job:
-    """The compilation of one step in a child process, which waits for the machine's lock."""
+    """The compilation of one function in a child process. A file lock allows only one such job at a time."""
 
     def __init__(self, step: _Step, program: Program) -> None:
         self.step = step
@@ -240,7 +244,7 @@ class _Job:
         self._stack.callback(fcntl.flock, self._lock, fcntl.LOCK_UN)
 
     def poll(self) -> None:
-        """Starts the process once the lock is free. Raises CompileError or OSError at a failure."""
+        """Starts the compiling process once the file lock is free. Raises CompileError or OSError on failure."""
         if time.monotonic() > self._deadline:
             raise CompileError(f"compiling takes longer than {COMPILE_LIMIT_S:g} s")
         if self._child is None:
@@ -288,7 +292,7 @@ def _load(trace: Trace, library: Path) -> Function:
 
 
 def _cache_folder() -> Path:
-    """Returns this user's cache folder for libraries. Raises CompileError if another user owns the folder."""
+    """Returns this user's cache folder for compiled libraries. Raises CompileError if another user owns it."""
     parent = Path(os.environ.get(CACHE_VARIABLE) or tempfile.gettempdir()).absolute()
     folder = parent / f"zpala-compiled-{os.getuid()}"
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -18,11 +18,11 @@ LONG_UPDATE_S = 1.0
 
 
 class _RoundAbandonedError(Exception):
-    """Ends a round without an update, because the run is over or a peer's model has replaced this node's."""
+    """Abandons a rollout before its update, because the run is over or a peer's model has replaced this node's."""
 
 
 class Learner:
-    """Runs the same loop for every algorithm and every strategy (``experience/strategies/``).
+    """Runs the same loop for every algorithm and every experience-sharing strategy (``experience/strategies/``).
 
     ``report_work`` is called after every update, and several times a second during a long rollout or update.
     """
@@ -39,7 +39,9 @@ class Learner:
         updates.algorithm.optimizer.hooks.append(self._after_optimizer_step)
 
     def train(self, after_round: Callable[[], bool]) -> EndReason:
-        """Trains until the run is over, and returns the reason. ``after_round`` returns true to end the run.
+        """Trains until the run is over, and returns the reason.
+
+        ``after_round`` is called after each iteration of collecting and learning, and returns true to end the run.
 
         Raises:
             Interrupted: A signal or the memory limit has ended training.
@@ -91,7 +93,7 @@ class Learner:
         self._serve_if_due()
 
     def _serve_if_due(self) -> None:
-        """Serves the peers and reports the progress, in the middle of a long rollout or update."""
+        """Answers the peers' requests and reports progress, in the middle of a long rollout or update."""
         if time.monotonic() >= self._serve_at:
             self._link.serve()
             self._report_work()

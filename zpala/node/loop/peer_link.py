@@ -12,7 +12,10 @@ from zpala.system.waiting import waiting_for
 
 
 class PeerLink:
-    """Implements the strategies' ``GossipLink`` by adding this node's progress to the calls of ``connection``."""
+    """Implements ``GossipLink``, through which an experience-sharing strategy reaches the peers.
+
+    It forwards calls to ``connection``, and adds this node's training progress to them.
+    """
 
     def __init__(self, connection: Connection, log: ExperienceLog, updates: Updater) -> None:
         self.connection = connection

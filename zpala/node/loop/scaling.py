@@ -51,8 +51,8 @@ class NodeCountScaling:
     It measures how far learning moves a sample of the parameters. ``LearningRateFactor`` compares this movement with
     the distance to the peers, and computes the learning-rate factor.
 
-    This node has the fraction ``environment_share`` of ``num_envs``. While nodes are missing, the
-    batch is smaller than the run's, and the learning rate falls with the square root of its size.
+    This node has the fraction ``environment_share`` of ``num_envs``. While nodes are missing, the live nodes' combined
+    batch is smaller than the configured one. The learning rate then falls with the square root of the batch size.
     """
 
     def __init__(self, config: Config, algorithm: Algorithm, environment_share: float = 1.0) -> None:
@@ -79,7 +79,10 @@ class NodeCountScaling:
             self._square_moved.zero_()
 
     def begin(self, link: GossipLink) -> float:
-        """Begins a measurement after any averaging, and returns the learning-rate factor."""
+        """Begins to measure how far an update moves the parameters, and returns the learning-rate factor.
+
+        Call it after averaging, so that the measurement includes only learning.
+        """
         factor = self._factor
         if factor is None:
             return 1.0
@@ -98,7 +101,10 @@ class NodeCountScaling:
         return factor.value * math.sqrt(min(1.0, self._live_nodes * self._environment_share))
 
     def end(self) -> None:
-        """Ends the measurement before the next averaging, and scales the gradient clipping."""
+        """Ends the measurement of the parameters' movement, and scales the gradient clipping.
+
+        Call it before averaging.
+        """
         factor = self._factor
         if factor is None or self._algorithm.optimizer.steps == self._steps_at_begin:
             return

@@ -16,7 +16,10 @@ _log = logging.getLogger(__name__)
 
 
 class EpisodeBudget:
-    """Divides ``total_env_steps`` among the environment instances. ``time_limit`` is the maximum episode length."""
+    """Warns if each environment instance's share of ``total_env_steps`` allows too few episodes.
+
+    ``time_limit`` is the maximum episode length.
+    """
 
     def __init__(self, total_env_steps: int, time_limit: int | None) -> None:
         self._total_env_steps = total_env_steps
@@ -36,7 +39,7 @@ class EpisodeBudget:
         self._steps = steps
 
     def span(self, length: float, env_steps: int) -> float:
-        """Returns the share of the run's ``env_steps`` that are made during an episode of this ``length``."""
+        """Returns the env_steps that all nodes make during an episode of ``length``, as a fraction of ``env_steps``."""
         return min(1.0, length * self._simulators * self._agents / max(1, env_steps))
 
     def check(self, elapsed_s: float) -> None:

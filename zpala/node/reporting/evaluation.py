@@ -4,9 +4,9 @@
 learner copies its model and continues. A thread writes the copy, waits for the process and keeps
 the best model. A failed evaluation logs a warning, and never ends the run.
 
-The user's controller, if there is one, plays the same episodes once, before the first evaluation. If the agent is a
-residual policy, the controller is the first candidate for the best model. At the end of the run, the controller and any
-better model play new episodes for a final comparison (the *verdict*).
+The user's hand-written controller, if there is one, plays the same episodes once, before the first evaluation. If the
+agent is a residual policy, the controller is the first candidate for the best model. At the end of the run, the
+controller and any better model play new episodes for a final comparison (the *verdict*).
 """
 
 from __future__ import annotations
@@ -84,14 +84,17 @@ _log = logging.getLogger(__name__)
 
 
 class ControllerBaseline(BaseModel):
-    """The controller's metrics, which stay valid while ``key``, the checksum of its code and task, is unchanged."""
+    """The evaluation metrics of the user's hand-written controller.
+
+    They stay valid while ``key``, a checksum of the controller's code and the task, is unchanged.
+    """
 
     key: str
     row: dict[str, float]
 
 
 class ControllerComparison(BaseModel):
-    """The comparison of the best model, which has learned from ``env_steps``, with the controller."""
+    """The comparison of the best model, trained for ``env_steps``, with the user's hand-written controller."""
 
     key: str  # as in ``ControllerBaseline``
     env_steps: int
@@ -221,7 +224,10 @@ class Evaluator:
         return patience is not None and len(self._history.without_improvement) >= patience
 
     def finish(self, env_steps: int, interrupted: Callable[[], bool]) -> None:
-        """Waits for the running evaluation, runs a last one if it is due, and compares with the controller."""
+        """Waits for the running evaluation, runs a last one if it is due, and runs the final comparison.
+
+        The final comparison is between the best model and the user's controller, if there is one.
+        """
         while True:
             self._wait(interrupted, "the last evaluation")
             if interrupted():
@@ -266,7 +272,7 @@ class Evaluator:
             self._thread.join(POLL_INTERVAL_S)
 
     def _start(self, work: Callable[[], None], name: str) -> None:
-        """Calls ``work`` in a thread. ``name`` begins the warning of its failure."""
+        """Calls ``work`` in a thread. If it raises an exception, a warning says that ``name`` has failed."""
 
         def guarded() -> None:
             try:
@@ -287,7 +293,7 @@ class Evaluator:
             return None
 
     def _start_with(self, content: CheckpointContent, work: Callable[[Path], None], name: str) -> None:
-        """Starts a thread that writes a model, and calls ``work`` with its folder."""
+        """Starts a thread that writes the model ``content`` to a temporary folder, and passes that to ``work``."""
 
         def write_and_work() -> None:
             path = self._folder.write_model(content)
@@ -299,7 +305,7 @@ class Evaluator:
         self._start(write_and_work, name)
 
     def _stored_baseline(self) -> Row:
-        """Returns the controller's metrics if any node has stored them, or else an empty row."""
+        """Returns the evaluation metrics of the user's controller if any node has stored them, or else an empty row."""
         for file in self._nodes.glob(f"*/{BASELINE_FILE}"):
             with suppress(OSError, ValueError):
                 if (baseline := ControllerBaseline.model_validate_json(file.read_bytes())).key == self._baseline_key:
@@ -353,7 +359,7 @@ class Evaluator:
         history.write(self._path)
 
     def _score(self, path: Path, players: Players) -> Mapping[str, Any]:
-        """Evaluates the agent or the controller, and stores the result in the checkpoint ``path``."""
+        """Evaluates the agent or the user's controller, and stores the result in the checkpoint ``path``."""
         evaluation = self._run_process(path, players)
         (path / EVALUATION).write_text(evaluation.json(), encoding="utf-8")
         return asdict(evaluation.scores[0])
@@ -461,7 +467,10 @@ def _play(
 
 
 def _uncorrected(content: CheckpointContent) -> CheckpointContent:
-    """Returns a copy of a residual policy with a zero policy head and 0 env_steps, which acts like its controller."""
+    """Returns a copy of a residual policy with a zero policy head and 0 env_steps.
+
+    The copy adds no correction, so it acts like the user's controller.
+    """
     model = {name: 0 * array if name.startswith("policy.") else array for name, array in content.model.items()}
     return replace(content, model=model, state={**content.state, "cluster_env_steps": 0})
 
@@ -497,7 +506,7 @@ def describe_best(run: Path, settings: RunConfig, command: Callable[[str, str], 
 
 
 def _stored_verdict(nodes: Path, best: Path) -> ControllerComparison | None:
-    """Returns the comparison of the model ``best`` with the current controller, if any node has stored one."""
+    """Returns the comparison of the model ``best`` with the user's current controller, if any node has stored one."""
     for file in nodes.glob(f"*/{VERDICT_FILE}"):
         with suppress(OSError, ValueError, RunDirectoryError):
             verdict = ControllerComparison.model_validate_json(file.read_bytes())

@@ -44,7 +44,7 @@ class _EpisodeSummary(NamedTuple):
 
 
 class Totals(NamedTuple):
-    """The work of this process since it began to train, at one moment during a rollout."""
+    """The cumulative times, updates and env_steps of this process, which a benchmark samples during a rollout."""
 
     time_s: float
     cpu_s: float
@@ -149,18 +149,20 @@ class MetricsAggregator:
         self._worst.clear()
 
     def skip(self, env_steps: int) -> None:
-        """Forgets the recent episodes if this node has missed more ``env_steps`` of the run than their total length.
+        """Forgets the recent episodes if ``env_steps`` exceeds their total length.
 
-        After a restart of all nodes, most load a peer's slightly newer model. Short jobs could never reach a target if
-        each such load emptied their window of episodes.
+        ``env_steps`` is the distance in training between this node's old model and the one that has replaced it. After
+        a restart of all nodes, most load a peer's slightly newer model. Short jobs could never reach a target if each
+        such load emptied their window of episodes.
         """
         if abs(env_steps) > sum(episode.length for episode in self._episodes):
             self.forget_episodes()
 
     def episodes(self, ended: Iterable[Episode], in_order: Iterable[Episode]) -> None:
-        """Records episodes twice: when they have ``ended``, and when ``EpisodeOrder`` returns them.
+        """Records the episodes that have just ``ended``, and those that ``EpisodeOrder`` has released ``in_order``.
 
-        The ``ended`` episodes feed this node's metrics. Those ``in_order`` feed the targets and ``self.ended``.
+        The ``ended`` episodes feed this node's metrics. Those ``in_order`` are sorted by start time, and feed the run's
+        targets and the callbacks.
         """
         for episode in ended:
             self._episodes.append(self._summary_of(episode))
@@ -223,7 +225,7 @@ class MetricsAggregator:
         return self._stopwatches[stage]
 
     def collecting(self, rollout: Rollout) -> None:
-        """Gives the current totals to ``watch``, if that is set."""
+        """Passes the current ``Totals`` to the benchmark hook ``watch``, if that is set."""
         if self.watch is None:
             return
         totals = Totals(

@@ -110,7 +110,7 @@ def _build_graphs(config: Config, flat: FlatParameters) -> GraphExecutor | None:
 
 
 def describe_controller(config: Config) -> list[str]:
-    """Returns a line that describes the controller's role in the run, if there is a controller."""
+    """Returns a line that describes the role of the user's hand-written controller, if the run has one."""
     if config.environment.controller is None:
         return []
     role = "the agent learns a correction to it"
@@ -193,7 +193,7 @@ def build_updates(config: Config, algorithm: Algorithm, report: MetricsAggregato
 
 
 def build_collector(config: Config, updates: Updater, log: ExperienceLog, hosts: int = 1) -> Collector:
-    """Chooses the node's collector. ``hosts`` is the number of nodes at its start."""
+    """Chooses the node's collector. ``hosts`` is the number of nodes when this node starts."""
     slots = log.format.spec.num_slots(config.environment.num_envs)
     if steps_unevenly(config):
         if updates.algorithm.CAPABILITIES.uneven_steps:
@@ -208,7 +208,7 @@ def build_collector(config: Config, updates: Updater, log: ExperienceLog, hosts:
 
 
 def _algorithm_field(algorithm: AlgorithmSettings) -> str:
-    """Returns the algorithm's name, with the settings that a custom algorithm has added."""
+    """Returns the algorithm's field of the configuration fingerprint: its name, and any custom settings it adds."""
     inherited = {
         name
         for algorithm_class in ALGORITHMS.values()

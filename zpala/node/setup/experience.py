@@ -64,7 +64,7 @@ def new_log_id(rank: int) -> LogId:
 
 
 def log_replay_bytes(spec: EnvironmentSpec, capacity: int) -> int:
-    """Returns the bytes of a full replay buffer that is a view of the log, including the log's store."""
+    """Returns the memory, in bytes, of a full replay buffer backed by the experience log, transitions included."""
     step_bytes = StepFormat(spec, {}).dtype.itemsize
     return (
         max(capacity, STORE_BYTES_MIN // step_bytes) * (step_bytes + INDEX_BYTES)
@@ -84,7 +84,10 @@ def open_log(
     task: str = "",
     units: SpaceLayout = SpaceLayout(),  # noqa: B008 - it is frozen
 ) -> ExperienceLog:
-    """Returns the empty experience log of a node with ``slots`` slots. ``config`` has the whole run's ``num_envs``.
+    """Returns the empty experience log of a node.
+
+    ``slots`` is the node's number of environments times the agents in each. ``config`` has the whole run's
+    ``num_envs``.
 
     If the run saves its transitions, the log writes into the directory ``node``. The caller must then close the log's
     ``writer``.
@@ -140,7 +143,7 @@ def _build_strategy(
     slots: int,
     hosts: int,
 ) -> Strategy:
-    """Creates the strategy, and logs the choice."""
+    """Creates the experience-sharing strategy, and logs why it was chosen."""
     choice = choose_strategy(config, spec, algorithm)
     if choice.is_fallback and hosts > 1:
         _log.warning("learning from %s, so the run needs more env_steps: %s", choice.strategy.NAME, choice.reason)
@@ -207,10 +210,10 @@ def import_earlier_runs(log: ExperienceLog, imported: deque[ImportedSteps]) -> N
 
 
 def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str) -> None:
-    """Fills the store with the newest transitions in the run directory that ``node`` can learn from.
+    """Loads into ``log.store`` the newest transitions in the run directory that this node can learn from.
 
-    All nodes together may have written much more than fits. So a first pass records only the model version of each
-    chunk, and a second pass reads the newest chunks.
+    ``node`` is this node's directory. All nodes together may have written much more than fits in memory. So a first
+    pass records only the model version of each chunk, and a second pass reads the newest chunks.
     """
     if log.writer is None and log.replay is not None and log.strategy.progress.learned:
         _log.warning("the replay buffer has only the transitions of live peers, because run.experience_mb is 0")
@@ -265,7 +268,10 @@ def _why_left_out(header: LogFileHeader, log: ExperienceLog, config: Config, tas
 
 
 def restore_steps(log: ExperienceLog, algorithm: Algorithm) -> None:
-    """Passes the stored transitions to the strategy and replay buffer. Call it once the consumer offsets are final."""
+    """Passes the transitions in ``log.store`` to the experience-sharing strategy and the replay buffer.
+
+    Call it after loading any checkpoint or peer state, because those set the consumer offsets.
+    """
 
     def observe(steps: Steps) -> None:
         observations = torch.from_numpy(steps["observations"].copy()).to(algorithm.device)

@@ -20,7 +20,7 @@ inherited_preflights: list[PreflightResult] = []
 
 
 def given_environments(config: Config, in_hosts: int | None, nodes_here: int) -> int | None:
-    """Returns the node's own number of environments, if a setting, hosts.txt or its cores determine one."""
+    """Returns this node's number of environments, if a setting, hosts.txt or the CPU count fixes it, or else None."""
     settings = config.environment
     given = config.node.num_envs or in_hosts
     # The result of a deterministic run must not depend on the machine.
@@ -87,7 +87,7 @@ def check_environment(
 def _check_evaluation(
     settings: EnvironmentConfig, preflight: PreflightResult, rank: int, has_worked: Callable[[], bool]
 ) -> None:
-    """Raises ConfigError unless the evaluations' environment starts and has the same spaces."""
+    """Raises ConfigError unless the evaluations' environment starts and has the same spaces as that of training."""
     try:
         index = BLOCK * rank + TRAINING_MAX
         spec = find_format(settings, index, evaluation=True, has_worked=has_worked).spec

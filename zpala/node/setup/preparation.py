@@ -67,7 +67,7 @@ class InitialPeers:
 
 
 class Setup:
-    """Reserves a node's port, runs the preflight check, builds the network, and finds the run.
+    """Reserves a node's port, runs the preflight check, builds the network, and finds the run directory.
 
     Closing ``stack`` releases the port and the environment instance of the preflight check.
     """
@@ -249,7 +249,7 @@ class Setup:
 
 
 def _take_rank(config: Config, peers: InitialPeers) -> tuple[RankClaim, list[int]]:
-    """Reserves a rank by listening on its port. Also returns the ranks on this machine."""
+    """Reserves a rank by listening on its port. Returns the claim, and the ranks of all nodes on this machine."""
     if peers.rendezvous_client is not None:
         return peers.rendezvous_client.claim, peers.rendezvous_client.local_ranks()
     hosts = peers.hosts

@@ -64,10 +64,11 @@ class _Peer:
 
 
 class PeerTable:
-    """A failure detector that works on the other nodes' entries. It has no I/O, and gets the time as an argument.
+    """A failure detector that works on the heartbeats in the other nodes' rendezvous entries.
 
-    ``size`` is the number of nodes that a launcher has submitted. A node counts as dead after ``patience_s`` without a
-    heartbeat. It counts as unreachable if its heartbeats continue for that long without a connection to it.
+    It has no I/O, and gets the time as an argument. ``size`` is the number of nodes that a launcher has submitted. A
+    node counts as dead after ``patience_s`` without a heartbeat. It counts as unreachable if its heartbeats continue
+    for that long without a connection to it.
     """
 
     def __init__(self, size: int, patience_s: float) -> None:
@@ -117,7 +118,7 @@ def _is_present(peer: _Peer) -> bool:
 
 
 def _goes_first(one: RendezvousEntry, other: RendezvousEntry) -> bool:
-    """Returns whether ``one`` has priority over ``other``: if the two can't connect, ``one`` continues."""
+    """Returns whether ``one`` has priority over ``other``: if the two can't connect, ``one`` stays in the run."""
     return (not one.has_met, one.arrival, one.rank) < (not other.has_met, other.arrival, other.rank)
 
 
@@ -161,7 +162,7 @@ class RendezvousClient:
         raise ConfigError(f"{self._rendezvous.path}: all {RANKS_MAX} nodes of this run are in use.")
 
     def hosts(self) -> HostList:
-        """Reads all entries, and returns the nodes."""
+        """Reads the peers' rendezvous entries, and returns the current host list."""
         with self._lock:
             with suppress(OSError):  # The polling thread reports the error.
                 self._read_entries(self._rendezvous.listing(), everything=True)
@@ -192,15 +193,15 @@ class RendezvousClient:
         return sorted(entry.rank for entry in (own, *near))
 
     def peers_have_stepped(self) -> bool:
-        """Returns whether another node has made an update, or logged a step."""
+        """Returns whether another node has made an update, or has a transition in its experience log."""
         self.hosts()
         with self._lock:
             return any(peer.entry.cluster_env_steps for peer in self._table.peers.values())
 
     def is_checkpoint_due(self) -> bool:
-        """Reads all entries, and returns whether all live nodes with env_steps are shutting down, and there are any.
+        """Returns whether there are live peers that have made env_steps, and all of them are shutting down.
 
-        Such nodes are about to write their final checkpoints.
+        Such peers are about to write their final checkpoints. The method first rereads their rendezvous entries.
         """
         self.hosts()
         with self._lock:
@@ -208,13 +209,16 @@ class RendezvousClient:
         return bool(stepped) and not any(entry.answers for entry in stepped)
 
     def connect(self, proxy: Proxy | None) -> None:
-        """Sends changes of the host list to ``proxy`` from now on. None announces that the node no longer answers."""
+        """Sends changes of the host list to ``proxy`` from now on.
+
+        With None, the node's rendezvous entry announces that it no longer answers on its port.
+        """
         with self._lock, suppress(OSError):  # The polling thread retries.
             self._proxy = proxy
             self._update(answers=proxy is not None)
 
     def ignore_finish(self) -> None:
-        """Stops the client from interrupting the node, which is already shutting down because the run is over."""
+        """Stops ``poll`` from ending the node when the run finishes, because the node is already shutting down."""
         self._is_ending = True
 
     def finish(self) -> None:
@@ -225,7 +229,7 @@ class RendezvousClient:
             _log.warning("%s: can't record the end of the run (%s)", error.filename, error.strerror)
 
     def close(self, exit_code: int) -> None:
-        """Records the end of this process. Only the first call has an effect."""
+        """Records this process's exit status in its rendezvous entry. Only the first call has an effect."""
         if not self._closed.is_set():
             self._closed.set()
             with self._lock, suppress(OSError):  # The other nodes notice the missing heartbeats.
@@ -239,7 +243,10 @@ class RendezvousClient:
     def _candidates(
         self, entry: RendezvousEntry, name: str | None, first_rank: int, listing: FolderListing
     ) -> Iterator[tuple[int, int]]:
-        """Yields the pairs of rank and start number to try. A named process replaces that node's earlier process."""
+        """Yields the pairs of rank and incarnation number under which this process may try to register.
+
+        With ``name``, the process takes the rank of that node, and replaces the node's earlier process.
+        """
         if name is not None:
             if (rank := rank_of(name)) is None:
                 raise ConfigError(f"--name {name}: the nodes of this run are n0, n1 and so on.")
@@ -277,7 +284,7 @@ class RendezvousClient:
             self._update(status="" if cached is None else codec.encode(cached.status).hex())
 
     def _read_entries(self, listing: FolderListing, *, everything: bool) -> None:
-        """Reads the entries of new processes, or with ``everything`` of all that haven't ended."""
+        """Reads the rendezvous entries of new processes, and with ``everything`` also of all that haven't exited."""
         for rank, start in listing.starts.items():
             peer = self._table.peers.get(rank)
             is_new = peer is None or peer.entry.start < start

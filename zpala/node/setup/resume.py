@@ -77,7 +77,7 @@ class Invocation:
 
     @property
     def origin(self) -> str:
-        """The part of a run's name that tells where it comes from."""
+        """The origin in the run directory's name: the first node of hosts.txt, the launcher's machine, or "slurm"."""
         if self.node is not None:
             return self.hosts[0].name
         # A cluster has several login machines.

@@ -1,4 +1,4 @@
-"""Pure functions that choose the strategy, and whether the nodes write an experience log."""
+"""Pure functions that choose the experience-sharing strategy, and whether the nodes write an experience log."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ LOGGED_OBSERVATION_BYTES = 16_000
 
 
 class StrategyChoice(NamedTuple):
-    """A strategy and the reason for it. ``is_fallback`` means that an obstacle prevents sharing transitions."""
+    """The chosen experience-sharing strategy, and the reason for the choice.
+
+    ``is_fallback`` means that the settings ask for sharing transitions, but the algorithm or the batch size prevents
+    it.
+    """
 
     strategy: type[OwnRollouts | SharedBatch | SharedReplay]
     reason: str
@@ -29,7 +33,10 @@ class StrategyChoice(NamedTuple):
 
 
 def choose_strategy(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> StrategyChoice:
-    """Chooses the strategy. All nodes choose the same one if ``config`` has the whole run's ``num_envs``."""
+    """Chooses whether and how the nodes share their transitions.
+
+    All nodes choose the same strategy if ``config`` has the whole run's ``num_envs``.
+    """
     name = config.algorithm.label
     if algorithm.shortest_rollout() is None:
         return StrategyChoice(OwnRollouts, f"{name} learns only from the steps of its current model")
@@ -59,7 +66,7 @@ def steps_unevenly(config: Config) -> bool:
 
 
 def why_too_large(config: Config, spec: EnvironmentSpec) -> str:
-    """Returns why the observations are too large for a log, or "" if they aren't."""
+    """Returns why the observations are too large for the experience log, or "" if they aren't."""
     size = math.prod(spec.observation_shape) * spec.observation_dtype.itemsize
     if size <= LOGGED_OBSERVATION_BYTES or config.run.experience_mb not in ("auto", 0):
         return ""
@@ -79,7 +86,7 @@ def why_no_log(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> s
 
 
 def why_no_log_replay(config: Config, spec: EnvironmentSpec) -> str:
-    """Returns why the algorithm doesn't sample its transitions from the log, or "" if it does."""
+    """Returns why the algorithm doesn't sample its transitions from the experience log, or "" if it does."""
     if find_algorithm(config.algorithm.name).update is not OffPolicy.update:
         return f"{config.algorithm.label} has its own update, which must see every step"
     return why_too_large(config, spec)

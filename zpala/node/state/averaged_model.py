@@ -65,7 +65,7 @@ class NodeModel:
             self._state.load(vectors)
 
     def _checked(self, attributes: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-        """Returns a peer's untrusted ``attributes``, or raises ValueError if a counter among them is out of range."""
+        """Returns the algorithm ``attributes`` from a peer, or raises ValueError if a counter is out of range."""
         for name, own in self._state.algorithm.run_state.state().items():
             if name in attributes and own.dtype == torch.int64 and not own.shape:
                 value = attributes[name]

@@ -53,7 +53,7 @@ def training_state(
 
 
 class RunState:
-    """Saves and loads the protocol's state: run id, model version, step counts and the environments' arguments.
+    """Saves and loads the gossip protocol's state: run id, model version, step counts and environment arguments.
 
     The values from a checkpoint become ``history``, from which ``connection`` is built. A state transfer needn't
     include them, because live peers gossip them.

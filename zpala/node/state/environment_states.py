@@ -55,7 +55,7 @@ class EnvironmentStates:
                 self.load_state([{name: [{"count": count, "mean": mean, "var": variance}]}])
 
     def _name(self) -> str | None:
-        """Returns the key of the first running statistics of returns that have a scalar mean."""
+        """Returns the key of the first wrapper state that is a ``return_rms`` with a scalar mean, or None."""
         states = self.state()
         for name, entries in (states[0] if states else {}).items():
             if name.endswith(_ATTRIBUTE) and not getattr(decoded(entries[0]["mean"]), "shape", ()):

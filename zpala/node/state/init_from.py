@@ -68,7 +68,10 @@ class InitialWeights:
         return replace(checkpoint, state={**checkpoint.state, "run": run})
 
     def compare(self, now: Manifest, parts: Sequence[str]) -> None:
-        """Warns of changed spaces, sources and versions. Without ``parts``, changed observation keys are an error."""
+        """Warns if spaces, source files or package versions differ between the earlier run and the manifest ``now``.
+
+        If all parameters are loaded (``parts`` is empty), changed observation keys are an error.
+        """
         if not parts:
             check_observation_parts(self.manifest, now, f"run.init_from: {self.source}")
         warn_of_changes(self.manifest, now, str(self.source))
@@ -107,7 +110,7 @@ class InitialWeights:
         )
 
     def without_other_background(self, source: SavedState, network: Network, env_id: str) -> SavedState:
-        """Drops the background image learned on another Atari game.
+        """Drops from ``source`` the background image that the input normaliser has learned on another Atari game.
 
         Subtracting that image would obscure the new game for thousands of updates.
         """

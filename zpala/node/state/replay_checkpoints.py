@@ -32,7 +32,10 @@ _log = logging.getLogger(__name__)
 
 
 class ReplayCheckpointer:
-    """Applies ``algorithm.keep_replay``, if ``algorithm`` fills a replay buffer of its own."""
+    """Saves the replay buffer in checkpoints and loads it, according to the setting ``algorithm.keep_replay``.
+
+    It does nothing if ``algorithm`` has no replay buffer, or one that the experience log backs.
+    """
 
     def __init__(self, algorithm: Algorithm, node: Path) -> None:
         has_own_buffer = isinstance(algorithm, OffPolicy) and not isinstance(algorithm.replay, LogReplayBuffer)

@@ -124,7 +124,7 @@ class CheckpointSaver:
 def content_of(
     state: TrainingState, progress: Progress, manifest: Manifest, *, complete: bool, **facts: str
 ) -> CheckpointContent:
-    """Copies the state, and with ``complete`` also the tensors that only resuming needs.
+    """Copies the training state for a checkpoint. ``complete`` adds the tensors that only resuming needs.
 
     state.json also gets the ``facts``, and a summary for the commands that read a run.
     """

@@ -19,7 +19,10 @@ from zpala.rl.learning.algorithm import Algorithm, follow_new_parameters
 
 
 class StateScope(IntEnum):
-    """Says who may load an entry. A ``SavedState`` has the entries of its scope and of all lower scopes."""
+    """Says which nodes may load an entry of the training state, and from which sources.
+
+    A ``SavedState`` has the entries of its scope and of all lower scopes.
+    """
 
     RUN = 1  # The entry belongs to the model: any node loads it from a checkpoint or a live peer.
     RUN_FILES = 2  # Like RUN, but only from files, because a peer's untrusted input must not reach the user's code.
@@ -44,7 +47,10 @@ class _Entry(NamedTuple):
 
 
 class TrainingState:
-    """Combines the parameters, optimiser and kept attributes of ``algorithm`` with the entries of other components."""
+    """Combines the state of ``algorithm`` with the named entries that other components of the node register.
+
+    The algorithm's state is its parameters, its optimiser state, and the attributes named in ``Algorithm.keep``.
+    """
 
     def __init__(self, algorithm: Algorithm) -> None:
         self.algorithm = algorithm

@@ -70,7 +70,7 @@ class DQN(QLearning, OffPolicy):
         return Statistics(finite, dict(zip(self.STATISTICS, numbers, strict=True)))
 
     def _gradient(self, batch: Transitions, fixed: Fixed) -> Tensor:
-        """Writes the gradient, and returns ``STATISTICS``."""
+        """Writes the gradient, and returns the loss, the gradient's norm and the mean Q-value."""
         # A transition of k steps has the discount gamma^k. A terminal state has the value 0.
         discounts = batch.discounts * ~batch.terminated
         next_values = self._best_values(batch.next_observations)

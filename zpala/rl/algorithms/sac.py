@@ -217,7 +217,10 @@ class SAC(OffPolicy):
         return CENTRED_REWARD * ((batch.rewards - decays * value) / spread)
 
     def _gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
-        """Writes the gradient of all three losses, and returns their sum and ``STATISTICS``."""
+        """Writes the gradient of the sum of the critic, actor and temperature losses.
+
+        It returns that sum, the gradient's norm, and the statistics to log.
+        """
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q, errors = self._critic_loss(inputs, features)
         outputs = self.network.policies(inputs.observations)

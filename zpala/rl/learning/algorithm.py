@@ -309,13 +309,13 @@ class Algorithm(ABC):
     # Helpers for the built-in algorithms
 
     def _acting(self, rollout: Rollout, t: int, start: int, stop: int) -> AbstractContextManager[Any]:
-        """Returns a context without autograd, which caches layer outputs for ``_learning``."""
+        """Returns a context manager that disables autograd, and may cache activations for the update to reuse."""
         if not (self._reuse_activations and self.network.activations.possible):
             return torch.inference_mode()
         return self.network.activations.keeping(t * rollout.num_envs + start, rollout.num_steps * rollout.num_envs)
 
     def _learning(self) -> AbstractContextManager[None]:
-        """Returns a context in which a forward pass over the rollout reuses cached outputs."""
+        """Returns a context manager in which a forward pass over the rollout reuses the activations from acting."""
         reuses = self._reuse_activations and self.network.activations.possible
         return self.network.activations.recalling() if reuses else nullcontext()
 

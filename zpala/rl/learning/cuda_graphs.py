@@ -153,7 +153,7 @@ class GraphExecutor(Executor):
     def _get_or_create_recording(
         self, name: str, function: Recordable[Any, Any], inputs: Arguments, fixed: Fixed
     ) -> _Recording | None:
-        """Returns the entry for these input shapes, or None if there are too many shapes."""
+        """Returns the cached ``_Recording`` for these input shapes, or None if the function has too many shapes."""
         shapes = self._recordings.setdefault(name, {})
         key = (*_key(inputs, fixed), *((part.start, part.stop) for part in self._learning()))
         if key not in shapes and len(shapes) < SHAPES_MAX:

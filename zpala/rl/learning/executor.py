@@ -55,7 +55,10 @@ class Executor:
         return self.run(function, inputs, fixed)
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
-        """Returns ``tensor`` on the device, as a ``fixed`` tensor. ``GraphExecutor`` keeps its address stable."""
+        """Returns ``tensor`` on the device, for use in the ``fixed`` argument of ``run``.
+
+        ``GraphExecutor`` copies it to a buffer with a constant address, one for each ``name``.
+        """
         return tensor.to(self._device, non_blocking=True)
 
     def updated(self, now: float) -> None:

@@ -175,7 +175,9 @@ class OffPolicy(Algorithm):
                 return False
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        """Stores the rollout unless the replay buffer is backed by the log, and makes the optimiser steps that are due.
+        """Makes the optimiser steps that are due, after adding the rollout to the replay buffer.
+
+        A replay buffer that is backed by the experience log has these transitions already.
 
         Returns:
             The means of the statistics over the optimiser steps since the last update. Without a
@@ -208,7 +210,7 @@ class OffPolicy(Algorithm):
         return Statistics(finite, {**self._means, **replay_statistics, **self._further_statistics()})
 
     def add_to_replay(self, rollout: Rollout) -> None:
-        """Stores transitions that a peer's loaded model has already learned from, and makes no optimiser steps."""
+        """Stores transitions without optimiser steps, because the model loaded from a peer has learned from them."""
         if self.settings.clip_rewards:
             rollout.rewards.clamp_(-1.0, 1.0)
         replay = self._get_or_create_replay(rollout)
@@ -235,7 +237,7 @@ class OffPolicy(Algorithm):
         return len(replay) > 0 and has_started and not self.lacks_steps
 
     def _with_earlier(self, replay: ReplayBuffer, env_steps: int) -> int:
-        """Returns ``env_steps`` plus the imported transitions that now count towards the update-to-data ratio."""
+        """Returns ``env_steps`` plus the transitions of earlier runs that now count in the update-to-data ratio."""
         left = max(0, replay.imported - CATCH_UP * self.env_steps)
         return env_steps + min(left, CATCH_UP * env_steps)
 

@@ -94,7 +94,7 @@ class Optimizer(ABC):
         """
 
     def _parts_to_update(self) -> Iterator[tuple[slice, int, float]]:
-        """Yields each slice to update now, with the number of its update and its ``lr_factor``."""
+        """Yields each parameter slice that this step updates, with its update count (from 1) and its ``lr_factor``."""
         edges = {edge for group in self._groups for edge in (group.span.start, group.span.stop)}
         for part in self._learning():
             inner = sorted(edge for edge in edges if part.start < edge < part.stop)
@@ -190,7 +190,10 @@ class _Matrix(NamedTuple):
     basis: Tensor
 
     def of(self, vector: Tensor, start: int = 0) -> Tensor:
-        """Returns this layer's view [outputs, inputs] of ``vector``, which is a flat vector's slice from ``start``."""
+        """Returns this layer's entries in ``vector`` as a matrix view [outputs, inputs].
+
+        ``vector`` is laid out like the flat parameter vector from the index ``start`` on.
+        """
         return vector.narrow(0, self.offset - start, self.size).view(-1, len(self.basis))
 
 

@@ -109,7 +109,7 @@ class PolicyGradient(Algorithm):
             self.keep("_reward_count")
 
     def per_step(self) -> dict[str, PerStep]:
-        """Declares an LSTM's states, and a squashed policy's samples before tanh."""
+        """Declares the rollout's extra tensors: an LSTM's states, and a squashed policy's samples before tanh."""
         tensors = {}
         if self.network.state_size:
             tensors[STATES] = PerStep(shape=(self.network.state_size,))
@@ -162,7 +162,7 @@ class PolicyGradient(Algorithm):
         return [name for name in self.per_step() if name in available]
 
     def _act(self, inputs: ActInputs, fixed: Fixed) -> tuple[Tensor, ...]:
-        """Returns sampled actions, and then the tensors of ``_stored_names``."""
+        """Returns sampled actions, and then the tensors for ``rollout.extra`` in the order of ``_stored_names``."""
         results: dict[str, Tensor] = {}
         if inputs.begins is not None and inputs.state is not None:
             outputs, results[VALUES], results[STATES] = self.network.step(
@@ -208,7 +208,7 @@ class PolicyGradient(Algorithm):
         return self.network.step(observations, begins, states).values
 
     def _fixed(self, rollout: Rollout) -> Fixed:
-        """Returns the rollout's observations, ``extra`` tensors and ``BEGINS`` on the device."""
+        """Returns the rollout's observations, ``extra`` tensors and any LSTM's sequence-start mask, on the device."""
         fixed = {OBSERVATIONS: self._rollout_observations(rollout), **rollout.extra}
         if self.network.state_size:
             begins = _ends_sequence(rollout, slice(None)).roll(1, dims=0)
@@ -229,7 +229,7 @@ class PolicyGradient(Algorithm):
         return loss + spread * self.policy.penalty(outputs, weights)
 
     def _forward(self, fixed: Fixed) -> ActorCriticOutput:
-        """Runs the network on all T * N steps of the result of ``_fixed``."""
+        """Runs the network on all T * N steps of a rollout, whose tensors are in ``fixed``."""
         observations = fixed[OBSERVATIONS]
         with self._learning():
             if not self.network.state_size:

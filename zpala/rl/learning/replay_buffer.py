@@ -78,7 +78,7 @@ class EmptyReplayError(Exception):
 
 
 class ReplayBuffer(ABC):
-    """Samples transitions from the last ``rows`` of steps. A subclass stores the observations and actions.
+    """Samples transitions from each environment's last ``rows`` steps. A subclass stores observations and actions.
 
     With ``pinned``, batches are in page-locked memory, so that a CUDA device can copy them asynchronously.
     """
@@ -168,14 +168,14 @@ class ReplayBuffer(ABC):
 
     @abstractmethod
     def _gather(self, cells: NDArray[np.int64], last: NDArray[np.int64]) -> tuple[Tensor, Tensor, Tensor]:
-        """Returns the observations and the actions at ``cells``, and the observations after the cells ``last``."""
+        """Returns the observations and actions at the buffer indices ``cells``, and next observations at ``last``."""
 
     def _serials(self, cells: NDArray[np.int64]) -> NDArray[np.int64]:
         first = self._oldest * self.num_envs
         return first + (cells - first) % self.capacity
 
     def _draw_uniformly(self, count: int, generator: torch.Generator) -> NDArray[np.int64]:
-        """Returns the cells of ``count`` valid steps, drawn with replacement."""
+        """Returns the buffer indices of ``count`` valid steps, drawn with replacement."""
         first = self._oldest * self.num_envs
         num_cells = (self._newest - self._oldest) * self.num_envs
         drawn = np.empty(0, dtype=np.int64)
@@ -188,7 +188,10 @@ class ReplayBuffer(ABC):
     def _sum_rewards(
         self, cells: NDArray[np.int64], n_steps: int, gamma: float
     ) -> tuple[NDArray[np.float32], NDArray[np.int64], NDArray[np.float64]]:
-        """Returns the discounted sum, last cell and length of each n-step transition that starts at ``cells``."""
+        """Returns the discounted reward sum, last index and length of n-step transitions that start at ``cells``.
+
+        ``cells`` are indices into the flattened buffer.
+        """
         ended = self._ended.reshape(-1)
         valid = self._valid.reshape(-1)
         rewards = self._rewards.reshape(-1)
@@ -216,9 +219,9 @@ class ReplayBuffer(ABC):
 
 
 class FrameReplayBuffer(ReplayBuffer):
-    """Keeps the last ``capacity`` transitions, rounded down to whole rows, and stores each frame only once.
+    """Keeps the last ``capacity`` transitions, and stores each frame of stacked observations only once.
 
-    All memory is allocated at the start.
+    ``capacity`` is rounded down to a multiple of ``num_envs``. All memory is allocated at the start.
     """
 
     def __init__(self, spec: EnvironmentSpec, capacity: int, num_envs: int, *, pinned: bool = False) -> None:
@@ -336,14 +339,14 @@ class FrameReplayBuffer(ReplayBuffer):
     # Writing
 
     def _as_frames(self, observations: NDArray[Any]) -> NDArray[Any]:
-        """Views observations [T, N, ...] as [T, N, C, W], to copy and compare frames quickly."""
+        """Views observations [T, N, ...] as C frames of W integers each, [T, N, C, W], to copy and compare quickly."""
         words = observations.view(np.uint8).reshape(
             *observations.shape[:2], self._layout.stack, self._layout.frame_bytes
         )
         return words.view(self._layout.word)
 
     def _store_first_observations(self, first: NDArray[Any]) -> NDArray[np.int64]:
-        """Returns the stacks i64[N, C] of a rollout's ``first`` observations, and stores any that are new."""
+        """Stores those of a rollout's ``first`` observations that are new, and returns all frame numbers i64[N, C]."""
         if self._head is None:
             return np.stack([self._store_whole(first[n]) for n in range(self.num_envs)])
         stacks = self._head.copy()
@@ -366,10 +369,10 @@ class FrameReplayBuffer(ReplayBuffer):
         following[positions[linked]] = numbers[linked]
 
     def _store_next(self, stacks: NDArray[np.int64], before: NDArray[Any], after: NDArray[Any]) -> NDArray[np.int64]:
-        """Stores the observations [n, C, W] ``after`` a step, and returns their stacks i64[n, C].
+        """Stores the observations [n, C, W] ``after`` a step, and returns their frame numbers i64[n, C].
 
-        ``stacks`` belong to the observations ``before`` the step. Where an observation is only
-        shifted by a frame, only its newest frame is stored.
+        ``stacks`` are the frame numbers of the observations ``before`` the step. If an observation has only shifted by
+        one frame, only its newest frame is stored.
         """
         new_stacks = np.empty_like(stacks)
         is_shifted = (after[:, :-1] == before[:, 1:]).all(axis=(1, 2))
@@ -383,7 +386,7 @@ class FrameReplayBuffer(ReplayBuffer):
         return new_stacks
 
     def _store_whole(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Stores an observation's frames, deduplicating equal consecutive ones, and returns its stack i64[C]."""
+        """Stores an observation's frames, deduplicating equal consecutive ones, and returns their numbers i64[C]."""
         is_new = np.ones(len(frames), dtype=np.bool_)
         is_new[1:] = (frames[1:] != frames[:-1]).any(axis=1)
         numbers: NDArray[np.int64] = self._store_frames(frames[is_new])[np.cumsum(is_new) - 1]
@@ -410,7 +413,7 @@ class FrameReplayBuffer(ReplayBuffer):
         return self._observations(self._stacks, cells), actions, self._observations(self._next_stacks, last)
 
     def _observations(self, stacks: NDArray[np.int64], cells: NDArray[np.int64]) -> Tensor:
-        """Assembles the observations [B, ...] of ``stacks`` at ``cells`` from their frames."""
+        """Assembles the observations [B, ...] at the buffer indices ``cells`` from the frame numbers in ``stacks``."""
         positions = stacks.reshape(self.capacity, -1)[cells] % self._layout.frames
         batch = torch.empty((len(cells), *self._shape), dtype=self._dtype, pin_memory=self._pinned)
         out = self._as_frames(batch.numpy()[np.newaxis])[0]
@@ -438,7 +441,7 @@ class _Layout(NamedTuple):
 
 
 def _layout(spec: EnvironmentSpec, capacity: int, num_envs: int) -> _Layout:
-    """Returns sizes with room for one frame per step, and for the extra frames of new episodes."""
+    """Returns a ``FrameReplayBuffer``'s sizes, with room for one frame per step and extra frames for new episodes."""
     rows = capacity // num_envs
     stack = spec.observation_shape[0] if spec.atari else 1
     frame_size = math.prod(spec.observation_shape) // stack

@@ -34,7 +34,7 @@ class ReturnInputs(NamedTuple):
 
 
 class Discounts(NamedTuple):
-    """Two discount factors f32[T, N] for computing a rollout's returns, each in [0, gamma]."""
+    """Each step's discount factors f32[T, N] in [0, gamma], for the next return and for a truncation's final value."""
 
     through: Tensor  # multiplies the return of the next step; 0 where the episode ended
     final: Tensor  # multiplies the final observation's value; 0 unless the episode was truncated

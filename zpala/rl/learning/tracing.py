@@ -83,7 +83,7 @@ class Trace:
         self._captured = [tensor.detach() for tensor in recorder.arguments[len(explicit_arguments) :]]
 
     def digest(self, processor: str) -> str:
-        """Returns the hash that names the library for the CPU model ``processor`` in the cache."""
+        """Returns the cache key of the shared library that this trace compiles to on the CPU model ``processor``."""
         instructions = torch.backends.cpu.get_cpu_capability()
         description = repr(
             (self.program.graph.code, self.program.layouts, _OPTIONS, torch.__version__, processor, instructions)

@@ -106,7 +106,7 @@ class ActivationCache:
     def keeping(self, first: int, samples: int) -> Iterator[None]:
         """Caches the layer outputs of a forward pass within the block, and disables gradients.
 
-        The batch begins at the position ``first`` among the rollout's ``samples``.
+        The rollout has ``samples`` observations, and the batch begins at the index ``first`` among them.
         """
         self.mode = "keep"
         self._first = first
@@ -127,7 +127,7 @@ class ActivationCache:
             self.mode = "off"
 
     def rows(self, layer: nn.Module, like: Tensor, dtype: torch.dtype) -> Tensor:
-        """Returns the cache's slice for the current batch, with shape and layout of ``like``."""
+        """Returns the slice in which ``layer`` caches the current batch's outputs, with the layout of ``like``."""
         kept = self._kept.get(id(layer))
         if kept is None or len(kept) != self._samples:
             is_channels_last = like.is_contiguous(memory_format=torch.channels_last)

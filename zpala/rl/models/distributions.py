@@ -45,7 +45,7 @@ class Distribution(ABC):
 
     @property
     def draw_shape(self) -> tuple[int, ...]:
-        """The shape of one ``latent`` draw."""
+        """The shape of one sample before it is converted to an action, if ``latent`` is True."""
         return self.noise_shape
 
     @abstractmethod

@@ -59,8 +59,9 @@ Prepared = Tensor | tuple[Tensor, ...]
 class Preprocessor(nn.Module):
     """Preprocesses observations: removes action masks, unpacks Dicts, and normalises vectors.
 
-    All parts that are not named in ``images`` are concatenated to one vector, with bytes scaled to [0, 1]. With a
-    controller, that vector ends with the controller's action. With ``unpacks`` false, the observation stays whole.
+    All arrays of an observation that are not named in ``images`` are concatenated to one vector, with bytes scaled to
+    [0, 1]. For a residual policy, that vector ends with the action of the user's controller. With ``unpacks`` false,
+    the observation stays whole.
     """
 
     def __init__(
@@ -108,7 +109,10 @@ class Preprocessor(nn.Module):
         return torch.where(mask != 0, outputs, ILLEGAL)
 
     def for_distribution(self, outputs: Tensor, observation: Tensor) -> Tensor:
-        """Applies any controller's action and any mask to the ``outputs`` f32[B, P] of a policy head."""
+        """Converts a policy head's ``outputs`` f32[B, P] to the action distribution's parameters.
+
+        A residual policy is centred on the action of the user's controller, and forbidden actions are masked.
+        """
         if self.controller is not None:
             outputs = self.controller.centred(outputs, observation)
         return self.legal(outputs, observation)
@@ -445,7 +449,7 @@ class TwinCritics(Network):
     def policies(self, observation: Tensor) -> Tensor:
         """Returns the policy outputs f32[B, 2 D]: the means, then the log standard deviations.
 
-        With a controller, the controller's action follows, and the outputs are f32[B, 3 D].
+        For a residual policy, the action of the user's controller follows, and the outputs are f32[B, 3 D].
         """
         mean, log_std = self.policy(self.trunk(self.inputs(observation))).chunk(2, dim=-1)
         return self.inputs.for_distribution(torch.cat([mean, log_std.clamp(*LOG_STD)], dim=-1), observation)

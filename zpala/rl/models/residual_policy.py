@@ -23,9 +23,10 @@ INITIAL_LOG_STD = -1.5  # A new policy explores with about a tenth of the action
 
 
 class CorrectedGaussian(SquashedGaussian):
-    """The controller's action plus a squashed Gaussian residual of at most ``limit`` times the range of ``space``.
+    """The action distribution of a residual policy: the action of the user's controller plus a squashed Gaussian.
 
-    The sum is clipped to ``space``. Outputs f32[B, 3 D] and draws f32[B, 2 D] end with the controller's action.
+    The residual is at most ``limit`` times the range of ``space``, and the sum is clipped to ``space``. The
+    distribution's parameters f32[B, 3 D] and its samples f32[B, 2 D] end with the controller's action.
     """
 
     def __init__(self, space: Box, limit: float) -> None:
@@ -103,7 +104,7 @@ class CorrectedGaussian(SquashedGaussian):
 
 
 class ControllerInput(nn.Module):
-    """Reads the controller's action from stored observations, and centres the policy on it."""
+    """Reads the action of the user's controller from stored observations, and centres the policy on that action."""
 
     def __init__(self, row: ControllerRow, space: ActionSpace) -> None:
         super().__init__()
@@ -120,6 +121,6 @@ class ControllerInput(nn.Module):
         return actions if self.gaussian is None else self.gaussian.bounds.in_units(actions)
 
     def centred(self, outputs: Tensor, observation: Tensor) -> Tensor:
-        """Centres a policy head's ``outputs`` on the controller's action, which is the mode if they are 0."""
+        """Returns distribution parameters whose mode is the controller's action if the policy's ``outputs`` are 0."""
         actions = part_of(observation, self._part)
         return outputs + self._leads * actions if self.gaussian is None else self.gaussian.around(outputs, actions)

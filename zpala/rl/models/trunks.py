@@ -33,7 +33,7 @@ def as_numbers(x: Tensor) -> Tensor:
 
 
 def part_of(rows: Tensor | Mapping[str, Tensor], part: ObservationPart) -> Tensor:
-    """Returns one entry [B, size] of observations that are rows of bytes, or tensors by name."""
+    """Extracts the array ``part`` as [B, size] from observations, given as rows of bytes or as tensors by name."""
     if isinstance(rows, Mapping):
         return rows[part.name].flatten(1)
     part_bytes = rows[:, part.offset : part.offset + part.nbytes]

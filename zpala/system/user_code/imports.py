@@ -17,7 +17,7 @@ from zpala.system.user_code.references import CodeReference
 
 
 class NotDefined(ConfigError):
-    """The module lacks the attribute. The caller can search ``module`` for an alternative to suggest."""
+    """Raised if the user's ``module`` lacks the requested attribute. The caller can search it for an alternative."""
 
     module: ModuleType
 

@@ -54,7 +54,7 @@ _lock = threading.Lock()  # held while cloudpickle's settings are changed
 
 @dataclasses.dataclass(frozen=True)
 class PickleHeader:
-    """The line of JSON before a pickle."""
+    """The JSON metadata in front of a pickle of user objects. It can be read without running any code."""
 
     python: str  # such as "cpython 3.12"
     stems: list[str]  # each object's label and fingerprint
@@ -79,7 +79,7 @@ def names_of(values: Mapping[str, Any]) -> dict[str, str]:
 
 
 def pickle_of(name: str) -> bytes:
-    """Returns the pickle that contains the object ``name``. Raises ConfigError if it is unknown."""
+    """Returns the pickle that contains the user's object ``name``. Raises ConfigError if the name is unknown."""
     if name not in _pickles:
         raise ConfigError(
             f"{name} is an object that a Python program stored in its run directory. "
@@ -94,7 +94,7 @@ def known_pickles() -> dict[str, bytes]:
 
 
 def add_pickles(pickles: Mapping[str, bytes]) -> None:
-    """Registers pickles without loading them. A name that is known already keeps its pickle."""
+    """Registers pickled user objects by name, without unpickling them. A known name keeps its earlier pickle."""
     for name, pickled in pickles.items():
         _pickles.setdefault(name, pickled)
 
@@ -112,7 +112,7 @@ def header_of(name: str) -> PickleHeader:
 
 
 def stored_object(name: str) -> Any:
-    """Returns the object ``name``, and unpickles it on first use."""
+    """Returns the user's pickled object ``name``, such as a lambda. It is unpickled on first use."""
     python = header_of(name).python
     if python != _PYTHON:  # the bytecode of another version can crash the interpreter
         raise ConfigError(
@@ -205,7 +205,7 @@ def _header(pickled: bytes) -> PickleHeader:
 
 
 def _pickle(values: Mapping[str, Any]) -> bytes:
-    """Pickles the values of settings together, with the Gymnasium ids that they may use."""
+    """Puts the values of several settings into one pickle, with the Gymnasium registrations that they may use."""
     registrations: dict[str, EnvSpec] = {}
     stems = []
     for setting, value in values.items():
@@ -234,7 +234,7 @@ def _pickle(values: Mapping[str, Any]) -> bytes:
 
 @functools.cache
 def _unpickle(pickled: bytes) -> tuple[dict[str, Any], dict[str, EnvSpec]]:
-    """Returns the objects by name and the Gymnasium entries by id, and registers the new ids."""
+    """Returns the user's objects by name and their ``EnvSpec``s by id. Registers the ids that Gymnasium lacks."""
     import gymnasium
 
     with searched_first(*_header(pickled).folders):

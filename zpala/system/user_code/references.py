@@ -25,7 +25,10 @@ _CALL = re.compile(r"((?:[^'\"]*?\.py:|(?:.*?:)??)\s*\w+)\s*(\(.*\))", re.DOTALL
 
 @dataclass(frozen=True, slots=True)
 class CodeReference:
-    """A string of the form ``place:attribute(arguments)``. Place and arguments are optional."""
+    """A parsed reference to code, ``place:attribute(arguments)``, where ``place`` is usually a file or a module.
+
+    The place and the arguments are optional.
+    """
 
     place: str
     attribute: str
@@ -41,7 +44,7 @@ class CodeReference:
 
     @property
     def name(self) -> str:
-        """The string without its arguments."""
+        """The reference without its call arguments, such as ``file.py:Maze``."""
         return f"{self.place}:{self.attribute}" if self.place else self.attribute
 
     @property
@@ -55,7 +58,7 @@ class CodeReference:
 
     @property
     def label(self) -> str:
-        """The name for messages, without a file's folder and a stored object's digits."""
+        """The short name for messages, without a file's folder or a pickled object's hash suffix."""
         if stored := _STORED_NAME.fullmatch(self.name):
             return stored[1]
         return f"{os.path.basename(self.place)}:{self.attribute}" if self.is_file else self.name
@@ -81,7 +84,7 @@ class CodeReference:
 
 
 def comparable_name(text: str) -> str:
-    """Removes the parts of a name that may differ between machines for equal code: the folder, or the pickle's hash."""
+    """Makes a code reference equal on all machines, by removing the file's folder or the pickle's hash."""
     reference = CodeReference.parse(text)
     if reference.is_stored:
         return reference.name[:-8] + reference.arguments

@@ -178,7 +178,7 @@ def _module_files(module: str, folders: Sequence[str]) -> Iterator[_Source]:
 
 
 def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
-    """Finds a top-level module without importing it, unless it is an imported library."""
+    """Finds a top-level module without importing it. Returns None for a library that is imported already."""
     if not name or name == "__main__":
         return None
     imported = getattr(sys.modules.get(name), "__file__", None)
@@ -204,7 +204,10 @@ def _top_level_spec(name: str, folders: Sequence[str]) -> ModuleSpec | None:
 def _files_along(
     parts: Sequence[str], locations: list[str], package: PurePosixPath, folders: Sequence[str]
 ) -> Iterator[_Source]:
-    """Yields the file of each level of a dotted name below ``package``, found in ``locations``."""
+    """Yields the source file of each level of the dotted module name ``parts`` below ``package``.
+
+    The search begins in ``locations``, the search path of ``package``.
+    """
     for part in parts:
         spec = PathFinder.find_spec(part, locations)
         if spec is None:
