@@ -19,7 +19,7 @@ if typing.TYPE_CHECKING:
     from zpala.api import Run, TrainingFailed, TrainOptions, evaluate, load_policy, plot, plot_episode, train, video
     from zpala.averaging.training_loop import Gossip, rank
     from zpala.callback import Callback
-    from zpala.environments.adapters.instances import Instance
+    from zpala.environments.adapters.instance_identity import Instance
     from zpala.environments.adapters.loop_env import LoopEnv
     from zpala.errors import (
         ConfigError,
@@ -138,7 +138,7 @@ _NAMES_BY_MODULE = {
     "zpala.rl.algorithms.nstep_q": ["NStepQ", "NStepQSettings"],
     "zpala.rl.algorithms.ppo": ["PPO", "PPOSettings"],
     "zpala.rl.algorithms.sac": ["SAC", "SACSettings"],
-    "zpala.environments.adapters.instances": ["Instance"],
+    "zpala.environments.adapters.instance_identity": ["Instance"],
     "zpala.environments.adapters.loop_env": ["LoopEnv"],
     "zpala.rl.learning.algorithm": ["Algorithm", "Context", "Capabilities", "Statistics"],
     "zpala.rl.learning.hyperparameters": ["AlgorithmSettings", "Schedule"],

@@ -24,14 +24,14 @@ from zpala.results.episode_plot import draw_episode
 from zpala.results.evaluate import Evaluation, PlayOptions, evaluate_runs
 from zpala.results.plot import plot_runs
 from zpala.results.policy import Policy
-from zpala.results.step_table import read_steps
+from zpala.results.transition_table import read_steps
 from zpala.results.video import record_video
 from zpala.runs.checkpoints import result_path
 from zpala.runs.directory import node_directories
 from zpala.runs.metrics_log import read_rows
 from zpala.runs.trained_models import load_trained
 from zpala.system.paths import user_path
-from zpala.system.user_code.files import forget_edited_files, stop_import
+from zpala.system.user_code.file_importer import forget_edited_files, stop_import
 
 AnyPath = str | os.PathLike[str]
 Code = str | Callable[..., Any]  # A name, or the function or class itself.

@@ -18,11 +18,11 @@ from tests.waiting import LIMIT_S
 from zpala.averaging.connection import Connection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import Interrupted
-from zpala.gossip.arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import ProcessProgress, RoundStatus
+from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
-from zpala.gossip.store import StepStore
+from zpala.gossip.transition_store import StepStore
 from zpala.system.threads import ThreadSupervisor
 from zpala.transport.binding import claim_rank
 from zpala.transport.topology_files import load_topology

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
-from zpala.gossip.schema import Schema
+from zpala.gossip.parameter_layout import Schema
 
 
 class VectorModel:

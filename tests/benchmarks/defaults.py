@@ -89,7 +89,7 @@ def with_sb3(task: Task, seed: int) -> tuple[float, float]:
     from stable_baselines3.common.evaluation import evaluate_policy
 
     from zpala.environments.adapters.create import create_simulator
-    from zpala.environments.adapters.instances import Instance, temporary_folder
+    from zpala.environments.adapters.instance_identity import Instance, temporary_folder
     from zpala.environments.settings import EnvironmentConfig
 
     # With a worker in the settings, a Gymnasium id gives a single environment instead of its vector form.

@@ -14,7 +14,7 @@ import zpala
 from tests.cluster.test_status import HOST, other_program, training, write_facts
 from tests.ports import free_ports
 from tests.waiting import wait_until
-from zpala.cluster import port_backend as backend
+from zpala.cluster import direct_query_backend as backend
 from zpala.cluster import stop as tool
 from zpala.cluster.reconciler import ProcessStage, SignalNode
 from zpala.errors import NetworkError

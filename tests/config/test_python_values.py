@@ -16,7 +16,7 @@ from zpala import PPO, ConfigError
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings
 from zpala.environments.adapters.create import create_simulator
-from zpala.environments.adapters.instances import Instance
+from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.settings import EnvironmentConfig
 
 

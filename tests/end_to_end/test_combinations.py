@@ -20,7 +20,7 @@ import zpala
 from tests.end_to_end.processes import Process, Processes
 from tests.end_to_end.traced_task import SPACES, STEP_S, name_of
 from tests.waiting import LIMIT_S, wait_until
-from zpala.environments.adapters.instances import BLOCK
+from zpala.environments.adapters.instance_identity import BLOCK
 from zpala.errors import ExitCode, RunDirectoryError
 from zpala.gossip.state_transfer import FRESH_S
 from zpala.runs.checkpoints import load_checkpoint

@@ -19,7 +19,7 @@ from tests.faults.bad_link import BadLink
 from tests.ports import free_ports
 from tests.waiting import wait_until
 from zpala.config.precedence import load_config
-from zpala.environments.adapters.instances import BLOCK
+from zpala.environments.adapters.instance_identity import BLOCK
 from zpala.errors import ExitCode
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX
 from zpala.node.setup.build import create_algorithm

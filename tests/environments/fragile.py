@@ -12,7 +12,7 @@ import gymnasium
 import numpy as np
 from pettingzoo import ParallelEnv
 
-from zpala.environments.adapters.instances import Instance
+from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.stepping.worker import INTERRUPT_S
 
 LENGTH = 5  # of an episode

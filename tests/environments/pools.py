@@ -7,7 +7,7 @@ from typing import Any
 
 from gymnasium.vector import VectorEnv
 
-from zpala.environments.adapters.instances import Instance, numbered_instances, temporary_folder
+from zpala.environments.adapters.instance_identity import Instance, numbered_instances, temporary_folder
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.environments.stepping.preflight import find_format

@@ -21,7 +21,7 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from numpy.typing import NDArray
 from pettingzoo import ParallelEnv
 
-from zpala.environments.adapters.instances import Instance
+from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.stepping.actor import ActiveCall, Actor, ActorRuntime
 from zpala.environments.stepping.crashes import Crash
 from zpala.environments.stepping.runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec

@@ -20,7 +20,7 @@ from tests.environments.pools import started
 from tests.environments.test_make import new_rollout
 from tests.environments.test_observations import Cockpit, apart, by_hand
 from tests.waiting import LIMIT_S, wait_until
-from zpala.environments.adapters.instances import Instance
+from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.stepping.pool import PoolOptions
 from zpala.errors import ConfigError, EnvironmentFailed
 

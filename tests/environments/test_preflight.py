@@ -16,7 +16,7 @@ import pytest
 from tests.end_to_end.processes import alive
 from tests.environments.pools import started
 from tests.waiting import wait_until
-from zpala.environments.adapters.instances import Instance, numbered_instances
+from zpala.environments.adapters.instance_identity import Instance, numbered_instances
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping import preflight
 from zpala.environments.stepping.pool import PoolOptions

@@ -20,7 +20,7 @@ from tests.environments.fragile import LENGTH, RELEASE, noted
 from tests.environments.pools import started
 from tests.system.test_child_process import must_end
 from tests.waiting import LIMIT_S, wait_until
-from zpala.environments.adapters.instances import numbered_instances
+from zpala.environments.adapters.instance_identity import numbered_instances
 from zpala.environments.stepping import worker
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import Pool, PoolOptions

@@ -12,7 +12,7 @@ import torch
 
 from tests.environments.pools import started
 from tests.node.test_collectors import Node
-from tests.results.test_step_table import IMAGES, quarter, simulate
+from tests.results.test_transition_table import IMAGES, quarter, simulate
 from zpala.config.precedence import load_config
 from zpala.environments.spaces.formats import StorageFormat
 from zpala.errors import Error
@@ -21,19 +21,19 @@ from zpala.experience.log import ExperienceLog
 from zpala.experience.steps import StepFormat, Steps
 from zpala.node.loop.collectors import new_rollout
 from zpala.node.setup.build import create_algorithm
-from zpala.node.setup.experience import (
+from zpala.node.setup.experience_log import (
     import_earlier_runs,
     open_log,
     read_earlier_runs,
     read_earlier_steps,
     restore_steps,
 )
-from zpala.results.step_table import read_steps, units_of
+from zpala.results.transition_table import read_steps, units_of
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
 
 ARGS = {"observations": "floats", "actions": "integers"}
-DIARIST = "tests.results.test_step_table:Diarist"
+DIARIST = "tests.results.test_transition_table:Diarist"
 
 
 def read(*runs: Path, task: str = "", args: Any = ARGS, **settings: Any) -> dict[Path, Steps]:

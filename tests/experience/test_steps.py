@@ -28,7 +28,7 @@ from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import RoundSettings
 from zpala.gossip.events import Chunk
 from zpala.gossip.messages import LogId
-from zpala.gossip.store import StepStore
+from zpala.gossip.transition_store import StepStore
 from zpala.rl.learning.replay_buffer import EmptyReplayError, FrameReplayBuffer, ReplayBuffer
 from zpala.rl.observations import unpack
 from zpala.rl.rollout import PerStep, Rollout

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from tests.sim.cluster import VirtualCluster, ring
-from zpala.gossip.arguments import NodeIdentity, PriorTraining
 from zpala.gossip.events import RunCounts
 from zpala.gossip.protocol import Protocol
+from zpala.gossip.protocol_arguments import NodeIdentity, PriorTraining
 from zpala.gossip.settings import GossipSettings
 
 

@@ -28,7 +28,7 @@ from zpala.gossip.messages import (
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import checksum
-from zpala.gossip.store import StepStore
+from zpala.gossip.transition_store import StepStore
 
 HOSTS = parse_hosts("\n".join(f"n{rank} 10.0.0.{rank + 1}:5000" for rank in range(6)), "hosts.txt")
 OWN_NUMBER = 7

@@ -11,14 +11,6 @@ import numpy as np
 import pytest
 
 from tests.sim.cluster import NUMEL, VirtualCluster, full, schema_of
-from zpala.gossip.arguments import (
-    BUFFERS_MIN,
-    ClusterSpec,
-    NodeIdentity,
-    PriorTraining,
-    StopConditions,
-    TransferBuffers,
-)
 from zpala.gossip.codec import encode
 from zpala.gossip.events import (
     ClusterView,
@@ -57,6 +49,14 @@ from zpala.gossip.messages import (
 from zpala.gossip.partners import BURST_S, DEBT_S, OfferRateLimit
 from zpala.gossip.phases import Phase, Trigger
 from zpala.gossip.protocol import Protocol
+from zpala.gossip.protocol_arguments import (
+    BUFFERS_MIN,
+    ClusterSpec,
+    NodeIdentity,
+    PriorTraining,
+    StopConditions,
+    TransferBuffers,
+)
 from zpala.gossip.sessions import WARNINGS_MAX
 from zpala.gossip.settings import GossipSettings
 

@@ -11,9 +11,9 @@ import pytest
 
 from tests.sim.cluster import VirtualCluster, full, ring
 from zpala.errors import ExitCode
-from zpala.gossip.arguments import NodeIdentity, PriorTraining
 from zpala.gossip.events import RunCounts
 from zpala.gossip.protocol import Protocol
+from zpala.gossip.protocol_arguments import NodeIdentity, PriorTraining
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
 

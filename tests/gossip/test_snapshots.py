@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import xxhash
 
-from zpala.gossip.schema import Schema
+from zpala.gossip.parameter_layout import Schema
 from zpala.gossip.snapshots import BufferPool, ShadowParameters, Snapshots, Vector
 
 ENTRIES = (("inputs.normalizer.squares", (16,), 0, 16), ("trunk.weight", (16,), 16, 16))

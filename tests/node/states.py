@@ -6,8 +6,8 @@ from zpala.config.sections import Config
 from zpala.experience.strategies.strategy import Strategy
 from zpala.node.callbacks import Callbacks
 from zpala.node.reporting.metrics import MetricsAggregator
-from zpala.node.state.entries import RunState, training_state
 from zpala.node.state.environment_states import EnvironmentStates
+from zpala.node.state.state_registry import RunState, training_state
 from zpala.rl.learning.algorithm import Algorithm
 
 

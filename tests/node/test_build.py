@@ -19,7 +19,7 @@ from zpala.gossip.codec import UP_MAX
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import ENTRIES_SENT_MAX, WORD_MAX
 from zpala.node.setup.build import check_parts, config_fingerprint, create_algorithm
-from zpala.node.setup.experience import open_log
+from zpala.node.setup.experience_log import open_log
 from zpala.node.setup.preflight import check_environment
 from zpala.node.state.averaged_model import NodeModel
 from zpala.node.state.training_state import TrainingState

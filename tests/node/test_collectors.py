@@ -18,7 +18,7 @@ from tests.environments.pools import environment_spec, started
 from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.environments.adapters.instances import Instance
+from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.environments.wrapping.attributes import AttributeOverride
 from zpala.experience.log import ExperienceLog
@@ -32,7 +32,7 @@ from zpala.node.loop.collectors import AsyncCollector, HybridCollector, LockStep
 from zpala.node.loop.updates import Updater
 from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.setup.build import build_collector, create_algorithm
-from zpala.node.setup.experience import open_log
+from zpala.node.setup.experience_log import open_log
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.algorithms.dqn import DQN
 from zpala.rl.algorithms.ppo import PPO

@@ -23,13 +23,13 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.environments.stepping.pool import PoolOptions
 from zpala.errors import Interrupted
-from zpala.gossip.arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.hosts import HostList, parse_hosts
+from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.node.loop.learner import Learner
 from zpala.node.loop.peer_link import PeerLink
 from zpala.node.loop.updates import Updater, _save_batch
 from zpala.node.setup.build import build_collector, create_algorithm
-from zpala.node.setup.experience import open_log
+from zpala.node.setup.experience_log import open_log
 from zpala.node.state.averaged_model import NodeModel
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds

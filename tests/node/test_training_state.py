@@ -21,10 +21,10 @@ from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.precedence import load_config
 from zpala.environments.wrapping.wrapper_state import decoded
 from zpala.errors import ConfigError
-from zpala.gossip.arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.hosts import parse_hosts
+from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.node.setup.build import create_algorithm
-from zpala.node.setup.experience import open_log
+from zpala.node.setup.experience_log import open_log
 from zpala.node.state.averaged_model import NodeModel
 from zpala.node.state.init_from import weights
 from zpala.node.state.restore import restore

@@ -18,7 +18,7 @@ from zpala.errors import RunDirectoryError
 from zpala.results.atari_scores import ATARI_5, game_name, human_normalized, summarize
 from zpala.results.curves import read_runs
 from zpala.results.evaluate import PlayOptions, evaluate_runs
-from zpala.results.games import evaluate_games
+from zpala.results.multi_game_eval import evaluate_games
 from zpala.results.plot import plot_runs
 
 IDS = ["ALE/BattleZone-v5", "ALE/DoubleDunk-v5", "ALE/NameThisGame-v5", "ALE/Phoenix-v5", "ALE/Qbert-v5"]

@@ -139,7 +139,7 @@ def test_a_noisy_controller_differs_from_itself_in_a_twentieth_of_the_trials(tmp
     ("settings", "last_names"),
     [
         (
-            {"id": "tests.environments.test_controller:tanks", "args": {"mode": "SAME_STEP"}},
+            {"id": "tests.environments.test_scripted_controller:tanks", "args": {"mode": "SAME_STEP"}},
             ["action", "reward", "info.target"],
         ),
         (

@@ -24,7 +24,7 @@ from tests.waiting import LIMIT_S
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.environments.adapters.instances import FIRST_OF_COMMANDS, Instance
+from zpala.environments.adapters.instance_identity import FIRST_OF_COMMANDS, Instance
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.preflight import find_format
 from zpala.errors import ConfigError, EnvironmentFailed, RunDirectoryError

@@ -18,8 +18,8 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.environments.spaces.actions import sizes
 from zpala.errors import ConfigError
-from zpala.results.agent import load_agent
 from zpala.results.export import export
+from zpala.results.rollouts import load_agent
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.runs.checkpoints import CheckpointFolder, load_checkpoint
 

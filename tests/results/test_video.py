@@ -24,7 +24,7 @@ def with_any_arguments(**arguments: Any) -> gymnasium.Env[Any, Any]:
 
 
 class NoScreen(Exception):
-    """In a file that is named by its path, it belongs to a module below ``zpala.system.user_code.files``."""
+    """In a file that is named by its path, it belongs to a module below ``zpala.system.user_code.file_importer``."""
 
 
 class Blind(CartPoleEnv):

@@ -14,7 +14,7 @@ from zpala.node.loop.collectors import LockStepCollector
 from zpala.node.loop.updates import Updater
 from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.setup.build import create_algorithm
-from zpala.node.setup.experience import open_log
+from zpala.node.setup.experience_log import open_log
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.rollout import Rollout
 

@@ -17,7 +17,7 @@ from tests.rl.rollouts import spec
 from zpala.config.precedence import load_config
 from zpala.environments.stepping.preflight import find_format
 from zpala.node.setup.build import create_algorithm
-from zpala.results.agent import load_agent
+from zpala.results.rollouts import load_agent
 from zpala.rl.action_spaces import Box
 from zpala.rl.learning.cuda_graphs import CudaRecorder
 from zpala.rl.models.distributions import SquashedGaussian

@@ -10,7 +10,7 @@ from tests.environments.pools import environment_spec
 from zpala.config.precedence import load_config
 from zpala.runs.code_snapshot import FOLDER, take_snapshot
 from zpala.runs.manifest import make_manifest
-from zpala.system.user_code.files import SNAPSHOT_VARIABLE
+from zpala.system.user_code.file_importer import SNAPSHOT_VARIABLE
 from zpala.transport.topology_files import load_topology
 
 

@@ -24,7 +24,7 @@ from zpala.environments.spaces.observations import ObservationEncoder
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.callbacks import find_callback
 from zpala.node.setup.build import check_parts
-from zpala.node.setup.experience import read_earlier_runs
+from zpala.node.setup.experience_log import read_earlier_runs
 from zpala.node.setup.resume import Invocation, choose_run
 from zpala.node.state.init_from import weights
 from zpala.results.curves import read_runs
@@ -32,7 +32,7 @@ from zpala.runs.checkpoints import EVALUATION, CheckpointContent, CheckpointFold
 from zpala.runs.directory import FORMAT_VERSION, ResumeMode
 from zpala.runs.manifest import Manifest, add_revision, make_manifest, newest_manifest, parse_manifest, read_revisions
 from zpala.runs.trust import settings_for_resuming
-from zpala.system.user_code.objects import names_of
+from zpala.system.user_code.pickled_objects import names_of
 from zpala.version import __version__
 
 NUMBER = Box(-1.0, 1.0, (1,), np.float32)

@@ -20,7 +20,7 @@ from zpala.config.toml_files import toml_document
 from zpala.environments.stepping.preflight import find_format
 from zpala.errors import ExitCode, RunDirectoryError
 from zpala.node.setup.build import create_algorithm
-from zpala.node.setup.experience import open_log
+from zpala.node.setup.experience_log import open_log
 from zpala.node.state.init_from import weights
 from zpala.node.state.restore import restore
 from zpala.node.state.training_state import StateScope

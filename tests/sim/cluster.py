@@ -17,10 +17,10 @@ from tests.sim.patience import Patience
 from tests.sim.round_learner import Disk, RoundLearner, Training
 from tests.sim.step_ledger import StepLedger, numbers_in
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX, SharedBatch
-from zpala.gossip.arguments import BUFFERS_MIN
 from zpala.gossip.hosts import parse_hosts
+from zpala.gossip.parameter_layout import Schema
 from zpala.gossip.protocol import Protocol
-from zpala.gossip.schema import Schema
+from zpala.gossip.protocol_arguments import BUFFERS_MIN
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.topology import Topology

@@ -11,7 +11,6 @@ import numpy as np
 
 from tests.sim.learner import Learner
 from tests.sim.round_learner import RoundLearner
-from zpala.gossip.arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
 from zpala.gossip.events import (
     Action,
     Connect,
@@ -28,6 +27,7 @@ from zpala.gossip.events import (
 from zpala.gossip.exchange import Exchange
 from zpala.gossip.membership import Member
 from zpala.gossip.messages import RETURNS, ExchangeData, ExchangeId, MetricMean, ReportedState, UpMessage
+from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
 from zpala.gossip.snapshots import Vector
 
 if TYPE_CHECKING:

@@ -20,7 +20,10 @@ from tests.sim.shared_folder import Checkpoint, Machine, SharedFolder
 from zpala.errors import ExitCode
 from zpala.gossip import events
 from zpala.gossip import messages as m
-from zpala.gossip.arguments import (
+from zpala.gossip.hosts import Host, HostList
+from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.protocol import Protocol
+from zpala.gossip.protocol_arguments import (
     BUFFERS_MIN,
     ClusterSpec,
     NodeIdentity,
@@ -28,9 +31,6 @@ from zpala.gossip.arguments import (
     StopConditions,
     TransferBuffers,
 )
-from zpala.gossip.hosts import Host, HostList
-from zpala.gossip.protocol import Protocol
-from zpala.gossip.schema import Schema
 from zpala.gossip.topology import Topology
 from zpala.node.setup.rendezvous_client import POLL_S, RendezvousClient, RunIsFinished
 from zpala.runs.rendezvous import BEAT_S, RendezvousEntry

@@ -26,7 +26,7 @@ from zpala.gossip.events import Chunk, ClusterView, DeltaQueued, LoadPeerState, 
 from zpala.gossip.log_replication import PAYLOAD_BYTES
 from zpala.gossip.messages import LogId, RoundStatus
 from zpala.gossip.snapshots import Vector
-from zpala.gossip.store import StepStore
+from zpala.gossip.transition_store import StepStore
 
 if TYPE_CHECKING:
     from tests.sim.node import SimulatedNode

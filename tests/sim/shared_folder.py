@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.sim.clock import Clock
-from zpala.gossip.arguments import PriorTraining
+from zpala.gossip.protocol_arguments import PriorTraining
 from zpala.runs.rendezvous import FolderListing, Rendezvous, RendezvousEntry
 
 

@@ -22,8 +22,8 @@ from tests.sim.cluster import VirtualCluster, distance
 from tests.sim.faults import FAULTS, LATE_JOIN, LOG_FAULTS, LOG_NAMES, LONGEST_PAUSE_S, NAMES, SKEWED_BOOT
 from tests.sim.node import SimulatedNode
 from tests.sim.round_learner import Training
-from zpala.gossip.arguments import BUFFERS_MIN
 from zpala.gossip.protocol import Protocol
+from zpala.gossip.protocol_arguments import BUFFERS_MIN
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.transport.topology_files import load_topology
 

@@ -23,8 +23,8 @@ from zpala.gossip.membership import Membership
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import ShadowParameters, Vector
-from zpala.gossip.store import StepStore
 from zpala.gossip.topology import Topology
+from zpala.gossip.transition_store import StepStore
 
 pytestmark = pytest.mark.slow
 

@@ -25,9 +25,9 @@ from zpala.averaging.connection import Connection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.gossip.arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.events import RunCounts
 from zpala.gossip.messages import ProcessProgress
+from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.runs.rendezvous import FolderListing, Rendezvous
 from zpala.system.threads import ThreadSupervisor

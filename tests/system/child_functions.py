@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.waiting import LIMIT_S
 from zpala.system.child_process import ChildProcess, StartMethod, start_fork_server
-from zpala.system.user_code.objects import stored_object
+from zpala.system.user_code.pickled_objects import stored_object
 
 
 def describe_process(parent: Connection) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.system import cgroups, torch_variables
+from zpala.system import cgroups, torch_env_vars
 from zpala.system.cgroups import available_cores, cpu_quota
 
 V1, V2 = "sys/fs/cgroup/cpu,cpuacct", "sys/fs/cgroup"
@@ -72,8 +72,8 @@ def test_the_smallest_quota_limits_the_cores(
 
 
 def test_openmp_and_blas_start_no_more_threads_than_the_quota_allows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch_variables, "cpu_quota", lambda: None)
-    assert "OMP_NUM_THREADS" not in torch_variables.torch_variables()
-    for module in (torch_variables, cgroups):
+    monkeypatch.setattr(torch_env_vars, "cpu_quota", lambda: None)
+    assert "OMP_NUM_THREADS" not in torch_env_vars.torch_variables()
+    for module in (torch_env_vars, cgroups):
         monkeypatch.setattr(module, "cpu_quota", lambda root=None: 1.0)
-    assert torch_variables.torch_variables()["OMP_NUM_THREADS"] == "1"
+    assert torch_env_vars.torch_variables()["OMP_NUM_THREADS"] == "1"

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from tests.rl.pretended_cuda import CPU, PretendedCuda, install
-from zpala.diagnostics.machine import examine
+from zpala.diagnostics.machine_check import examine
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.results.evaluate import PlayOptions, evaluate_runs
 from zpala.system.device_choice import choose_device

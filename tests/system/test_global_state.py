@@ -20,7 +20,7 @@ from tests.cases import slow_except
 from tests.environments.pools import started
 from tests.rl.rollouts import act_everywhere, fill_with_noise, network_of, optimizer_of, spec
 from zpala.environments.adapters.create import create_simulator
-from zpala.environments.adapters.instances import Instance
+from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.settings import EnvironmentConfig
 from zpala.rl.action_spaces import Box
 from zpala.rl.learning.algorithm import Context, learn_from

@@ -123,7 +123,7 @@ def test_what_this_process_uses_is_seen() -> None:
 AGAIN = """
 import resource, sys
 import torch
-from zpala.system.tuning import keep_freed_memory
+from zpala.system.process_tuning import keep_freed_memory
 
 if sys.argv[1] == "keep":
     keep_freed_memory()

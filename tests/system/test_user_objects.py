@@ -16,10 +16,10 @@ from gymnasium.envs.classic_control import CartPoleEnv
 
 from tests.system.stored_names import name_of
 from zpala.errors import ConfigError
-from zpala.system.user_code import objects
-from zpala.system.user_code.files import file_label
+from zpala.system.user_code import pickled_objects
+from zpala.system.user_code.file_importer import file_label
 from zpala.system.user_code.imports import load
-from zpala.system.user_code.objects import add_pickles, names_of, pickle_of
+from zpala.system.user_code.pickled_objects import add_pickles, names_of, pickle_of
 from zpala.system.user_code.references import CodeReference, comparable_name
 
 NOTEBOOK = """
@@ -150,7 +150,7 @@ def test_an_object_that_cannot_be_pickled_is_named() -> None:
 
 def test_a_pickle_of_another_python_is_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as other:
-        other.setattr(objects, "_PYTHON", "cpython 3.2")
+        other.setattr(pickled_objects, "_PYTHON", "cpython 3.2")
         name = name_of(lambda: None)
     with pytest.raises(ConfigError, match=r"cpython 3\.2"):
         load(name)

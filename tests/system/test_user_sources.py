@@ -13,7 +13,7 @@ from tests.system.stored_names import name_of
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.preflight import try_environment
 from zpala.system.user_code.imports import load
-from zpala.system.user_code.sources import checksum, source_files
+from zpala.system.user_code.source_discovery import checksum, source_files
 
 ENTRY = """
 import json, numpy, zpala.errors

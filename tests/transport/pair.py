@@ -12,7 +12,11 @@ import pytest
 
 from tests.waiting import LIMIT_S
 from zpala.gossip import events
-from zpala.gossip.arguments import (
+from zpala.gossip.hosts import Host, HostList, parse_hosts
+from zpala.gossip.messages import ProcessProgress
+from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.protocol import Protocol
+from zpala.gossip.protocol_arguments import (
     BUFFERS_MIN,
     ClusterSpec,
     NodeIdentity,
@@ -20,10 +24,6 @@ from zpala.gossip.arguments import (
     StopConditions,
     TransferBuffers,
 )
-from zpala.gossip.hosts import Host, HostList, parse_hosts
-from zpala.gossip.messages import ProcessProgress
-from zpala.gossip.protocol import Protocol
-from zpala.gossip.schema import Schema
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
 from zpala.system.threads import ThreadSupervisor

@@ -19,13 +19,13 @@ from pathlib import Path
 from queue import Empty
 
 from zpala.averaging.model import AveragedModel
-from zpala.averaging.model_buffers import ModelBuffers
+from zpala.averaging.transfer_buffers import ModelBuffers
 from zpala.averaging.transport_threads import ProcessHooks, TransportThreads
 from zpala.errors import Error, Interrupted, NetworkError
 from zpala.gossip import events
-from zpala.gossip.arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions
 from zpala.gossip.messages import UNDECIDED, EnvArgsUpdate, ProcessProgress, RoundStatus
 from zpala.gossip.protocol import Protocol
+from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions
 from zpala.gossip.staleness import StalenessLimit
 from zpala.transport.binding import RankClaim
 

@@ -8,7 +8,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from zpala.gossip.schema import Schema
+from zpala.gossip.parameter_layout import Schema
 
 
 class AveragedModel(Protocol):

@@ -19,15 +19,15 @@ from torch.optim import Optimizer
 from zpala.averaging.connection import JOIN_MARGIN_S, Connection
 from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
-from zpala.averaging.seed_check import SeedCheck
+from zpala.averaging.same_seed_check import SeedCheck
 from zpala.averaging.slurm_tasks import step_hosts
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import ConfigError, Error
-from zpala.gossip.arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.messages import ProcessProgress
-from zpala.gossip.schema import Schema
+from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.settings import GossipSettings
 from zpala.system.paths import user_path
 from zpala.system.threads import ThreadSupervisor

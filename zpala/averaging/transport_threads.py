@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from zpala.errors import Error
-from zpala.gossip.arguments import ClusterSpec
 from zpala.gossip.protocol import Protocol
+from zpala.gossip.protocol_arguments import ClusterSpec
 from zpala.system.threads import BackgroundThread, ThreadSupervisor
 from zpala.transport.binding import RankClaim
 from zpala.transport.hosts_watcher import POLL_INTERVAL_S, HostsWatcher

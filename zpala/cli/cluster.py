@@ -43,10 +43,10 @@ def status(
                 "name the HOSTS.txt or the run directory to watch, such as runs/latest.", param_hint="--watch"
             )
         with progress("checking this machine"):
-            from zpala.diagnostics import machine
+            from zpala.diagnostics import machine_check
 
-            findings = machine.examine()
-        print_result(machine.as_json(findings) if as_json else machine.as_text(findings))
+            findings = machine_check.examine()
+        print_result(machine_check.as_json(findings) if as_json else machine_check.as_text(findings))
         if Path("runs/latest/hosts.txt").exists() and not as_json:
             print_result("\nzpala status runs/latest shows the nodes of the newest run.")
         return

@@ -58,7 +58,7 @@ class Command(TyperCommand):
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
         from zpala.system.slurm_allocation import hide_job_layout
-        from zpala.system.torch_variables import prepare_import
+        from zpala.system.torch_env_vars import prepare_import
 
         separate_output()
         # This must come first: reading the settings imports the algorithm, and with it PyTorch.

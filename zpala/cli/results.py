@@ -85,7 +85,7 @@ def evaluate(
     overrides = _overrides(env_arg, controller)
     with progress("loading PyTorch"):
         from zpala.results.evaluate import Evaluation, PlayOptions
-        from zpala.results.games import evaluate_games
+        from zpala.results.multi_game_eval import evaluate_games
     evaluation = evaluate_games(
         runs,
         PlayOptions(episodes, stochastic=stochastic, seed=seed, device=device, num_envs=num_envs),

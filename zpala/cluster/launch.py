@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zpala.cluster.action_executor import ActionExecutor
 from zpala.cluster.control_loop import ControlLoop, signals
+from zpala.cluster.env_preflight import PreflightReport, preflight_as_job, preflight_here
 from zpala.cluster.launch_display import Display, zpala_executable
 from zpala.cluster.local_backend import LocalBackend
 from zpala.cluster.plan import LaunchPlan, RemoteOptions, exported, find_plan, is_on_machines, load_plan, new_plan
-from zpala.cluster.preflight import PreflightReport, preflight_as_job, preflight_here
 from zpala.cluster.preload import preload_nodes
 from zpala.cluster.reconciler import DesiredState, Goal, ObservedStatus
 from zpala.cluster.remote.connection import with_real_address

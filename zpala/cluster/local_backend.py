@@ -26,7 +26,7 @@ from zpala.runs.directory import node_path
 from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.process_status import ProcessFacts, read_process_facts
 from zpala.system.child_process import ChildProcess, run_command
-from zpala.system.line_buffer import PIPE_BYTES, ProcessOutput
+from zpala.system.output_rate_limit import PIPE_BYTES, ProcessOutput
 
 if TYPE_CHECKING:
     from zpala.environments.stepping.preflight import PreflightResult

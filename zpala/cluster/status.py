@@ -21,8 +21,8 @@ from rich.table import Table
 from rich.text import Text
 
 from zpala.cluster.action_executor import Backend, close_all, in_parallel, try_observe
+from zpala.cluster.direct_query_backend import PortBackend
 from zpala.cluster.plan import copy_error, find_plan, is_on_machines, load_plan
-from zpala.cluster.port_backend import PortBackend
 from zpala.cluster.reconciler import DisplayState, ObservedStatus
 from zpala.cluster.remote.backend import SshBackend
 from zpala.cluster.slurm.backends import Backends

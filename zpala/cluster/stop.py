@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from zpala.cluster.action_executor import TICK_S, ActionExecutor
-from zpala.cluster.port_backend import NodeAbsent
+from zpala.cluster.direct_query_backend import NodeAbsent
 from zpala.cluster.reconciler import (
     DesiredState,
     DisplayState,

@@ -20,7 +20,7 @@ from zpala.config.source import SettingsSource
 from zpala.config.toml_files import file_source, preset_source
 from zpala.config.validation import check_source, explain_invalid_value
 from zpala.errors import ConfigError
-from zpala.system.user_code.files import absolute_file, file_label
+from zpala.system.user_code.file_importer import absolute_file, file_label
 from zpala.system.user_code.references import CodeReference
 
 if TYPE_CHECKING:

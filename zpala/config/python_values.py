@@ -16,8 +16,8 @@ from zpala.callback import Callback
 from zpala.config.options import TABLES, table_of
 from zpala.errors import ConfigError
 from zpala.rl.registry import ALGORITHMS
-from zpala.system.user_code.files import script_attribute
-from zpala.system.user_code.objects import names_of
+from zpala.system.user_code.file_importer import script_attribute
+from zpala.system.user_code.pickled_objects import names_of
 
 _LISTS_OF_CODE = ("environment.wrappers", "run.callbacks")
 

@@ -30,7 +30,7 @@ from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.models.settings import NetworkConfig, Patterns
 from zpala.settings_base import Section
 from zpala.system.paths import user_path
-from zpala.system.user_code.files import absolute_file, shipped_path
+from zpala.system.user_code.file_importer import absolute_file, shipped_path
 from zpala.system.user_code.references import CodeReference
 
 UserPath = Annotated[Path | None, AfterValidator(lambda path: path and user_path(path))]

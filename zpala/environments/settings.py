@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, field_validator
 
 from zpala.settings_base import Section
-from zpala.system.user_code.files import absolute_file, file_label
+from zpala.system.user_code.file_importer import absolute_file, file_label
 from zpala.system.user_code.references import CodeReference
 
 WORKERS_MAX = 500  # Each worker needs two of the 1,023 sockets that ZeroMQ allows.

@@ -27,7 +27,7 @@ from zpala.experience.strategies.pending_steps import Batch, LoggedStep
 from zpala.experience.strategies.strategy import Strategy
 from zpala.gossip.events import Chunk
 from zpala.gossip.messages import LogId
-from zpala.gossip.store import StepStore
+from zpala.gossip.transition_store import StepStore
 from zpala.rl.rollout import Rollout
 
 # The strategy keeps a copy of each pending transition. With a replay buffer, these copies are limited to this many

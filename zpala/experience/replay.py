@@ -8,7 +8,7 @@ from torch import Tensor
 
 from zpala.experience.steps import IMPORTED, NEXT, VERSION, Numbers, Steps, TrajectoryLinker
 from zpala.gossip.messages import LogId
-from zpala.gossip.store import StepStore
+from zpala.gossip.transition_store import StepStore
 from zpala.rl.learning.replay_buffer import ReplayBuffer, Transitions
 
 

@@ -30,8 +30,8 @@ from enum import Enum, auto
 from zpala.gossip.events import DeltaQueued, Payload
 from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import ExchangeData, ExchangeDone, ExchangeId, ExchangeOffer
+from zpala.gossip.parameter_layout import Schema
 from zpala.gossip.phases import ENDED, EXITING
-from zpala.gossip.schema import Schema
 from zpala.gossip.snapshots import BufferPool, ShadowParameters, Snapshot, Snapshots
 
 DURATIONS_KEPT = 64  # The number of recent exchanges whose durations are kept.

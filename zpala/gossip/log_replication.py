@@ -28,7 +28,7 @@ from zpala.gossip.messages import (
     TransitionsRequest,
 )
 from zpala.gossip.snapshots import checksum
-from zpala.gossip.store import StepStore
+from zpala.gossip.transition_store import StepStore
 
 DIGEST_INTERVAL_S = 0.01  # Changes within this time are batched into one digest.
 PAYLOAD_BYTES = 4 * 2**20  # The limit on the bytes of transitions in one message. A single transition may exceed it.

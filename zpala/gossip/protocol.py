@@ -22,7 +22,6 @@ from collections import Counter
 from dataclasses import replace
 
 from zpala.gossip import messages as m
-from zpala.gossip.arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
 from zpala.gossip.codec import clip
 from zpala.gossip.events import (
     Action,
@@ -43,13 +42,14 @@ from zpala.gossip.membership import WARM_UPDATES, Liveness, Member, Membership, 
 from zpala.gossip.overlay_repair import OverlayRepair
 from zpala.gossip.partners import PartnerSelector
 from zpala.gossip.phases import ENDED, EXITING, FINAL, LEARNING, Phase, Trigger
+from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
 from zpala.gossip.sessions import Sessions
 from zpala.gossip.shutdown import Shutdown
 from zpala.gossip.snapshots import BufferPool, ShadowParameters
 from zpala.gossip.startup import Startup
 from zpala.gossip.state_transfer import Donor, Joiner
-from zpala.gossip.store import StepStore
 from zpala.gossip.topology import Topology
+from zpala.gossip.transition_store import StepStore
 
 # After a peer has rejected this node's key, this node doesn't start a run for this long. The time exceeds the
 # longest back-off between two connection attempts.

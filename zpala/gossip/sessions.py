@@ -18,7 +18,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from zpala.errors import ExitCode
-from zpala.gossip.arguments import ClusterSpec
 from zpala.gossip.codec import clip
 from zpala.gossip.events import Connect, Disconnect, SendReply, SendRequest
 from zpala.gossip.exchange import Exchanges
@@ -26,6 +25,7 @@ from zpala.gossip.hosts import HostList, agreed_node_count
 from zpala.gossip.membership import Liveness, Member, NodeState
 from zpala.gossip.messages import WORD_MAX, Hello, Reject, Welcome
 from zpala.gossip.phases import ACTIVE
+from zpala.gossip.protocol_arguments import ClusterSpec
 from zpala.gossip.settings import HELLO_S
 from zpala.gossip.startup import Startup
 

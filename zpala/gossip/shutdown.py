@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 
-from zpala.gossip.arguments import StopConditions
 from zpala.gossip.episode_statistics import CRASHED_MAX
 from zpala.gossip.events import Drained
 from zpala.gossip.exchange import Exchanges
@@ -17,6 +16,7 @@ from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
 from zpala.gossip.membership import NodeState
 from zpala.gossip.messages import RETURNS, EndReason
 from zpala.gossip.phases import COPYING, ENDED, Phase, Trigger
+from zpala.gossip.protocol_arguments import StopConditions
 from zpala.gossip.settings import DRAIN_S
 from zpala.gossip.snapshots import ShadowParameters
 

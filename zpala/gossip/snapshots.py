@@ -23,7 +23,7 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from zpala.gossip.schema import Schema
+from zpala.gossip.parameter_layout import Schema
 from zpala.gossip.settings import MIXING_WEIGHT
 
 Vector = npt.NDArray[np.float32]

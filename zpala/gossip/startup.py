@@ -21,13 +21,13 @@ from collections import Counter
 from collections.abc import Sequence
 
 from zpala.errors import ExitCode
-from zpala.gossip.arguments import PriorTraining
 from zpala.gossip.events import StartTraining
 from zpala.gossip.heartbeats import KnownProcesses
 from zpala.gossip.hosts import Host, labels_of
 from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import ProcessEntry, StateData
 from zpala.gossip.phases import ACTIVE, COPYING, LEARNING, Phase, Trigger
+from zpala.gossip.protocol_arguments import PriorTraining
 from zpala.gossip.state_transfer import Donor, Joiner
 
 # A node looks for a running cluster for at least this time, unless all nodes are connected.

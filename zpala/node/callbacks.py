@@ -21,7 +21,7 @@ from zpala.environments.wrapping.wrapper_state import decoded, encoded
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.messages import ARGUMENTS_MAX_BYTES, EnvArgsUpdate
 from zpala.system.global_state import preserve_global_state
-from zpala.system.user_code.files import file_label
+from zpala.system.user_code.file_importer import file_label
 from zpala.system.user_code.imports import load, raised_at
 from zpala.system.user_code.references import CodeReference
 

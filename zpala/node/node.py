@@ -20,22 +20,22 @@ from torch import Tensor
 from zpala.averaging.connection import JOIN_MARGIN_S, Connection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.sections import Config
-from zpala.environments.adapters.instances import BLOCK, numbered_instances
+from zpala.environments.adapters.instance_identity import BLOCK, numbered_instances
 from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.errors import FINISHED_CODES, EnvironmentFailed, Error, ExitCode, Interrupted
-from zpala.gossip.arguments import ClusterSpec, StopConditions
 from zpala.gossip.codec import shortened
 from zpala.gossip.messages import FINISH_REASONS, EndReason
+from zpala.gossip.protocol_arguments import ClusterSpec, StopConditions
 from zpala.gossip.settings import GossipSettings
 from zpala.node.loop.learner import Learner
 from zpala.node.loop.peer_link import PeerLink
 from zpala.node.reporting.console import Console
-from zpala.node.reporting.episode_budget import EpisodeBudget
+from zpala.node.reporting.episode_length_check import EpisodeBudget
 from zpala.node.reporting.evaluation import Evaluator
 from zpala.node.reporting.metrics import MetricsAggregator, Totals
 from zpala.node.reporting.metrics_writer import MetricsWriter
 from zpala.node.setup.build import build_collector, build_updates, config_fingerprint
-from zpala.node.setup.experience import (
+from zpala.node.setup.experience_log import (
     import_earlier_runs,
     new_log_id,
     open_log,
@@ -47,7 +47,6 @@ from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.node.setup.strategy_choice import why_no_log
 from zpala.node.shutdown import ShutdownHandler, exit_code_of, log_error
 from zpala.node.state.averaged_model import NodeModel
-from zpala.node.state.entries import RunState, training_state
 from zpala.node.state.environment_states import EnvironmentStates
 from zpala.node.state.replay_checkpoints import ReplayCheckpointer
 from zpala.node.state.restore import (
@@ -56,8 +55,9 @@ from zpala.node.state.restore import (
     restore,
 )
 from zpala.node.state.saver import CheckpointSaver, content_of
+from zpala.node.state.state_registry import RunState, training_state
 from zpala.node.state.training_state import StateScope
-from zpala.results.step_table import units_of
+from zpala.results.transition_table import units_of
 from zpala.rl.learning.algorithm import reseed
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.rl.seeding import environment_seeds, seed_process

@@ -17,7 +17,7 @@ from zpala.runs.rendezvous import written_by_owner
 from zpala.system.child_process import start_fork_server
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import print_result
-from zpala.system.user_code.files import SNAPSHOT_VARIABLE
+from zpala.system.user_code.file_importer import SNAPSHOT_VARIABLE
 from zpala.transport.discovery import read_hosts, rendezvous_folder
 from zpala.transport.topology_files import load_topology
 

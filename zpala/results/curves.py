@@ -22,7 +22,7 @@ from zpala.runs.manifest import Manifest, read_revisions
 from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.runs.rendezvous import started_runs
 from zpala.system.paths import decode_text
-from zpala.system.user_code.files import file_label
+from zpala.system.user_code.file_importer import file_label
 
 POINTS_MAX = 400  # points in the curve of one node, besides its evaluations
 RESAMPLES = 2_000  # number of resamples for a bootstrap interval

@@ -20,7 +20,10 @@ from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.adapters.episode_metrics import metrics_of
 from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.errors import ConfigError, list_names
-from zpala.results.agent import (
+from zpala.results.evaluate import CONTROLLER, cut_off_steps, has_declared_end
+from zpala.results.output_files import points_file, writing
+from zpala.results.plot import COLOURS, GREY, check_picture, drawing
+from zpala.results.rollouts import (
     PolicyStep,
     compare_with_training,
     controller_turns,
@@ -28,9 +31,6 @@ from zpala.results.agent import (
     recording_pool,
     turns,
 )
-from zpala.results.evaluate import CONTROLLER, cut_off_steps, has_declared_end
-from zpala.results.output import points_file, writing
-from zpala.results.plot import COLOURS, GREY, check_picture, drawing
 from zpala.rl.action_spaces import NO_BOUND
 from zpala.runs.trained_models import TrainedModel, load_agents, load_trained
 from zpala.runs.trust import settings_for_comparing

@@ -25,7 +25,12 @@ from zpala.config.score_metrics import RETURN
 from zpala.config.sections import Config
 from zpala.environments.adapters.create import has_step_limit, is_vector, takes_num_envs
 from zpala.environments.adapters.episode_metrics import MetricFilter, metric_means
-from zpala.environments.adapters.instances import EVALUATION_MAX, Instance, numbered_instances, temporary_instances
+from zpala.environments.adapters.instance_identity import (
+    EVALUATION_MAX,
+    Instance,
+    numbered_instances,
+    temporary_instances,
+)
 from zpala.environments.registry import AtariGame, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
@@ -33,9 +38,9 @@ from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.environments.stepping.preflight import time_limit_of
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError
-from zpala.results.agent import PolicyStep, compare_with_training, controller_turns, load_agent, playing_pool, turns
 from zpala.results.atari_scores import game_name, human_normalized, protocol_of, recorded_environment
 from zpala.results.comparison import Comparison, compare
+from zpala.results.rollouts import PolicyStep, compare_with_training, controller_turns, load_agent, playing_pool, turns
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.manifest import Manifest
@@ -55,7 +60,7 @@ from zpala.system.cgroups import available_cores
 from zpala.system.device_choice import try_device
 from zpala.system.global_state import torch_threads
 from zpala.system.tables_and_progress import METRICS_SHOWN, progress, render_table
-from zpala.system.user_code.files import file_label
+from zpala.system.user_code.file_importer import file_label
 
 MEAN = "average"
 CONTROLLER = "controller"

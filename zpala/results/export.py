@@ -27,9 +27,9 @@ from zpala.environments.spaces.actions import sizes, starts
 from zpala.environments.spaces.formats import StorageFormat
 from zpala.environments.spaces.observations import SINGLE_PART, BoxEncoder, LeafEncoder, OneHotEncoder
 from zpala.errors import ConfigError
-from zpala.results.agent import load_agent
-from zpala.results.output import writing
+from zpala.results.output_files import writing
 from zpala.results.policy import Policy
+from zpala.results.rollouts import load_agent
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
 from zpala.rl.spec import CONTROLLER_ACTION, MASK

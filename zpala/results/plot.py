@@ -49,7 +49,7 @@ from zpala.results.curves import (
     read_runs,
     title,
 )
-from zpala.results.output import points_file, writing
+from zpala.results.output_files import points_file, writing
 from zpala.runs.metrics_log import EVAL, EVAL_RETURN, format_training_return
 from zpala.system.tables_and_progress import METRICS_SHOWN, render_table
 

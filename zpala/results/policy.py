@@ -12,11 +12,11 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.environments.adapters.base import mask_of
-from zpala.environments.controller import Controller
+from zpala.environments.scripted_controller import Controller
 from zpala.environments.stepping.preflight import find_format
 from zpala.environments.wrapping.wrapper_state import load_wrapper_state
 from zpala.errors import ConfigError, UnsupportedEnvironment
-from zpala.results.agent import compare_with_training, isolated, load_agent
+from zpala.results.rollouts import compare_with_training, isolated, load_agent
 from zpala.runs.trained_models import TrainedModel
 
 

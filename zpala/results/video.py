@@ -21,8 +21,8 @@ from zpala.environments.registry import Factory, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.errors import ConfigError
-from zpala.results.agent import compare_with_training, load_agent, recording_pool, turns
-from zpala.results.output import writing
+from zpala.results.output_files import writing
+from zpala.results.rollouts import compare_with_training, load_agent, recording_pool, turns
 from zpala.runs.trained_models import load_trained
 from zpala.system.global_state import default_variables
 from zpala.system.tables_and_progress import progress

@@ -16,8 +16,8 @@ from zpala.errors import RunDirectoryError
 from zpala.runs.directory import LAUNCH_FILE
 from zpala.runs.manifest import Manifest, newest_manifest
 from zpala.runs.rendezvous import refuse_foreign
-from zpala.system.user_code.files import SHIPPED_VARIABLE, SNAPSHOT_VARIABLE
-from zpala.system.user_code.objects import add_pickles
+from zpala.system.user_code.file_importer import SHIPPED_VARIABLE, SNAPSHOT_VARIABLE
+from zpala.system.user_code.pickled_objects import add_pickles
 
 FOLDER = "code"
 

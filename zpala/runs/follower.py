@@ -8,7 +8,7 @@ from typing import Any
 
 from zpala.runs.log_file import LogLine, parse_log_line
 from zpala.runs.metrics_log import parse_rows
-from zpala.system.line_buffer import LineSplitter
+from zpala.system.output_rate_limit import LineSplitter
 
 # A reader that has fallen behind reads only the last this many bytes. It also limits the length of a line.
 BACKLOG_BYTES = 4_000_000

@@ -24,10 +24,10 @@ from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
 from zpala.runs.directory import FORMAT_VERSION, check_format, package_versions, write_atomically, writing
-from zpala.system.user_code.files import original_path, shipped_path, source_bytes
-from zpala.system.user_code.objects import pickle_of
+from zpala.system.user_code.file_importer import original_path, shipped_path, source_bytes
+from zpala.system.user_code.pickled_objects import pickle_of
 from zpala.system.user_code.references import CodeReference, comparable_name
-from zpala.system.user_code.sources import checksum, code_checksum, source_files
+from zpala.system.user_code.source_discovery import checksum, code_checksum, source_files
 
 if TYPE_CHECKING:
     from zpala.config.sections import Config

@@ -24,16 +24,16 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.config.source import SettingsSource
 from zpala.config.toml_files import file_source
-from zpala.environments.adapters.instances import EVALUATION_MAX
+from zpala.environments.adapters.instance_identity import EVALUATION_MAX
 from zpala.errors import RunDirectoryError
 from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.runs.directory import check_run_format
 from zpala.runs.manifest import Manifest, digest, newest_manifest
 from zpala.system.paths import state_folder
-from zpala.system.user_code.files import SHIPPED_VARIABLE, absolute_file, import_root, shipped_path
-from zpala.system.user_code.objects import add_pickles
+from zpala.system.user_code.file_importer import SHIPPED_VARIABLE, absolute_file, import_root, shipped_path
+from zpala.system.user_code.pickled_objects import add_pickles
 from zpala.system.user_code.references import CodeReference
-from zpala.system.user_code.sources import source_files
+from zpala.system.user_code.source_discovery import source_files
 from zpala.transport.topology_files import shipped_topologies
 
 _ADVICE = "If you trust the run and its files, add --trust, or trust=True in Python."

@@ -6,7 +6,7 @@
 * ``"forkserver"`` forks a server that has imported PyTorch already, so many children start at once.
   See ``start_fork_server``.
 
-A child inherits the pickles of stored objects (see ``user_code/objects.py``), so the ``object:...`` names in
+A child inherits the pickles of stored objects (see ``user_code/pickled_objects.py``), so the ``object:...`` names in
 its settings resolve to the same objects as in its parent.
 
 Every child runs in a process group of its own, together with everything that it starts. So the
@@ -41,8 +41,8 @@ from typing import Any, BinaryIO, Literal, NamedTuple
 from zpala.system.fork_safe_lock import ForkSafeLock
 from zpala.system.signals import end_on_signals, ending_signals
 from zpala.system.stdio import STDERR, STDOUT, reopen_standard_streams
-from zpala.system.torch_variables import torch_variables
-from zpala.system.user_code.objects import add_pickles, known_pickles
+from zpala.system.torch_env_vars import torch_variables
+from zpala.system.user_code.pickled_objects import add_pickles, known_pickles
 from zpala.system.watchdog import MARK, kill_marked
 
 StartMethod = Literal["spawn", "forkserver"]

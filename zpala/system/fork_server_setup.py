@@ -10,7 +10,7 @@ import gc
 import os
 import signal
 
-from zpala.system.torch_variables import prepare_import
+from zpala.system.torch_env_vars import prepare_import
 
 _SERVER = os.getpid()
 

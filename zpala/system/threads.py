@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 
 from zpala.errors import Error
-from zpala.system.tuning import flush_denormals
+from zpala.system.process_tuning import flush_denormals
 
 POLL_INTERVAL_S = 0.1  # interval at which a wait checks whether it should end
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from zpala.errors import ConfigError, list_names, suggest_names
 from zpala.gossip.topology import FILE_SUFFIXES, Topology
 from zpala.system.paths import decode_text, user_path
-from zpala.system.user_code.files import SNAPSHOT_VARIABLE, belongs_to_user, import_file
+from zpala.system.user_code.file_importer import SNAPSHOT_VARIABLE, belongs_to_user, import_file
 
 SIGNATURE = "def neighbours(index: int, size: int) -> set[int]"
 # ``or_more`` tries the sizes up to this one, or up to twice the number of nodes.

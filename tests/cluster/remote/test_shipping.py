@@ -18,7 +18,7 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.directory import Launcher, RunFacts, write_facts
 from zpala.runs.manifest import Manifest, SourceFile, _at_origin
-from zpala.system.user_code.files import SHIPPED_VARIABLE
+from zpala.system.user_code.file_importer import SHIPPED_VARIABLE
 from zpala.transport.keys import new_key
 
 needs_ssh = pytest.mark.skipif(shutil.which("ssh") is None, reason="needs the package openssh-client")

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from tests.environments.pools import started
 from tests.rl.rollouts import assert_views, network_of
-from zpala.gossip.schema import Schema
+from zpala.gossip.parameter_layout import Schema
 from zpala.rl.action_spaces import Box, Discrete
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActorCritic, Network

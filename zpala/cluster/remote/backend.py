@@ -48,7 +48,7 @@ from zpala.gossip import codec
 from zpala.gossip.hosts import Host
 from zpala.gossip.messages import Status
 from zpala.runs.directory import node_path
-from zpala.system.line_buffer import ProcessOutput
+from zpala.system.output_rate_limit import ProcessOutput
 from zpala.system.stdio import printable
 from zpala.system.waiting import NOTICE_PREFIX
 

@@ -23,8 +23,8 @@ from zpala.runs.manifest import Manifest, make_manifest, parse_manifest
 from zpala.system.child_process import end_programs_with_this_process, start_fork_server
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import STDERR, STDOUT, end_process, print_error
-from zpala.system.torch_variables import prepare_import
-from zpala.system.user_code.objects import add_pickles
+from zpala.system.torch_env_vars import prepare_import
+from zpala.system.user_code.pickled_objects import add_pickles
 from zpala.transport.discovery import read_hosts
 
 

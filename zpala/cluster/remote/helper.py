@@ -26,7 +26,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from zpala.cluster.port_backend import PortBackend
+from zpala.cluster.direct_query_backend import PortBackend
 from zpala.cluster.reconciler import ProcessStage
 from zpala.cluster.remote import messages
 from zpala.cluster.remote.files import PARTIAL, DirectoryStore, digest_of, node_files
@@ -38,7 +38,7 @@ from zpala.gossip.hosts import Host, parse_hosts
 from zpala.runs.checkpoints import newest_state
 from zpala.runs.directory import EVALUATION_LOG, STOP_REQUEST, directory_name, is_locked, lock, node_path
 from zpala.runs.process_status import read_process_facts
-from zpala.system.line_buffer import PIPE_BYTES
+from zpala.system.output_rate_limit import PIPE_BYTES
 from zpala.system.stdio import STDERR, STDOUT
 from zpala.system.watchdog import MARK
 from zpala.transport.binding import PortInUse, claim_rank

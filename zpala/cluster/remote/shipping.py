@@ -24,7 +24,7 @@ from zpala.gossip.hosts import Host
 from zpala.runs.directory import RUNS
 from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.manifest import DataFile, Manifest, parse_manifest
-from zpala.system.user_code.files import SHIPPED_VARIABLE, import_root
+from zpala.system.user_code.file_importer import SHIPPED_VARIABLE, import_root
 from zpala.system.user_code.references import CodeReference
 
 # A file is a secret key if its first bytes contain one of these markers. File names are unreliable: the input files of

@@ -22,7 +22,7 @@ from zpala.errors import ConfigError, NetworkError, SlurmStateUnknown, SlurmUnan
 from zpala.runs.follower import last_lines
 from zpala.runs.rendezvous import Rendezvous, RendezvousEntry, node_name, rank_of
 from zpala.system.stdio import printable
-from zpala.system.torch_variables import torch_variables
+from zpala.system.torch_env_vars import torch_variables
 
 FOLDER = "slurm"
 CLUSTER_FILE = f"{FOLDER}/cluster"  # the ClusterName of the cluster to which the run's jobs were submitted

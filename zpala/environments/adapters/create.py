@@ -17,7 +17,7 @@ from gymnasium.wrappers import TimeLimit
 from zpala.environments.adapters.atari import AtariVectorAdapter, SingleAtariAdapter, atari_vector
 from zpala.environments.adapters.atari_arguments import atari_arguments, atari_protocol, beyond_vector
 from zpala.environments.adapters.base import EnvAdapter, SingleEnvAdapter
-from zpala.environments.adapters.instances import PARAMETER, Instance
+from zpala.environments.adapters.instance_identity import PARAMETER, Instance
 from zpala.environments.adapters.multi_agent import PettingZooAdapter
 from zpala.environments.adapters.vector import NAME_ONE_ENVIRONMENT, VectorEnvAdapter
 from zpala.environments.registry import OLD_GYM, AtariGame, Factory, resolve
@@ -29,7 +29,7 @@ from zpala.environments.wrapping.wrappers import wrap, wrap_agents, wrapper_labe
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Box
 from zpala.system.global_state import preserve_global_state
-from zpala.system.user_code.objects import registrations_of
+from zpala.system.user_code.pickled_objects import registrations_of
 
 
 def is_vector(settings: EnvironmentConfig) -> bool:

@@ -21,8 +21,8 @@ from zpala.environments.stepping.runner import EnvRunner, RunnerReply, RunnerReq
 from zpala.environments.stepping.timeouts import CallKind, CallTimeouts
 from zpala.environments.stepping.worker import WorkerLost, WorkerProcess
 from zpala.rl.rollout import StepRow
+from zpala.system.process_tuning import flush_denormals
 from zpala.system.threads import POLL_INTERVAL_S
-from zpala.system.tuning import flush_denormals
 from zpala.transport import sockets
 
 _socket_numbers = itertools.count()

@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 
 from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.adapters.create import is_vector, takes_num_envs
-from zpala.environments.adapters.instances import Instance
+from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.spaces.formats import StorageFormat
 from zpala.environments.stepping.actor import ActiveCall, Actor, ActorRuntime

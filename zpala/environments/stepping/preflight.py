@@ -22,7 +22,13 @@ from numpy.typing import NDArray
 
 from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.adapters.create import is_vector, takes_instance, takes_num_envs
-from zpala.environments.adapters.instances import BLOCK, FIRST_OF_COMMANDS, PARAMETER, TRAINING_MAX, temporary_instances
+from zpala.environments.adapters.instance_identity import (
+    BLOCK,
+    FIRST_OF_COMMANDS,
+    PARAMETER,
+    TRAINING_MAX,
+    temporary_instances,
+)
 from zpala.environments.adapters.loop_env import LoopEnv
 from zpala.environments.registry import AtariGame, resolve
 from zpala.environments.settings import WORKERS_MAX, EnvironmentConfig

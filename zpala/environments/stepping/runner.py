@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 
 from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.adapters.create import create_simulator, describe_simulator, final_format
-from zpala.environments.adapters.instances import Instance
-from zpala.environments.controller import Controller
+from zpala.environments.adapters.instance_identity import Instance
+from zpala.environments.scripted_controller import Controller
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.spaces.formats import StorageFormat
 from zpala.environments.stepping.crashes import Crash

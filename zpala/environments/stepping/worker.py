@@ -29,9 +29,9 @@ from zpala.errors import ConfigError
 from zpala.rl.rollout import StepRow
 from zpala.rl.seeding import seed_process
 from zpala.system.child_process import ChildProcess, start_fork_server
+from zpala.system.process_tuning import flush_denormals
 from zpala.system.signals import ending_signals
 from zpala.system.threads import POLL_INTERVAL_S
-from zpala.system.tuning import flush_denormals
 
 # Grace period for an interrupted call to return, after which the call is abandoned.
 INTERRUPT_S = 2.0

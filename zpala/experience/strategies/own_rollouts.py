@@ -15,7 +15,7 @@ from zpala.gossip.messages import LogId
 
 
 class LearningRateScaling(Protocol):
-    """Adapts the learning rate to the number of nodes; see ``node/loop/scaling.py``."""
+    """Adapts the learning rate to the number of nodes; see ``node/loop/node_count_scaling.py``."""
 
     def begin(self, link: GossipLink) -> float:
         """Begins to measure how far learning moves the parameters, and returns the factor on the learning rate."""

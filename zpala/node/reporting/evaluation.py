@@ -31,7 +31,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from zpala.config.sections import Config, RunConfig
-from zpala.environments.adapters.instances import BLOCK, EVALUATION_MAX, TRAINING_MAX, numbered_instances
+from zpala.environments.adapters.instance_identity import BLOCK, EVALUATION_MAX, TRAINING_MAX, numbered_instances
 from zpala.errors import RunDirectoryError
 from zpala.node.reporting.evaluation_history import EvaluationHistory
 from zpala.node.reporting.metrics import Row

@@ -11,7 +11,7 @@ from zpala.environments.stepping.pool import Pool
 from zpala.experience.log import ExperienceLog
 from zpala.node.callbacks import Callbacks
 from zpala.node.reporting.console import Console
-from zpala.node.reporting.episode_budget import EpisodeBudget
+from zpala.node.reporting.episode_length_check import EpisodeBudget
 from zpala.node.reporting.evaluation import Evaluator
 from zpala.node.reporting.metrics import MetricsAggregator, gossip_row
 from zpala.runs.metrics_log import EVAL, MetricsLog, Row, returns_of

@@ -19,13 +19,13 @@ from zpala.experience.strategies.strategy import Strategy
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import WORD_MAX
-from zpala.gossip.schema import Schema
+from zpala.gossip.parameter_layout import Schema
 from zpala.gossip.topology import Topology
 from zpala.node.loop.collectors import AsyncCollector, Collector, HybridCollector, LockStepCollector
 from zpala.node.loop.compiler import build_compiler
 from zpala.node.loop.updates import ReplayUpdater, Updater
 from zpala.node.reporting.metrics import MetricsAggregator
-from zpala.node.setup.experience import log_replay_bytes
+from zpala.node.setup.experience_log import log_replay_bytes
 from zpala.node.setup.ignored_settings import refuse_unusable_network
 from zpala.node.setup.strategy_choice import steps_unevenly, why_no_log_replay
 from zpala.rl.compatibility import refuse_combinations
@@ -44,9 +44,9 @@ from zpala.rl.seeding import torch_seed
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system.global_state import network_lock
 from zpala.system.memory import STOP_SHARE
-from zpala.system.user_code.files import file_label
+from zpala.system.user_code.file_importer import file_label
 from zpala.system.user_code.references import CodeReference
-from zpala.system.user_code.sources import checksum, source_files
+from zpala.system.user_code.source_discovery import checksum, source_files
 from zpala.version import exact_version
 
 # A node needs this much memory besides a replay buffer: for PyTorch, an image network and a

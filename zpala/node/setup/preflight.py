@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 from zpala.config.sections import Config
 from zpala.environments.adapters.create import is_vector
-from zpala.environments.adapters.instances import BLOCK, TRAINING_MAX
+from zpala.environments.adapters.instance_identity import BLOCK, TRAINING_MAX
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.preflight import PreflightResult, find_format, try_environment
 from zpala.errors import ConfigError
 from zpala.node.setup.resume import earlier_manifest
 from zpala.runs.directory import ResumeMode
-from zpala.system.tuning import share_of_cores
+from zpala.system.process_tuning import share_of_cores
 from zpala.system.user_code.imports import load
 
 # A launcher stores its preflight result here, so that the node in this process needn't repeat the check.

@@ -20,10 +20,10 @@ from zpala.environments.stepping.preflight import WORKER_BYTES, PreflightResult
 from zpala.errors import ConfigError, Error
 from zpala.gossip.hosts import HostList
 from zpala.node.callbacks import Callbacks
-from zpala.node.loop.scaling import own_environments
+from zpala.node.loop.node_count_scaling import own_environments
 from zpala.node.reporting.liveness_probe import LivenessProbe
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm, describe_controller
-from zpala.node.setup.experience import read_earlier_runs
+from zpala.node.setup.experience_log import read_earlier_runs
 from zpala.node.setup.ignored_settings import (
     advice_on_algorithm,
     better_option,
@@ -44,8 +44,8 @@ from zpala.runs.manifest import make_manifest
 from zpala.system.child_process import stop_fork_server
 from zpala.system.device_choice import choose_device
 from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
+from zpala.system.process_tuning import prepare_process, share_of_cores
 from zpala.system.slurm_allocation import allocated_cores, lacks_gpu
-from zpala.system.tuning import prepare_process, share_of_cores
 from zpala.system.waiting import waiting_for
 from zpala.transport.binding import LocalMachine, RankClaim, claim_rank
 from zpala.transport.keys import secret_keys

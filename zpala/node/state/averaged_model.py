@@ -12,7 +12,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import Tensor
 
-from zpala.gossip.schema import Schema
+from zpala.gossip.parameter_layout import Schema
 from zpala.node.state.training_state import SavedState, StateScope, TrainingState
 
 ENTRIES_BYTES_MAX = 4 * 2**20  # The largest entry is the consumer offsets of many logs.

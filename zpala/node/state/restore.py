@@ -25,7 +25,7 @@ from zpala.runs.checkpoints import (
 from zpala.runs.directory import ResumeMode, node_path
 from zpala.runs.manifest import Differences, Manifest, check_observation_parts, describe_differences, warn_of_changes
 from zpala.runs.trained_models import manifest_of
-from zpala.system.user_code.files import file_label
+from zpala.system.user_code.file_importer import file_label
 
 _log = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """The training state of a node: everything that goes into a checkpoint or into a state transfer to a joining node.
 
-Each component of the node registers a getter and a setter for its state (``entries.py`` lists them). The node's own
-checkpoint, another node's checkpoint, a live peer and ``run.init_from`` all supply a ``SavedState`` to ``load``.
+Each component of the node registers a getter and a setter for its state (``state_registry.py`` lists them). The node's
+own checkpoint, another node's checkpoint, a live peer and ``run.init_from`` all supply a ``SavedState`` to ``load``.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from pydantic import AfterValidator, Field
 
 from zpala.errors import ConfigError
 from zpala.settings_base import Section
-from zpala.system.user_code.files import absolute_file, file_label
+from zpala.system.user_code.file_importer import absolute_file, file_label
 
 _log = logging.getLogger(__name__)
 

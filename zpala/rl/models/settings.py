@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field, field_validator
 
 from zpala.settings_base import Section
-from zpala.system.user_code.files import absolute_file
+from zpala.system.user_code.file_importer import absolute_file
 from zpala.system.user_code.references import CodeReference
 
 # The names of the built-in networks, which ``trunks.py`` defines.

@@ -11,8 +11,8 @@ from typing import Any
 from zpala.errors import ConfigError, Error
 from zpala.system.global_state import preserve_global_state
 from zpala.system.paths import user_path
-from zpala.system.user_code.files import PACKAGE, belongs_to_user, import_file, searched_first
-from zpala.system.user_code.objects import stored_object
+from zpala.system.user_code.file_importer import PACKAGE, belongs_to_user, import_file, searched_first
+from zpala.system.user_code.pickled_objects import stored_object
 from zpala.system.user_code.references import CodeReference
 
 

@@ -7,7 +7,7 @@
 | ``object:schedule_<16 digits>`` | ``object`` | ``schedule_...`` |            |
 | ``ClipReward(0, 1)``            |            | ``ClipReward``   | ``(0, 1)`` |
 
-The third form names a stored object; see ``objects.py``.
+The third form names a stored object; see ``pickled_objects.py``.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.pool import PoolOptions
 from zpala.environments.stepping.preflight import try_environment
 from zpala.errors import ConfigError, EnvironmentFailed
-from zpala.results.agent import controller_turns
+from zpala.results.rollouts import controller_turns
 
 TANK = "tests.environments.tank:Tank"
 RELEASED = threading.Event()

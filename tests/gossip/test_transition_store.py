@@ -11,7 +11,7 @@ import pytest
 
 from zpala.gossip.events import Chunk
 from zpala.gossip.messages import COUNT_MAX, STEPS_MAX, LogId
-from zpala.gossip.store import INDEX_BYTES, StepStore
+from zpala.gossip.transition_store import INDEX_BYTES, StepStore
 
 STEP_BYTES = 3
 LOGS = [LogId(0, 1), LogId(0, 2), LogId(1, 1)]

@@ -24,8 +24,8 @@ from zpala.runs.manifest import Manifest, make_manifest
 from zpala.system.child_process import end_programs_with_this_process
 from zpala.system.global_state import torch_threads
 from zpala.system.stdio import STDERR, STDOUT, end_process
-from zpala.system.torch_variables import prepare_import
-from zpala.system.user_code.objects import add_pickles
+from zpala.system.torch_env_vars import prepare_import
+from zpala.system.user_code.pickled_objects import add_pickles
 from zpala.version import exact_version
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def preflight_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> 
     from zpala.environments.stepping.preflight import try_environment
     from zpala.node.callbacks import find_callback
     from zpala.node.setup.build import check_memory, check_parts, describe_controller
-    from zpala.node.setup.experience import describe_earlier_runs, read_earlier_runs
+    from zpala.node.setup.experience_log import describe_earlier_runs, read_earlier_runs
     from zpala.node.setup.ignored_settings import better_option, describe_flattened_images
     from zpala.node.setup.preflight import check_environment
     from zpala.node.state.init_from import weights
@@ -117,7 +117,7 @@ def preflight_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> 
 
 def preflight_as_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> PreflightReport:
     """Runs ``preflight_here`` in a subprocess with the ``--export``, ``--setup`` and ``--python`` of ``plan``."""
-    python = [*python_command(plan.python or sys.executable), "-P", "-m", "zpala.cluster.preflight"]
+    python = [*python_command(plan.python or sys.executable), "-P", "-m", "zpala.cluster.env_preflight"]
     lines = [*preparation_lines(plan.variables, plan.setup), f"exec {shlex.join(python)}"]
     request = PreflightRequest(
         config=config.to_toml(),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zpala.system.line_buffer import INTERVAL_S, KEPT_LINES, LINE_MAX, SHOWN_LINES, LineSplitter, ProcessOutput
+from zpala.system.output_rate_limit import INTERVAL_S, KEPT_LINES, LINE_MAX, SHOWN_LINES, LineSplitter, ProcessOutput
 
 
 def test_lines_are_whole_wherever_the_pipe_cuts_them() -> None:

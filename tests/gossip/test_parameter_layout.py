@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zpala.gossip.schema import Schema
+from zpala.gossip.parameter_layout import Schema
 
 WEIGHT = ("body.weight", (3, 4), 0, 12)
 BIAS = ("body.bias", (3,), 16, 3)

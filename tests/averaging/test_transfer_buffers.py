@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import torch
 
 from tests.averaging.vector_model import VectorModel
-from zpala.averaging.model_buffers import ALONE_S, PUBLISH_SHARE, ModelBuffers
+from zpala.averaging.transfer_buffers import ALONE_S, PUBLISH_SHARE, ModelBuffers
 from zpala.gossip.events import DeltaQueued, LoadPeerState
 
 COPY_S = 0.001

@@ -17,9 +17,9 @@ from pydantic import Field
 from zpala.averaging.connection import Connection
 from zpala.experience.progress import Progress
 from zpala.experience.strategies.strategy import Strategy
-from zpala.gossip.arguments import PriorTraining
 from zpala.gossip.events import RunCounts
 from zpala.gossip.messages import STEPS_MAX, EnvArgsUpdate
+from zpala.gossip.protocol_arguments import PriorTraining
 from zpala.node.callbacks import Callbacks
 from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.state.environment_states import WRAPPERS, EnvironmentStates

@@ -8,7 +8,7 @@ import gymnasium
 import pytest
 
 import zpala
-from zpala.node.reporting.episode_budget import FIRST_EPISODE_S, EpisodeBudget
+from zpala.node.reporting.episode_length_check import FIRST_EPISODE_S, EpisodeBudget
 
 
 def test_a_slow_simulator_with_a_time_limit_is_warned_of_at_the_start(caplog: pytest.LogCaptureFixture) -> None:

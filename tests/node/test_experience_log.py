@@ -25,9 +25,9 @@ from zpala.experience.steps import SLOT, STEP, VERSION, StepFormat
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.gossip.events import Chunk
 from zpala.gossip.messages import LogId
-from zpala.gossip.store import StepStore
+from zpala.gossip.transition_store import StepStore
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm
-from zpala.node.setup.experience import open_log, read_earlier_steps, restore_steps
+from zpala.node.setup.experience_log import open_log, read_earlier_steps, restore_steps
 from zpala.node.setup.strategy_choice import why_no_log
 
 

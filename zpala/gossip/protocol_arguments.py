@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 from zpala.gossip.events import RunCounts
 from zpala.gossip.hosts import HostList
-from zpala.gossip.schema import Schema
+from zpala.gossip.parameter_layout import Schema
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
-from zpala.gossip.store import StepStore
 from zpala.gossip.topology import Topology
+from zpala.gossip.transition_store import StepStore
 
 # The buffers hold the learner's next snapshot, the shadow (see ``snapshots``), the shadow's frozen
 # predecessor, two deltas, and one snapshot that is being sent.

@@ -38,15 +38,15 @@ from zpala.experience.strategies.sharing import SharingStrategy
 from zpala.experience.strategies.strategy import RoundSettings, Strategy
 from zpala.gossip.events import Chunk
 from zpala.gossip.messages import LogId
-from zpala.gossip.store import INDEX_BYTES, StepStore
-from zpala.node.loop.scaling import NodeCountScaling
+from zpala.gossip.transition_store import INDEX_BYTES, StepStore
+from zpala.node.loop.node_count_scaling import NodeCountScaling
 from zpala.node.setup.strategy_choice import choose_strategy, why_no_log, why_no_log_replay
-from zpala.results.step_table import units_of
+from zpala.results.transition_table import units_of
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.directory import check_run_format
-from zpala.system.user_code.files import original_path
+from zpala.system.user_code.file_importer import original_path
 
 AUTO_BYTES = 250_000_000  # the default disk limit of a log, unless a replay buffer needs more
 REPLAY_MARGIN = 1.35  # A log's files may retain as little as three quarters of their disk limit.

@@ -27,9 +27,9 @@ from zpala.experience.steps import EPISODE, SLOT, STEP
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.gossip.messages import LogId
 from zpala.node.setup.build import create_algorithm
-from zpala.node.setup.experience import open_log, read_earlier_steps, restore_steps
+from zpala.node.setup.experience_log import open_log, read_earlier_steps, restore_steps
 from zpala.node.setup.strategy_choice import why_no_log
-from zpala.results.step_table import units_of
+from zpala.results.transition_table import units_of
 from zpala.runs.directory import create_node_directory
 
 IMAGES: dict[str, spaces.Space[Any]] = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zpala.system.tuning import keep_freed_memory
+from zpala.system.process_tuning import keep_freed_memory
 
 MMAP_THRESHOLD, TRIM_THRESHOLD = -3, -1  # glibc's malloc.h
 

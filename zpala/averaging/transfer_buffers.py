@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from zpala.averaging.model import AveragedModel
-from zpala.gossip.arguments import BUFFERS_MIN, TransferBuffers
 from zpala.gossip.events import DeltaQueued, LoadPeerState
+from zpala.gossip.protocol_arguments import BUFFERS_MIN, TransferBuffers
 
 PUBLISH_SHARE = 0.05  # largest fraction of the learner's time that copying snapshots may take
 ALONE_S = 0.1  # shortest time between two snapshots of a node without live peers

@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 from zpala.errors import ConfigError
-from zpala.system.user_code.files import SHIPPED_VARIABLE, belongs_to_user, script_attribute, searched_first
+from zpala.system.user_code.file_importer import SHIPPED_VARIABLE, belongs_to_user, script_attribute, searched_first
 from zpala.system.user_code.fingerprints import fingerprint_value
 from zpala.system.user_code.references import CodeReference
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from zpala.errors import RunDirectoryError
-from zpala.results.output import writing
+from zpala.results.output_files import writing
 
 
 def test_temporary_files_lie_beside_the_result_where_the_system_has_no_folder(

@@ -8,7 +8,7 @@ import pytest
 
 from tests.environments.pools import environment_spec
 from zpala.config.precedence import load_config
-from zpala.node.loop.scaling import own_environments
+from zpala.node.loop.node_count_scaling import own_environments
 
 spec_of = cache(environment_spec)  # Loading a game takes much longer than a case.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from zpala.diagnostics.machine import as_text, examine
+from zpala.diagnostics.machine_check import as_text, examine
 
 
 def test_the_quota_of_a_container_is_shown(tmp_path: Path) -> None:

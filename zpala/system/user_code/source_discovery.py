@@ -23,8 +23,8 @@ from typing import NamedTuple
 
 from zpala.system.paths import user_path
 from zpala.system.search_path import added_after_import
-from zpala.system.user_code.files import belongs_to_user, import_root, source_bytes
-from zpala.system.user_code.objects import header_of
+from zpala.system.user_code.file_importer import belongs_to_user, import_root, source_bytes
+from zpala.system.user_code.pickled_objects import header_of
 from zpala.system.user_code.references import CodeReference
 
 # Matches the string in gymnasium.register(entry_point="package.module:Class").

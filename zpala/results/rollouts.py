@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from zpala.config.sections import Config
 from zpala.environments.adapters.create import is_vector, takes_num_envs
-from zpala.environments.adapters.instances import EVALUATION_MAX, Instance, temporary_instances
+from zpala.environments.adapters.instance_identity import EVALUATION_MAX, Instance, temporary_instances
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import Pool, PoolOptions
