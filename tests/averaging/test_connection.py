@@ -15,14 +15,14 @@ import torch
 from tests.averaging.vector_model import VectorModel
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
-from zpala.averaging.connection import Connection
+from zpala.averaging.connection import GossipConnection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import Interrupted
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import ProcessProgress, RoundStatus
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
-from zpala.gossip.transition_store import StepStore
+from zpala.gossip.transition_store import TransitionStore
 from zpala.system.threads import ThreadSupervisor
 from zpala.transport.binding import claim_rank
 from zpala.transport.topology_files import load_topology
@@ -37,11 +37,11 @@ class Node:
     rank: int
     hosts: HostList
     settings: GossipSettings
-    learn: Callable[[Node, Connection], None]
+    learn: Callable[[Node, GossipConnection], None]
     budget: int = 600
     config_fingerprint: dict[str, str] = field(default_factory=dict)
     start: float = 0.0
-    store: StepStore | None = None
+    store: TransitionStore | None = None
     extra_state: bytes = b""
     interrupt: threading.Event = field(default_factory=threading.Event)
     vector: torch.Tensor = field(init=False)
@@ -54,13 +54,13 @@ class Node:
         self.model = VectorModel(self.vector, self.extra_state)
         self.drift = np.zeros(NUMEL, dtype=np.float64)
 
-    def run(self, nodes: Sequence[Node] = ()) -> Connection:
+    def run(self, nodes: Sequence[Node] = ()) -> GossipConnection:
         """Learns when all ``nodes`` have joined. Until then, it serves their requests for its state."""
         torch.set_flush_denormal(True)
         claim = claim_rank(self.hosts, name=self.hosts.hosts[self.rank].name)
         topology = load_topology("full", len(self.hosts))
         config_fingerprint = {"seed": "1", **self.config_fingerprint}
-        made = Connection(
+        made = GossipConnection(
             claim,
             ClusterSpec(self.hosts, topology, self.settings, config_fingerprint, store=self.store),
             StopConditions(self.budget),
@@ -82,7 +82,7 @@ class Node:
             claim.close()
         return port
 
-    def step(self, port: Connection, size: float) -> int:
+    def step(self, port: GossipConnection, size: float) -> int:
         """One update: a drift of ``size`` in a direction of this node's own, kept in a ledger."""
         staleness = port.sync(ProcessProgress(updates=self.updates, env_steps=self.updates))
         drift = np.random.default_rng([self.rank, self.updates]).normal(0, size, NUMEL).astype(np.float32)
@@ -93,10 +93,10 @@ class Node:
         return staleness
 
 
-def until_the_budget(size: float) -> Callable[[Node, Connection], None]:
+def until_the_budget(size: float) -> Callable[[Node, GossipConnection], None]:
     """Updates until the cluster's budget is spent, then drains."""
 
-    def learn(node: Node, port: Connection) -> None:
+    def learn(node: Node, port: GossipConnection) -> None:
         node.step(port, size)
         while not port.view.finish_reason and port.view.other_env_steps + node.updates < node.budget:
             node.step(port, size)
@@ -148,7 +148,7 @@ def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
     """Two nodes average several times in their first update, although a signal has arrived."""
     wanted = 5
 
-    def learn(node: Node, port: Connection) -> None:
+    def learn(node: Node, port: GossipConnection) -> None:
         deadline = time.monotonic() + LIMIT_S
         port.sync(ProcessProgress())
         node.interrupt.set()
@@ -173,7 +173,7 @@ def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
 
 
 def test_the_final_average_includes_what_was_learned_in_an_unfinished_round(pool: ThreadPoolExecutor) -> None:
-    def learn(node: Node, port: Connection) -> None:
+    def learn(node: Node, port: GossipConnection) -> None:
         port.report_round(RoundStatus())
         deadline = time.monotonic() + LIMIT_S
         while not port.deltas_applied:
@@ -183,7 +183,7 @@ def test_the_final_average_includes_what_was_learned_in_an_unfinished_round(pool
         port.drain("target", ProcessProgress(), LIMIT_S)
 
     hosts = host_list(2)
-    nodes = [Node(i, hosts, GossipSettings(), learn, start=1.0, store=StepStore(100, 1)) for i in range(2)]
+    nodes = [Node(i, hosts, GossipSettings(), learn, start=1.0, store=TransitionStore(100, 1)) for i in range(2)]
     list(pool.map(lambda node: node.run(nodes), nodes))
     for node in nodes:
         np.testing.assert_allclose(node.vector, 1.5)
@@ -194,7 +194,7 @@ def test_no_learner_runs_further_than_its_staleness_bound(pool: ThreadPoolExecut
     bound, wanted = 3, 200
     seen: list[list[int]] = [[], [], []]
 
-    def learn(node: Node, port: Connection) -> None:
+    def learn(node: Node, port: GossipConnection) -> None:
         while not port.view.finish_reason and len(seen[node.rank]) < wanted:
             staleness = node.step(port, 1e-4)
             if (

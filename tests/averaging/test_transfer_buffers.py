@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import torch
 
 from tests.averaging.vector_model import VectorModel
-from zpala.averaging.transfer_buffers import ALONE_S, PUBLISH_SHARE, ModelBuffers
-from zpala.gossip.events import DeltaQueued, LoadPeerState
+from zpala.averaging.transfer_buffers import ALONE_S, PUBLISH_SHARE, TransferBufferCopier
+from zpala.gossip.events import ApplyAveragingDelta, LoadPeerState
 
 COPY_S = 0.001
 
@@ -26,7 +26,7 @@ class Clock:
 
 def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely() -> None:
     clock = Clock()
-    buffers = ModelBuffers(VectorModel(torch.zeros(16)), clock)
+    buffers = TransferBufferCopier(VectorModel(torch.zeros(16)), clock)
 
     def publishes_after(seconds: float, *, alone: bool) -> bool:
         clock.now += seconds
@@ -43,7 +43,7 @@ def test_copies_take_a_small_share_of_the_time_and_a_node_alone_publishes_rarely
 def test_a_state_that_is_copied_during_a_shared_update_is_the_one_before_it() -> None:
     parameters = torch.zeros(16)
     model = VectorModel(parameters, b"old")
-    buffers = ModelBuffers(model)
+    buffers = TransferBufferCopier(model)
     buffers.keep_state()
     model.extra_state = b"new"
     parameters.add_(1.0)
@@ -60,9 +60,9 @@ def test_a_state_that_is_copied_during_a_shared_update_is_the_one_before_it() ->
 
 def test_a_state_that_has_arrived_is_not_overwritten_and_replaces_the_queued_deltas() -> None:
     parameters = torch.zeros(16)
-    buffers = ModelBuffers(VectorModel(parameters))
+    buffers = TransferBufferCopier(VectorModel(parameters))
     buffers.memory.buffers[0][:] = 1.0
-    buffers.deltas.append(DeltaQueued(sequence=1, buffer=0, rank=1, peer_version=0, distance=0.1))
+    buffers.deltas.append(ApplyAveragingDelta(sequence=1, buffer=0, rank=1, peer_version=0, distance=0.1))
     buffers.memory.state_parts["parameters"][:] = 5.0
     buffers.peer_state = LoadPeerState(version=3, optimizer_steps=3)
     buffers.wanted_state_id = 1

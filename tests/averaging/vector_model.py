@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
-from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.parameter_layout import ParameterLayout
 
 
 class VectorModel:
@@ -14,7 +14,7 @@ class VectorModel:
         numel = len(vector)
         self.vector = vector
         self.extra_state = extra_state
-        self.schema = Schema((("x", (numel,), 0, numel),), numel)
+        self.schema = ParameterLayout((("x", (numel,), 0, numel),), numel)
         self.device = vector.device
         self.state_sizes = {"parameters": numel}
         self.extra_bytes_max = len(extra_state)

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from tests.cases import slow_except
 from tests.cli.helpers import Run
-from zpala.cli.error_handling import Command
+from zpala.cli.error_handling import ErrorReportingCommand
 from zpala.errors import ExitCode
 from zpala.rl.registry import ALGORITHMS
 
@@ -84,7 +84,7 @@ def test_wrong_input_is_one_paragraph_and_exit_2(
 def test_an_error_of_an_environment_is_never_taken_for_an_end_of_zpala(error: BaseException) -> None:
     app = typer.Typer()
 
-    @app.command(cls=Command)
+    @app.command(cls=ErrorReportingCommand)
     def evaluate() -> None:
         raise error
 
@@ -96,7 +96,7 @@ def test_an_error_of_an_environment_is_never_taken_for_an_end_of_zpala(error: Ba
 def test_a_file_of_another_user_is_one_line_and_exit_2() -> None:
     app = typer.Typer()
 
-    @app.command(cls=Command)
+    @app.command(cls=ErrorReportingCommand)
     def evaluate() -> None:
         raise PermissionError(errno.EACCES, "Permission denied", "runs/theirs/nodes")
 

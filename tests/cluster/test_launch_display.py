@@ -16,7 +16,7 @@ from zpala.cluster.reconciler import DisplayState
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
-from zpala.runs.directory import Launcher, RunFacts, write_facts
+from zpala.runs.directory import Launcher, LaunchInfo, write_facts
 from zpala.runs.log_file import LogLine
 
 
@@ -122,7 +122,7 @@ def test_an_evaluation_after_training_is_no_new_interval() -> None:
 @pytest.mark.parametrize("on_machines", [True, False])
 def test_a_file_that_a_remote_node_lacks_gets_the_advice_to_ship_it(tmp_path: Path, on_machines: bool) -> None:
     if on_machines:
-        write_facts(tmp_path, RunFacts(launcher=Launcher.SSH, id=16 * "a"))
+        write_facts(tmp_path, LaunchInfo(launcher=Launcher.SSH, id=16 * "a"))
     output = io.StringIO()
     with Display(load_config(None, {}), tmp_path, ["n0"], output) as shown:
         shown.note("n0", "FileNotFoundError: [Errno 2] No such file or directory: 'weather.csv'")

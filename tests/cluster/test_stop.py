@@ -70,9 +70,9 @@ def test_the_nodes_of_a_run_directory_that_ended_before(tmp_path: Path) -> None:
     assert results[2].text.startswith("failed: ended with exit status 7: environment")
 
 
-def told_to_stop(host: Host, monkeypatch: pytest.MonkeyPatch) -> backend.PortBackend:
+def told_to_stop(host: Host, monkeypatch: pytest.MonkeyPatch) -> backend.DirectQueryBackend:
     """Returns the backend of a node that has accepted the request to stop."""
-    node = backend.PortBackend(host, None, None, answer_s=1.0)
+    node = backend.DirectQueryBackend(host, None, None, answer_s=1.0)
     with monkeypatch.context() as patch:
         patch.setattr(backend, "ask_node", lambda *arguments, stop: StatusReply(host))
         node.perform(SignalNode(host.rank, signal.SIGTERM))

@@ -17,7 +17,7 @@ from zpala.cli import commands as cli
 from zpala.diagnostics import bench
 from zpala.diagnostics.bench import NodeSpeed, SpeedMeter
 from zpala.errors import ExitCode
-from zpala.node.reporting.metrics import Totals
+from zpala.node.reporting.metrics import BenchmarkTotals
 
 NUM_ENVS = 4
 NUM_STEPS = 100
@@ -57,16 +57,16 @@ def user_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def totals(time_s: float, env_steps: int) -> Totals:
+def totals(time_s: float, env_steps: int) -> BenchmarkTotals:
     """Returns the totals of a node that spends 50 % in the environments, 10 % in inference and 20 % in learning."""
     updates, in_rollout = divmod(env_steps, NUM_ENVS * NUM_STEPS)
     stages_s = {"env_step": 0.5 * time_s, "inference": 0.1 * time_s, "learn": 0.2 * time_s}
-    return Totals(
+    return BenchmarkTotals(
         time_s, 1.5 * time_s, stages_s, updates, env_steps - in_rollout, in_rollout, in_rollout // NUM_ENVS, NUM_STEPS
     )
 
 
-def measure(moments: Iterable[Totals]) -> tuple[float, NodeSpeed]:
+def measure(moments: Iterable[BenchmarkTotals]) -> tuple[float, NodeSpeed]:
     """Returns the time at which a stopwatch has its result, and that result."""
     stopwatch = SpeedMeter()
     for moment in moments:

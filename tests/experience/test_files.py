@@ -20,7 +20,7 @@ from tests.waiting import wait_until
 from zpala.errors import RunDirectoryError
 from zpala.experience import files
 from zpala.experience.files import LogFileHeader, LogWriter, log_files, read_file, read_files
-from zpala.gossip.events import Chunk
+from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import LogId
 from zpala.runs.directory import refuse_links
 
@@ -41,7 +41,7 @@ def writer(tmp_path: Path) -> Iterator[LogWriter]:
 
 def write(writer: LogWriter, first: int, stop: int, log: LogId = LOG) -> None:
     """Writes steps whose records are their positions."""
-    writer.append(Chunk(log, first, np.arange(first, stop).tobytes()))
+    writer.append(TransitionChunk(log, first, np.arange(first, stop).tobytes()))
     writer.flush()
 
 
@@ -135,7 +135,7 @@ def test_a_full_disk_costs_only_the_steps_of_that_time(
 
 
 def test_steps_reach_the_disk_without_another_call(writer: LogWriter, tmp_path: Path) -> None:
-    writer.append(Chunk(LOG, 0, np.arange(3).tobytes()))
+    writer.append(TransitionChunk(LOG, 0, np.arange(3).tobytes()))
     wait_until(lambda: positions(tmp_path) == [0, 1, 2])
 
 

@@ -19,16 +19,16 @@ from hypothesis import strategies as st
 from tests.node.test_collectors import Idle
 from zpala.environments.spaces.formats import spec_of
 from zpala.experience.log import ExperienceLog
-from zpala.experience.progress import Progress
+from zpala.experience.progress import ProgressCounters
 from zpala.experience.replay import LogReplayBuffer
 from zpala.experience.steps import EPISODE, NEXT, SLOT, STEP, VERSION, RolloutPacker, StepFormat, Steps
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import RoundSettings
-from zpala.gossip.events import Chunk
+from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import LogId
-from zpala.gossip.transition_store import StepStore
+from zpala.gossip.transition_store import TransitionStore
 from zpala.rl.learning.replay_buffer import EmptyReplayError, FrameReplayBuffer, ReplayBuffer
 from zpala.rl.observations import unpack
 from zpala.rl.rollout import PerStep, Rollout
@@ -46,20 +46,20 @@ PEER = LogId(1, 7)
 def log_of(step_format: StepFormat, capacity: int = 100, held: int = 100) -> tuple[ExperienceLog, LogReplayBuffer]:
     round_settings = RoundSettings(num_steps=2, slots=1, shortest=1, size_max=100, wait_s=1.0)
     replay = LogReplayBuffer(capacity, clips_rewards=False, pinned=False)
-    strategy = SharedReplay(round_settings, LogId(0, 1), 1, Progress(1000), lambda: 0.0)
+    strategy = SharedReplay(round_settings, LogId(0, 1), 1, ProgressCounters(1000), lambda: 0.0)
     return ExperienceLog(
-        step_format, strategy, store=StepStore(step_format.dtype.itemsize, held, threading.RLock()), replay=replay
+        step_format, strategy, store=TransitionStore(step_format.dtype.itemsize, held, threading.RLock()), replay=replay
     ), replay
 
 
-def arrive(log: ExperienceLog, chunks: list[Chunk]) -> None:
+def arrive(log: ExperienceLog, chunks: list[TransitionChunk]) -> None:
     """Adds ``chunks`` to the store, as the proxy does."""
     assert log.store is not None
     for arrived in chunks:
         log.store.add(arrived)
 
 
-def receive(log: ExperienceLog, chunks: list[Chunk]) -> None:
+def receive(log: ExperienceLog, chunks: list[TransitionChunk]) -> None:
     arrive(log, chunks)
     log.receive()
 
@@ -125,7 +125,7 @@ def test_a_step_with_impossible_numbers_is_rejected(
     steps = chunk()
     spoil(steps[1:2])
     log, replay = log_of(FORMAT)
-    receive(log, [Chunk(PEER, 0, steps.tobytes())])
+    receive(log, [TransitionChunk(PEER, 0, steps.tobytes())])
     assert words in caplog.text
     assert [step.position for new in log.strategy.batch().values() for step in new] == [0, 2]
     assert set(replay.sample(50, torch.Generator().manual_seed(0)).actions.tolist()) == {0, 2}
@@ -136,7 +136,7 @@ def test_a_step_with_impossible_numbers_is_rejected(
 def test_any_bytes_give_a_finite_rollout(position: int, inserted: bytes) -> None:
     data = chunk().tobytes()
     log, _ = log_of(FORMAT)
-    receive(log, [Chunk(PEER, 0, data[:position] + inserted + data[position + 8 :] + data)])
+    receive(log, [TransitionChunk(PEER, 0, data[:position] + inserted + data[position + 8 :] + data)])
     rollout = Rollout(SPEC, 2, 1, extra=FORMAT.extra)
     log.pack(log.strategy.batch(), lambda rows, columns: rollout)
     assert all(np.isfinite(array).all() for name, array in rollout.copies().items() if name != "raw_rewards")
@@ -146,12 +146,12 @@ def test_any_bytes_give_a_finite_rollout(position: int, inserted: bytes) -> None
 def test_a_node_that_copies_a_model_finds_the_earlier_steps_in_the_log_and_cuts_no_piece() -> None:
     """Three simulators have made six steps each, and the model has learned from four of each."""
     round_settings = RoundSettings(num_steps=6, slots=1, shortest=4, size_max=100, wait_s=1.0)
-    strategy = SharedBatch(round_settings, LogId(0, 1), 1, Progress(1000), lambda: 0.0)
+    strategy = SharedBatch(round_settings, LogId(0, 1), 1, ProgressCounters(1000), lambda: 0.0)
     strategy.load_offsets({"learned": 12, "logs": [(PEER, {ALL_SLOTS: 12})]})
-    log = ExperienceLog(NUMBERS, strategy, store=StepStore(NUMBERS.dtype.itemsize, 100))
+    log = ExperienceLog(NUMBERS, strategy, store=TransitionStore(NUMBERS.dtype.itemsize, 100))
     steps = numbered([10 * column + step for step in range(6) for column in range(3)])
     steps[SLOT] = steps[EPISODE]
-    receive(log, [Chunk(PEER, 0, steps.tobytes())])
+    receive(log, [TransitionChunk(PEER, 0, steps.tobytes())])
     rollout = log.pack(log.strategy.batch(), lambda rows, columns: Rollout(NUMBERS.spec, rows, columns))
     assert rollout.rewards.T.tolist() == [[2, 3, 4, 5, 0, 0], [12, 13, 14, 15, 0, 0], [22, 23, 24, 25, 0, 0], 6 * [0]]
     assert rollout.rewards[rollout.valid & ~rollout.reused].tolist() == [4, 14, 24, 5, 15, 25]
@@ -164,7 +164,7 @@ def test_overlapping_pieces_count_once_and_a_target_ends_at_a_gap_or_a_crash() -
     numbers = [0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]
     log, replay = log_of(NUMBERS)
     for first, stop in ((0, 2), (1, 4), (0, 3), (4, 5), (7, 12)):
-        receive(log, [Chunk(PEER, first, numbered(numbers[first:stop]).tobytes())])
+        receive(log, [TransitionChunk(PEER, first, numbered(numbers[first:stop]).tobytes())])
     assert len(replay) == log.strategy.steps.waiting.total() == 10
     assert targets(replay) == expected_targets([0, 1, 2, 3, 4, 7, 8, 10, 11, 12])
 
@@ -172,9 +172,9 @@ def test_overlapping_pieces_count_once_and_a_target_ends_at_a_gap_or_a_crash() -
 def test_a_full_buffer_has_the_steps_that_arrived_last() -> None:
     log, replay = log_of(NUMBERS, capacity=5)
     logs = {LogId(2, 7): [0, 1, 2, 3], LogId(3, 7): [10, 11, 12], PEER: [20, 21, 22]}
-    receive(log, [Chunk(name, 0, numbered(numbers).tobytes()) for name, numbers in logs.items()])
+    receive(log, [TransitionChunk(name, 0, numbered(numbers).tobytes()) for name, numbers in logs.items()])
     assert targets(replay) == expected_targets([11, 12, 20, 21, 22])
-    receive(log, [Chunk(LogId(3, 7), 3, numbered([13]).tobytes())])
+    receive(log, [TransitionChunk(LogId(3, 7), 3, numbered([13]).tobytes())])
     assert targets(replay) == expected_targets([12, 13, 20, 21, 22])
 
 
@@ -182,9 +182,9 @@ def test_a_full_buffer_has_the_steps_that_arrived_last() -> None:
 def test_a_step_that_the_proxy_has_overwritten_is_not_sampled(held: int) -> None:
     log, replay = log_of(NUMBERS, capacity=5, held=held)
     log.append(numbered([0, 1, 2, 3, 4]), is_new=False)
-    arrive(log, [Chunk(PEER, 0, numbered(list(range(10, 10 + held - 3))).tobytes())])
+    arrive(log, [TransitionChunk(PEER, 0, numbered(list(range(10, 10 + held - 3))).tobytes())])
     assert targets(replay) == expected_targets([2, 3, 4])
-    arrive(log, [Chunk(LogId(2, 7), 0, numbered(list(range(20, 29))).tobytes())])
+    arrive(log, [TransitionChunk(LogId(2, 7), 0, numbered(list(range(20, 29))).tobytes())])
     with pytest.raises(EmptyReplayError):
         targets(replay)
     log.receive()
@@ -198,7 +198,7 @@ def test_the_proxy_overwrites_no_step_in_the_middle_of_a_sample(monkeypatch: pyt
     with ThreadPoolExecutor(1) as proxy, monkeypatch.context() as patch:
 
         def gather_after_an_arrival(cells: np.ndarray, last: np.ndarray) -> object:
-            wait([proxy.submit(arrive, log, [Chunk(PEER, 0, numbered([10, 11]).tobytes())])], timeout=0.1)
+            wait([proxy.submit(arrive, log, [TransitionChunk(PEER, 0, numbered([10, 11]).tobytes())])], timeout=0.1)
             return gather(cells, last)
 
         patch.setattr(replay, "_gather", gather_after_an_arrival)
@@ -214,8 +214,10 @@ def test_a_backlog_waits_in_the_store_and_each_of_its_steps_is_in_one_batch(monk
     log.strategy.load_offsets({"learned": 4, "logs": [(PEER, {ALL_SLOTS: 4})]})
     steps = numbered(list(range(61)))
     steps["actions"][30] = 9
-    receive(log, [Chunk(LogId(2, 7), 500, steps[40:].tobytes()), Chunk(PEER, 0, steps[:35].tobytes())])
-    receive(log, [Chunk(PEER, 35, steps[35:40].tobytes())])
+    receive(
+        log, [TransitionChunk(LogId(2, 7), 500, steps[40:].tobytes()), TransitionChunk(PEER, 0, steps[:35].tobytes())]
+    )
+    receive(log, [TransitionChunk(PEER, 35, steps[35:40].tobytes())])
     assert len(replay) == 60
     learned = []
     while log.strategy.is_full:
@@ -230,11 +232,11 @@ def test_a_backlog_waits_in_the_store_and_each_of_its_steps_is_in_one_batch(monk
 def test_a_backlog_that_the_store_has_dropped_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zpala.experience.log.NEW_BYTES_MAX", 0)
     log, replay = log_of(NUMBERS, capacity=8, held=8)
-    receive(log, [Chunk(PEER, 0, numbered(list(range(8))).tobytes())])
-    receive(log, [Chunk(PEER, 8, numbered([8, 9]).tobytes())])
+    receive(log, [TransitionChunk(PEER, 0, numbered(list(range(8))).tobytes())])
+    receive(log, [TransitionChunk(PEER, 8, numbered([8, 9]).tobytes())])
     assert log.backlog == {PEER: 2}
     log.strategy.commit(log.strategy.batch(), Idle(), 0.0)
-    receive(log, [Chunk(PEER, 10, numbered(list(range(10, 19))).tobytes())])
+    receive(log, [TransitionChunk(PEER, 10, numbered(list(range(10, 19))).tobytes())])
     assert [step.position for step in log.strategy.steps.streams[PEER, 0]] == [*range(2, 8), *range(11, 19)]
     assert targets(replay) == expected_targets(list(range(11, 19)))
 

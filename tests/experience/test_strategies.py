@@ -9,9 +9,9 @@ from typing import Any, cast
 
 import pytest
 
-from zpala.experience.progress import Progress
+from zpala.experience.progress import ProgressCounters
 from zpala.experience.strategies.own_rollouts import OwnRollouts
-from zpala.experience.strategies.pending_steps import ALL_SLOTS, ConsumerOffsets, LoggedStep
+from zpala.experience.strategies.pending_steps import ALL_SLOTS, ConsumerOffsets, EncodedTransition
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX, SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.sharing import RoundAction, SharingStrategy
@@ -58,11 +58,11 @@ LINK = cast(GossipLink, NoPeers())
 
 
 def shared_batch(**changes: Any) -> SharedBatch:
-    return SharedBatch(replace(ROUND_SETTINGS, **changes), OWN, 1, Progress(BUDGET), Clock())
+    return SharedBatch(replace(ROUND_SETTINGS, **changes), OWN, 1, ProgressCounters(BUDGET), Clock())
 
 
 def shared_replay() -> SharedReplay:
-    return SharedReplay(ROUND_SETTINGS, OWN, 1, Progress(BUDGET), Clock())
+    return SharedReplay(ROUND_SETTINGS, OWN, 1, ProgressCounters(BUDGET), Clock())
 
 
 def decide(strategy: SharingStrategy, now: float) -> RoundAction:
@@ -75,7 +75,9 @@ def add(strategy: Strategy, log: LogId, count: int, version: int | None = None, 
     first = strategy.steps.lengths[log]
     version = strategy.progress.learned if version is None else version
     strategy.add(
-        log, first + count, [(slot, LoggedStep(position, version, b"")) for position in range(first, first + count)]
+        log,
+        first + count,
+        [(slot, EncodedTransition(position, version, b"")) for position in range(first, first + count)],
     )
 
 
@@ -176,8 +178,8 @@ def test_the_marks_keep_the_place_of_each_column() -> None:
 
 def test_only_off_policy_rounds_grow_with_the_simulators_and_the_limit_of_age_follows_the_pieces() -> None:
     round_settings = replace(ROUND_SETTINGS, num_steps=64, slots=4, shortest=32, size_max=1000)
-    on_policy = SharedBatch(round_settings, OWN, 4, Progress(BUDGET), Clock())
-    off_policy = SharedReplay(round_settings, OWN, 4, Progress(BUDGET), Clock())
+    on_policy = SharedBatch(round_settings, OWN, 4, ProgressCounters(BUDGET), Clock())
+    off_policy = SharedReplay(round_settings, OWN, 4, ProgressCounters(BUDGET), Clock())
     for slots, grown, age_max in ((4, 256, 4), (8, 12 * 32, 5), (2**20, 1000, 7), (4, 256, 4)):
         set_view(on_policy, slots=slots)
         set_view(off_policy, slots=slots)
@@ -278,7 +280,7 @@ def test_invented_logs_and_columns_dont_pile_up_in_the_marks() -> None:
 
 
 def test_the_steps_of_a_crashed_simulator_do_not_wait_for_the_rest_of_their_segment() -> None:
-    strategy = OwnRollouts(replace(ROUND_SETTINGS, slots=2, shortest=0), OWN, Progress(BUDGET), NoScaling())
+    strategy = OwnRollouts(replace(ROUND_SETTINGS, slots=2, shortest=0), OWN, ProgressCounters(BUDGET), NoScaling())
     add(strategy, OWN, SIZE - 1, slot=0)
     add(strategy, OWN, SIZE, slot=1)
     assert strategy.ready() == SIZE
@@ -291,7 +293,7 @@ def test_the_steps_of_a_crashed_simulator_do_not_wait_for_the_rest_of_their_segm
 @pytest.mark.parametrize(("stores_frames", "ready"), [(False, 2 * SIZE), (True, SIZE)])
 def test_own_steps_for_a_replay_buffer_wait_for_a_segment_only_as_frames(stores_frames: bool, ready: int) -> None:
     round_settings = replace(ROUND_SETTINGS, slots=2, shortest=2, stores_frames=stores_frames)
-    strategy = OwnRollouts(round_settings, OWN, Progress(BUDGET), NoScaling(), averages_each_step=True)
+    strategy = OwnRollouts(round_settings, OWN, ProgressCounters(BUDGET), NoScaling(), averages_each_step=True)
     add(strategy, OWN, 1, slot=0)
     add(strategy, OWN, 2 * SIZE - 1, slot=1)
     assert strategy.ready() == ready

@@ -184,9 +184,9 @@ def test_deltas_that_wait_are_dropped_and_the_buffers_come_back() -> None:
 
 
 def delta_of(sequence: int, buffer: int) -> Any:
-    from zpala.gossip.events import DeltaQueued
+    from zpala.gossip.events import ApplyAveragingDelta
 
-    return DeltaQueued(sequence=sequence, buffer=buffer, rank=0, peer_version=0, distance=0.0)
+    return ApplyAveragingDelta(sequence=sequence, buffer=buffer, rank=0, peer_version=0, distance=0.0)
 
 
 def test_a_peer_that_dies_while_it_gives_its_state_leaves_the_node_with_its_own() -> None:

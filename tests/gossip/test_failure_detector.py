@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.sim.cluster import VirtualCluster, ring
-from zpala.gossip.events import RunCounts
+from zpala.gossip.events import RunStepCounts
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import NodeIdentity, PriorTraining
 from zpala.gossip.settings import GossipSettings
@@ -35,7 +35,7 @@ def test_distant_nodes_stay_live_with_a_long_timeout_until_they_die(dead_s: floa
 @pytest.mark.slow
 def test_the_budget_holds_after_thousands_of_restarts() -> None:
     counts = tuple((incarnation % 4, incarnation, 10) for incarnation in range(100, 5100))
-    record = RunCounts(run_id=b"the run.", rank=0, incarnation=0, counts=counts)
+    record = RunStepCounts(run_id=b"the run.", rank=0, incarnation=0, counts=counts)
 
     class Resumed(Protocol):
         def __init__(self, identity: NodeIdentity, history: PriorTraining, **arguments: Any) -> None:

@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.sim.cluster import VirtualCluster, ring
-from zpala.gossip.events import INHERITED, RunCounts
+from zpala.gossip.events import INHERITED, RunStepCounts
 from zpala.gossip.failure_detector import FailureDetector
-from zpala.gossip.heartbeats import ENV_STEPS_MAX, KnownProcesses
+from zpala.gossip.heartbeats import ENV_STEPS_MAX, ProcessTable
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.membership import Membership, NodeState
 from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, NO_EPISODES, ProcessEntry
@@ -50,15 +50,15 @@ def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> Node
     )
 
 
-def table_of(node: NodeState, budget: int = 1000, resumed: RunCounts | None = None) -> KnownProcesses:
-    return KnownProcesses(node, FailureDetector(node.members, node.settings), budget, resumed)
+def table_of(node: NodeState, budget: int = 1000, resumed: RunStepCounts | None = None) -> ProcessTable:
+    return ProcessTable(node, FailureDetector(node.members, node.settings), budget, resumed)
 
 
-def made(rank: int = 0, budget: int = 1000, run_id: bytes = RUN, incarnation: int = 1) -> KnownProcesses:
+def made(rank: int = 0, budget: int = 1000, run_id: bytes = RUN, incarnation: int = 1) -> ProcessTable:
     return table_of(node_state(rank, run_id, incarnation), budget)
 
 
-def resume(run_counts: RunCounts, incarnation: int) -> KnownProcesses:
+def resume(run_counts: RunStepCounts, incarnation: int) -> ProcessTable:
     state = node_state(run_counts.rank, b"", incarnation)
     node = table_of(state, resumed=run_counts)
     state.run_id = RUN
@@ -70,7 +70,7 @@ def told(rank: int, age: int, phase: str = RUNNING, incarnation: int = 1) -> Pro
     return ProcessEntry(rank, incarnation, 0, age, phase)
 
 
-def live(node: KnownProcesses, now: float) -> list[tuple[int, str]]:
+def live(node: ProcessTable, now: float) -> list[tuple[int, str]]:
     return [(entry.rank, entry.phase) for entry in node.detector.others(now)]
 
 
@@ -129,7 +129,7 @@ def test_restarts_lose_no_steps_and_need_no_further_rows() -> None:
 
 
 def test_steps_that_are_taken_over_from_another_run_are_no_predecessor() -> None:
-    node, peer = resume(RunCounts(run_id=RUN, rank=0, incarnation=0, counts=((INHERITED, 0, 70),)), 1), made(1)
+    node, peer = resume(RunStepCounts(run_id=RUN, rank=0, incarnation=0, counts=((INHERITED, 0, 70),)), 1), made(1)
     peer.merge(node.entries(0.0), RUN, 0.0)
     assert node.total == peer.total == resume(node.run_record(), 2).total == 70
     assert not node.has_predecessor
@@ -248,7 +248,7 @@ def test_another_runs_progress_is_not_taken_for_the_own() -> None:
 
 def test_a_new_run_counts_from_zero_and_a_resumed_one_continues() -> None:
     run = node_state(run_id=b"", incarnation=2)
-    run_counts = RunCounts(run_id=RUN, rank=0, incarnation=1, counts=((0, 1, 70), (1, 1, 30)))
+    run_counts = RunStepCounts(run_id=RUN, rank=0, incarnation=1, counts=((0, 1, 70), (1, 1, 30)))
     node = table_of(run, resumed=run_counts)
     run.run_id = RUN
     node.follow_run()

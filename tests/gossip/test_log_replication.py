@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 import pytest
 
 from zpala.gossip import codec, log_replication
-from zpala.gossip.events import Chunk, SendReply, SendRequest, ToLearner, TransitionsArrived
+from zpala.gossip.events import SendReply, SendRequest, ToLearner, TransitionChunk, TransitionsArrived
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.log_replication import DIGEST_INTERVAL_S, LOGS_MAX, LogReplicator
 from zpala.gossip.membership import Liveness, Member, Membership, NodeState
@@ -28,7 +28,7 @@ from zpala.gossip.messages import (
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import checksum
-from zpala.gossip.transition_store import StepStore
+from zpala.gossip.transition_store import TransitionStore
 
 HOSTS = parse_hosts("\n".join(f"n{rank} 10.0.0.{rank + 1}:5000" for rank in range(6)), "hosts.txt")
 OWN_NUMBER = 7
@@ -38,7 +38,9 @@ OLD = LogId(5, 1)  # the log of a process that has ended
 class Node:
     """A node whose steps have two bytes, with sessions to its ``peers``. All its messages pass the codec."""
 
-    def __init__(self, rank: int, peers: Iterable[int], chunks: Iterable[Chunk] = (), held_steps: int = 10**6) -> None:
+    def __init__(
+        self, rank: int, peers: Iterable[int], chunks: Iterable[TransitionChunk] = (), held_steps: int = 10**6
+    ) -> None:
         settings = GossipSettings()
         members = Membership(settings)
         for peer in peers:
@@ -51,14 +53,14 @@ class Node:
         self.state = NodeState(
             rank=rank, hosts=HOSTS, settings=settings, incarnation=1, members=members, rng=random.Random(0)
         )
-        self.store = StepStore(2, held_steps)
+        self.store = TransitionStore(2, held_steps)
         self.logs = LogReplicator(self.state, self.store)
         for chunk in chunks:
             self.store.add(chunk)
         self._seen = self.store.lengths()
         self.logs.on_round(RoundStatus(OWN_NUMBER))
         self.now = 0.0
-        self.deliveries: list[list[Chunk]] = []
+        self.deliveries: list[list[TransitionChunk]] = []
 
     def peer(self, rank: int) -> Member:
         return self.state.members.add(rank)
@@ -77,7 +79,7 @@ class Node:
                 sent.append(action)
         return sent
 
-    def _read_unseen(self) -> Iterator[Chunk]:
+    def _read_unseen(self) -> Iterator[TransitionChunk]:
         for log, length in self.store.lengths().items():
             while (seen := self._seen.get(log, 0)) < length:
                 chunk, serials = self.store.read(log, seen, 10**6)
@@ -89,13 +91,13 @@ class Node:
         digest = LogDigest(session=1, run_id=b"", rounds=(), lengths=entries, total=total)
         self.logs.on_digest(self.peer(rank), digest, self.now)
 
-    def receive(self, rank: int, chunk: Chunk, digest: int | None = None) -> None:
+    def receive(self, rank: int, chunk: TransitionChunk, digest: int | None = None) -> None:
         digest = checksum(chunk.data) if digest is None else digest
         header = TransitionsData(session=1, log=chunk.log, first=chunk.first, checksum=digest)
         self.logs.on_data(self.peer(rank), header, memoryview(chunk.data), self.now)
 
     @property
-    def delivered(self) -> list[Chunk]:
+    def delivered(self) -> list[TransitionChunk]:
         return [chunk for chunks in self.deliveries for chunk in chunks]
 
 
@@ -121,7 +123,7 @@ def requests(sent: list[SendRequest | SendReply]) -> list[SendRequest]:
 
 
 def test_a_new_node_has_all_of_many_logs_in_its_first_delivery() -> None:
-    chunks = [Chunk(LogId(0, number), 0, b"aabb") for number in range(10, 10 + 3 * ENTRIES_SENT_MAX)]
+    chunks = [TransitionChunk(LogId(0, number), 0, b"aabb") for number in range(10, 10 + 3 * ENTRIES_SENT_MAX)]
     old, new = Node(0, [1], chunks), Node(1, [0])
     talk(old, new, turns=3 * len(chunks))
     assert new.now > new.state.settings.exchange_timeout_s
@@ -131,7 +133,7 @@ def test_a_new_node_has_all_of_many_logs_in_its_first_delivery() -> None:
 def test_heartbeats_repeat_the_lengths_of_all_logs_in_turn() -> None:
     old, new = Node(0, [1]), Node(1, [0])
     talk(old, new)
-    chunks = [Chunk(LogId(0, number), 0, b"aa") for number in range(10, 10 + 2 * ENTRIES_SENT_MAX)]
+    chunks = [TransitionChunk(LogId(0, number), 0, b"aa") for number in range(10, 10 + 2 * ENTRIES_SENT_MAX)]
     for chunk in chunks:
         old.receive(1, chunk)
     old.logs.on_round(RoundStatus(OWN_NUMBER))
@@ -145,16 +147,16 @@ def test_heartbeats_repeat_the_lengths_of_all_logs_in_turn() -> None:
 
 def test_steps_from_its_own_disk_dont_end_the_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_replication, "PAYLOAD_BYTES", 4)
-    chunk = Chunk(OLD, 0, b"aabbccddee")
-    old, new = Node(0, [1], [chunk]), Node(1, [0], [Chunk(LogId(1, 1), 0, bytes(100))])
+    chunk = TransitionChunk(OLD, 0, b"aabbccddee")
+    old, new = Node(0, [1], [chunk]), Node(1, [0], [TransitionChunk(LogId(1, 1), 0, bytes(100))])
     talk(old, new)
     assert new.deliveries[0] == [chunk]
 
 
 def test_a_gap_does_not_end_the_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_replication, "PAYLOAD_BYTES", 4)
-    chunks = [Chunk(OLD, 0, b"aa"), Chunk(OLD, 2, b"ccddeeff")]
-    old, new = Node(0, [1], chunks), Node(1, [0], [Chunk(LogId(1, 1), 0, bytes(100))])
+    chunks = [TransitionChunk(OLD, 0, b"aa"), TransitionChunk(OLD, 2, b"ccddeeff")]
+    old, new = Node(0, [1], chunks), Node(1, [0], [TransitionChunk(LogId(1, 1), 0, bytes(100))])
     talk(old, new)
     assert new.deliveries[0] == chunks
 
@@ -165,25 +167,36 @@ def test_a_false_total_delays_the_first_delivery_only_until_the_timeout() -> Non
     for position in range(7):
         node.hear(2, [(OLD, position + 1)])
         assert requests(node.advance(1.0))
-        node.receive(2, Chunk(OLD, position, b"aa"))
-    assert node.deliveries[0] == [Chunk(OLD, 0, 5 * b"aa")]
+        node.receive(2, TransitionChunk(OLD, position, b"aa"))
+    assert node.deliveries[0] == [TransitionChunk(OLD, 0, 5 * b"aa")]
 
 
 def test_the_steps_on_both_sides_of_a_gap_are_passed_on() -> None:
-    old, new = Node(0, [1], [Chunk(OLD, 0, b"aabb"), Chunk(OLD, 5, b"ffgg")]), Node(1, [0], [Chunk(OLD, 0, b"aa")])
+    old, new = (
+        Node(0, [1], [TransitionChunk(OLD, 0, b"aabb"), TransitionChunk(OLD, 5, b"ffgg")]),
+        Node(1, [0], [TransitionChunk(OLD, 0, b"aa")]),
+    )
     talk(old, new)
-    old.receive(1, Chunk(OLD, 6, b"gghh"))
+    old.receive(1, TransitionChunk(OLD, 6, b"gghh"))
     old.logs.on_heartbeat(has_distant_nodes=False)
     talk(old, new)
-    assert new.delivered == [Chunk(OLD, 1, b"bb"), Chunk(OLD, 5, b"ffgg"), Chunk(OLD, 7, b"hh")]
+    assert new.delivered == [
+        TransitionChunk(OLD, 1, b"bb"),
+        TransitionChunk(OLD, 5, b"ffgg"),
+        TransitionChunk(OLD, 7, b"hh"),
+    ]
 
 
 def test_beyond_the_memory_limit_the_steps_that_came_first_go() -> None:
     second, third = LogId(5, 2), LogId(5, 3)
-    chunks = [Chunk(OLD, 0, b"aabb"), Chunk(second, 0, b"ccddee"), Chunk(third, 0, b"ff")]
+    chunks = [TransitionChunk(OLD, 0, b"aabb"), TransitionChunk(second, 0, b"ccddee"), TransitionChunk(third, 0, b"ff")]
     old, new = Node(0, [1], chunks, held_steps=3), Node(1, [0])
     talk(old, new)
-    assert sorted(new.deliveries[0]) == [Chunk(OLD, 2, b""), Chunk(second, 1, b"ddee"), Chunk(third, 0, b"ff")]
+    assert sorted(new.deliveries[0]) == [
+        TransitionChunk(OLD, 2, b""),
+        TransitionChunk(second, 1, b"ddee"),
+        TransitionChunk(third, 0, b"ff"),
+    ]
 
 
 def test_after_a_timeout_another_peer_is_asked_and_a_late_answer_still_counts() -> None:
@@ -194,9 +207,9 @@ def test_after_a_timeout_another_peer_is_asked_and_a_late_answer_still_counts() 
     assert requests(node.advance()) == []
     assert [request.rank for request in requests(node.advance(node.state.settings.exchange_timeout_s))] == [2]
     for rank in (1, 2):
-        node.receive(rank, Chunk(OLD, 0, b"aabb"))
+        node.receive(rank, TransitionChunk(OLD, 0, b"aabb"))
         node.advance()
-        assert node.delivered == [Chunk(OLD, 0, b"aabb")]
+        assert node.delivered == [TransitionChunk(OLD, 0, b"aabb")]
 
 
 def test_the_centre_of_a_star_passes_news_on_only_if_its_neighbours_have_distant_nodes() -> None:
@@ -205,7 +218,7 @@ def test_the_centre_of_a_star_passes_news_on_only_if_its_neighbours_have_distant
     assert 1 not in right.state.rounds
     right.logs.on_heartbeat(has_distant_nodes=True)
     talk(centre, left, right)
-    chunk = Chunk(LogId(1, OWN_NUMBER), 0, b"aa")
+    chunk = TransitionChunk(LogId(1, OWN_NUMBER), 0, b"aa")
     left.store.add(chunk)
     left.logs.on_round(RoundStatus(OWN_NUMBER, learned=80))
     talk(centre, left, right)
@@ -221,7 +234,7 @@ def test_damaged_steps_are_rejected_and_their_sender_is_not_asked(data: bytes, d
     node = Node(0, [1])
     node.hear(1, [(OLD, 2)])
     assert requests(node.advance())
-    node.receive(1, Chunk(OLD, 0, data), digest)
+    node.receive(1, TransitionChunk(OLD, 0, data), digest)
     assert requests(node.advance()) == []
     assert node.state.counters["rejected_steps"] == 1
     assert requests(node.advance(10.0))
@@ -230,12 +243,12 @@ def test_damaged_steps_are_rejected_and_their_sender_is_not_asked(data: bytes, d
 
 def test_no_peer_writes_into_the_log_or_the_round_of_this_node() -> None:
     own = LogId(0, OWN_NUMBER)
-    node = Node(0, [1], [Chunk(own, 0, b"aa")])
+    node = Node(0, [1], [TransitionChunk(own, 0, b"aa")])
     entries = tuple(RoundEntry(rank, COUNT_MAX, COUNT_MAX, RoundStatus(learned=5)) for rank in (0, len(HOSTS)))
     digest = LogDigest(session=1, run_id=b"", rounds=entries, lengths=(LogLength(own, 9),), total=0)
     node.logs.on_digest(node.peer(1), digest, node.now)
     assert requests(node.advance()) == []
-    node.receive(1, Chunk(own, 1, b"xx"))
+    node.receive(1, TransitionChunk(own, 1, b"xx"))
     node.advance()
     assert node.deliveries == [[]]
     assert [entry.round for entry in node.state.rounds.values()] == [RoundStatus(OWN_NUMBER)]
@@ -247,9 +260,9 @@ def test_invented_logs_of_the_greatest_length_are_limited_and_fit_into_messages(
     invented = [LogId(1, number) for number in range(5 * LOGS_MAX)]
     node.hear(1, [(log, COUNT_MAX) for log in invented])
     assert len(node.peer(1).ahead) == LOGS_MAX
-    node.receive(1, Chunk(invented[0], COUNT_MAX, b"aa"))
+    node.receive(1, TransitionChunk(invented[0], COUNT_MAX, b"aa"))
     for log in invented:
-        node.receive(1, Chunk(log, STEPS_MAX - 1, b"aa"))
+        node.receive(1, TransitionChunk(log, STEPS_MAX - 1, b"aa"))
     node.logs.on_request(node.peer(1), TransitionsRequest(session=1, log=invented[0], first=COUNT_MAX))
     totals = {action.message.total for action in node.advance() if isinstance(action.message, LogDigest)}
     assert totals == {LOGS_MAX * STEPS_MAX}
@@ -259,6 +272,6 @@ def test_invented_logs_of_the_greatest_length_are_limited_and_fit_into_messages(
 def test_endless_gaps_take_no_more_memory_than_the_limit(data: bytes) -> None:
     node = Node(0, [1], held_steps=10)
     for position in range(0, 300, 3):
-        node.receive(1, Chunk(OLD, position, data))
+        node.receive(1, TransitionChunk(OLD, position, data))
     assert node.store.length(OLD) >= 297
     assert len(node.store._indices[OLD].positions) <= 10 + 10 // 8

@@ -19,7 +19,7 @@ from zpala.gossip.events import (
     Payload,
     SendReply,
     SendRequest,
-    SnapshotLent,
+    SnapshotBufferLent,
     SnapshotPublished,
     StateCaptured,
     Terminate,
@@ -561,7 +561,7 @@ def test_the_learner_gets_another_buffer_for_every_snapshot() -> None:
     for version in range(1, 20):
         published = protocol._lent
         actions = update(protocol, version, 0.5 + version)
-        assert ToLearner(SnapshotLent(buffer=protocol._lent)) in actions
+        assert ToLearner(SnapshotBufferLent(buffer=protocol._lent)) in actions
         assert protocol._lent != published
     with pytest.raises(ValueError, match=f"buffer {published}, which was not lent"):
         protocol.on_published(

@@ -11,7 +11,7 @@ import pytest
 
 from tests.sim.cluster import VirtualCluster, full, ring
 from zpala.errors import ExitCode
-from zpala.gossip.events import RunCounts
+from zpala.gossip.events import RunStepCounts
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import NodeIdentity, PriorTraining
 from zpala.gossip.settings import GossipSettings
@@ -29,7 +29,7 @@ def resumed(versions: dict[int, int], run_id: bytes = RUN_ID, **options: Any) ->
             if identity.rank in versions:
                 counts = COUNTS[: identity.rank + 1]  # nobody knows all of them
                 history = PriorTraining(
-                    versions[identity.rank], resumed=RunCounts(run_id=run_id, rank=0, incarnation=1, counts=counts)
+                    versions[identity.rank], resumed=RunStepCounts(run_id=run_id, rank=0, incarnation=1, counts=counts)
                 )
                 identity = replace(identity, incarnation=identity.incarnation + 10)
             super().__init__(identity=identity, history=history, **arguments)
@@ -77,7 +77,7 @@ def test_a_node_does_not_join_a_run_that_it_has_finished() -> None:
         def __init__(self, identity: NodeIdentity, history: PriorTraining, **arguments: Any) -> None:
             if identity.rank == 2:
                 history = PriorTraining(
-                    version=500, resumed=RunCounts(run_id=RUN_ID, rank=2, incarnation=1, counts=COUNTS)
+                    version=500, resumed=RunStepCounts(run_id=RUN_ID, rank=2, incarnation=1, counts=COUNTS)
                 )
             else:
                 history = PriorTraining(starts_anew=True)

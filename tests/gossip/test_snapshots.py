@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import xxhash
 
-from zpala.gossip.parameter_layout import Schema
-from zpala.gossip.snapshots import BufferPool, ShadowParameters, Snapshots, Vector
+from zpala.gossip.parameter_layout import ParameterLayout
+from zpala.gossip.snapshots import BufferPool, ShadowParameters, SnapshotComparator, Vector
 
 ENTRIES = (("inputs.normalizer.squares", (16,), 0, 16), ("trunk.weight", (16,), 16, 16))
 
@@ -19,7 +19,7 @@ def compared(mine: Vector, theirs: Vector | bytes | None, trainable_from: int) -
     published = pool.take()
     pool[published][:] = mine
     shadow.publish(published, 1, 0)
-    snapshots = Snapshots(Schema(ENTRIES, 32, trainable_from), pool, shadow)
+    snapshots = SnapshotComparator(ParameterLayout(ENTRIES, 32, trainable_from), pool, shadow)
     own = snapshots.freeze()
     assert own.finite
     delta = pool.take()

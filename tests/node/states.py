@@ -7,7 +7,7 @@ from zpala.experience.strategies.strategy import Strategy
 from zpala.node.callbacks import Callbacks
 from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.state.environment_states import EnvironmentStates
-from zpala.node.state.state_registry import RunState, training_state
+from zpala.node.state.state_registry import SavedGossipState, training_state
 from zpala.rl.learning.algorithm import Algorithm
 
 
@@ -19,5 +19,5 @@ class State:
         self.report = MetricsAggregator(strategy.progress, 1, 1.0, 0.0)
         self.callbacks = Callbacks(config.run.callbacks)
         self.simulators = EnvironmentStates(is_new=True)
-        self.run = RunState(strategy.progress, self.callbacks)
+        self.run = SavedGossipState(strategy.progress, self.callbacks)
         self.training = training_state(algorithm, strategy, self.report, self.callbacks, self.simulators, self.run)

@@ -25,7 +25,7 @@ from zpala.experience.log import ExperienceLog
 from zpala.experience.steps import NEXT, SLOT, STEP
 from zpala.experience.strategies import strategy
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
-from zpala.gossip.events import Chunk, ClusterView, DeltaQueued
+from zpala.gossip.events import ApplyAveragingDelta, ClusterView, TransitionChunk
 from zpala.gossip.messages import LogId, RoundStatus
 from zpala.node.loop import collectors
 from zpala.node.loop.collectors import AsyncCollector, HybridCollector, LockStepCollector
@@ -100,7 +100,7 @@ class Idle:
 
     def __init__(self) -> None:
         self.view = ClusterView()
-        self.applied: list[DeltaQueued] = []
+        self.applied: list[ApplyAveragingDelta] = []
 
     def average(self) -> None: ...
     def listen(self, wait_s: float) -> None: ...
@@ -410,7 +410,7 @@ def test_the_buffer_of_large_images_gets_the_steps_of_a_copied_model_once(monkey
 
     def receive(first: int, stop: int) -> None:
         assert log.store is not None
-        log.store.add(Chunk(peer, first, steps[first:stop].tobytes()))
+        log.store.add(TransitionChunk(peer, first, steps[first:stop].tobytes()))
         log.receive()
 
     def copy_model(learned: int) -> None:

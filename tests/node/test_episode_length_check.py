@@ -8,11 +8,11 @@ import gymnasium
 import pytest
 
 import zpala
-from zpala.node.reporting.episode_length_check import FIRST_EPISODE_S, EpisodeBudget
+from zpala.node.reporting.episode_length_check import FIRST_EPISODE_S, EpisodeLengthCheck
 
 
 def test_a_slow_simulator_with_a_time_limit_is_warned_of_at_the_start(caplog: pytest.LogCaptureFixture) -> None:
-    budget = EpisodeBudget(total_env_steps=20_000, time_limit=720)
+    budget = EpisodeLengthCheck(total_env_steps=20_000, time_limit=720)
     budget.see(simulators=6, agents=2.0, steps=800)
     budget.check(FIRST_EPISODE_S)
     budget.see(simulators=7, agents=2.0, steps=1)
@@ -26,7 +26,7 @@ def test_a_slow_simulator_with_a_time_limit_is_warned_of_at_the_start(caplog: py
 
 
 def test_without_a_time_limit_half_of_the_budget_must_pass(caplog: pytest.LogCaptureFixture) -> None:
-    budget = EpisodeBudget(total_env_steps=100, time_limit=None)
+    budget = EpisodeLengthCheck(total_env_steps=100, time_limit=None)
     for steps in (49, 50):
         assert not caplog.messages
         budget.see(simulators=1, agents=1.0, steps=steps)

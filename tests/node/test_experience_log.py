@@ -23,9 +23,9 @@ from zpala.experience.files import CHUNK_BYTES, LogFileHeader, LogWriter, fields
 from zpala.experience.log import ExperienceLog
 from zpala.experience.steps import SLOT, STEP, VERSION, StepFormat
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
-from zpala.gossip.events import Chunk
+from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import LogId
-from zpala.gossip.transition_store import StepStore
+from zpala.gossip.transition_store import TransitionStore
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm
 from zpala.node.setup.experience_log import open_log, read_earlier_steps, restore_steps
 from zpala.node.setup.strategy_choice import why_no_log
@@ -41,7 +41,7 @@ def log_for(
     return open_log(config, spec, algorithm, slots=16, rank=rank, hosts=2, node=node, task=task)
 
 
-def store_of(log: ExperienceLog) -> StepStore:
+def store_of(log: ExperienceLog) -> TransitionStore:
     assert log.store is not None
     return log.store
 
@@ -197,7 +197,7 @@ def test_resuming_a_full_log_needs_little_more_memory_than_was_checked(
         with closing(
             LogWriter(node, LogFileHeader(log=log_id, task="", fields=fields_of(steps.dtype)), 10**9)
         ) as writer:
-            writer.append(Chunk(log_id, 0, steps.tobytes()))
+            writer.append(TransitionChunk(log_id, 0, steps.tobytes()))
             writer.flush()
     learned = int(learned_share * len(steps))
     create_algorithm(config, spec, 0, torch.device("cpu"))  # The modules that this imports don't count.

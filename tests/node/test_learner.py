@@ -17,7 +17,7 @@ from tests.node.recording import Call, Recorder
 from tests.node.states import State
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
-from zpala.averaging.connection import Connection
+from zpala.averaging.connection import GossipConnection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -59,7 +59,7 @@ class Node:
         self.enough: Callable[[Node], bool] = lambda node: False
         self.turned_at = 0
         self.algorithm: Recorder
-        self.port: Connection
+        self.port: GossipConnection
         self.initial: np.ndarray
 
     def run(self) -> None:
@@ -93,7 +93,7 @@ class Node:
             settings.id, settings.num_envs, seeds, options=PoolOptions(check=check), args=settings.args
         )
         collector.attach(environments)
-        connection = Connection(
+        connection = GossipConnection(
             claim,
             ClusterSpec(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, config_fingerprint={}),
             StopConditions(self.config.run.total_env_steps),

@@ -10,8 +10,8 @@ import pytest
 
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError, SecurityError
-from zpala.node.setup.rendezvous_client import PeerTable, RunIsFinished, ThreadedRendezvousClient
-from zpala.runs.rendezvous import FolderListing, Rendezvous, RendezvousEntry
+from zpala.node.setup.rendezvous_client import RendezvousFailureDetector, RunIsFinished, ThreadedRendezvousClient
+from zpala.runs.rendezvous import Rendezvous, RendezvousEntry, RendezvousListing
 
 Attend = Callable[..., ThreadedRendezvousClient]
 PATIENCE_S = 100.0
@@ -69,7 +69,7 @@ def test_a_rank_is_free_once_its_process_has_ended_or_its_job_was_requeued(atten
 def test_processes_that_see_none_of_each_others_files_get_different_ranks(
     attend: Attend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Rendezvous, "listing", lambda self: FolderListing(frozenset(), {}))
+    monkeypatch.setattr(Rendezvous, "listing", lambda self: RendezvousListing(frozenset(), {}))
     assert [attend().claim.rank for _ in range(3)] == [0, 1, 2]
 
 
@@ -126,7 +126,7 @@ def test_a_node_without_a_place_in_the_graph_is_refused_until_the_file_has_one(a
 
 def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
     own = entry(1)
-    table = PeerTable(size=8, patience_s=PATIENCE_S)
+    table = RendezvousFailureDetector(size=8, patience_s=PATIENCE_S)
     for other in (entry(0), entry(3), entry(9)):
         table.record(other, own, now=1000.0)
     hosts = table.hosts(own)
@@ -162,7 +162,7 @@ def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
 def test_of_two_live_nodes_that_never_connect_exactly_one_gives_up(
     own: RendezvousEntry, other: RendezvousEntry, lives: bool, gives_up: bool
 ) -> None:
-    table = PeerTable(size=2, patience_s=PATIENCE_S)
+    table = RendezvousFailureDetector(size=2, patience_s=PATIENCE_S)
     for beat, now in enumerate((0.0, PATIENCE_S - 1, PATIENCE_S + 1)):
         assert not table.unreachable()
         table.record(other.model_copy(update={"beat": beat if lives else 0}), own, now)

@@ -16,7 +16,7 @@ from safetensors.torch import save
 from tests.environments.pools import started
 from tests.node.states import State
 from tests.ports import free_ports
-from zpala.averaging.connection import Connection
+from zpala.averaging.connection import GossipConnection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.precedence import load_config
 from zpala.environments.wrapping.wrapper_state import decoded
@@ -29,7 +29,7 @@ from zpala.node.state.averaged_model import NodeModel
 from zpala.node.state.init_from import weights
 from zpala.node.state.restore import restore
 from zpala.node.state.saver import content_of
-from zpala.node.state.training_state import StateScope
+from zpala.node.state.training_state import LoadScope
 from zpala.rl.algorithms.dqn import DQN
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, load_checkpoint
 from zpala.runs.manifest import make_manifest
@@ -104,14 +104,14 @@ class Node:
         control = ProcessHooks(ThreadSupervisor(), lambda: False)
         with (
             closing(claim_rank(hosts, name="n0")) as claim,
-            Connection(
+            GossipConnection(
                 claim, cluster, StopConditions(100), PriorTraining(version=TRAINED), self.model, control
             ) as self.state.run.connection,
         ):
             content = content_of(self.state.training, self.state.strategy.progress, self.manifest, complete=True)
         return load_checkpoint(CheckpointFolder(run / "nodes/n0/checkpoints", "n0").write(content), complete=True)
 
-    def restore(self, checkpoint: Checkpoint, scope: StateScope) -> None:
+    def restore(self, checkpoint: Checkpoint, scope: LoadScope) -> None:
         restore(checkpoint, scope, self.state.training, self.config, self.manifest)
 
 
@@ -134,7 +134,7 @@ def test_each_source_sets_only_its_entries(tmp_path: Path, source: str, expected
         node.state.training.load(weights(trained.saved(tmp_path).path).chosen(node.algorithm.network, ()))
         assert node.state.run.history == PriorTraining(version=1)
     else:
-        node.restore(trained.saved(tmp_path), StateScope.NODE if source == "own checkpoint" else StateScope.RUN_FILES)
+        node.restore(trained.saved(tmp_path), LoadScope.NODE if source == "own checkpoint" else LoadScope.RUN_FILES)
     if source != "own checkpoint":
         assert node.target[0] == TRAINED, "it follows the new parameters"
         expected = expected if share_steps else expected - {"marks"}
@@ -154,8 +154,8 @@ def test_a_peer_that_sends_a_whole_checkpoint_sets_only_the_entries_of_the_model
 def test_an_entry_cannot_replace_another_or_the_summary_of_a_checkpoint(tmp_path: Path) -> None:
     node = Node()
     with pytest.raises(ValueError, match="marks"):
-        node.state.training.add("marks", StateScope.RUN, int, print)
-    node.state.training.add("updates", StateScope.RUN, int, print)
+        node.state.training.add("marks", LoadScope.RUN, int, print)
+    node.state.training.add("updates", LoadScope.RUN, int, print)
     with pytest.raises(TypeError, match="updates"):
         node.saved(tmp_path)
 
@@ -198,4 +198,4 @@ def test_unusable_notes_cost_only_their_entries(name: str) -> None:
 def test_a_checkpoint_without_its_optimizer_is_refused(tmp_path: Path) -> None:
     checkpoint = replace(Node().trained().saved(tmp_path), optimizer={})
     with pytest.raises(ConfigError, match="doesn't match the settings"):
-        Node().restore(checkpoint, StateScope.NODE)
+        Node().restore(checkpoint, LoadScope.NODE)

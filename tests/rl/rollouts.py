@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from zpala.environments.stepping.pool import Pool
-from zpala.node.state.training_state import StateScope, TrainingState
+from zpala.node.state.training_state import LoadScope, TrainingState
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.learning.algorithm import Algorithm, Context, learn_from, reseed
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
@@ -134,7 +134,7 @@ def next_batch(agent: OffPolicy) -> Transitions:
 
 def resume_from(saved: Algorithm, agent: Algorithm) -> None:
     """Gives ``agent`` the model, the optimiser and the kept attributes of ``saved``, and both the same new seed."""
-    TrainingState(agent).load(TrainingState(saved).current(StateScope.NODE))
+    TrainingState(agent).load(TrainingState(saved).current(LoadScope.NODE))
     agent.optimizer.steps = saved.optimizer.steps
     reseed(saved, 11)
     reseed(agent, 11)

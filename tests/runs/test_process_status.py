@@ -12,14 +12,14 @@ import pytest
 
 from zpala.gossip.messages import EndReason
 from zpala.runs.directory import create_node_directory, is_locked, lock
-from zpala.runs.process_status import ProcessFacts, read_process_facts
+from zpala.runs.process_status import ProcessStatus, read_process_facts
 
 
 def test_the_facts_have_the_start_and_the_end_of_a_node(tmp_path: Path) -> None:
     directory = create_node_directory(tmp_path, "n0", config_toml="", hosts_text="n0 a:1\n")
     running = read_process_facts(directory.path)
     assert running is not None
-    assert running == ProcessFacts(host=platform.node(), directory=directory.path, started=running.started, alive=True)
+    assert running == ProcessStatus(host=platform.node(), directory=directory.path, started=running.started, alive=True)
     directory.record(reason=EndReason.BUDGET)
     directory.finish(7)
     ended = read_process_facts(directory.path)

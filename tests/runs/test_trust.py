@@ -23,7 +23,7 @@ from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience_log import open_log
 from zpala.node.state.init_from import weights
 from zpala.node.state.restore import restore
-from zpala.node.state.training_state import StateScope
+from zpala.node.state.training_state import LoadScope
 from zpala.runs import trust
 from zpala.runs.checkpoints import Checkpoint
 from zpala.runs.manifest import SourceFile, make_manifest
@@ -184,7 +184,7 @@ def test_a_checkpoint_sets_arguments_of_environments_only_in_a_run_with_callback
         state={**counts, "report": {"time_s": 1.0, "episodes": [], "fair_episodes": [], "worst": {}}, "run": run},
         manifest=manifest.to_toml(),
     )
-    restore(checkpoint, StateScope.NODE, state.training, config, manifest)
+    restore(checkpoint, LoadScope.NODE, state.training, config, manifest)
     resumed = state.run.history.resumed
     assert resumed is not None
     assert resumed.decision.args == args

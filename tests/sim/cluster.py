@@ -18,7 +18,7 @@ from tests.sim.round_learner import Disk, RoundLearner, Training
 from tests.sim.step_ledger import StepLedger, numbers_in
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX, SharedBatch
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import BUFFERS_MIN
 from zpala.gossip.settings import GossipSettings
@@ -40,8 +40,8 @@ def ring(size: int) -> Topology:
     )
 
 
-def schema_of(numel: int) -> Schema:
-    return Schema((("weight", (numel,), 0, numel),), numel)
+def schema_of(numel: int) -> ParameterLayout:
+    return ParameterLayout((("weight", (numel,), 0, numel),), numel)
 
 
 class VirtualCluster:

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from zpala.gossip.events import (
+    ApplyAveragingDelta,
     CaptureState,
     ClusterView,
-    DeltaQueued,
     Drained,
     Fatal,
     LoadPeerState,
-    SnapshotLent,
+    SnapshotBufferLent,
     SnapshotPublished,
     StartTraining,
     StateCaptured,
@@ -45,7 +45,7 @@ class Learner:
         self.period_s = period_s
         self.drift = drift
         self.staleness_limit = StalenessLimit(settings.max_staleness, settings.max_wait_s)
-        self.deltas: list[DeltaQueued] = []
+        self.deltas: list[ApplyAveragingDelta] = []
         self.applied_through = 0  # number of the last delta that was applied or dropped
         self.updates = 0
         self.learns = True  # what it reports in ``ProcessProgress.learns``
@@ -58,7 +58,7 @@ class Learner:
         self.staleness_max = 0
         self.due_at = math.inf  # latest end of the next update, or of the wait at the staleness limit
         self.news_wanted = False
-        self.applied: list[DeltaQueued] = []
+        self.applied: list[ApplyAveragingDelta] = []
         self.dropped = 0  # number of deltas that were dropped when the parameters were replaced
         self._lent: deque[int] = deque()  # the proxy's buffers for the next snapshots
         self._changed = False  # whether a change still waits for a snapshot
@@ -96,12 +96,12 @@ class Learner:
                 extra_state=self.extra_state(),
             )
             node.do(node.protocol.on_state_captured(captured, node.cluster.now))
-        elif isinstance(event, SnapshotLent):
+        elif isinstance(event, SnapshotBufferLent):
             node.buffers[event.buffer][:] = np.nan  # a learner may write it from now on
             self._lent.append(event.buffer)
             if self._changed:
                 self.look_soon()
-        elif isinstance(event, DeltaQueued):
+        elif isinstance(event, ApplyAveragingDelta):
             self.deltas.append(event)
             self.look_soon()
         elif isinstance(event, ClusterView):
@@ -159,7 +159,7 @@ class Learner:
         self.version += 1
         self.staleness_max = max(self.staleness_max, self.staleness_limit.staleness(self.position))
 
-    def take_deltas(self) -> list[DeltaQueued]:
+    def take_deltas(self) -> list[ApplyAveragingDelta]:
         taken, self.deltas = self.deltas, []
         if taken:
             self.applied_through = taken[-1].sequence

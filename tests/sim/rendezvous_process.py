@@ -21,7 +21,7 @@ from zpala.errors import ExitCode
 from zpala.gossip import events
 from zpala.gossip import messages as m
 from zpala.gossip.hosts import Host, HostList
-from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import (
     BUFFERS_MIN,
@@ -201,7 +201,7 @@ class Process:
         self._applied_through = 0
         self._lent: deque[int] = deque()
         self._view = events.ClusterView()
-        self._record: events.RunCounts | None = None
+        self._record: events.RunStepCounts | None = None
         self._saved_at = world.clock.now
         self._exit_code: int | None = None  # the status with which it is ending
 
@@ -258,13 +258,13 @@ class Process:
     def _connect(self) -> None:
         world = self.world
         run_id = self.client.run_id
-        history = PriorTraining(resumed=events.RunCounts(run_id=run_id, rank=0, incarnation=0, counts=()))
+        history = PriorTraining(resumed=events.RunStepCounts(run_id=run_id, rank=0, incarnation=0, counts=()))
         if (checkpoint := self.folder.furthest_checkpoint()) is not None:
             history = checkpoint.history
         self._version = history.version
         hosts = self.client.hosts()
         buffers = [np.ones(NUMEL, np.float32) for _ in range(BUFFERS_MIN + 4)]
-        schema = Schema((("weight", (NUMEL,), 0, NUMEL),), NUMEL)
+        schema = ParameterLayout((("weight", (NUMEL,), 0, NUMEL),), NUMEL)
         protocol = Protocol(
             NodeIdentity(self.entry.rank, round(1e9 * self._clock.now), world.rng.randbytes(8)),
             ClusterSpec(hosts, self.client.topology(hosts), world.config.gossip, {}),
@@ -295,14 +295,14 @@ class Process:
             case events.CaptureState():
                 state = events.StateCaptured(state_id=event.state_id, version=self._version, optimizer_steps=0)
                 self.proxy.call(protocol.on_state_captured, state)
-            case events.SnapshotLent():
+            case events.SnapshotBufferLent():
                 self._lent.append(event.buffer)
-            case events.DeltaQueued():
+            case events.ApplyAveragingDelta():
                 self._applied_through = event.sequence
                 self._publish(waiting=True)
             case events.ClusterView():
                 self._view = event
-            case events.RunCounts():
+            case events.RunStepCounts():
                 self._record = event
             case events.Drained():
                 self._leave()

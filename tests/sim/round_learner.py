@@ -1,5 +1,5 @@
-"""A simulated learner that runs a real ``Strategy`` on a real ``StepStore``. It supplies ``Sampler``, ``GossipLink``
-and ``LearningRateScaling``.
+"""A simulated learner that runs a real ``Strategy`` on a real ``TransitionStore``. It supplies ``Sampler``,
+``GossipLink`` and ``LearningRateScaling``.
 
 No call can wait in virtual time. So a call that would wait returns at once, and the learner rests after a turn in which
 nothing has happened. Learning moves the learner's clock ahead of the cluster's, and it rests until they are equal.
@@ -16,17 +16,24 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tests.sim.learner import Learner
 from tests.sim.step_ledger import RECORD
-from zpala.experience.progress import Progress
+from zpala.experience.progress import ProgressCounters
 from zpala.experience.strategies.own_rollouts import OwnRollouts
-from zpala.experience.strategies.pending_steps import Batch, LoggedStep
+from zpala.experience.strategies.pending_steps import Batch, EncodedTransition
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import GossipLink, RoundSettings, Strategy
-from zpala.gossip.events import Chunk, ClusterView, DeltaQueued, LoadPeerState, StartTraining, TransitionsArrived
+from zpala.gossip.events import (
+    ApplyAveragingDelta,
+    ClusterView,
+    LoadPeerState,
+    StartTraining,
+    TransitionChunk,
+    TransitionsArrived,
+)
 from zpala.gossip.log_replication import PAYLOAD_BYTES
 from zpala.gossip.messages import LogId, RoundStatus
 from zpala.gossip.snapshots import Vector
-from zpala.gossip.transition_store import StepStore
+from zpala.gossip.transition_store import TransitionStore
 
 if TYPE_CHECKING:
     from tests.sim.node import SimulatedNode
@@ -101,7 +108,7 @@ class RoundLearner(Learner):
         self.batches: list[list[int]] = []
         self.timeouts = 0
         self.slot[:] = 0
-        self.store = StepStore(RECORD.size, HELD_STEPS)
+        self.store = TransitionStore(RECORD.size, HELD_STEPS)
         self.sampler = SimulatedWork(self)
         self.link = SimulatedLink(self)
         self.strategy = self._build_strategy()
@@ -116,7 +123,7 @@ class RoundLearner(Learner):
         round_settings = training.round_settings(node.cluster.settings.exchange_timeout_s)
         log = LogId(*node.process)
         slots = training.slots[node.rank]
-        progress = Progress(node.cluster.budget)
+        progress = ProgressCounters(node.cluster.budget)
         if training.shares_steps:
             strategy_class = SharedReplay if training.is_off_policy else SharedBatch
             return strategy_class(round_settings, log, slots, progress, self.clock)
@@ -199,7 +206,7 @@ class RoundLearner(Learner):
 
     def boot(self) -> None:
         for log, data in self.disk.logs.items():
-            self.store.add(Chunk(log, 0, data))
+            self.store.add(TransitionChunk(log, 0, data))
 
     def receive(self, event: Any) -> None:
         link = self.link
@@ -260,7 +267,7 @@ class RoundLearner(Learner):
         while (seen := self.strategy.steps.lengths[log]) < self.store.length(log):
             (_, first, data), _ = self.store.read(log, seen, PAYLOAD_BYTES)
             steps = [
-                (slot, LoggedStep(position, version, RECORD.pack(number, slot, version)))
+                (slot, EncodedTransition(position, version, RECORD.pack(number, slot, version)))
                 for position, (number, slot, version) in enumerate(RECORD.iter_unpack(data), first)
             ]
             self.node.cluster.steps.logged(self.node.process, [step.record for _, step in steps])
@@ -334,7 +341,7 @@ class SimulatedWork:
         if finished := [slot for slot, (ends_at, _) in self._under_way.items() if ends_at <= cluster.now]:
             data = b"".join(cluster.steps.make(process, slot, self._under_way.pop(slot)[1]) for slot in finished)
             self._unwritten.append((cluster.now + WRITE_DELAY_S, data))
-            learner.store.add(Chunk(strategy.log, strategy.steps.lengths[strategy.log], data))
+            learner.store.add(TransitionChunk(strategy.log, strategy.steps.lengths[strategy.log], data))
             learner.read_store(strategy.log)
             if not strategy.SHARES_STEPS and strategy.steps.waiting.total() > 2 * strategy.size:
                 learner.violation("doesn't learn from a whole batch")
@@ -378,7 +385,7 @@ class SimulatedLink:
     """Is the ``GossipLink`` between the way of ``learner`` and its node's protocol."""
 
     def __init__(self, learner: RoundLearner) -> None:
-        self.applied: list[DeltaQueued] = []
+        self.applied: list[ApplyAveragingDelta] = []
         self.have_steps_arrived = False
         self.catches_up = False
         self.keeps_state = False

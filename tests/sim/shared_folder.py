@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from tests.sim.clock import Clock
 from zpala.gossip.protocol_arguments import PriorTraining
-from zpala.runs.rendezvous import FolderListing, Rendezvous, RendezvousEntry
+from zpala.runs.rendezvous import Rendezvous, RendezvousEntry, RendezvousListing
 
 
 @dataclass(frozen=True)
@@ -62,8 +62,8 @@ class SharedFolder(Rendezvous):
         self._server = server
         self._machine = machine
 
-    def listing(self) -> FolderListing:
-        return FolderListing.of([name for name in self._server.files if self._server.read(self._machine, name)])
+    def listing(self) -> RendezvousListing:
+        return RendezvousListing.of([name for name in self._server.files if self._server.read(self._machine, name)])
 
     def read(self, rank: int, start: int) -> RendezvousEntry | None:
         version = self._server.read(self._machine, f"n{rank}.{start}")

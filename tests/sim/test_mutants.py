@@ -15,7 +15,7 @@ from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import GossipLink, Strategy
-from zpala.gossip.events import Chunk
+from zpala.gossip.events import TransitionChunk
 from zpala.gossip.exchange import Exchanges, ExchangeState
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.log_replication import LogReplicator
@@ -24,7 +24,7 @@ from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import ShadowParameters, Vector
 from zpala.gossip.topology import Topology
-from zpala.gossip.transition_store import StepStore
+from zpala.gossip.transition_store import TransitionStore
 
 pytestmark = pytest.mark.slow
 
@@ -193,12 +193,12 @@ def test_never_repeating_a_length(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_appending_a_piece_that_two_peers_have_sent_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    add = StepStore.add
+    add = TransitionStore.add
 
-    def without_comparing(self: StepStore, chunk: Chunk) -> range:
+    def without_comparing(self: TransitionStore, chunk: TransitionChunk) -> range:
         return add(self, chunk._replace(first=max(chunk.first, self.length(chunk.log))))
 
-    monkeypatch.setattr(StepStore, "add", without_comparing)
+    monkeypatch.setattr(TransitionStore, "add", without_comparing)
     caught("twice in its log", LOGS)
 
 

@@ -12,7 +12,7 @@ import pytest
 from tests.sim.rendezvous import FAULTS, Violation, World
 from zpala.errors import ExitCode
 from zpala.node.setup import rendezvous_client
-from zpala.node.setup.rendezvous_client import PeerTable, RendezvousClient
+from zpala.node.setup.rendezvous_client import RendezvousClient, RendezvousFailureDetector
 
 # Each mutant replaces a piece of one function's source. The last field is a seed that catches it quickly.
 MUTANTS = {
@@ -27,7 +27,13 @@ MUTANTS = {
     "runs beside its successor": (RendezvousClient, "poll", "> own.start:", "> own.start + 99:", 20),
     "trains on behind a firewall": (RendezvousClient, "poll", "elif not self._entry.has_met", "elif False", 61),
     "hides new nodes from the protocol": (RendezvousClient, "poll", "if self._proxy is not None", "if False", 0),
-    "gives up before files arrive": (PeerTable, "unreachable", "> peer.missed_since + self._patience_s", "> 0", 0),
+    "gives up before files arrive": (
+        RendezvousFailureDetector,
+        "unreachable",
+        "> peer.missed_since + self._patience_s",
+        "> 0",
+        0,
+    ),
 }
 
 

@@ -21,15 +21,15 @@ from typing import Any
 import torch
 
 from tests.averaging.vector_model import VectorModel
-from zpala.averaging.connection import Connection
+from zpala.averaging.connection import GossipConnection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.gossip.events import RunCounts
+from zpala.gossip.events import RunStepCounts
 from zpala.gossip.messages import ProcessProgress
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
-from zpala.runs.rendezvous import FolderListing, Rendezvous
+from zpala.runs.rendezvous import Rendezvous, RendezvousListing
 from zpala.system.threads import ThreadSupervisor
 
 COUNTED_S = 30.0
@@ -39,10 +39,10 @@ OPERATIONS = ("open", "os.rename")  # A listing opens the folder.
 
 def delay_files(late_s: float) -> None:
     """Makes this process's listings of the folder ``late_s`` seconds old, and empty at first."""
-    history: deque[tuple[float, FolderListing]] = deque([(-late_s, FolderListing(frozenset(), {}))])
+    history: deque[tuple[float, RendezvousListing]] = deque([(-late_s, RendezvousListing(frozenset(), {}))])
     current = Rendezvous.listing
 
-    def listing(rendezvous: Rendezvous) -> FolderListing:
+    def listing(rendezvous: Rendezvous) -> RendezvousListing:
         history.append((time.monotonic(), current(rendezvous)))
         while len(history) > 1 and history[1][0] <= time.monotonic() - late_s:
             history.popleft()
@@ -62,11 +62,11 @@ def attend(run: Path, config: Config, options: argparse.Namespace, results: Any)
     )
     client = ThreadedRendezvousClient(run, config, {})
     hosts = client.hosts()
-    connection = Connection(
+    connection = GossipConnection(
         client.claim,
         ClusterSpec(hosts, client.topology(hosts), config.gossip, {}),
         StopConditions(10**9),
-        PriorTraining(resumed=RunCounts(run_id=client.run_id, rank=0, incarnation=0, counts=())),
+        PriorTraining(resumed=RunStepCounts(run_id=client.run_id, rank=0, incarnation=0, counts=())),
         VectorModel(torch.ones(4)),
         ProcessHooks(ThreadSupervisor()),
     )

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from zpala.system.output_rate_limit import INTERVAL_S, KEPT_LINES, LINE_MAX, SHOWN_LINES, LineSplitter, ProcessOutput
+from zpala.system.output_rate_limit import (
+    INTERVAL_S,
+    KEPT_LINES,
+    LINE_MAX,
+    SHOWN_LINES,
+    LineSplitter,
+    OutputRateLimiter,
+)
 
 
 def test_lines_are_whole_wherever_the_pipe_cuts_them() -> None:
@@ -15,14 +22,14 @@ def test_lines_are_whole_wherever_the_pipe_cuts_them() -> None:
 
 
 def test_dots_without_an_end_do_not_fill_the_memory() -> None:
-    output = ProcessOutput()
+    output = OutputRateLimiter()
     shown = [line for _ in range(10 * LINE_MAX) for line in output.take(b".", 0.0)] + output.take(b"", 0.0)
     assert "".join(shown) == "." * 10 * LINE_MAX
     assert max(map(len, shown)) <= LINE_MAX + 1
 
 
 def test_a_flood_is_cut_and_its_last_lines_are_kept() -> None:
-    output = ProcessOutput()
+    output = OutputRateLimiter()
     shown = [line for number in range(1000) for line in output.take(f"{number}\n".encode(), 0.0)]
     assert shown[:-1] == [str(number) for number in range(SHOWN_LINES)]
     assert "not shown" in shown[-1]

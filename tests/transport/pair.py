@@ -14,7 +14,7 @@ from tests.waiting import LIMIT_S
 from zpala.gossip import events
 from zpala.gossip.hosts import Host, HostList, parse_hosts
 from zpala.gossip.messages import ProcessProgress
-from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import (
     BUFFERS_MIN,
@@ -68,7 +68,7 @@ class PlayedLearner:
             match message := self.proxy.events.get():
                 case events.StartTraining():
                     self._running = True
-                case events.DeltaQueued(sequence=sequence, buffer=buffer):
+                case events.ApplyAveragingDelta(sequence=sequence, buffer=buffer):
                     self.model += self._buffers[buffer]
                     self._applied_through = sequence
                     self._version += 1
@@ -90,7 +90,7 @@ class PlayedLearner:
                     pytest.fail(text)
                 case events.ClusterView():
                     self.view = message
-                case events.SnapshotLent(buffer=buffer):
+                case events.SnapshotBufferLent(buffer=buffer):
                     self._lent.append(buffer)
         if self._running and self._lent and self._published_through < self._version:
             self._publish()
@@ -151,7 +151,7 @@ class Pair:
         public = [key.public for key in keys] or [""] * len(addresses)
         text = "\n".join(f"{host}:{port} {key}" for (host, port), key in zip(addresses, public, strict=True))
         self.hosts = hosts = parse_hosts(text, "hosts.txt")
-        schema = Schema((("x", (numel,), 0, numel),), numel)
+        schema = ParameterLayout((("x", (numel,), 0, numel),), numel)
         self.config_fingerprint = {"schema": schema.fingerprint}
         gossip = GossipSettings(**{"max_share": 1.0, "wait_for": 2, **settings})  # type: ignore[arg-type]
         self.protocols: list[Protocol] = []

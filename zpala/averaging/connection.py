@@ -1,8 +1,8 @@
 """Averages a model with peers: the learner's side of gossip.
 
 The thread that owns the model uses this module: a node's learner, or your own training loop (``zpala.Gossip``). The
-*proxy* is the thread that runs the gossip protocol. ``Connection`` receives the proxy's events, and decides when the
-learner waits. ``ModelBuffers`` copies to and from the model, and ``TransportThreads`` runs the proxy.
+*proxy* is the thread that runs the gossip protocol. ``GossipConnection`` receives the proxy's events, and decides when
+the learner waits. ``TransferBufferCopier`` copies to and from the model, and ``TransportThreads`` runs the proxy.
 
 ``gossip.events`` defines snapshot, delta, version and state. To *publish* is to hand a snapshot to
 the proxy, and to *capture* is to copy the model's state for a state transfer to another node.
@@ -19,7 +19,7 @@ from pathlib import Path
 from queue import Empty
 
 from zpala.averaging.model import AveragedModel
-from zpala.averaging.transfer_buffers import ModelBuffers
+from zpala.averaging.transfer_buffers import TransferBufferCopier
 from zpala.averaging.transport_threads import ProcessHooks, TransportThreads
 from zpala.errors import Error, Interrupted, NetworkError
 from zpala.gossip import events
@@ -37,7 +37,7 @@ JOIN_MARGIN_S = 600.0
 _log = logging.getLogger(__name__)
 
 
-class Connection:
+class GossipConnection:
     """The learner's interface to the gossip protocol, for averaging its model.
 
     It is open from ``__enter__`` to ``__exit__``.
@@ -61,7 +61,7 @@ class Connection:
         self.view = events.ClusterView()  # the proxy's newest summary of the cluster
         # The last view before a peer left, whose mean return still includes that peer's episodes.
         self.view_before_leave: events.ClusterView | None = None
-        self.run_counts: events.RunCounts | None = None  # the newest run counts, for a checkpoint
+        self.run_counts: events.RunStepCounts | None = None  # the newest run counts, for a checkpoint
         self.decision = UNDECIDED  # the newest environment arguments that callbacks have set
         self.staleness_limit = StalenessLimit(settings.max_staleness, settings.max_wait_s)
         self._have_steps_arrived = False
@@ -69,11 +69,11 @@ class Connection:
         self.optimizer_steps = history.optimizer_steps
         self.state_loads = 0
         # The deltas that the last ``sync``, ``poll`` or ``average`` has applied, in order.
-        self.applied: list[events.DeltaQueued] = []
+        self.applied: list[events.ApplyAveragingDelta] = []
         self.deltas_applied = 0
         self.drained: str | None = None  # why the node has left the run
 
-        self._buffers = ModelBuffers(model)
+        self._buffers = TransferBufferCopier(model)
         run_id = (time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4)
         self.protocol = Protocol(
             NodeIdentity(claim.rank, incarnation=time.time_ns(), run_id=run_id),
@@ -99,7 +99,7 @@ class Connection:
         self._position = 0
         self._update_began = 0  # the position at the end of the last update
 
-    def __enter__(self) -> Connection:
+    def __enter__(self) -> GossipConnection:
         self._threads.start()
         return self
 
@@ -288,9 +288,9 @@ class Connection:
     def _handle_event(self, event: events.ToLearnerEvent) -> None:
         """Records an event without changing the model."""
         match event:
-            case events.DeltaQueued():
+            case events.ApplyAveragingDelta():
                 self._buffers.deltas.append(event)
-            case events.SnapshotLent():
+            case events.SnapshotBufferLent():
                 self._buffers.lent_buffer = event.buffer
             case events.CaptureState():
                 self._buffers.wanted_state_id = event.state_id
@@ -307,7 +307,7 @@ class Connection:
                 self.staleness_limit.set_eligible(event.eligible)
             case events.TransitionsArrived():
                 self._have_steps_arrived = True
-            case events.RunCounts():
+            case events.RunStepCounts():
                 # A new run id means that the node has given up its run for an older one.
                 if self.run_counts is not None and event.run_id != self.run_counts.run_id:
                     self.decision = event.decision

@@ -8,13 +8,13 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.parameter_layout import ParameterLayout
 
 
 class AveragedModel(Protocol):
     """A model in training. Its *state* is the parameters, the optimiser's vectors, and the bytes of *extra state*."""
 
-    schema: Schema
+    schema: ParameterLayout
     device: torch.device
     state_sizes: dict[str, int]  # the length of every float32 vector, "parameters" first
     extra_bytes_max: int  # the size limit of the extra state, or 0 if the model has none

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from zpala.gossip.events import DeltaQueued
+from zpala.gossip.events import ApplyAveragingDelta
 from zpala.gossip.hosts import HostList
 
 COMPARED_STEPS = 3
@@ -27,7 +27,7 @@ EQUAL_TOLERANCE = 1e-3
 _log = logging.getLogger(__name__)
 
 
-class SeedCheck:
+class SameSeedCheck:
     """Detects a peer with the same seed and data, by comparing parameters after the first optimiser steps.
 
     ``parameters`` is a tensor view of the trainable parameters.
@@ -53,7 +53,7 @@ class SeedCheck:
             self._ends_at = time.monotonic() + COMPARE_S
         return self._steps not in (0, COMPARED_STEPS)
 
-    def conclude(self, applied: Sequence[DeltaQueued]) -> bool:
+    def conclude(self, applied: Sequence[ApplyAveragingDelta]) -> bool:
         """Warns if the first exchange has found equal models; returns whether the check is over."""
         if not applied:
             return time.monotonic() > self._ends_at

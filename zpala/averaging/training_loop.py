@@ -16,17 +16,17 @@ from pydantic import ValidationError
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from zpala.averaging.connection import JOIN_MARGIN_S, Connection
+from zpala.averaging.connection import JOIN_MARGIN_S, GossipConnection
 from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
-from zpala.averaging.same_seed_check import SeedCheck
+from zpala.averaging.same_seed_check import SameSeedCheck
 from zpala.averaging.slurm_tasks import step_hosts
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import ConfigError, Error
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.messages import ProcessProgress
-from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.settings import GossipSettings
 from zpala.system.paths import user_path
@@ -160,7 +160,7 @@ class Gossip:
                 "topology graph": topology.digest(),
                 "optimizer state": shortened(optimizer_states.names),
             }
-            self._connection = Connection(
+            self._connection = GossipConnection(
                 claim,
                 ClusterSpec(hosts, topology, gossip_settings, config_fingerprint),
                 StopConditions(budget=NO_END),
@@ -184,7 +184,7 @@ class Gossip:
             self._connection.join(gossip_settings.start_timeout_s + JOIN_MARGIN_S)
             _listeners.add(listener)
             trainable = self._model.parameters[self._model.trainable_from :]
-            self._seed_check: SeedCheck | None = SeedCheck(trainable, hosts)
+            self._seed_check: SameSeedCheck | None = SameSeedCheck(trainable, hosts)
         except BaseException:
             self.close()
             raise
@@ -315,7 +315,7 @@ def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure
     return hosts, claim
 
 
-def _leave(connection: Connection, claim: RankClaim, listener: int, owner_pid: int) -> None:
+def _leave(connection: GossipConnection, claim: RankClaim, listener: int, owner_pid: int) -> None:
     """Disconnects from the peers, and closes the port, whose file descriptor is ``listener``."""
     if os.getpid() != owner_pid:  # A forked child has the objects, but not their threads.
         return
@@ -331,7 +331,7 @@ class TrainingLoopModel:
     """
 
     def __init__(self, flat: FlatModel, optimizers: OptimizerStates) -> None:
-        self.schema = Schema(flat.entries, flat.numel, flat.trainable_from)
+        self.schema = ParameterLayout(flat.entries, flat.numel, flat.trainable_from)
         self.device = flat.parameters.device
         self.extra_bytes_max = 0
         self.state_sizes = {"parameters": flat.numel, **optimizers.sizes}

@@ -14,14 +14,14 @@ import torch
 from torch import Tensor
 
 from zpala.averaging.model import AveragedModel
-from zpala.gossip.events import DeltaQueued, LoadPeerState
+from zpala.gossip.events import ApplyAveragingDelta, LoadPeerState
 from zpala.gossip.protocol_arguments import BUFFERS_MIN, TransferBuffers
 
 PUBLISH_SHARE = 0.05  # largest fraction of the learner's time that copying snapshots may take
 ALONE_S = 0.1  # shortest time between two snapshots of a node without live peers
 
 
-class ModelBuffers:
+class TransferBufferCopier:
     """Copies snapshots, averaging deltas and state transfers between a model and the proxy thread's buffers.
 
     It queues the proxy's requests, and serves them when the learner is between two optimiser steps.
@@ -30,7 +30,7 @@ class ModelBuffers:
     def __init__(self, model: AveragedModel, clock: Callable[[], float] = time.monotonic) -> None:
         # The connection stores the proxy's requests in these four attributes.
         self.lent_buffer: int | None = None
-        self.deltas: list[DeltaQueued] = []
+        self.deltas: list[ApplyAveragingDelta] = []
         self.wanted_state_id: int | None = None
         self.peer_state: LoadPeerState | None = None
 
@@ -80,14 +80,14 @@ class ModelBuffers:
         return buffer
 
     @torch.no_grad()
-    def add_deltas(self) -> list[DeltaQueued]:
+    def add_deltas(self) -> list[ApplyAveragingDelta]:
         """Adds the queued averaging deltas to the parameters, and returns those deltas."""
         deltas = self._take_deltas()
         for delta in deltas:
             self._model.add(self._buffers[delta.buffer].to(self._model.device, non_blocking=True))
         return deltas
 
-    def _take_deltas(self) -> list[DeltaQueued]:
+    def _take_deltas(self) -> list[ApplyAveragingDelta]:
         deltas = self.deltas
         if deltas:
             self.applied_through = deltas[-1].sequence

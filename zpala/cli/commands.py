@@ -13,7 +13,7 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from zpala.cli import checks, cluster, keys, results, training
-from zpala.cli.error_handling import Command, CommandGroup
+from zpala.cli.error_handling import CommandGroup, ErrorReportingCommand
 from zpala.errors import ExitCode
 from zpala.system.stdio import print_result
 from zpala.version import __version__
@@ -37,7 +37,7 @@ COMMON_OPTIONS = {
 }
 
 
-class TrainingCommand(Command):
+class TrainingCommand(ErrorReportingCommand):
     """A command with so many options that its help shows the common ones first."""
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
@@ -58,7 +58,7 @@ def _group(summary: str, commands: Mapping[str, Callable[..., None]]) -> typer.T
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     )
     for name, function in commands.items():
-        group.command(name, cls=TrainingCommand if name in COMMON_OPTIONS else Command)(function)
+        group.command(name, cls=TrainingCommand if name in COMMON_OPTIONS else ErrorReportingCommand)(function)
     return group
 
 

@@ -32,7 +32,7 @@ class CommandGroup(TyperGroup):
         return super().resolve_command(ctx, args)
 
 
-class Command(TyperCommand):
+class ErrorReportingCommand(TyperCommand):
     """A command that keeps stdout for its results, and prints errors on stderr.
 
     An ``Error`` is printed as one paragraph. Other exceptions are printed with their traceback,

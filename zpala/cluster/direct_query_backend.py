@@ -15,7 +15,7 @@ from zpala.gossip.hosts import Host
 from zpala.gossip.messages import Status
 from zpala.gossip.phases import Phase
 from zpala.runs.directory import STOP_REQUEST, write_atomically
-from zpala.runs.process_status import ProcessFacts, read_process_facts
+from zpala.runs.process_status import ProcessStatus, read_process_facts
 from zpala.transport.keys import SecretKey
 from zpala.transport.status_client import NoReplyReason, StatusReply, ask_node, probe
 
@@ -24,7 +24,7 @@ class NodeAbsent(NetworkError):
     """No node listens on the expected port, and no files explain why."""
 
 
-class PortBackend:
+class DirectQueryBackend:
     """Observes and stops the node ``host`` through its TCP port, and through its ``directory`` if that is known.
 
     ``launched`` says that ``zpala launch`` has started the run, so a node without files has not started yet.
@@ -75,7 +75,7 @@ class PortBackend:
         # A container's name and address may vanish when its node ends, but a network failure looks the same.
         raise NetworkError(f"it has accepted the request to stop, but its end was not seen: {answer.advice}")
 
-    def _without_answer(self, answer: StatusReply, facts: ProcessFacts | None) -> ObservedStatus:
+    def _without_answer(self, answer: StatusReply, facts: ProcessStatus | None) -> ObservedStatus:
         """Infers the status of an unresponsive node from its files, or raises NetworkError if they don't explain it."""
         error_type = NodeAbsent if answer.is_absent else NetworkError
         error = error_type(f"{answer.problem}: {answer.advice}")
@@ -119,7 +119,7 @@ class PortBackend:
     def close(self) -> None:
         pass
 
-    def _facts(self) -> ProcessFacts | None:
+    def _facts(self) -> ProcessStatus | None:
         return None if self._directory is None else read_process_facts(self._directory)
 
     def _run_id(self) -> bytes:
@@ -134,11 +134,11 @@ class PortBackend:
         return bytes.fromhex(max(known, key=lambda facts: facts.started).run) if known else bytes(8)
 
 
-def _is_replaced(facts: ProcessFacts, status: Status) -> bool:
+def _is_replaced(facts: ProcessStatus, status: Status) -> bool:
     """Returns whether the process of ``facts`` has gone, and ``status`` comes from a node of another run."""
     return not facts.alive and bool(facts.run and status.run_id) and facts.run != status.run_id.hex()
 
 
-def _is_silent(facts: ProcessFacts) -> bool:
+def _is_silent(facts: ProcessStatus) -> bool:
     """Returns whether a node can't answer queries, because it is starting its environments or has ended training."""
     return not facts.answers or facts.reason is not None

@@ -44,7 +44,7 @@ class PreflightRequest(BaseModel):
     variables: dict[str, str]  # A container may remove or replace the variables of --export.
 
 
-class PreflightReport(BaseModel):
+class EnvPreflightReport(BaseModel):
     """The result of a preflight check, or its error.
 
     The ``manifest`` includes the environment's observation and action spaces. ``facts`` are lines to show to the user.
@@ -57,7 +57,9 @@ class PreflightReport(BaseModel):
     exit_code: int = 0
 
 
-def preflight_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> tuple[PreflightResult, PreflightReport]:
+def preflight_here(
+    config: Config, resume: ResumeMode, local_nodes: int = 0
+) -> tuple[PreflightResult, EnvPreflightReport]:
     """Runs the preflight check in this process.
 
     It raises if the environment, controller, neural network, callbacks or an earlier run would make a node fail. It
@@ -112,10 +114,10 @@ def preflight_here(config: Config, resume: ResumeMode, local_nodes: int = 0) -> 
         *describe_controller(config),
         *describe_earlier_runs(imported),
     ]
-    return preflight, PreflightReport(manifest=manifest, facts=facts, option=better_option(config, spec))
+    return preflight, EnvPreflightReport(manifest=manifest, facts=facts, option=better_option(config, spec))
 
 
-def preflight_as_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> PreflightReport:
+def preflight_as_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> EnvPreflightReport:
     """Runs ``preflight_here`` in a subprocess with the ``--export``, ``--setup`` and ``--python`` of ``plan``."""
     python = [*python_command(plan.python or sys.executable), "-P", "-m", "zpala.cluster.env_preflight"]
     lines = [*preparation_lines(plan.variables, plan.setup), f"exec {shlex.join(python)}"]
@@ -138,7 +140,7 @@ def preflight_as_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> Pr
             raise ConfigError(f"the preflight check has not ended within {limit_s:g} s.") from None
     for line in reversed(result.stdout.splitlines()):  # A login shell or a container may print further lines.
         with suppress(ValidationError):
-            findings = PreflightReport.model_validate_json(line)
+            findings = EnvPreflightReport.model_validate_json(line)
             if findings.error:
                 error_type = ConfigError if findings.exit_code == ExitCode.USAGE else Error
                 raise error_type(findings.error, findings.exit_code)
@@ -151,7 +153,7 @@ def preflight_as_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> Pr
 
 
 def main() -> None:
-    """Reads a ``PreflightRequest`` from stdin, and writes the ``PreflightReport`` to stdout."""
+    """Reads a ``PreflightRequest`` from stdin, and writes the ``EnvPreflightReport`` to stdout."""
     end_programs_with_this_process()
     prepare_import()
     request = PreflightRequest.model_validate_json(sys.stdin.buffer.read())
@@ -168,7 +170,7 @@ def main() -> None:
         config = load_config(toml_source(request.config, "the settings"), {})
         _, findings = preflight_here(config, request.resume)
     except Error as error:
-        findings = PreflightReport(manifest=request.manifest, error=str(error), exit_code=error.exit_code)
+        findings = EnvPreflightReport(manifest=request.manifest, error=str(error), exit_code=error.exit_code)
     print(f"\n{findings.model_dump_json()}", file=answers, flush=True)
     end_process(0)
 

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zpala.cluster.action_executor import ActionExecutor
 from zpala.cluster.control_loop import ControlLoop, signals
-from zpala.cluster.env_preflight import PreflightReport, preflight_as_job, preflight_here
+from zpala.cluster.env_preflight import EnvPreflightReport, preflight_as_job, preflight_here
 from zpala.cluster.launch_display import Display, zpala_executable
 from zpala.cluster.local_backend import LocalBackend
 from zpala.cluster.plan import LaunchPlan, RemoteOptions, exported, find_plan, is_on_machines, load_plan, new_plan
@@ -46,8 +46,8 @@ from zpala.runs.directory import (
     STOP_REQUEST,
     UNFETCHED,
     Launcher,
+    LaunchInfo,
     ResumeMode,
-    RunFacts,
     lock,
     reserve_run,
     write_facts,
@@ -206,7 +206,7 @@ class _Launcher:
                 self._data, amount = data_files(self._machines.data)
             self._facts.append(amount)
 
-    def _try(self, config: Config) -> PreflightReport:
+    def _try(self, config: Config) -> EnvPreflightReport:
         resume = _RESUME[self._resume]
         if self._is_local:
             preload_nodes()  # The fork server imports PyTorch while the settings are checked.
@@ -216,7 +216,7 @@ class _Launcher:
         plan = (find_plan(run) if run is not None else None) or new_plan(Path(), remote=True)
         plan.take_options(self._machines)
         if plan.no_preflight:
-            return PreflightReport(manifest=make_manifest(config, None))
+            return EnvPreflightReport(manifest=make_manifest(config, None))
         if self.is_on_slurm and (plan.setup or plan.python or plan.variables):
             return preflight_as_job(config, resume, plan)
         preload_nodes()
@@ -297,7 +297,7 @@ class _Launcher:
             run_facts = new_facts(Launcher.SLURM, len(self._hosts))
         else:
             hosts_text = "".join(f"{host.line}\n" for host in self._hosts)
-            run_facts = RunFacts(launcher=Launcher.LOCAL if self._is_local else Launcher.SSH, nodes=len(self._hosts))
+            run_facts = LaunchInfo(launcher=Launcher.LOCAL if self._is_local else Launcher.SSH, nodes=len(self._hosts))
         command = Invocation(config, manifest, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts)
         with _taken_run(command, _RESUME[resume]) as run:
             facts = list(self._facts)

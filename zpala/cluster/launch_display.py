@@ -51,7 +51,7 @@ from zpala.runs.metrics_log import (
     read_rows,
     summarise,
 )
-from zpala.runs.process_status import ProcessFacts
+from zpala.runs.process_status import ProcessStatus
 from zpala.system.stdio import discard_output, printable
 from zpala.system.tables_and_progress import console_for, in_notebook
 from zpala.system.waiting import FIRST_NOTICE_S, NOTICE_INTERVAL_S, NOTICE_PREFIX
@@ -114,7 +114,7 @@ class NodeRow:
     def is_active(self) -> bool:
         return not self.has_ended and self.state is not DisplayState.QUEUED
 
-    def end(self, facts: ProcessFacts | None) -> None:
+    def end(self, facts: ProcessStatus | None) -> None:
         """Takes the end reason from the node's run.json, and replaces its latest speed with its mean speed."""
         self.reason = facts.reason if facts and self.has_ended else None
         if self.has_ended:  # Its last count of peers depends on the order in which the nodes have ended.

@@ -24,9 +24,9 @@ from zpala.errors import Error, ExitCode
 from zpala.gossip.hosts import Host
 from zpala.runs.directory import node_path
 from zpala.runs.log_file import FOLLOWED_VARIABLE
-from zpala.runs.process_status import ProcessFacts, read_process_facts
+from zpala.runs.process_status import ProcessStatus, read_process_facts
 from zpala.system.child_process import ChildProcess, run_command
-from zpala.system.output_rate_limit import PIPE_BYTES, ProcessOutput
+from zpala.system.output_rate_limit import PIPE_BYTES, OutputRateLimiter
 
 if TYPE_CHECKING:
     from zpala.environments.stepping.preflight import PreflightResult
@@ -59,9 +59,9 @@ class LocalBackend:
         self._lock = threading.Lock()  # Another thread may call ``close`` while the process starts or ends.
         self._process: ChildProcess | None = None
         self._ended = ObservedStatus()
-        self._limiter = ProcessOutput()
+        self._limiter = OutputRateLimiter()
         self._reader = threading.Thread()
-        self._earlier_facts: ProcessFacts | None = None
+        self._earlier_facts: ProcessStatus | None = None
 
     def observe(self) -> ObservedStatus:
         with self._lock:

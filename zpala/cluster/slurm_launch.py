@@ -26,7 +26,7 @@ from zpala.cluster.launch_display import Display
 from zpala.cluster.plan import RemoteOptions, find_plan, new_plan
 from zpala.cluster.reconciler import DesiredState, Goal, ObservedStatus, ProcessStage
 from zpala.cluster.slurm.backends import SlurmBackend, queue_of
-from zpala.cluster.slurm.commands import CLUSTER_FILE, FOLDER, Queue, SlurmClient, job_file
+from zpala.cluster.slurm.commands import CLUSTER_FILE, FOLDER, RunJobCache, SlurmClient, job_file
 from zpala.cluster.slurm.script import (
     ANNOUNCEMENT,
     preparation_lines,
@@ -136,7 +136,7 @@ class SlurmLaunch:
             (self._run / FOLDER).mkdir(0o755, exist_ok=True)
             write_atomically(self._run / CLUSTER_FILE, name)
             (find_plan(self._run) or plan).model_copy(update={"site": plan.site}).save()
-        submission.queue = Queue(self._run, slurm)
+        submission.queue = RunJobCache(self._run, slurm)
 
     def script(self, rank: int) -> str:
         plan = self._plan

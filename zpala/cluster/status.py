@@ -21,11 +21,11 @@ from rich.table import Table
 from rich.text import Text
 
 from zpala.cluster.action_executor import Backend, close_all, in_parallel, try_observe
-from zpala.cluster.direct_query_backend import PortBackend
+from zpala.cluster.direct_query_backend import DirectQueryBackend
 from zpala.cluster.plan import copy_error, find_plan, is_on_machines, load_plan
 from zpala.cluster.reconciler import DisplayState, ObservedStatus
 from zpala.cluster.remote.backend import SshBackend
-from zpala.cluster.slurm.backends import Backends
+from zpala.cluster.slurm.backends import RendezvousBackends
 from zpala.errors import RunDirectoryError, describe_status
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import WARM_UPDATES, Liveness
@@ -68,7 +68,7 @@ class StatusPoller:
         self._key = key
         self._answer_s = answer_s
         self._fetches = fetches
-        self._source: object = None  # the plan or ``Backends`` from which the backends were created
+        self._source: object = None  # the plan or ``RendezvousBackends`` from which the backends were created
 
     def observed_statuses(self) -> list[ObservedStatus]:
         """Observes all nodes in parallel. Raises ``Error`` if ``peers`` or the key can't be used."""
@@ -97,8 +97,8 @@ class StatusPoller:
                 "directory that the run printed, or a file with one host:port per line."
             )
         if run is not None and facts_of(run) is not None:
-            if not isinstance(self._source, Backends):
-                self._source = Backends(run)
+            if not isinstance(self._source, RendezvousBackends):
+                self._source = RendezvousBackends(run)
             self.backends = list(self._source.update())
             return
         if run is not None and is_on_machines(run) and (run / UNFETCHED).exists():
@@ -120,7 +120,7 @@ class StatusPoller:
                 _refuse_copy(directory)
         keys = self._keys(hosts, run or peers.parent) if hosts.keyed else ()
         self.backends = [
-            PortBackend(
+            DirectQueryBackend(
                 host, directory, key_among(hosts, keys), self._answer_s, launched=launcher is not Launcher.MANUAL
             )
             for host, directory in zip(hosts, directories, strict=True)

@@ -92,7 +92,7 @@ def _outcome(node: TrackedNode, had_finished: bool) -> tuple[str, bool]:
         return " ".join(["ended, but its last files are not fetched.", *reasons]), False
     if had_finished or last.state is DisplayState.FINISHED:
         return "finished already", True
-    if node.signal and last.exit_code is None:  # ``PortBackend`` may not know the exit status.
+    if node.signal and last.exit_code is None:  # ``DirectQueryBackend`` may not know the exit status.
         return DisplayState.STOPPED, True
     if last.state is DisplayState.STOPPED and not node.was_alive:
         return "stopped already", True

@@ -27,7 +27,7 @@ from zpala.system.waiting import waiting_for
 from zpala.transport.binding import reserved_ports
 
 if TYPE_CHECKING:
-    from zpala.node.reporting.metrics import Totals
+    from zpala.node.reporting.metrics import BenchmarkTotals
 
 SECONDS = 10.0  # Shortest duration of a measurement of whole updates.
 WARMUP_S = 3.0  # Duration of the warm-up before that measurement.
@@ -64,7 +64,7 @@ def bench(config: Config, *, as_json: bool = False) -> int:
     facts = machine()  # This comes first, because the measurement increases the load.
     stopwatch = SpeedMeter()
 
-    def watch(totals: Totals) -> None:
+    def watch(totals: BenchmarkTotals) -> None:
         stopwatch.record(totals)
         if stopwatch.speed is not None:
             # Print the report now, because a node exits its process if an environment doesn't close in time.
@@ -113,12 +113,12 @@ class SpeedMeter:
 
     def __init__(self) -> None:
         self.speed: NodeSpeed | None = None
-        self._previous: Totals | None = None
-        self._first_update: Totals | None = None  # the first update after the warm-up
-        self._first_step: Totals | None = None  # the first step of the current rollout
+        self._previous: BenchmarkTotals | None = None
+        self._first_update: BenchmarkTotals | None = None  # the first update after the warm-up
+        self._first_step: BenchmarkTotals | None = None  # the first step of the current rollout
         self._rollout_began_s = 0.0
 
-    def record(self, totals: Totals) -> None:
+    def record(self, totals: BenchmarkTotals) -> None:
         previous = self._previous or totals
         self._previous = totals
         if totals.updates > previous.updates:
@@ -126,7 +126,7 @@ class SpeedMeter:
         elif totals.rollout_steps > previous.rollout_steps:
             self._after_step(totals)
 
-    def _after_update(self, totals: Totals) -> None:
+    def _after_update(self, totals: BenchmarkTotals) -> None:
         self._rollout_began_s = totals.time_s
         self._first_step = None
         first = self._first_update
@@ -137,7 +137,7 @@ class SpeedMeter:
             env_steps = totals.env_steps - first.env_steps
             self.speed = _speed(first, totals, env_steps, totals.updates - first.updates)
 
-    def _after_step(self, totals: Totals) -> None:
+    def _after_step(self, totals: BenchmarkTotals) -> None:
         """Measures the speed within a rollout that is too long to wait for.
 
         It counts only steps that all environments have completed, because worker processes finish in bursts.
@@ -149,7 +149,7 @@ class SpeedMeter:
             self.speed = _speed(first, totals, env_steps, steps / totals.num_steps)
 
 
-def _speed(first: Totals, last: Totals, env_steps: int, rollouts: float) -> NodeSpeed:
+def _speed(first: BenchmarkTotals, last: BenchmarkTotals, env_steps: int, rollouts: float) -> NodeSpeed:
     """Returns the throughput between two snapshots of a node's counters, ``env_steps`` and ``rollouts`` apart."""
     seconds = last.time_s - first.time_s
     stages_s = {name: last.stages_s.get(stage, 0.0) - first.stages_s.get(stage, 0.0) for stage, name in STAGES.items()}

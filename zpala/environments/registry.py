@@ -24,7 +24,7 @@ import gymnasium
 from ale_py import roms
 
 from zpala.errors import ConfigError, UnsupportedEnvironment
-from zpala.system.user_code.imports import NotDefined, load
+from zpala.system.user_code.imports import AttributeNotFound, load
 from zpala.system.user_code.references import CodeReference
 
 OLD_GYM = "use --env examples/old_gym.py:make --env-arg id=PACKAGE:NAME"
@@ -80,7 +80,7 @@ def _resolve_in_module(env_id: str) -> Factory | str:
         raise ConfigError(f"environment {env_id!r}: its name takes no arguments. Give each with --env-arg KEY=VALUE.")
     try:
         loaded = load(env_id)
-    except NotDefined as error:
+    except AttributeNotFound as error:
         return _registered_by(error.module, env_id)
     except ConfigError as error:
         raise ConfigError(f"environment {env_id!r}: {error}") from error

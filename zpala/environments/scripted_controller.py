@@ -29,7 +29,7 @@ ROUNDING = 1e-6  # An action may exceed a bound by this share of the bound, beca
 Act = Callable[[Any], Any]  # from an observation to an action
 
 
-class Controller:
+class ControllerRunner:
     """Runs the user's hand-written controller for one environment instance.
 
     Each slot (an agent or a sub-environment) gets a fresh copy of the controller in every episode.

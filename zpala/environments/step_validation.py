@@ -14,7 +14,7 @@ REWARD_MAX = float(np.finfo(np.float32).max)
 _VALUES = {"reset": ("observation", "info"), "step": ("observation", "reward", "terminated", "truncated", "info")}
 
 
-class NotFinite(Exception):
+class NonFiniteError(Exception):
     """An environment instance has returned NaN or infinity. ``culprits`` indexes the affected environments."""
 
     def __init__(self, problem: str, culprits: Sequence[int] = (0,)) -> None:
@@ -52,8 +52,8 @@ def single_number(reward: Any, where: str) -> float:
 
 
 def finite_reward(reward: Any, where: str) -> float:
-    """Converts a reward as ``single_number`` does. Raises NotFinite unless float32 can hold it."""
+    """Converts a reward as ``single_number`` does. Raises NonFiniteError unless float32 can hold it."""
     number = single_number(reward, where)
     if not abs(number) <= REWARD_MAX:
-        raise NotFinite(f"the reward is {number}")
+        raise NonFiniteError(f"the reward is {number}")
     return number

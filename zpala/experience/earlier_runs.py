@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from zpala.errors import ConfigError
-from zpala.experience.files import LogFileHeader, LogFilePart, log_files, read_file
+from zpala.experience.files import LogFileChunk, LogFileHeader, log_files, read_file
 from zpala.experience.steps import IMPORTED, VERSION, StepFormat, Steps
 from zpala.gossip.messages import LogId
 
@@ -78,7 +78,7 @@ def read_runs(
         raise ConfigError(f"run.steps_from: the log of {empty[0]} has no whole step. Leave out that run.")
 
 
-def _check_fit(run: Path, file: LogFilePart, header: LogFileHeader, step_format: StepFormat, insists: bool) -> None:
+def _check_fit(run: Path, file: LogFileChunk, header: LogFileHeader, step_format: StepFormat, insists: bool) -> None:
     units = file.header.units
     differences = {
         "observations": units.observations != header.units.observations,

@@ -28,7 +28,7 @@ import numpy as np
 from pydantic import BaseModel, Field, NonNegativeInt, PositiveInt
 
 from zpala.errors import RunDirectoryError
-from zpala.gossip.events import Chunk
+from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import STEPS_MAX, LogId
 from zpala.gossip.snapshots import checksum
 from zpala.system.stdio import printable
@@ -96,12 +96,12 @@ class LogFileHeader(BaseModel, frozen=True):
         return np.dtype(self.fields)
 
 
-class LogFilePart(NamedTuple):
+class LogFileChunk(NamedTuple):
     """Consecutive intact transitions from an experience log file, which were read from the byte ``offset`` on."""
 
     path: Path
     header: LogFileHeader
-    chunk: Chunk
+    chunk: TransitionChunk
     offset: int
 
 
@@ -115,7 +115,7 @@ def log_files(node: Path) -> list[Path]:
     return sorted((node / FOLDER).glob("*.steps"))
 
 
-def read_files(nodes: Iterable[Path], part_bytes: float = math.inf) -> Iterator[LogFilePart]:
+def read_files(nodes: Iterable[Path], part_bytes: float = math.inf) -> Iterator[LogFileChunk]:
     """Yields the logged transitions in the node directories ``nodes``, oldest file first, as ``read_file`` does.
 
     An unreadable file causes only a warning.
@@ -128,8 +128,8 @@ def read_files(nodes: Iterable[Path], part_bytes: float = math.inf) -> Iterator[
 
 
 def read_file(
-    path: Path, part_bytes: float = math.inf, *, is_strict: bool = False, start: LogFilePart | None = None
-) -> Iterator[LogFilePart]:
+    path: Path, part_bytes: float = math.inf, *, is_strict: bool = False, start: LogFileChunk | None = None
+) -> Iterator[LogFileChunk]:
     """Yields a file's transitions in parts of about ``part_bytes``. The file may still grow, or have been deleted.
 
     ``start`` is a part that an earlier call has yielded. Reading then resumes at the beginning of that part.
@@ -154,7 +154,7 @@ def read_file(
             while data := _joined(frames, part_bytes):
                 if not 0 < step_bytes == header.dtype.itemsize or len(data) % step_bytes:
                     raise ValueError("its records don't match its header")
-                yield LogFilePart(path, header, Chunk(header.log, first, data), offset)
+                yield LogFileChunk(path, header, TransitionChunk(header.log, first, data), offset)
                 first += len(data) // step_bytes
                 offset = file.tell()
     except FileNotFoundError:
@@ -203,7 +203,7 @@ class LogWriter:
         self._header = header
         self._step_bytes = header.dtype.itemsize
         self._bytes_max = bytes_max
-        self._queued: list[Chunk] = []
+        self._queued: list[TransitionChunk] = []
         self._path: Path | None = None  # the current file, which is continued if the next chunk leaves no gap
         self._end = (header.log, 0)
         self._room = 0  # the bytes that still fit into the current file
@@ -213,7 +213,7 @@ class LogWriter:
         self._thread = threading.Thread(target=self._run, name="steps", daemon=True)
         self._thread.start()
 
-    def append(self, chunk: Chunk) -> None:
+    def append(self, chunk: TransitionChunk) -> None:
         self._queued.append(chunk)
 
     def flush(self) -> None:

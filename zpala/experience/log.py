@@ -23,18 +23,18 @@ from zpala.experience.steps import (
     Steps,
     places_of_whole_fragments,
 )
-from zpala.experience.strategies.pending_steps import Batch, LoggedStep
+from zpala.experience.strategies.pending_steps import Batch, EncodedTransition
 from zpala.experience.strategies.strategy import Strategy
-from zpala.gossip.events import Chunk
+from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import LogId
-from zpala.gossip.transition_store import StepStore
+from zpala.gossip.transition_store import TransitionStore
 from zpala.rl.rollout import Rollout
 
 # The strategy keeps a copy of each pending transition. With a replay buffer, these copies are limited to this many
 # bytes or this many rounds, whichever is more. Further transitions wait in ``ExperienceLog.backlog``.
 NEW_BYTES_MAX = 1_000_000
 NEW_ROUNDS_MIN = 4
-STEP_OBJECT_BYTES = 200  # about the memory of a ``LoggedStep`` besides its record
+STEP_OBJECT_BYTES = 200  # about the memory of a ``EncodedTransition`` besides its record
 
 _log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class ExperienceLog:
         step_format: StepFormat,
         strategy: Strategy,
         *,
-        store: StepStore | None = None,
+        store: TransitionStore | None = None,
         writer: LogWriter | None = None,
         replay: LogReplayBuffer | None = None,
     ) -> None:
@@ -106,7 +106,7 @@ class ExperienceLog:
         because the transitions are then in the next update's rollout already.
         """
         own = self.strategy.log
-        chunk = Chunk(own, self.strategy.steps.lengths[own], steps.tobytes())
+        chunk = TransitionChunk(own, self.strategy.steps.lengths[own], steps.tobytes())
         if self.writer is not None:
             self.writer.append(chunk)
         if self.store is not None:
@@ -116,7 +116,8 @@ class ExperienceLog:
         self._tell_strategy(chunk, steps, np.arange(len(steps) if is_new else 0))
 
     def receive(self, on_imported: Callable[[Steps], None] | None = None) -> int:
-        """Validates the transitions that have newly reached the ``StepStore`` from disks and peers, and counts them.
+        """Validates the transitions that have newly reached the ``TransitionStore`` from disks and peers, and counts
+        them.
 
         The valid transitions go to the replay buffer and the strategy. ``on_imported`` is called with the transitions
         of earlier runs, one chunk at a time.
@@ -159,14 +160,16 @@ class ExperienceLog:
             self._tell_strategy(chunk, steps, self._needed(chunk, steps, self._check(log, steps, is_repeated=True)))
             self.backlog -= Counter({log: chunk.first + len(steps) - length})
 
-    def _needed(self, chunk: Chunk, steps: Steps, is_possible: NDArray[np.bool_]) -> Numbers:
+    def _needed(self, chunk: TransitionChunk, steps: Steps, is_possible: NDArray[np.bool_]) -> Numbers:
         """Returns the indices of the valid ``steps`` that the strategy needs, without those of earlier runs."""
         indices = np.flatnonzero(is_possible & (steps[VERSION] != IMPORTED))
         first_needed = self.strategy.first_needed(chunk.log, int(steps[SLOT].max(initial=0)) + 1)
         return indices[chunk.first + indices >= first_needed]
 
-    def _unseen(self) -> Iterator[tuple[Chunk, Numbers]]:
-        """Yields the transitions in the ``StepStore`` that are not validated yet, in chunks with serial numbers."""
+    def _unseen(self) -> Iterator[tuple[TransitionChunk, Numbers]]:
+        """Yields the transitions in the ``TransitionStore`` that are not validated yet, in chunks with serial
+        numbers.
+        """
         if self.store is not None:
             for log, length in self.store.lengths().items():
                 while (seen := self.strategy.steps.lengths[log] + self.backlog[log]) < length:
@@ -215,13 +218,13 @@ class ExperienceLog:
             is_possible &= ~has_problem
         return is_possible
 
-    def _tell_strategy(self, chunk: Chunk, steps: Steps, needed: Numbers) -> None:
+    def _tell_strategy(self, chunk: TransitionChunk, steps: Steps, needed: Numbers) -> None:
         """Passes the ``steps`` at the indices ``needed`` to the strategy, and marks all of ``chunk`` as read."""
         log, first, data = chunk
         size = steps.itemsize
         fields = zip(needed.tolist(), steps[SLOT][needed].tolist(), steps[VERSION][needed].tolist(), strict=True)
         entries = (
-            (slot, LoggedStep(first + index, version, data[index * size : (index + 1) * size]))
+            (slot, EncodedTransition(first + index, version, data[index * size : (index + 1) * size]))
             for index, slot, version in fields
         )
         self.strategy.add(log, first + len(steps), entries)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 @dataclass(slots=True)
-class Progress:
+class ProgressCounters:
     """Counts env_steps and updates. The ``Strategy`` advances the counters, and a resume restores ``earlier_*``."""
 
     budget: int  # ``run.total_env_steps``

@@ -1,4 +1,4 @@
-"""The replay buffer of SAC and DQN as a view of the newest transitions in the ``StepStore``."""
+"""The replay buffer of SAC and DQN as a view of the newest transitions in the ``TransitionStore``."""
 
 from __future__ import annotations
 
@@ -8,16 +8,17 @@ from torch import Tensor
 
 from zpala.experience.steps import IMPORTED, NEXT, VERSION, Numbers, Steps, TrajectoryLinker
 from zpala.gossip.messages import LogId
-from zpala.gossip.transition_store import StepStore
+from zpala.gossip.transition_store import TransitionStore
 from zpala.rl.learning.replay_buffer import ReplayBuffer, Transitions
 
 
 class LogReplayBuffer(ReplayBuffer):
     """Samples from the last ``capacity`` transitions that this node has received or collected, whatever their age.
 
-    Observations and actions stay in the node's ``StepStore``. The buffer has one column, and a transition's row is its
-    serial number in that store, modulo ``capacity``. An n-step target follows the transitions of one environment or
-    agent, also across updates. Checkpoints don't contain the buffer, because it can be rebuilt from the experience log.
+    Observations and actions stay in the node's ``TransitionStore``. The buffer has one column, and a transition's row
+    is its serial number in that store, modulo ``capacity``. An n-step target follows the transitions of one environment
+    or agent, also across updates. Checkpoints don't contain the buffer, because it can be rebuilt from the experience
+    log.
     """
 
     def __init__(self, capacity: int, *, clips_rewards: bool, pinned: bool) -> None:
@@ -25,7 +26,7 @@ class LogReplayBuffer(ReplayBuffer):
         self._trajectories = TrajectoryLinker()
         self._reward_max = 1.0 if clips_rewards else np.inf
 
-    def view(self, store: StepStore, dtype: np.dtype[np.void]) -> None:
+    def view(self, store: TransitionStore, dtype: np.dtype[np.void]) -> None:
         """Backs the buffer with ``store``, which must have room for ``capacity`` transitions of ``dtype``."""
         self._store = store
         self._steps = store.rows.view(dtype)[:, 0]
@@ -33,7 +34,7 @@ class LogReplayBuffer(ReplayBuffer):
     def admit(self, log: LogId, steps: Steps, serials: Numbers) -> None:
         """Makes the next validated ``steps`` of the experience ``log`` available for sampling.
 
-        ``serials`` are their serial numbers in the ``StepStore``.
+        ``serials`` are their serial numbers in the ``TransitionStore``.
         """
         self.added += len(steps)
         self.imported += int(np.count_nonzero(steps[VERSION] == IMPORTED))

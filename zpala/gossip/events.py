@@ -9,9 +9,9 @@ Events don't contain these vectors. A snapshot or delta is in ``TransferBuffers.
 state is in ``TransferBuffers.state_parts``. The event passes the *ownership* of these arrays to the
 other thread:
 
-* ``SnapshotLent`` lends a buffer to the learner for writing, until the learner publishes its next
+* ``SnapshotBufferLent`` lends a buffer to the learner for writing, until the learner publishes its next
   snapshot in it.
-* ``DeltaQueued`` lends a buffer to the learner for reading, until a ``SnapshotPublished`` whose
+* ``ApplyAveragingDelta`` lends a buffer to the learner for reading, until a ``SnapshotPublished`` whose
   ``applied_through`` reaches ``sequence``.
 * ``CaptureState`` lends the state parts to the learner for writing, until ``StateCaptured`` with
   the same ``state_id``.
@@ -40,7 +40,7 @@ from zpala.gossip.messages import (
 LogLevel = Literal["debug", "info", "warning", "error"]
 
 
-class Chunk(NamedTuple):
+class TransitionChunk(NamedTuple):
     """Consecutive transitions of an experience log, from the offset ``first`` on."""
 
     log: LogId
@@ -70,14 +70,14 @@ class LoadPeerState:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SnapshotLent:
+class SnapshotBufferLent:
     """Lends the learner the buffer for its next snapshot of the parameters."""
 
     buffer: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DeltaQueued:
+class ApplyAveragingDelta:
     """Tells the learner to add the parameter delta from an exchange with the peer ``rank``."""
 
     sequence: int  # 1, 2, ...; the learner adds deltas in this order
@@ -141,7 +141,7 @@ INHERITED = 2**16 - 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RunCounts:
+class RunStepCounts:
     """The run's id and step counts, which checkpoints store so that a resumed run keeps counting.
 
     The learner gets these counts with every heartbeat.
@@ -154,7 +154,7 @@ class RunCounts:
     # rank's earlier processes.
     counts: tuple[tuple[int, int, int], ...]
     decision: EnvArgsUpdate = UNDECIDED
-    reaped_env_steps: int = 0  # this process's env_steps within that total; see ``KnownProcesses.set_own``
+    reaped_env_steps: int = 0  # this process's env_steps within that total; see ``ProcessTable.set_own``
     has_predecessor: bool = False  # whether an earlier process of this rank has trained in the run
 
 
@@ -187,11 +187,11 @@ class Fatal:
 ToLearnerEvent = (
     StartTraining
     | LoadPeerState
-    | SnapshotLent
-    | DeltaQueued
+    | SnapshotBufferLent
+    | ApplyAveragingDelta
     | TransitionsArrived
     | ClusterView
-    | RunCounts
+    | RunStepCounts
     | CaptureState
     | Drained
     | Fatal

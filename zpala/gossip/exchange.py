@@ -27,12 +27,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from zpala.gossip.events import DeltaQueued, Payload
+from zpala.gossip.events import ApplyAveragingDelta, Payload
 from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import ExchangeData, ExchangeDone, ExchangeId, ExchangeOffer
-from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.phases import ENDED, EXITING
-from zpala.gossip.snapshots import BufferPool, ShadowParameters, Snapshot, Snapshots
+from zpala.gossip.snapshots import BufferPool, ShadowParameters, Snapshot, SnapshotComparator
 
 DURATIONS_KEPT = 64  # The number of recent exchanges whose durations are kept.
 FIRST_DURATION_S = 0.01  # The assumed median duration before the first exchange.
@@ -72,7 +72,7 @@ class Exchange:
 class Exchanges:
     """Averages this node's parameters with those of peers, in one exchange at a time."""
 
-    def __init__(self, node: NodeState, schema: Schema, pool: BufferPool, shadow: ShadowParameters) -> None:
+    def __init__(self, node: NodeState, schema: ParameterLayout, pool: BufferPool, shadow: ShadowParameters) -> None:
         self.current: Exchange | None = None
         # ``PartnerSelector`` sets this callback. It is called for every ended exchange, after the buffers are released.
         self.ended: Callable[[Exchange, float], None] = lambda exchange, now: None
@@ -86,7 +86,7 @@ class Exchanges:
         self._shadow = shadow
         self._timeout_s = node.settings.exchange_timeout_s
         self._number = 0
-        self._snapshots = Snapshots(schema, pool, shadow)
+        self._snapshots = SnapshotComparator(schema, pool, shadow)
         self._durations: deque[float] = deque(maxlen=DURATIONS_KEPT)
 
     @property
@@ -275,7 +275,7 @@ class Exchanges:
         self._durations.append(now - exchange.started_at)
         self.median_s = statistics.median_high(self._durations)
         self._node.out.learner(
-            DeltaQueued(
+            ApplyAveragingDelta(
                 sequence=self._shadow.queue(exchange.delta),
                 buffer=exchange.delta,
                 rank=exchange.peer.rank,

@@ -25,7 +25,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from zpala.gossip.episode_statistics import ClusterEpisodes
-from zpala.gossip.events import ClusterView, RunCounts
+from zpala.gossip.events import ClusterView, RunStepCounts
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.log_replication import FIRST_ROUND_TRIP_S, LogReplicator
@@ -57,10 +57,10 @@ PHASES_OUTSIDE_RUN = EXITING | {Phase.WAITING}
 STARTING = COPYING | {Phase.WAITING}
 
 
-class KnownProcesses:
+class ProcessTable:
     """Merges and relays the process table, and aggregates the cluster's env_steps and episode statistics."""
 
-    def __init__(self, node: NodeState, detector: FailureDetector, budget: int, resumed: RunCounts | None) -> None:
+    def __init__(self, node: NodeState, detector: FailureDetector, budget: int, resumed: RunStepCounts | None) -> None:
         self.budget = budget
         self.decision = UNDECIDED
         self.total = 0  # the cluster's known env_steps, a lower bound on the true number
@@ -193,12 +193,12 @@ class KnownProcesses:
         age = min(max(0.0, now - process.heard_at) / AGE_UNIT_S, AGE_UNKNOWN)
         return process.entry._replace(age=math.ceil(age))
 
-    def run_record(self) -> RunCounts:
+    def run_record(self) -> RunStepCounts:
         """Returns the env_steps counts and the last update of the environment's arguments, for checkpoints."""
         entries = [process.entry for process in self._processes.values()]
         earlier = [(entry.rank, 0, entry.earlier_env_steps) for entry in entries if entry.earlier_env_steps]
         newest = [(entry.rank, entry.incarnation, entry.env_steps) for entry in entries if entry.total_env_steps]
-        return RunCounts(
+        return RunStepCounts(
             run_id=self._node.run_id,
             rank=self._node.rank,
             incarnation=self._incarnation,
@@ -282,7 +282,7 @@ class _Urgent(NamedTuple):
 class Heartbeats:
     """Sends heartbeats to the connected peers, and the cluster's state to the learner."""
 
-    def __init__(self, node: NodeState, known: KnownProcesses, exchanges: Exchanges, logs: LogReplicator) -> None:
+    def __init__(self, node: NodeState, known: ProcessTable, exchanges: Exchanges, logs: LogReplicator) -> None:
         self.due_at = math.inf
         self._told = _Urgent()
         self.announced: tuple[object, ...] = ()  # the ``NodeState.announcement`` of the last heartbeat

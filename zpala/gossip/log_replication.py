@@ -15,7 +15,7 @@ import math
 from dataclasses import dataclass
 from itertools import islice
 
-from zpala.gossip.events import Chunk, Payload, TransitionsArrived
+from zpala.gossip.events import Payload, TransitionChunk, TransitionsArrived
 from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import (
     ENTRIES_SENT_MAX,
@@ -28,7 +28,7 @@ from zpala.gossip.messages import (
     TransitionsRequest,
 )
 from zpala.gossip.snapshots import checksum
-from zpala.gossip.transition_store import StepStore
+from zpala.gossip.transition_store import TransitionStore
 
 DIGEST_INTERVAL_S = 0.01  # Changes within this time are batched into one digest.
 PAYLOAD_BYTES = 4 * 2**20  # The limit on the bytes of transitions in one message. A single transition may exceed it.
@@ -53,7 +53,7 @@ class LogReplicator:
     It notifies the learner when new transitions have arrived.
     """
 
-    def __init__(self, node: NodeState, store: StepStore) -> None:
+    def __init__(self, node: NodeState, store: TransitionStore) -> None:
         self.round_trip_s = 0.0  # a moving average over requests, or 0 before the first
         self._node = node
         self._store = store
@@ -149,7 +149,7 @@ class LogReplicator:
             return
         length = self._store.length(log)
         if self._accepts(log):
-            self._store.add(Chunk(log, message.first, data))
+            self._store.add(TransitionChunk(log, message.first, data))
         if not self._accepts(log) or self._store.length(log) == length:
             member.ahead.pop(log, None)
             return

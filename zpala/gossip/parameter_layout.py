@@ -17,7 +17,7 @@ FINGERPRINT_BYTES = 16
 
 
 @dataclass(frozen=True)
-class Schema:
+class ParameterLayout:
     """The layout of the vector that holds all tensors of a model."""
 
     # The (name, shape, offset, size) of every tensor, in ascending order and without overlap.

@@ -28,14 +28,14 @@ from zpala.gossip.events import (
     Disconnect,
     Payload,
     SendReply,
-    SnapshotLent,
+    SnapshotBufferLent,
     SnapshotPublished,
     StateCaptured,
     Terminate,
 )
 from zpala.gossip.exchange import Exchanges
 from zpala.gossip.failure_detector import FailureDetector
-from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
+from zpala.gossip.heartbeats import Heartbeats, ProcessTable
 from zpala.gossip.hosts import HostList
 from zpala.gossip.log_replication import PAYLOAD_BYTES, LogReplicator
 from zpala.gossip.membership import WARM_UPDATES, Liveness, Member, Membership, NodeState
@@ -49,7 +49,7 @@ from zpala.gossip.snapshots import BufferPool, ShadowParameters
 from zpala.gossip.startup import Startup
 from zpala.gossip.state_transfer import Donor, Joiner
 from zpala.gossip.topology import Topology
-from zpala.gossip.transition_store import StepStore
+from zpala.gossip.transition_store import TransitionStore
 
 # After a peer has rejected this node's key, this node doesn't start a run for this long. The time exceeds the
 # longest back-off between two connection attempts.
@@ -108,7 +108,7 @@ class Protocol:
         self._shadow = ShadowParameters(self._pool)
         self._exchanges = Exchanges(node, memory.schema, self._pool, self._shadow)
         detector = self._detector = FailureDetector(node.members, node.settings)
-        known = self._known = KnownProcesses(node, detector, goal.budget, history.resumed)
+        known = self._known = ProcessTable(node, detector, goal.budget, history.resumed)
         self._joiner = Joiner(node, memory.state_parts)
         self._donor = Donor(node, memory.state_parts, known)
         self._startup = Startup(node, known, self._joiner, self._donor, identity.run_id, history, cluster.start_limit_s)
@@ -117,7 +117,7 @@ class Protocol:
             node, cluster.topology, detector, self._sessions, self._exchanges, self._joiner
         )
         self._partners = PartnerSelector(node, self._exchanges, self._startup)
-        self._logs = LogReplicator(node, cluster.store or StepStore(1, 1))
+        self._logs = LogReplicator(node, cluster.store or TransitionStore(1, 1))
         self._heartbeats = Heartbeats(node, known, self._exchanges, self._logs)
         self._shutdown = Shutdown(node, known, self._exchanges, self._heartbeats, self._shadow, goal)
 
@@ -562,7 +562,7 @@ class Protocol:
 
     def _lend(self) -> None:
         self._lent = self._pool.take()
-        self._node.out.learner(SnapshotLent(buffer=self._lent))
+        self._node.out.learner(SnapshotBufferLent(buffer=self._lent))
 
     def on_waiting(self, waiting: bool, now: float) -> list[Action]:
         """Records whether the learner waits at its staleness limit. If so, offers to average skip the rate limit."""

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from zpala.gossip.events import RunCounts
+from zpala.gossip.events import RunStepCounts
 from zpala.gossip.hosts import HostList
-from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.topology import Topology
-from zpala.gossip.transition_store import StepStore
+from zpala.gossip.transition_store import TransitionStore
 
 # The buffers hold the learner's next snapshot, the shadow (see ``snapshots``), the shadow's frozen
 # predecessor, two deltas, and one snapshot that is being sent.
@@ -43,7 +43,7 @@ class ClusterSpec:
     config_fingerprint: Mapping[str, str]
     versions: str = ""  # A peer with other versions of Python or packages causes a warning.
     start_limit_s: float = 0.0  # the longest time that a node may need to start its environments
-    store: StepStore | None = None  # the transitions of all nodes; None unless the nodes share them
+    store: TransitionStore | None = None  # the transitions of all nodes; None unless the nodes share them
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ class PriorTraining:
     optimizer_steps: int = 0
     # The counts from a checkpoint. The run resumes with their id and env_steps, unless other nodes are already
     # running it.
-    resumed: RunCounts | None = None
+    resumed: RunStepCounts | None = None
     # Whether the user has asked for a new run. The node then refuses to join a run in which its rank has trained
     # before: that is the old run, which a forgotten node has kept alive.
     starts_anew: bool = False
@@ -74,7 +74,7 @@ class PriorTraining:
 class TransferBuffers:
     """The arrays through which copies of the model pass between the learner and the transport."""
 
-    schema: Schema
+    schema: ParameterLayout
     buffers: Sequence[Vector]  # at least ``BUFFERS_MIN`` arrays f32[numel] for snapshots and deltas
     # The vectors of a state transfer: "parameters" first, then the optimiser's vectors. Every node has the same
     # names in the same order.

@@ -12,7 +12,7 @@ import math
 from zpala.gossip.episode_statistics import CRASHED_MAX
 from zpala.gossip.events import Drained
 from zpala.gossip.exchange import Exchanges
-from zpala.gossip.heartbeats import Heartbeats, KnownProcesses
+from zpala.gossip.heartbeats import Heartbeats, ProcessTable
 from zpala.gossip.membership import NodeState
 from zpala.gossip.messages import RETURNS, EndReason
 from zpala.gossip.phases import COPYING, ENDED, Phase, Trigger
@@ -31,7 +31,7 @@ class Shutdown:
     def __init__(
         self,
         node: NodeState,
-        known: KnownProcesses,
+        known: ProcessTable,
         exchanges: Exchanges,
         heartbeats: Heartbeats,
         shadow: ShadowParameters,

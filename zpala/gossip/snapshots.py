@@ -23,7 +23,7 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.settings import MIXING_WEIGHT
 
 Vector = npt.NDArray[np.float32]
@@ -250,10 +250,10 @@ class Snapshot(NamedTuple):
     finite: bool  # whether the norm and all running statistics are finite
 
 
-class Snapshots:
+class SnapshotComparator:
     """Takes read-only snapshots of this node's parameters, and computes the averaging delta to a peer's snapshot."""
 
-    def __init__(self, schema: Schema, pool: BufferPool, shadow: ShadowParameters) -> None:
+    def __init__(self, schema: ParameterLayout, pool: BufferPool, shadow: ShadowParameters) -> None:
         self._nbytes = schema.nbytes
         self._trainable_from = schema.trainable_from
         self._pool = pool

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 
 from zpala.errors import ExitCode
 from zpala.gossip.events import StartTraining
-from zpala.gossip.heartbeats import KnownProcesses
+from zpala.gossip.heartbeats import ProcessTable
 from zpala.gossip.hosts import Host, labels_of
 from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import ProcessEntry, StateData
@@ -60,7 +60,7 @@ class Startup:
     def __init__(
         self,
         node: NodeState,
-        known: KnownProcesses,
+        known: ProcessTable,
         joiner: Joiner,
         donor: Donor,
         new_run_id: bytes,

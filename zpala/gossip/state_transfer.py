@@ -19,7 +19,7 @@ from collections.abc import Collection, Mapping
 import numpy as np
 
 from zpala.gossip.events import CaptureState, LoadPeerState, Payload, StateCaptured
-from zpala.gossip.heartbeats import KnownProcesses
+from zpala.gossip.heartbeats import ProcessTable
 from zpala.gossip.membership import Member, NodeState
 from zpala.gossip.messages import STEPS_MAX, StateData, StateRequest
 from zpala.gossip.snapshots import Vector, checksum
@@ -173,7 +173,7 @@ def _intact_vector(payload: memoryview | None, nbytes: int, digest: int) -> Vect
 class Donor:
     """Sends this node's training state (parameters and optimiser state) to any number of nodes that join."""
 
-    def __init__(self, node: NodeState, parts: Mapping[str, Vector], known: KnownProcesses) -> None:
+    def __init__(self, node: NodeState, parts: Mapping[str, Vector], known: ProcessTable) -> None:
         self.capturing = False  # Whether the learner is writing to the state parts.
         self.arrays = tuple(parts.values())
         self._node = node

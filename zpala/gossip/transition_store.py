@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from zpala.gossip.events import Chunk
+from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import STEPS_MAX, LogId
 
 INDEX_BYTES = 20  # Index memory per transition: two int64 entries, plus a margin for evicted ones not yet pruned.
@@ -29,7 +29,7 @@ class _Index:
     serials: array[int] = field(default_factory=lambda: array("q"))
 
 
-class StepStore:
+class TransitionStore:
     """A ring buffer of the last ``capacity`` transitions that have arrived, each of ``step_bytes`` bytes.
 
     Transitions get *serial numbers* in the order of their arrival. If two threads use the store, pass a reentrant
@@ -56,7 +56,7 @@ class StepStore:
         with self.lock:
             return dict(self._lengths)
 
-    def add(self, chunk: Chunk) -> range:
+    def add(self, chunk: TransitionChunk) -> range:
         """Stores the transitions of ``chunk`` that extend its experience log, and returns their serial numbers."""
         steps = np.frombuffer(chunk.data, np.uint8).reshape(-1, self.step_bytes)
         stop = chunk.first + len(steps)
@@ -77,7 +77,7 @@ class StepStore:
                 self._prune()
             return serials
 
-    def read(self, log: LogId, first: int, bytes_max: int) -> tuple[Chunk, NDArray[np.int64]]:
+    def read(self, log: LogId, first: int, bytes_max: int) -> tuple[TransitionChunk, NDArray[np.int64]]:
         """Returns a copy of consecutive transitions of the experience log ``log``, and their serial numbers.
 
         The chunk begins at the first stored transition whose offset is at least ``first``. Its size is at most
@@ -93,7 +93,7 @@ class StepStore:
             # Stop at the first gap in the log: there, the difference between an offset and its index grows.
             count = bisect_right(range(start, stop), first - start, key=lambda place: positions[place] - place)
             serials = np.array(index.serials[start : start + count], np.int64)
-            return Chunk(log, first, self.rows[serials % self.capacity].tobytes()), serials
+            return TransitionChunk(log, first, self.rows[serials % self.capacity].tobytes()), serials
 
     def _prune(self) -> None:
         self._pruned_at = self.count

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 
 from pydantic import TypeAdapter
 
-from zpala.averaging.connection import Connection
+from zpala.averaging.connection import GossipConnection
 from zpala.callback import Callback, FinishedEpisode
 from zpala.environments.wrapping.attributes import Arguments, AttributeOverride
 from zpala.environments.wrapping.wrapper_state import decoded, encoded
@@ -84,7 +84,7 @@ class Callbacks:
         self.logged: dict[str, float] = {}
         self.state: dict[str, list[Any]] = {}  # by class name: one saved state per callback of that class
         self._args = "{}"  # the environments' arguments, as JSON like ``EnvArgsUpdate.args``
-        self._connection: Connection
+        self._connection: GossipConnection
         self._set_args: Callable[[Arguments], None]
         self._callbacks: list[tuple[Callback, str]] = []  # every callback with its name
         for text in calls:
@@ -110,7 +110,7 @@ class Callbacks:
             callback._run = self  # noqa: SLF001
             self._callbacks.append((callback, file_label(text)))
 
-    def connect(self, connection: Connection, set_args: Callable[[Arguments], None]) -> None:
+    def connect(self, connection: GossipConnection, set_args: Callable[[Arguments], None]) -> None:
         """Connects the callbacks to the peers and to ``Pool.set_args``. Call it before ``start``."""
         self._connection = connection
         self._set_args = set_args

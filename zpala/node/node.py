@@ -17,7 +17,7 @@ from functools import partial
 
 from torch import Tensor
 
-from zpala.averaging.connection import JOIN_MARGIN_S, Connection
+from zpala.averaging.connection import JOIN_MARGIN_S, GossipConnection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.sections import Config
 from zpala.environments.adapters.instance_identity import BLOCK, numbered_instances
@@ -30,9 +30,9 @@ from zpala.gossip.settings import GossipSettings
 from zpala.node.loop.learner import Learner
 from zpala.node.loop.peer_link import PeerLink
 from zpala.node.reporting.console import Console
-from zpala.node.reporting.episode_length_check import EpisodeBudget
+from zpala.node.reporting.episode_length_check import EpisodeLengthCheck
 from zpala.node.reporting.evaluation import Evaluator
-from zpala.node.reporting.metrics import MetricsAggregator, Totals
+from zpala.node.reporting.metrics import BenchmarkTotals, MetricsAggregator
 from zpala.node.reporting.metrics_writer import MetricsWriter
 from zpala.node.setup.build import build_collector, build_updates, config_fingerprint
 from zpala.node.setup.experience_log import (
@@ -42,7 +42,7 @@ from zpala.node.setup.experience_log import (
     read_earlier_steps,
     restore_steps,
 )
-from zpala.node.setup.preparation import InitialPeers, Setup
+from zpala.node.setup.preparation import InitialPeers, NodeSetup
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.node.setup.strategy_choice import why_no_log
 from zpala.node.shutdown import ShutdownHandler, exit_code_of, log_error
@@ -55,8 +55,8 @@ from zpala.node.state.restore import (
     restore,
 )
 from zpala.node.state.saver import CheckpointSaver, content_of
-from zpala.node.state.state_registry import RunState, training_state
-from zpala.node.state.training_state import StateScope
+from zpala.node.state.state_registry import SavedGossipState, training_state
+from zpala.node.state.training_state import LoadScope
 from zpala.results.transition_table import units_of
 from zpala.rl.learning.algorithm import reseed
 from zpala.rl.models.normalizer import STATISTICS
@@ -84,15 +84,15 @@ def run_node(
     config: Config,
     peers: InitialPeers,
     resume: ResumeMode = ResumeMode.NEVER,
-    watch: Callable[[Totals], None] | None = None,
+    watch: Callable[[BenchmarkTotals], None] | None = None,
 ) -> int:
     """Runs one node to the end of the run, and returns its exit status.
 
     Every error is logged, except ``RunDirectoryError``, which is raised.
 
-    ``watch`` is a hook for benchmarks: it gets the ``Totals`` (steps, updates and times) before every wait for the
-    environments, and may raise ``StopTraining``. With ``watch``, the node prints nothing on stdout, and writes no final
-    checkpoint.
+    ``watch`` is a hook for benchmarks: it gets the ``BenchmarkTotals`` (steps, updates and times) before every wait for
+    the environments, and may raise ``StopTraining``. With ``watch``, the node prints nothing on stdout, and writes no
+    final checkpoint.
     """
     with (
         Console(followed=FOLLOWED_VARIABLE in os.environ, quiet=watch is not None) as console,
@@ -104,7 +104,7 @@ def run_node(
             rendezvous_client.end = shutdown.stop
             stack.callback(lambda: rendezvous_client.close(shutdown.exit_code))
             stack.push(shutdown.record_error)
-        node = Node(Setup(config, peers, resume, shutdown, stack), console, shutdown, stack)
+        node = Node(NodeSetup(config, peers, resume, shutdown, stack), console, shutdown, stack)
         node.report.watch = watch
         reason = node.train()
         if watch is None:
@@ -119,7 +119,7 @@ class Node:
     ``finish``. Closing ``stack`` stops everything that the node has started.
     """
 
-    def __init__(self, setup: Setup, console: Console, shutdown: ShutdownHandler, stack: ExitStack) -> None:
+    def __init__(self, setup: NodeSetup, console: Console, shutdown: ShutdownHandler, stack: ExitStack) -> None:
         self._setup = setup
         self._config = setup.config
         self._name = setup.host.name
@@ -205,18 +205,18 @@ class Node:
         self.report = MetricsAggregator(
             self._progress, setup.spec.frame_skip, run.log_interval_s, time.monotonic(), measures
         )
-        self._run = RunState(self._progress, self._callbacks)
+        self._run = SavedGossipState(self._progress, self._callbacks)
         self._state = training_state(
             setup.algorithm, self._strategy, self.report, self._callbacks, self._simulators, self._run
         )
         self._replay = ReplayCheckpointer(setup.algorithm, self._directory.path)
         if setup.earlier is not None:
-            restore(setup.earlier, StateScope.NODE, self._state, self._config, setup.manifest)
+            restore(setup.earlier, LoadScope.NODE, self._state, self._config, setup.manifest)
             self._replay.load(setup.earlier.path, setup.manifest.task)
             if setup.earlier.summary.task != setup.manifest.task:
                 self.report.forget_episodes()
         elif setup.origin is not None:
-            restore(setup.origin, StateScope.RUN_FILES, self._state, self._config, setup.manifest)
+            restore(setup.origin, LoadScope.RUN_FILES, self._state, self._config, setup.manifest)
         elif setup.initial is not None:
             self._state.load(setup.initial)
             _log.info("starting with the weights of %s", run.init_from)
@@ -242,7 +242,7 @@ class Node:
         setup = self._setup
         rendezvous_client.await_checkpoints(self._check)
         if (furthest := furthest_checkpoint(setup.run, setup.earlier)) is not None:
-            restore(furthest, StateScope.RUN_FILES, self._state, self._config, setup.manifest)
+            restore(furthest, LoadScope.RUN_FILES, self._state, self._config, setup.manifest)
             self._skip_to(furthest.summary.cluster_env_steps)
             self._pool.set_args(self._callbacks.arguments)
         self._run.rename(rendezvous_client.run_id)
@@ -285,14 +285,14 @@ class Node:
             connection=self._connection,
             log=self._log,
             pool=lambda: self._pool,
-            episode_budget=EpisodeBudget(run.total_env_steps, setup.preflight.time_limit),
+            episode_budget=EpisodeLengthCheck(run.total_env_steps, setup.preflight.time_limit),
             evaluations=self._evaluations,
             callbacks=self._callbacks,
             metrics=self._metrics,
             console=self._console,
         )
 
-    def _build_connection(self) -> Connection:
+    def _build_connection(self) -> GossipConnection:
         """Creates, but doesn't open, the connection that averages the model with the peers."""
         setup = self._setup
         config = self._config
@@ -302,7 +302,7 @@ class Node:
         versions = [f"{package} {version}" for package, version in setup.manifest.versions.items()]
         targets = [target.measure.merit(target.value) for target in config.run.targets]
         terminate = partial(_terminate, setup.claim.listener.fileno())
-        return Connection(
+        return GossipConnection(
             setup.claim,
             ClusterSpec(
                 hosts,
@@ -557,7 +557,7 @@ class Node:
             self._shutdown.exit_code = self._shutdown.exit_code or error.exit_code
 
 
-def _gossip_settings(setup: Setup) -> GossipSettings:
+def _gossip_settings(setup: NodeSetup) -> GossipSettings:
     """Returns the ``[gossip]`` settings, with a longer start timeout if only other nodes have checkpoints.
 
     If this node started a new run while their environments are starting, those nodes could not join it. With a

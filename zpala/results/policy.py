@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.environments.adapters.base import mask_of
-from zpala.environments.scripted_controller import Controller
+from zpala.environments.scripted_controller import ControllerRunner
 from zpala.environments.stepping.preflight import find_format
 from zpala.environments.wrapping.wrapper_state import load_wrapper_state
 from zpala.errors import ConfigError, UnsupportedEnvironment
@@ -76,7 +76,7 @@ class Policy:
         self.module: torch.nn.Module = self._agent.network
         self._observations = np.zeros((spec.agents, *spec.observation_shape), spec.observation_dtype)
         controller = config.environment.controller
-        self._controller = None if controller is None else Controller(controller, self.format)
+        self._controller = None if controller is None else ControllerRunner(controller, self.format)
         self._needs_action = bool(config.environment.wrappers) and isinstance(controller, str)
         self._sampler = torch.Generator().manual_seed(seed) if stochastic else None
         self.reset()

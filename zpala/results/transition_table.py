@@ -19,11 +19,11 @@ from zpala.environments.spaces.actions import sizes, starts
 from zpala.environments.spaces.formats import StorageFormat
 from zpala.environments.spaces.observations import BoxEncoder, leaves
 from zpala.errors import RunDirectoryError
-from zpala.experience.files import ArrayLayout, LogFilePart, SpaceLayout, read_files
+from zpala.experience.files import ArrayLayout, LogFileChunk, SpaceLayout, read_files
 from zpala.experience.steps import EPISODE, NEXT, RESTART, SLOT, STEP, Steps
 from zpala.gossip.messages import LogId
 from zpala.runs.directory import check_run_format, node_directories
-from zpala.runs.process_status import ProcessFacts, read_process_facts
+from zpala.runs.process_status import ProcessStatus, read_process_facts
 from zpala.system.stdio import printable
 
 Columns = dict[str, NDArray[Any]]
@@ -80,7 +80,7 @@ def read_steps(run: Path) -> Columns:
     nodes = node_directories(run)
     tables = list(_tables(nodes))
     if not tables:
-        facts = read_process_facts(nodes[0]) or ProcessFacts()
+        facts = read_process_facts(nodes[0]) or ProcessStatus()
         reason = printable(facts.why_no_log) or "no node has written an intact step yet"
         raise RunDirectoryError(f"{run} has no log of experience: {reason}.")
     names = list(tables[-1])
@@ -114,7 +114,7 @@ def _tables(nodes: list[Path]) -> Iterator[Columns]:
             _log.warning("%s: its header doesn't describe its steps, so they are left out", file.path)
 
 
-def _columns(file: LogFilePart, steps: Steps) -> Columns:
+def _columns(file: LogFileChunk, steps: Steps) -> Columns:
     units = file.header.units
     count = len(steps)
 

@@ -20,7 +20,7 @@ from zpala.rl.algorithms.ppo import PPO
 from zpala.rl.algorithms.sac import SAC
 from zpala.rl.learning.algorithm import Algorithm, Capabilities, Context
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
-from zpala.system.user_code.imports import NotDefined, load, raised_at
+from zpala.system.user_code.imports import AttributeNotFound, load, raised_at
 from zpala.system.user_code.references import CodeReference
 
 ALGORITHMS: Mapping[str, type[Algorithm]] = {"a2c": A2C, "ppo": PPO, "nstep_q": NStepQ, "dqn": DQN, "sac": SAC}
@@ -43,7 +43,7 @@ def find_algorithm(name: str) -> type[Algorithm]:
         raise ConfigError(f"{name}: its name takes no arguments. Give each with --set algorithm.KEY=VALUE.")
     try:
         loaded = load(name)
-    except NotDefined as error:
+    except AttributeNotFound as error:
         module = error.module
         class_names = [
             class_name

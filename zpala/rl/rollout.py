@@ -43,7 +43,7 @@ class PerStep:
     shape: tuple[int, ...] = ()
 
 
-class StepRow(NamedTuple):
+class StepOutputs(NamedTuple):
     """The output arrays that receive the results of one step of n environments.
 
     They are usually views of one time step of the rollout, so the environments write in place.
@@ -57,11 +57,11 @@ class StepRow(NamedTuple):
     final_observation: NDArray[Any]  # [n, ...], written only where terminated or truncated.
     raw_reward: NDArray[np.float32]  # [n], the reward before any wrapper. Defined only for valid steps.
 
-    def part(self, columns: slice) -> StepRow:
+    def part(self, columns: slice) -> StepOutputs:
         """Returns views of the ``columns`` of all arrays."""
         if columns.start == 0 and columns.stop == len(self.valid):
             return self
-        return StepRow._make([array[columns] for array in self])
+        return StepOutputs._make([array[columns] for array in self])
 
 
 class Rollout:
@@ -188,10 +188,10 @@ class Rollout:
         """
         self.actions[t, start:stop].copy_(actions)
 
-    def row(self, t: int, start: int, stop: int) -> StepRow:
+    def row(self, t: int, start: int, stop: int) -> StepOutputs:
         """Returns views for the results of step ``t`` of the environments [start, stop)."""
         arrays = self._arrays
-        return StepRow(
+        return StepOutputs(
             next_observation=arrays["observations"][t + 1, start:stop],
             reward=arrays["rewards"][t, start:stop],
             terminated=arrays["terminated"][t, start:stop],

@@ -16,14 +16,14 @@ MASK = "action_mask"  # The name of the action mask, in a stored observation and
 CONTROLLER_ACTION = "controller_action"
 
 
-class MaskedRow(NamedTuple):
+class MaskedObservationLayout(NamedTuple):
     """The layout of a row of bytes that stores one observation followed by its action mask."""
 
     observation: ObservationPart
     mask: ObservationPart  # uint8[A], with 0 for an illegal action.
 
 
-class ControllerRow(NamedTuple):
+class ControllerObservationLayout(NamedTuple):
     """The layout of a row of bytes that stores an observation, any action mask, and then the controller's action.
 
     The controller is the user's hand-written policy, which a residual policy corrects.
@@ -50,8 +50,8 @@ class EnvironmentSpec:
     protocol: str  # the name and all settings in one line, which must be equal on all nodes
     parts: tuple[ObservationPart, ...] = ()  # the arrays of a ``Dict`` or ``Tuple``
     divisor: str = ""  # the observation's scaling divisor, formatted for messages; empty if it is unscaled
-    masked: MaskedRow | None = None  # None without action masks
-    controller: ControllerRow | None = None  # None unless the policy corrects a controller
+    masked: MaskedObservationLayout | None = None  # None without action masks
+    controller: ControllerObservationLayout | None = None  # None unless the policy corrects a controller
     # A description of each of the environment's spaces with its bounds, by name.
     spaces: Mapping[str, str] = field(default_factory=dict, compare=False)
     agents: int = 1  # the number of possible agents in one environment; each agent has its own slot
@@ -70,7 +70,10 @@ class EnvironmentSpec:
         mask = ObservationPart(MASK, (sum(self.actions.sizes),), np.dtype(np.uint8), aligned(observation.nbytes))
         row_bytes = aligned(mask.offset + mask.nbytes)
         return replace(
-            self, observation_shape=(row_bytes,), observation_dtype=mask.dtype, masked=MaskedRow(observation, mask)
+            self,
+            observation_shape=(row_bytes,),
+            observation_dtype=mask.dtype,
+            masked=MaskedObservationLayout(observation, mask),
         )
 
     def with_controller(self, limit: float = 1.0) -> EnvironmentSpec:
@@ -82,7 +85,7 @@ class EnvironmentSpec:
             self,
             observation_shape=(aligned(action.offset + action.nbytes),),
             observation_dtype=np.dtype(np.uint8),
-            controller=ControllerRow(observation, action, limit),
+            controller=ControllerObservationLayout(observation, action, limit),
             atari=False,
         )
 

@@ -2,7 +2,7 @@
 
 RUN/
   run.json config.toml hosts.txt    written by the first node, or by zpala launch
-  launch.json                       how the run was launched, see ``RunFacts``
+  launch.json                       how the run was launched, see ``LaunchInfo``
   manifests/                        only with launch --peers or --slurm: the launcher's manifest
   unfetched                         the remote nodes that may still run, or whose files are not fetched yet
   rendezvous/                       only if no hosts.txt lists the nodes, see ``rendezvous``
@@ -82,7 +82,7 @@ class Launcher(StrEnum):
     SLURM = "slurm"  # zpala launch --slurm
 
 
-class RunFacts(BaseModel, frozen=True):
+class LaunchInfo(BaseModel, frozen=True):
     """The content of a run's launch.json. A run without that file has the defaults."""
 
     launcher: Launcher = Launcher.MANUAL
@@ -119,7 +119,7 @@ class NodeDirectory:
         return self.path / "checkpoints"
 
     def record(self, **facts: object) -> None:
-        """Adds ``facts`` to this node's run.json; see ``ProcessFacts``. Errors are only logged."""
+        """Adds ``facts`` to this node's run.json; see ``ProcessStatus``. Errors are only logged."""
         file = self.path / "run.json"
         try:
             document = json.loads(file.read_text(encoding="utf-8")) | facts
@@ -153,19 +153,19 @@ def check_run_format(run: Path) -> None:
         check_format(run, facts["format_version"], facts["versions"]["zpala"])
 
 
-def read_facts(run: Path) -> RunFacts:
+def read_facts(run: Path) -> LaunchInfo:
     """Returns how ``run`` was launched, or the defaults if it has no valid launch.json."""
     try:
-        return RunFacts.model_validate_json((run / LAUNCH_FILE).read_bytes())
+        return LaunchInfo.model_validate_json((run / LAUNCH_FILE).read_bytes())
     except (OSError, ValueError):
-        return RunFacts()
+        return LaunchInfo()
 
 
-def write_facts(run: Path, facts: RunFacts) -> None:
+def write_facts(run: Path, facts: LaunchInfo) -> None:
     write_atomically(run / LAUNCH_FILE, facts.model_dump_json())
 
 
-def reserve_run(run: Path, hosts_text: str, facts: RunFacts) -> None:
+def reserve_run(run: Path, hosts_text: str, facts: LaunchInfo) -> None:
     """Creates the directory ``run`` with its launch.json and hosts.txt, unless it has a hosts.txt.
 
     If several commands do this at once, even on different machines, only one writes each file.

@@ -10,7 +10,7 @@ from zpala.gossip.messages import EndReason
 from zpala.runs.directory import is_locked
 
 
-class ProcessFacts(BaseModel, frozen=True):
+class ProcessStatus(BaseModel, frozen=True):
     """The host, start time and exit status of a node's latest process, according to its run.json."""
 
     host: str = ""
@@ -24,12 +24,12 @@ class ProcessFacts(BaseModel, frozen=True):
     alive: bool = False  # whether it holds its lock, which may be invisible from another machine
 
 
-def read_process_facts(directory: Path) -> ProcessFacts | None:
+def read_process_facts(directory: Path) -> ProcessStatus | None:
     """Reads the run.json in a node's ``directory``. Returns None if it is missing or damaged."""
     # Check the lock first. Otherwise a node that ends between the two steps would seem killed.
     alive = is_locked(directory)
     try:
-        facts = ProcessFacts.model_validate_json((directory / "run.json").read_bytes())
+        facts = ProcessStatus.model_validate_json((directory / "run.json").read_bytes())
     except (OSError, ValidationError):
         return None
     return facts.model_copy(update={"alive": alive})

@@ -28,7 +28,7 @@ from pydantic import BaseModel, Field, IPvAnyAddress, ValidationError
 
 from zpala.errors import RunDirectoryError, SecurityError
 from zpala.gossip.hosts import Host
-from zpala.runs.directory import Launcher, RunFacts, read_facts, reserve_run, write_atomically, writing
+from zpala.runs.directory import Launcher, LaunchInfo, read_facts, reserve_run, write_atomically, writing
 
 FOLDER = "rendezvous"
 RANKS_MAX = 4096
@@ -75,14 +75,14 @@ class RendezvousEntry(BaseModel, frozen=True):
         return Host(self.rank, name, addresses[0], self.port, self.key, 0, addresses=addresses)
 
 
-class FolderListing(NamedTuple):
+class RendezvousListing(NamedTuple):
     """The file names in the rendezvous folder, and the newest incarnation number of each node, by rank."""
 
     names: frozenset[str]
     starts: dict[int, int]
 
     @classmethod
-    def of(cls, names: Collection[str]) -> FolderListing:
+    def of(cls, names: Collection[str]) -> RendezvousListing:
         starts: dict[int, int] = {}
         for match in filter(None, map(_ENTRY.fullmatch, names)):
             if (rank := int(match[1])) < RANKS_MAX:
@@ -107,12 +107,12 @@ class Rendezvous:
         self.path = run.resolve() / FOLDER
         self._checks = checks
 
-    def listing(self) -> FolderListing:
+    def listing(self) -> RendezvousListing:
         descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             if self._checks:
                 refuse_foreign(self.path, os.fstat(descriptor))
-            return FolderListing.of(os.listdir(descriptor))
+            return RendezvousListing.of(os.listdir(descriptor))
         finally:
             os.close(descriptor)
 
@@ -159,17 +159,17 @@ class Rendezvous:
             path.unlink()
 
 
-def new_facts(launcher: Launcher, nodes: int = 0) -> RunFacts:
-    return RunFacts(launcher=launcher, id=secrets.token_hex(8), nodes=nodes)
+def new_facts(launcher: Launcher, nodes: int = 0) -> LaunchInfo:
+    return LaunchInfo(launcher=launcher, id=secrets.token_hex(8), nodes=nodes)
 
 
-def facts_of(run: Path) -> RunFacts | None:
+def facts_of(run: Path) -> LaunchInfo | None:
     """Returns the launch.json of ``run`` if its nodes use a rendezvous folder, and otherwise None."""
     facts = read_facts(run)
     return facts if facts.launcher in (Launcher.DIRECTORY, Launcher.SLURM) else None
 
 
-def open_rendezvous(run: Path) -> RunFacts:
+def open_rendezvous(run: Path) -> LaunchInfo:
     """Creates the directory ``run`` and its rendezvous folder unless they exist, and returns its launch.json.
 
     The run's hosts.txt is empty. Raises SecurityError if another user could write the rendezvous folder.

@@ -28,7 +28,7 @@ class LineSplitter:
         return [text for line in lines if (text := _text(line))]
 
 
-class ProcessOutput:
+class OutputRateLimiter:
     """Splits a child's output into lines, and rate-limits them to ``SHOWN_LINES`` per ``INTERVAL_S``."""
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ from zpala.cluster.remote.shipping import UploadBundle, data_files
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
-from zpala.runs.directory import Launcher, RunFacts, write_facts
+from zpala.runs.directory import Launcher, LaunchInfo, write_facts
 from zpala.runs.manifest import Manifest, SourceFile, _at_origin
 from zpala.system.user_code.file_importer import SHIPPED_VARIABLE
 from zpala.transport.keys import new_key
@@ -112,7 +112,7 @@ def test_a_run_can_be_moved_but_its_copy_does_not_get_its_nodes(tmp_path: Path) 
     plan = new_plan(original, remote=True)
     plan.set_hosts(parse_hosts("kim@a:1 python=/opt/python", "").hosts)
     plan.save()
-    write_facts(original, RunFacts(launcher=Launcher.SSH, id=plan.id))
+    write_facts(original, LaunchInfo(launcher=Launcher.SSH, id=plan.id))
     assert "kim" not in plan.hosts_text
     assert "python" not in plan.hosts_text, "a run directory names no program"
     copy = shutil.copytree(original, tmp_path / "b")

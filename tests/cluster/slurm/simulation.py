@@ -301,7 +301,7 @@ class User:
         require(not any(job.trains for job in jobs), "no node is called stopped while it has a job")
 
     def _queue(self, run: Path, cluster: str) -> Any:
-        return self._modules["commands"].Queue(run, SimulatedSlurm(self._world, cluster))
+        return self._modules["commands"].RunJobCache(run, SimulatedSlurm(self._world, cluster))
 
     def _backends(self, run: Path, cluster: str) -> list[Any]:
         queue = self._queue(run, cluster)

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.slurm.simulation import HOME, SimulatedJob, SimulatedSlurm, World
 from tests.waiting import LIMIT_S
 from zpala.cluster.slurm.backends import SlurmBackend
-from zpala.cluster.slurm.commands import Queue, SlurmClient, job_file, parse_job
+from zpala.cluster.slurm.commands import RunJobCache, SlurmClient, job_file, parse_job
 from zpala.cluster.slurm.job import STARTS, JobHistory, is_cancelled, lead_s, write_history
 from zpala.cluster.slurm.script import PREPARES, preparation_lines
 from zpala.cluster.slurm.submission import sbatch_options
@@ -27,7 +27,7 @@ def node_after(run: Path, output: str, history: JobHistory, *listed: SimulatedJo
     world = World(0)
     world.fault_rate = 0.0
     world.jobs = {job.id: job for job in listed}
-    return SlurmBackend(run, hosts_of((), 1)[0], Queue(run, SimulatedSlurm(world, HOME)))
+    return SlurmBackend(run, hosts_of((), 1)[0], RunJobCache(run, SimulatedSlurm(world, HOME)))
 
 
 @pytest.mark.parametrize(("status", "exit_code"), [("19200", 75), ("75:0", 75), ("4021", 0), ("9", 0)])

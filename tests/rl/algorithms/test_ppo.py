@@ -20,7 +20,7 @@ from tests.rl.rollouts import (
 )
 from zpala.rl.action_spaces import Box
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
-from zpala.rl.algorithms.ppo import PPO, Minibatch, PPOSettings, ppo_loss
+from zpala.rl.algorithms.ppo import PPO, MinibatchIndices, PPOSettings, ppo_loss
 from zpala.rl.learning.algorithm import Context, learn_from
 from zpala.rl.learning.executor import Fixed
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -41,7 +41,7 @@ def test_the_clipped_objective_equals_a_slow_reference() -> None:
     old = categorical(logits + 0.4 * torch.randn(200, 3, generator=generator), actions).log_probabilities
     steps = {"log_probabilities": old, "values": old_values, "returns": returns}
     settings = PPOSettings(clip_range=0.2, clip_range_values=0.5, value_coefficient=0.7, normalize_advantage=False)
-    minibatch = Minibatch(torch.arange(200), valid, None)
+    minibatch = MinibatchIndices(torch.arange(200), valid, None)
     found = ppo_loss(categorical(logits, actions), values, steps, minibatch, settings, entropy_coefficient=0.03)
     policy, value, entropy, kl, cases = 0.0, 0.0, 0.0, 0.0, {"inside": 0, "helped": 0, "held": 0}
     for i in valid.nonzero()[:, 0].tolist():
@@ -76,7 +76,7 @@ def test_beyond_the_range_there_is_no_gradient() -> None:
         logits = torch.zeros(1, 2, requires_grad=True)
         one = torch.ones(1)
         steps = {"log_probabilities": math.log(0.25) * one, "values": 0 * one, "returns": advantage * one}
-        minibatch = Minibatch(torch.arange(1), one.bool(), None)
+        minibatch = MinibatchIndices(torch.arange(1), one.bool(), None)
         loss = ppo_loss(categorical(logits, torch.tensor([0])), 0 * one, steps, minibatch, PPOSettings(), 0.0)
         loss.total.backward()  # type: ignore[no-untyped-call]
         assert logits.grad is not None
@@ -128,7 +128,7 @@ def test_every_valid_step_is_used_once_per_epoch(size: int, minibatches: int, pa
     seen: list[torch.Tensor] = []
     learn, sizes_padded = agent._gradient, set()
 
-    def watch(minibatch: Minibatch, fixed: Fixed) -> torch.Tensor:
+    def watch(minibatch: MinibatchIndices, fixed: Fixed) -> torch.Tensor:
         sizes_padded.add(len(minibatch.indices))
         seen.append(fixed["observations"].flatten(0, 1)[minibatch.indices[minibatch.valid]])
         return learn(minibatch, fixed)

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from tests.environments.pools import started
 from tests.rl.rollouts import assert_views, network_of
-from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.rl.action_spaces import Box, Discrete
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActorCritic, Network
@@ -263,7 +263,7 @@ def test_both_trunks_begin_differently_and_the_policy_as_without(given: Environm
 
 def fingerprint(network: ActorCritic) -> str:
     flat = FlatParameters(network)
-    return Schema(flat.entries, flat.numel).fingerprint
+    return ParameterLayout(flat.entries, flat.numel).fingerprint
 
 
 def test_every_network_has_a_layout_and_a_description_of_its_own() -> None:

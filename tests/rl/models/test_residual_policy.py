@@ -18,7 +18,7 @@ from tests.rl.rollouts import network_of, spec
 from zpala.config.precedence import load_config
 from zpala.rl.action_spaces import Box
 from zpala.rl.models.normalizer import BackgroundSubtraction
-from zpala.rl.models.residual_policy import CorrectedGaussian
+from zpala.rl.models.residual_policy import ResidualGaussian
 from zpala.rl.observations import unpack
 from zpala.rl.rollout import Rollout
 
@@ -87,7 +87,7 @@ def test_the_critics_see_the_controllers_action(shape: tuple[int, ...], name: st
 
 
 def test_a_correction_reaches_the_other_bound_and_the_critics_see_what_the_simulator_gets() -> None:
-    gaussian = CorrectedGaussian(Box((295.0,), (302.0,)), 1.0)
+    gaussian = ResidualGaussian(Box((295.0,), (302.0,)), 1.0)
     outputs = gaussian.around(
         torch.tensor([[99.0, 0.0], [-99.0, 0.0], [99.0, 0.0]]), torch.tensor([[295.0], [295.0], [298.5]])
     )
@@ -95,7 +95,7 @@ def test_a_correction_reaches_the_other_bound_and_the_critics_see_what_the_simul
     assert gaussian.actions(gaussian.draw(outputs, noise)).flatten().tolist() == [302.0, 295.0, 302.0]
     assert gaussian.sample_in_units(outputs, noise)[0].flatten().tolist() == [2.0, 0.0, 1.0]
     with pytest.raises(ValueError, match=r"finite bounds\. Add --compare-only"):
-        CorrectedGaussian(Box((0.0,), (math.inf,)), 1.0)
+        ResidualGaussian(Box((0.0,), (math.inf,)), 1.0)
 
 
 def in_other_units(scale: float, offset: float) -> Any:

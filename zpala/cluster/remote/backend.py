@@ -48,7 +48,7 @@ from zpala.gossip import codec
 from zpala.gossip.hosts import Host
 from zpala.gossip.messages import Status
 from zpala.runs.directory import node_path
-from zpala.system.output_rate_limit import ProcessOutput
+from zpala.system.output_rate_limit import OutputRateLimiter
 from zpala.system.stdio import printable
 from zpala.system.waiting import NOTICE_PREFIX
 
@@ -81,7 +81,7 @@ class SshBackend:
         self._connection: SshConnection | None = None
         self._place: RemotePaths | None = None
         self._closed = False
-        self._limiter = ProcessOutput()
+        self._limiter = OutputRateLimiter()
         self._output_size: int | None = None  # None skips the output of an earlier command.
         # During the preflight check: the process's last lines, and the time of its last notice.
         self._check: tuple[deque[str], float] | None = None
@@ -128,7 +128,7 @@ class SshBackend:
         self._disconnect()
 
     def call(self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
-        """Calls ``Helper.<method>`` on the machine; see ``SshConnection.call``."""
+        """Calls ``HelperRpcServer.<method>`` on the machine; see ``SshConnection.call``."""
         return self._open()[0].call(result, method, extra_s, **arguments)
 
     @contextmanager
@@ -245,7 +245,7 @@ class SshBackend:
         copy(DirectoryStore(copied), there, node_files(copied))
         self.call(type(None), "start", cwd=bundle.cwd, variables=bundle.variables())
         self._output_size = 0
-        self._limiter = ProcessOutput()
+        self._limiter = OutputRateLimiter()
         self._check = (deque(maxlen=SHOWN_LINES), time.monotonic())
 
     def _lines(self) -> str:

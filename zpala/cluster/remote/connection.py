@@ -71,7 +71,7 @@ class Unreachable(NetworkError):
 
 
 class SshConnection:
-    """An ssh connection for calls to the ``Helper`` on the machine of one node.
+    """An ssh connection for calls to the ``HelperRpcServer`` on the machine of one node.
 
     If ``host`` is this machine, the helper is started without ssh. The shell command ``setup`` runs
     before ``python``. Any thread may call ``close``.
@@ -105,7 +105,7 @@ class SshConnection:
         threading.Thread(target=self._ping, args=(stream,), daemon=True).start()
 
     def call(self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
-        """Calls ``Helper.<method>``, which may take ``ANSWER_S`` plus ``extra_s`` seconds.
+        """Calls ``HelperRpcServer.<method>``, which may take ``ANSWER_S`` plus ``extra_s`` seconds.
 
         Raises:
             Unreachable: The connection has ended, or the answer isn't a ``result``. The caller must then close it.

@@ -26,7 +26,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from zpala.cluster.direct_query_backend import PortBackend
+from zpala.cluster.direct_query_backend import DirectQueryBackend
 from zpala.cluster.reconciler import ProcessStage
 from zpala.cluster.remote import messages
 from zpala.cluster.remote.files import PARTIAL, DirectoryStore, digest_of, node_files
@@ -77,7 +77,7 @@ echo $? > {status}
 """
 
 
-class Helper:
+class HelperRpcServer:
     """The RPC server on a node's machine. The launcher calls its public methods remotely, beginning with ``open``."""
 
     def __init__(self) -> None:
@@ -246,7 +246,7 @@ class Helper:
         host = next(host for host in hosts if host.name == self._name)
         key = read_key(self._folder / messages.KEY)
         try:
-            observed_status = PortBackend(host, self._directory, key, answer_s, launched=True).observe()
+            observed_status = DirectQueryBackend(host, self._directory, key, answer_s, launched=True).observe()
         except Error as error:
             return RelayedStatus(problem=str(error))
         status = None if observed_status.status is None else codec.encode(observed_status.status)
@@ -409,7 +409,7 @@ def _raise_eof(number: int, frame: FrameType | None) -> None:
     raise EOFError
 
 
-def _serve(helper: Helper, method: str, arguments: Mapping[str, Any]) -> RpcReply:
+def _serve(helper: HelperRpcServer, method: str, arguments: Mapping[str, Any]) -> RpcReply:
     try:
         return RpcReply(result=getattr(helper, method)(**arguments))
     except Error as error:
@@ -433,13 +433,13 @@ def _wait_for_node(reaper: threading.Thread) -> None:
 
 
 def main() -> None:
-    """Serves calls of ``Helper`` until stdin closes, or is silent for ``IDLE_S`` seconds."""
+    """Serves calls of ``HelperRpcServer`` until stdin closes, or is silent for ``IDLE_S`` seconds."""
     answers = os.dup(STDOUT)
     os.dup2(STDERR, STDOUT)  # output of a library must not get between the messages
     for number in _ENDING_SIGNALS:
         signal.signal(number, _raise_eof)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    with closing(Helper()) as helper, suppress(EOFError, ConnectionError):
+    with closing(HelperRpcServer()) as helper, suppress(EOFError, ConnectionError):
         try:
             identity = os.fsencode(f"{exact_version()} {sys.executable}\n")
             _write(answers, b"\n" + messages.GREETING + identity)

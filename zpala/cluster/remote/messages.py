@@ -1,8 +1,8 @@
 """The messages between the launcher and the helper, and the names of the files that both use.
 
-A message is length-prefixed MessagePack. The launcher sends the name of a method of ``Helper`` with its arguments, and
-the helper replies. A machine is untrusted, so the launcher limits the size of every reply and validates it with the
-classes below.
+A message is length-prefixed MessagePack. The launcher sends the name of a method of ``HelperRpcServer`` with its
+arguments, and the helper replies. A machine is untrusted, so the launcher limits the size of every reply and validates
+it with the classes below.
 """
 
 from __future__ import annotations

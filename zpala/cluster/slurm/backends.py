@@ -16,7 +16,7 @@ from pathlib import Path
 
 from zpala.cluster.plan import find_plan
 from zpala.cluster.reconciler import NodeAction, ObservedStatus, ProcessStage, SignalNode
-from zpala.cluster.slurm.commands import Job, Queue, SlurmClient, job_file
+from zpala.cluster.slurm.commands import Job, RunJobCache, SlurmClient, job_file
 from zpala.cluster.slurm.job import FINAL_CODES, STARTS, JobHistory, memory_advice, read_history, write_history
 from zpala.cluster.slurm.script import PREPARES
 from zpala.errors import (
@@ -119,7 +119,7 @@ class RendezvousBackend:
 class SlurmBackend(RendezvousBackend):
     """Observes and stops the job of a node."""
 
-    def __init__(self, run: Path, host: Host, queue: Queue) -> None:
+    def __init__(self, run: Path, host: Host, queue: RunJobCache) -> None:
         super().__init__(run, host)
         self.output: deque[str] = deque(maxlen=1000)  # lines of the job's output that have not been shown yet
         self._queue = queue
@@ -275,15 +275,15 @@ def _training(entry: RendezvousEntry) -> ObservedStatus:
     return ObservedStatus(ProcessStage.TRAINING, phase=status.reported_state.phase, status=status, machine=machine)
 
 
-def queue_of(run: Path) -> Queue:
+def queue_of(run: Path) -> RunJobCache:
     """Returns the queue to which this user has submitted the jobs of ``run``, or else this shell's queue."""
     with suppress(RunDirectoryError):  # A copy of a run has no jobs.
         if (plan := find_plan(run)) is not None and plan.site is not None:
-            return Queue(run, SlurmClient(plan.site))
-    return Queue(run, SlurmClient.of_this_shell())
+            return RunJobCache(run, SlurmClient(plan.site))
+    return RunJobCache(run, SlurmClient.of_this_shell())
 
 
-class Backends:
+class RendezvousBackends:
     """The backends of all nodes of ``run``, by rank. ``update`` adds backends for new nodes."""
 
     def __init__(self, run: Path) -> None:

@@ -241,7 +241,7 @@ def job_file(run: Path, rank: int, suffix: str) -> Path:
     return run.resolve() / FOLDER / f"{node_name(rank)}{suffix}"
 
 
-class Queue:
+class RunJobCache:
     """A cached view of the Slurm jobs of the run directory ``run``. Several threads share one call of squeue."""
 
     def __init__(self, run: Path, slurm: SlurmClient) -> None:

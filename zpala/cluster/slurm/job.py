@@ -31,7 +31,7 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from zpala.cluster.restart_policy import RESTARTS_MAX, STABLE_S, plan_restart
-from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, SlurmClient, job_file
+from zpala.cluster.slurm.commands import LIMIT_S, Job, RunJobCache, SlurmClient, job_file
 from zpala.cluster.slurm.script import JOB_VARIABLES, ScriptSlurmClient
 from zpala.cluster.timeouts import CHECKPOINT_S
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, SlurmUnanswered, describe_status
@@ -358,7 +358,7 @@ class JobSupervisor:
         Errors of Slurm are ignored, because a remaining job ends as soon as it starts.
         """
         with suppress(Error):
-            jobs = Queue(self._run, self._slurm).all_jobs()
+            jobs = RunJobCache(self._run, self._slurm).all_jobs()
             if waiting := [job.id for job in jobs if not (job.is_running or job.has_ended)]:
                 self._slurm.call("scancel", *waiting)
         return self._end(exit_code)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from zpala.cluster.plan import has_submitted
-from zpala.cluster.slurm.commands import LIMIT_S, Job, Queue, SlurmClient, call_patiently
+from zpala.cluster.slurm.commands import LIMIT_S, Job, RunJobCache, SlurmClient, call_patiently
 from zpala.cluster.slurm.job import read_history
 from zpala.errors import ConfigError, Error, NetworkError, RunDirectoryError, SlurmStateUnknown, SlurmUnanswered
 from zpala.runs.rendezvous import BEAT_S, Rendezvous, RendezvousEntry, node_name
@@ -100,7 +100,7 @@ class Submission:
         may_have_started: Whether Slurm has been asked to release the new jobs.
     """
 
-    def __init__(self, run: Path, queue: Queue, check: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, run: Path, queue: RunJobCache, check: Callable[[], None] = lambda: None) -> None:
         self.run = run
         self.queue = queue
         self.existing: dict[int, Job] = {}

@@ -18,11 +18,11 @@ from numpy.typing import NDArray
 from zpala.environments.adapters.episode_metrics import metrics_of
 from zpala.environments.registry import OLD_GYM
 from zpala.environments.spaces.formats import StorageFormat
-from zpala.environments.step_validation import NotFinite, finite_reward, values_of
+from zpala.environments.step_validation import NonFiniteError, finite_reward, values_of
 from zpala.environments.wrapping.attributes import AttributeUpdater
 from zpala.environments.wrapping.wrappers import inner_rewards
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.rollout import StepRow
+from zpala.rl.rollout import StepOutputs
 from zpala.rl.spec import MASK
 
 MASK_METHOD = "action_masks"  # The method that offers a mask to sb3-contrib's MaskablePPO.
@@ -34,7 +34,7 @@ class StepResult(NamedTuple):
     rewards: Any  # the raw rewards, as one number or f64[n]
     stepped: Any  # whether the step is valid, as one value or bool[n]
     ended: Mapping[int, Mapping[str, float]]  # the metrics of ended episodes, by environment
-    failure: NotFinite | None = None  # A vector environment had NaN and is replaced; its finite steps stay valid.
+    failure: NonFiniteError | None = None  # A vector environment had NaN and is replaced; its finite steps stay valid.
     warning: str = ""  # The pool logs each text once.
 
 
@@ -42,7 +42,7 @@ class EnvAdapter(ABC):
     """Resets and steps one environment instance, and writes the results in the rollout's storage format.
 
     Methods raise ``UnsupportedEnvironment`` if the results break Gymnasium's interface, and
-    ``NotFinite`` for NaN or infinity.
+    ``NonFiniteError`` for NaN or infinity.
     """
 
     agents: Sequence[Hashable] = ()  # the possible agents of a ``ParallelEnv``
@@ -72,7 +72,7 @@ class EnvAdapter(ABC):
         """Writes the result of a reset into the observations ``rows``."""
 
     @abstractmethod
-    def step(self, actions: NDArray[Any], row: StepRow) -> StepResult:
+    def step(self, actions: NDArray[Any], row: StepOutputs) -> StepResult:
         """Steps once. It copies the results, because the user's object may reuse its arrays."""
 
     @abstractmethod
@@ -86,7 +86,7 @@ class EnvAdapter(ABC):
     def step_info(self) -> Any:
         """Returns the first environment's ``info`` of the latest step."""
 
-    def remember(self, actions: NDArray[Any], row: StepRow) -> None:
+    def remember(self, actions: NDArray[Any], row: StepOutputs) -> None:
         """Writes the moving averages of past actions into the observations of ``row``, if action memory is on."""
         memory = self.format.memory
         if memory is None:
@@ -101,7 +101,7 @@ class EnvAdapter(ABC):
     def store(self, observation: Any, mask: Any, rows: NDArray[Any], terminated: bool) -> None:
         """Writes one observation and its action mask into ``rows`` [1, ...].
 
-        A terminal observation with NaN is stored as zeros instead of raising NotFinite. Some environments end an
+        A terminal observation with NaN is stored as zeros instead of raising NonFiniteError. Some environments end an
         episode when their physics diverges, and no value is bootstrapped from a terminal observation.
         """
         self.format.pack(observation, rows)
@@ -109,7 +109,7 @@ class EnvAdapter(ABC):
             self.format.pack_mask(rows[0], mask, terminated)
         if problem := self.format.not_finite(rows):
             if not terminated:
-                raise NotFinite(problem)
+                raise NonFiniteError(problem)
             self.format.bare(rows)[...] = 0
 
 
@@ -150,7 +150,7 @@ class SingleEnvAdapter(EnvAdapter):
         self._observation = observation
         self.store(observation, self._mask(observation, info), rows, terminated=False)
 
-    def step(self, actions: NDArray[Any], row: StepRow) -> StepResult:
+    def step(self, actions: NDArray[Any], row: StepOutputs) -> StepResult:
         returned = values_of("step", self.env.step(actions[0]))
         observation, reward, terminated, truncated, info = returned
         self._observation = observation

@@ -20,9 +20,9 @@ from numpy.typing import NDArray
 
 from zpala.environments.adapters.base import EnvAdapter, StepResult, mask_of
 from zpala.environments.adapters.episode_metrics import mean_info, metrics_of
-from zpala.environments.step_validation import NotFinite, finite_reward, values_of
+from zpala.environments.step_validation import NonFiniteError, finite_reward, values_of
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.rollout import StepRow
+from zpala.rl.rollout import StepOutputs
 
 # The SuperSuit wrapper that gives all agents the same space, for error messages.
 _PADDING = {"observation_space": "pad_observations_v0", "action_space": "pad_action_space_v0"}
@@ -90,7 +90,7 @@ class PettingZooAdapter(EnvAdapter):
         observations, infos = first
         self._store_agents(self._active, observations, infos, {}, rows)
 
-    def step(self, actions: NDArray[Any], row: StepRow) -> StepResult:
+    def step(self, actions: NDArray[Any], row: StepOutputs) -> StepResult:
         returned = self.env.step({agent: actions[self._slots[agent]] for agent in self._listed_agents()})
         observations, rewards, terminations, truncations, infos = _checked_dictionaries("step", returned)
         self._step_infos = infos
@@ -195,7 +195,7 @@ class PettingZooAdapter(EnvAdapter):
             is_terminal = has_left and bool(terminations.get(agent))
             try:
                 self.store(observations[agent], mask, self._latest[slot : slot + 1], is_terminal)
-            except (UnsupportedEnvironment, NotFinite) as error:
+            except (UnsupportedEnvironment, NonFiniteError) as error:
                 raise type(error)(f"agent {agent!r}: {error}") from None
         rows[...] = self._latest
         if self._active:
@@ -237,5 +237,5 @@ def _checked_dictionaries(call: str, returned: Any) -> list[ByAgent]:
 def _reward_of(agent: Hashable, rewards: ByAgent) -> float:
     try:
         return finite_reward(rewards.get(agent, 0.0), f"the step of the agent {agent!r}")
-    except NotFinite as error:
-        raise NotFinite(f"agent {agent!r}: {error}") from None
+    except NonFiniteError as error:
+        raise NonFiniteError(f"agent {agent!r}: {error}") from None

@@ -18,9 +18,9 @@ from numpy.typing import NDArray
 
 from zpala.environments.adapters.base import EnvAdapter, StepResult
 from zpala.environments.adapters.episode_metrics import last_info, metrics_of
-from zpala.environments.step_validation import REWARD_MAX, NotFinite, values_of
+from zpala.environments.step_validation import REWARD_MAX, NonFiniteError, values_of
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.rollout import StepRow
+from zpala.rl.rollout import StepOutputs
 from zpala.rl.spec import MASK
 
 NAME_ONE_ENVIRONMENT = "name a factory that returns one gymnasium.Env or a pettingzoo.ParallelEnv"
@@ -56,9 +56,9 @@ class VectorEnvAdapter(EnvAdapter):
     def store_first(self, first: Any, rows: NDArray[Any]) -> None:
         self._store_all(first, rows, self._nowhere)
         if problem := self.format.not_finite(rows):
-            raise NotFinite(problem)
+            raise NonFiniteError(problem)
 
-    def step(self, actions: NDArray[Any], row: StepRow) -> StepResult:
+    def step(self, actions: NDArray[Any], row: StepOutputs) -> StepResult:
         returned = values_of("step", self.env.step(actions))
         observations, rewards, terminated, truncated, self._info = returned
         stepped = ~self._resetting
@@ -105,7 +105,7 @@ class VectorEnvAdapter(EnvAdapter):
             for i, mask in enumerate(self._info.get(MASK, [None] * len(rows))):
                 self.format.pack_mask(rows[i], mask, bool(terminal[i]))
 
-    def _end_episode(self, i: int, row: StepRow) -> Mapping[str, float]:
+    def _end_episode(self, i: int, row: StepOutputs) -> Mapping[str, float]:
         """Writes the final observation of environment ``i``, and returns its episode's metrics."""
         if self._resets_on_next_step:
             row.final_observation[i] = row.next_observation[i]
@@ -120,7 +120,9 @@ class VectorEnvAdapter(EnvAdapter):
             )
         return metrics_of(last_info(self._info, i, len(row.valid)))
 
-    def _drop_not_finite(self, row: StepRow, rewards: NDArray[np.float64], ended: dict[int, Any]) -> NotFinite | None:
+    def _drop_not_finite(
+        self, row: StepOutputs, rewards: NDArray[np.float64], ended: dict[int, Any]
+    ) -> NonFiniteError | None:
         """Invalidates the steps that have NaN or infinity, and returns the failure, if any.
 
         A terminal observation is set to 0 instead, and is no failure; see ``EnvAdapter.store``.
@@ -145,4 +147,4 @@ class VectorEnvAdapter(EnvAdapter):
                 problems[i] = problem
         if not problems:
             return None
-        return NotFinite(problems[min(culprits or problems)], culprits)
+        return NonFiniteError(problems[min(culprits or problems)], culprits)

@@ -20,7 +20,7 @@ from zpala.environments.stepping.crashes import Crash
 from zpala.environments.stepping.runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import CallKind, CallTimeouts
 from zpala.environments.stepping.worker import WorkerLost, WorkerProcess
-from zpala.rl.rollout import StepRow
+from zpala.rl.rollout import StepOutputs
 from zpala.system.process_tuning import flush_denormals
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.transport import sockets
@@ -49,7 +49,7 @@ class Actor:
         self._runner = None if in_worker else EnvRunner(job, self._announce)
         self._worker: WorkerProcess | None = None
         self._needs_new_worker = False
-        self._work: tuple[RunnerRequest, StepRow | None]
+        self._work: tuple[RunnerRequest, StepOutputs | None]
         self._result: RunnerReply | BaseException
         self._abandoned: tuple[ActiveCall, str] | None = None  # an abandoned call, and the reason
         self._is_stopping = False
@@ -63,7 +63,7 @@ class Actor:
 
     # ---- in the pool's thread --------------------------------------------------------------------
 
-    def send(self, request: RunnerRequest, row: StepRow | None) -> None:
+    def send(self, request: RunnerRequest, row: StepOutputs | None) -> None:
         """Passes ``request`` to the actor's thread without blocking. The thread writes step results into ``row``."""
         self._work = (request, row)
         self.socket.send(b"", zmq.DONTWAIT)
@@ -133,7 +133,7 @@ class Actor:
             self._result = error
         self._end_call()
 
-    def _serve_in_worker(self, request: RunnerRequest, row: StepRow | None) -> RunnerReply:
+    def _serve_in_worker(self, request: RunnerRequest, row: StepOutputs | None) -> RunnerReply:
         if self._needs_new_worker:
             self._close_worker()
         if request.starts:

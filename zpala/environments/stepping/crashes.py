@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import NoReturn
 
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.step_validation import NotFinite
+from zpala.environments.step_validation import NonFiniteError
 from zpala.environments.stepping.timeouts import CallKind, RetryState, outage_s
 from zpala.errors import ConfigError, EnvironmentFailed, UnsupportedEnvironment
 from zpala.system.user_code.imports import describe, install_advice
@@ -57,9 +57,9 @@ class Crash:
     def of(cls, error: BaseException, simulator: int, call: CallKind, is_vector: bool) -> Crash:
         """Builds a ``Crash`` from the exception of an environment call.
 
-        For a vector environment, ``culprits`` is empty unless a ``NotFinite`` error names the sub-environments.
+        For a vector environment, ``culprits`` is empty unless a ``NonFiniteError`` error names the sub-environments.
         """
-        if isinstance(error, NotFinite):
+        if isinstance(error, NonFiniteError):
             problem = f"{error}, which is not a finite number"
             return cls(simulator, call, problem, culprits=error.culprits)
         return cls(

@@ -40,7 +40,7 @@ from zpala.environments.stepping.worker import INTERRUPT_S
 from zpala.environments.wrapping.attributes import ANY_NAME, Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
-from zpala.rl.rollout import StepRow
+from zpala.rl.rollout import StepOutputs
 from zpala.rl.seeding import next_seed
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.waiting import FIRST_NOTICE_S, WaitNotices
@@ -82,7 +82,7 @@ class ActorGroup:
     simulators: range  # their indices in the pool
     retry_states: list[RetryState]
     columns: slice = field(init=False)  # the group's slots in the rollout
-    row: StepRow = field(init=False)  # the group's slice of the row of its latest step
+    row: StepOutputs = field(init=False)  # the group's slice of the row of its latest step
     request: RunnerRequest | None = None  # the request in flight
     is_stepping: bool = False  # ``send`` has begun a step that ``recv`` hasn't returned yet.
     sent_at: float = 0.0
@@ -119,7 +119,7 @@ class Pool:
     """
 
     format: StorageFormat  # ``start`` sets it.
-    row: StepRow  # ``start`` and ``step`` write into it.
+    row: StepOutputs  # ``start`` and ``step`` write into it.
 
     def __init__(
         self,
@@ -201,13 +201,13 @@ class Pool:
             self._receive(POLL_INTERVAL_S)
         self.set_args(self._args)
 
-    def write_into(self, row: StepRow) -> None:
+    def write_into(self, row: StepOutputs) -> None:
         """Makes the rollout row ``row`` every actor group's latest step, and copies the next observations into it."""
         for group in self.groups:
             row.next_observation[group.columns] = group.row.next_observation
             group.row = row.part(group.columns)
 
-    def send(self, groups: Sequence[ActorGroup], actions: NDArray[Any], row: StepRow) -> None:
+    def send(self, groups: Sequence[ActorGroup], actions: NDArray[Any], row: StepOutputs) -> None:
         """Begins an environment step in each of the actor ``groups`` without blocking. None may be stepping already.
 
         ``actions`` and ``row`` cover the rollout slots (columns) of all environments. The caller must not access a
@@ -238,7 +238,7 @@ class Pool:
                 return False
         return any(group.is_up for group in self.groups)
 
-    def step(self, actions: NDArray[Any], row: StepRow | None = None) -> list[Episode]:
+    def step(self, actions: NDArray[Any], row: StepOutputs | None = None) -> list[Episode]:
         """Steps all environments synchronously, and returns the episodes that have ended.
 
         The step's results are written into ``row``, or by default into ``self.row``.
@@ -594,7 +594,7 @@ class Pool:
     def _environments(self, simulator: int) -> range:
         return range(simulator * self._size, (simulator + 1) * self._size)
 
-    def _row_of(self, group: ActorGroup, number: int) -> StepRow:
+    def _row_of(self, group: ActorGroup, number: int) -> StepOutputs:
         width = self.format.spec.num_slots(self._size)
         return group.row.part(slice(number * width, (number + 1) * width))
 

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.adapters.create import create_simulator, describe_simulator, final_format
 from zpala.environments.adapters.instance_identity import Instance
-from zpala.environments.scripted_controller import Controller
+from zpala.environments.scripted_controller import ControllerRunner
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.spaces.formats import StorageFormat
 from zpala.environments.stepping.crashes import Crash
@@ -31,7 +31,7 @@ from zpala.environments.stepping.timeouts import CallKind
 from zpala.environments.wrapping.attributes import Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState, is_finite, load_wrapper_state, read_wrapper_state
 from zpala.errors import ConfigError, UnsupportedEnvironment
-from zpala.rl.rollout import StepRow
+from zpala.rl.rollout import StepOutputs
 from zpala.system.global_state import preserve_global_state, preserved_random_states
 from zpala.system.subprocess_tracker import SubprocessTracker
 
@@ -157,14 +157,14 @@ class EnvRunner:
         self._job = job
         self._announce = announce
         self._simulators: dict[int, EnvAdapter] = {}
-        self._controllers: dict[int, Controller] = {}
+        self._controllers: dict[int, ControllerRunner] = {}
         self._broken: set[int] = set()
         self._programs = SubprocessTracker(job.simulators)
         self._next_copy_at = 0.0
         self._call = CallKind.CREATE  # the latest call that was announced
         self._preflight_calls: list[int] | None = None  # each instance's call count, in a preflight check
 
-    def serve(self, request: RunnerRequest, row: StepRow | None, reply: RunnerReply) -> None:
+    def serve(self, request: RunnerRequest, row: StepOutputs | None, reply: RunnerReply) -> None:
         """Carries out ``request``. It writes steps into ``row``, and all else into ``reply``."""
         if not request.is_preflight:
             self._preflight_calls = None
@@ -187,7 +187,7 @@ class EnvRunner:
             with suppress(KeyboardInterrupt):  # Each solver may report the same Ctrl-C.
                 self._close(number)
 
-    def _serve(self, request: RunnerRequest, row: StepRow | None, reply: RunnerReply) -> None:
+    def _serve(self, request: RunnerRequest, row: StepOutputs | None, reply: RunnerReply) -> None:
         for start in request.starts:
             try:
                 self._start(start, request, reply)
@@ -253,7 +253,7 @@ class EnvRunner:
             reply.acting[number] = simulator.acting
 
     def _step(
-        self, number: int, actions: NDArray[Any], row: StepRow, request: RunnerRequest, reply: RunnerReply
+        self, number: int, actions: NDArray[Any], row: StepOutputs, request: RunnerRequest, reply: RunnerReply
     ) -> None:
         simulator = self._simulators[number]
         self._begin_call(number, CallKind.STEP)
@@ -306,7 +306,7 @@ class EnvRunner:
                     f"{simulator.action_space}. Leave out that wrapper, or apply it in the function that creates "
                     "the environment"
                 )
-            self._controllers[number] = Controller(setting, simulator.format)
+            self._controllers[number] = ControllerRunner(setting, simulator.format)
         self._controllers[number].propose(simulator.own_observations(), rows, begins)
 
     def _begin_call(self, number: int, call: CallKind) -> None:

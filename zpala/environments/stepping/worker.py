@@ -26,7 +26,7 @@ from zpala.environments.registry import resolve
 from zpala.environments.stepping.runner import Announce, EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import CallKind
 from zpala.errors import ConfigError
-from zpala.rl.rollout import StepRow
+from zpala.rl.rollout import StepOutputs
 from zpala.rl.seeding import seed_process
 from zpala.system.child_process import ChildProcess, start_fork_server
 from zpala.system.process_tuning import flush_denormals
@@ -44,7 +44,7 @@ class WorkerMessage(NamedTuple):
 
     reply: RunnerReply  # the results so far
     columns: slice  # the slots of the instance that has just stepped
-    row: StepRow | None  # the step's values for these slots
+    row: StepOutputs | None  # the step's values for these slots
     next_call: tuple[int, CallKind] | None  # None means that the reply is complete.
 
 
@@ -67,7 +67,7 @@ class WorkerProcess:
         self._process = ChildProcess(_main, job, start_method=start_fork_server(__name__))
         _limit_transfers(self._process.connection, job.settings.start_limit_s)
 
-    def serve(self, request: RunnerRequest, row: StepRow | None) -> None:
+    def serve(self, request: RunnerRequest, row: StepOutputs | None) -> None:
         """Runs ``request`` in the worker process, and copies the step results into the rollout row ``row``.
 
         If it raises ``WorkerLost``, ``self.reply`` and ``row`` keep the results of the completed environment calls.
@@ -166,7 +166,7 @@ class _Server:
         self._job = job
         self._runner = EnvRunner(job, self._announce)
         self._reply = RunnerReply.empty(job)
-        self._row: StepRow | None = None
+        self._row: StepOutputs | None = None
         self._stepping: int | None = None  # the environment instance whose step has not been sent yet
         self._expected: tuple[int, CallKind] | None = None  # a call that the actor has already announced
         self._is_closing = False

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from zpala.experience.progress import Progress
+from zpala.experience.progress import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch
 from zpala.experience.strategies.strategy import TURN_S, GossipLink, RoundSettings, Sampler, Strategy
 from zpala.gossip.messages import LogId
@@ -39,7 +39,7 @@ class OwnRollouts(Strategy):
         self,
         settings: RoundSettings,
         log: LogId,
-        progress: Progress,
+        progress: ProgressCounters,
         scaling: LearningRateScaling,
         *,
         averages_each_step: bool = False,

@@ -23,7 +23,7 @@ Stream = tuple[LogId, int]  # a log and a slot, which is one environment, or one
 Positions = list[tuple[LogId, dict[int, Count]]]
 
 
-class LoggedStep(NamedTuple):
+class EncodedTransition(NamedTuple):
     """A transition's position in its experience log, the version of the policy that acted, and its encoded bytes."""
 
     position: int
@@ -31,7 +31,7 @@ class LoggedStep(NamedTuple):
     record: bytes
 
 
-Batch = dict[Stream, list[LoggedStep]]
+Batch = dict[Stream, list[EncodedTransition]]
 
 
 class ConsumerOffsets(BaseModel):
@@ -47,14 +47,14 @@ class PendingSteps:
     ``streams`` has one queue for each experience log and slot. A slot is an environment, or one agent in one.
     """
 
-    def __init__(self, on_used: Callable[[Stream, list[LoggedStep]], None]) -> None:
+    def __init__(self, on_used: Callable[[Stream, list[EncodedTransition]], None]) -> None:
         self.streams: Batch = {}
         self.lengths: Counter[LogId] = Counter()
         self.waiting: Counter[LogId] = Counter()  # the number of pending transitions in each log
         self._offsets: dict[LogId, dict[int, int]] = {}
         self._on_used = on_used
 
-    def add(self, log: LogId, length: int, steps: Iterable[tuple[int, LoggedStep]]) -> None:
+    def add(self, log: LogId, length: int, steps: Iterable[tuple[int, EncodedTransition]]) -> None:
         """Queues ``steps`` for learning, and records that the experience ``log`` has been read up to ``length``.
 
         ``steps`` are (slot, transition) pairs. Transitions that are already consumed go straight to ``on_used``.

@@ -16,8 +16,8 @@ import logging
 import math
 from collections.abc import Callable
 
-from zpala.experience.progress import Progress
-from zpala.experience.strategies.pending_steps import Batch, LoggedStep, Stream
+from zpala.experience.progress import ProgressCounters
+from zpala.experience.strategies.pending_steps import Batch, EncodedTransition, Stream
 from zpala.experience.strategies.sharing import RoundAction, SharingStrategy
 from zpala.experience.strategies.strategy import RoundSettings
 from zpala.gossip.messages import LogId, RoundStatus
@@ -39,7 +39,7 @@ class SharedBatch(SharingStrategy):
     NAME = "a shared batch"
 
     def __init__(
-        self, settings: RoundSettings, log: LogId, slots: int, progress: Progress, clock: Callable[[], float]
+        self, settings: RoundSettings, log: LogId, slots: int, progress: ProgressCounters, clock: Callable[[], float]
     ) -> None:
         self.age_max = 0  # the largest policy lag of a usable transition, in env_steps that the model has learned from
         self.too_old = 0  # the number of this node's transitions that were dropped as stale
@@ -150,7 +150,7 @@ class SharedBatch(SharingStrategy):
             reused[stream] = recent[max(0, len(recent) + len(steps) - length) :]
         return reused
 
-    def _keep_for_reuse(self, stream: Stream, steps: list[LoggedStep]) -> None:
+    def _keep_for_reuse(self, stream: Stream, steps: list[EncodedTransition]) -> None:
         """Keeps the consumed ``steps`` to extend the trajectory fragments of later batches.
 
         At the memory limit, it evicts the transitions of the least recently used environment.

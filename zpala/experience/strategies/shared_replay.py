@@ -14,8 +14,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from zpala.experience.progress import Progress
-from zpala.experience.strategies.pending_steps import Batch, LoggedStep, PendingSteps, Stream
+from zpala.experience.progress import ProgressCounters
+from zpala.experience.strategies.pending_steps import Batch, EncodedTransition, PendingSteps, Stream
 from zpala.experience.strategies.sharing import SharingStrategy
 from zpala.experience.strategies.strategy import GossipLink, RoundSettings, Sampler
 from zpala.gossip.messages import LogId
@@ -27,7 +27,7 @@ class SharedReplay(SharingStrategy):
     NAME = "a shared replay buffer"
 
     def __init__(
-        self, settings: RoundSettings, log: LogId, slots: int, progress: Progress, clock: Callable[[], float]
+        self, settings: RoundSettings, log: LogId, slots: int, progress: ProgressCounters, clock: Callable[[], float]
     ) -> None:
         super().__init__(settings, log, slots, progress, clock)
         self._paid_steps = 0  # the env_steps of this round whose optimiser steps have been made
@@ -58,7 +58,7 @@ class SharedReplay(SharingStrategy):
         self._skipped = {}
         return skipped
 
-    def _keep_for_reuse(self, stream: Stream, steps: list[LoggedStep]) -> None:
+    def _keep_for_reuse(self, stream: Stream, steps: list[EncodedTransition]) -> None:
         if self.settings.keeps_skipped:
             first = self._buffered.first_pending(*stream)
             if skipped := [step for step in steps if step.position >= first]:

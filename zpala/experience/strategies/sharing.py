@@ -13,7 +13,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from enum import Enum, auto
 
-from zpala.experience.progress import Progress
+from zpala.experience.progress import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, Stream
 from zpala.experience.strategies.strategy import TURN_S, GossipLink, RoundSettings, Sampler, Strategy
 from zpala.gossip.events import ClusterView
@@ -46,7 +46,7 @@ class SharingStrategy(Strategy):
     SHARES_STEPS = True
 
     def __init__(
-        self, settings: RoundSettings, log: LogId, slots: int, progress: Progress, clock: Callable[[], float]
+        self, settings: RoundSettings, log: LogId, slots: int, progress: ProgressCounters, clock: Callable[[], float]
     ) -> None:
         super().__init__(settings, log, slots, progress)
         self._clock = clock

@@ -26,9 +26,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol
 
-from zpala.experience.progress import Progress
-from zpala.experience.strategies.pending_steps import Batch, ConsumerOffsets, LoggedStep, PendingSteps, Stream
-from zpala.gossip.events import ClusterView, DeltaQueued
+from zpala.experience.progress import ProgressCounters
+from zpala.experience.strategies.pending_steps import Batch, ConsumerOffsets, EncodedTransition, PendingSteps, Stream
+from zpala.gossip.events import ApplyAveragingDelta, ClusterView
 from zpala.gossip.messages import STEPS_MAX, LogId, RoundStatus
 
 # A segment has at most this many transitions. That is several times the usual horizon of GAE, 1 / (1 - gamma lambda) =
@@ -68,9 +68,9 @@ class Sampler(Protocol):
 
 
 class GossipLink(Protocol):
-    """A node's connection to its peers. ``averaging.connection.Connection`` describes the details."""
+    """A node's connection to its peers. ``averaging.connection.GossipConnection`` describes the details."""
 
-    applied: list[DeltaQueued]  # the parameter deltas that the last averaging has applied
+    applied: list[ApplyAveragingDelta]  # the parameter deltas that the last averaging has applied
 
     @property
     def view(self) -> ClusterView: ...
@@ -110,7 +110,7 @@ class Strategy(ABC):
     NAME: ClassVar[str]
     SHARES_STEPS: ClassVar[bool] = False
 
-    def __init__(self, settings: RoundSettings, log: LogId, slots: int, progress: Progress) -> None:
+    def __init__(self, settings: RoundSettings, log: LogId, slots: int, progress: ProgressCounters) -> None:
         self.settings = settings
         self.log = log
         self.progress = progress
@@ -201,7 +201,7 @@ class Strategy(ABC):
         """
         return STEPS_MAX
 
-    def add(self, log: LogId, length: int, steps: Iterable[tuple[int, LoggedStep]] = ()) -> None:
+    def add(self, log: LogId, length: int, steps: Iterable[tuple[int, EncodedTransition]] = ()) -> None:
         """Queues ``steps`` for learning, and records that the experience ``log`` has been read up to ``length``.
 
         ``steps`` are (slot, transition) pairs. A slot is the index of an environment, or of one agent in one.
@@ -313,5 +313,5 @@ class Strategy(ABC):
         """Returns the position in the experience ``log`` before which transitions have priority for the next batch."""
         return math.inf
 
-    def _keep_for_reuse(self, stream: Stream, steps: list[LoggedStep]) -> None:  # noqa: B027 - optional
+    def _keep_for_reuse(self, stream: Stream, steps: list[EncodedTransition]) -> None:  # noqa: B027 - optional
         """A hook that is called with the ``steps`` of ``stream`` that have been consumed."""

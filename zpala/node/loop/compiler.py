@@ -39,7 +39,7 @@ from zpala.system.memory import free_bytes
 from zpala.system.threads import POLL_INTERVAL_S
 
 if TYPE_CHECKING:  # It imports private names of PyTorch, whose absence must not stop a node.
-    from zpala.rl.learning.tracing import Function, Program, Trace
+    from zpala.rl.learning.tracing import Function, Trace, TracedGraph
 
 CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
 LOOK_UP_AFTER_S = 5.0  # training time before a node looks for libraries in the cache
@@ -233,7 +233,7 @@ class Compiler(Executor):
 class _Job:
     """The compilation of one function in a child process. A file lock allows only one such job at a time."""
 
-    def __init__(self, step: _Step, program: Program) -> None:
+    def __init__(self, step: _Step, program: TracedGraph) -> None:
         self.step = step
         self._program = program
         self._deadline = time.monotonic() + COMPILE_LIMIT_S
@@ -273,7 +273,7 @@ class _Job:
         )
 
 
-def _build(connection: Connection, program: Program, library: Path) -> None:
+def _build(connection: Connection, program: TracedGraph, library: Path) -> None:
     """Compiles ``program`` in the child process, or sends the reason why it can't."""
     try:
         from zpala.rl.learning.tracing import build_library

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zpala.averaging.connection import Connection
+from zpala.averaging.connection import GossipConnection
 from zpala.experience.log import ExperienceLog
 from zpala.gossip import messages
 from zpala.gossip.events import ClusterView
@@ -17,7 +17,7 @@ class PeerLink:
     It forwards calls to ``connection``, and adds this node's training progress to them.
     """
 
-    def __init__(self, connection: Connection, log: ExperienceLog, updates: Updater) -> None:
+    def __init__(self, connection: GossipConnection, log: ExperienceLog, updates: Updater) -> None:
         self.connection = connection
         self.strategy = log.strategy
         self.applied = connection.applied

@@ -15,7 +15,7 @@ FIRST_EPISODE_S = 10.0
 _log = logging.getLogger(__name__)
 
 
-class EpisodeBudget:
+class EpisodeLengthCheck:
     """Warns if each environment instance's share of ``total_env_steps`` allows too few episodes.
 
     ``time_limit`` is the maximum episode length.

@@ -14,11 +14,11 @@ from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Any, NamedTuple
 
-from zpala.averaging.connection import Connection
+from zpala.averaging.connection import GossipConnection
 from zpala.config.score_metrics import RETURN, ScoreMetric
 from zpala.environments.adapters.episode_metrics import MetricFilter, metric_means
 from zpala.environments.stepping.episodes import Episode
-from zpala.experience.progress import Progress
+from zpala.experience.progress import ProgressCounters
 from zpala.gossip.messages import EpisodeMeans, MetricMean
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.rollout import Rollout
@@ -43,7 +43,7 @@ class _EpisodeSummary(NamedTuple):
         return None if value is None else measure.merit(value)
 
 
-class Totals(NamedTuple):
+class BenchmarkTotals(NamedTuple):
     """The cumulative times, updates and env_steps of this process, which a benchmark samples during a rollout."""
 
     time_s: float
@@ -84,7 +84,12 @@ class MetricsAggregator:
     """
 
     def __init__(
-        self, progress: Progress, frame_skip: int, interval_s: float, now: float, targets: Sequence[ScoreMetric] = ()
+        self,
+        progress: ProgressCounters,
+        frame_skip: int,
+        interval_s: float,
+        now: float,
+        targets: Sequence[ScoreMetric] = (),
     ) -> None:
         self.progress = progress
         self._frame_skip = frame_skip
@@ -106,7 +111,7 @@ class MetricsAggregator:
         self._warned = False
         self.episode_steps = 0  # the sum of the lengths of this process's episodes
         self.ended: list[Episode] = []  # the episodes that the callbacks haven't seen
-        self.watch: Callable[[Totals], None] | None = None  # ``collecting`` calls it
+        self.watch: Callable[[BenchmarkTotals], None] | None = None  # ``collecting`` calls it
         self._stopwatches: dict[str, _Stopwatch] = defaultdict(_Stopwatch)
         self._staleness: list[int] = []
         self._update_metrics: Row = {}
@@ -225,10 +230,10 @@ class MetricsAggregator:
         return self._stopwatches[stage]
 
     def collecting(self, rollout: Rollout) -> None:
-        """Passes the current ``Totals`` to the benchmark hook ``watch``, if that is set."""
+        """Passes the current ``BenchmarkTotals`` to the benchmark hook ``watch``, if that is set."""
         if self.watch is None:
             return
-        totals = Totals(
+        totals = BenchmarkTotals(
             time_s=self.elapsed_s(time.monotonic()),
             cpu_s=time.process_time(),
             stages_s={stage: watch.total_s for stage, watch in self._stopwatches.items()},
@@ -334,7 +339,7 @@ def _rounded_speed(per_second: float) -> float:
     return round(per_second, 1) if per_second >= 10 else float(f"{per_second:.3g}")
 
 
-def gossip_row(connection: Connection, elapsed_s: float, cluster_env_steps: int) -> Row:
+def gossip_row(connection: GossipConnection, elapsed_s: float, cluster_env_steps: int) -> Row:
     """Returns the metrics of averaging with peers, and the steps, speed and return of all nodes.
 
     ``elapsed_s`` counts only this process. Unknown numbers are left out.

@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from zpala.averaging.connection import Connection
+from zpala.averaging.connection import GossipConnection
 from zpala.environments.stepping.pool import Pool
 from zpala.experience.log import ExperienceLog
 from zpala.node.callbacks import Callbacks
 from zpala.node.reporting.console import Console
-from zpala.node.reporting.episode_length_check import EpisodeBudget
+from zpala.node.reporting.episode_length_check import EpisodeLengthCheck
 from zpala.node.reporting.evaluation import Evaluator
 from zpala.node.reporting.metrics import MetricsAggregator, gossip_row
 from zpala.runs.metrics_log import EVAL, MetricsLog, Row, returns_of
@@ -25,10 +25,10 @@ class MetricsWriter:
     name: str
     hosts: int
     report: MetricsAggregator
-    connection: Connection
+    connection: GossipConnection
     log: ExperienceLog
     pool: Callable[[], Pool]
-    episode_budget: EpisodeBudget
+    episode_budget: EpisodeLengthCheck
     evaluations: Evaluator
     callbacks: Callbacks
     metrics: MetricsLog

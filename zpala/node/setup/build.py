@@ -19,7 +19,7 @@ from zpala.experience.strategies.strategy import Strategy
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import WORD_MAX
-from zpala.gossip.parameter_layout import Schema
+from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.topology import Topology
 from zpala.node.loop.collectors import AsyncCollector, Collector, HybridCollector, LockStepCollector
 from zpala.node.loop.compiler import build_compiler
@@ -251,7 +251,7 @@ def config_fingerprint(
     config: Config,
     spec: EnvironmentSpec,
     network: Network,
-    schema: Schema,
+    schema: ParameterLayout,
     hosts: HostList,
     topology: Topology,
     strategy: Strategy,

@@ -21,8 +21,8 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.experience.earlier_runs import ImportedSteps, read_runs
 from zpala.experience.files import (
     CHUNK_BYTES,
+    LogFileChunk,
     LogFileHeader,
-    LogFilePart,
     LogWriter,
     SpaceLayout,
     fields_of,
@@ -30,15 +30,15 @@ from zpala.experience.files import (
     read_files,
 )
 from zpala.experience.log import ExperienceLog
-from zpala.experience.progress import Progress
+from zpala.experience.progress import ProgressCounters
 from zpala.experience.replay import LogReplayBuffer
 from zpala.experience.steps import IMPORTED, VERSION, StepFormat, Steps
 from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.sharing import SharingStrategy
 from zpala.experience.strategies.strategy import RoundSettings, Strategy
-from zpala.gossip.events import Chunk
+from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import LogId
-from zpala.gossip.transition_store import INDEX_BYTES, StepStore
+from zpala.gossip.transition_store import INDEX_BYTES, TransitionStore
 from zpala.node.loop.node_count_scaling import NodeCountScaling
 from zpala.node.setup.strategy_choice import choose_strategy, why_no_log, why_no_log_replay
 from zpala.results.transition_table import units_of
@@ -129,7 +129,9 @@ def open_log(
     )
     strategy = _build_strategy(config, spec, algorithm, round_settings, log, slots, hosts)
     store = (
-        StepStore(step_bytes, held_steps, threading.RLock()) if strategy.SHARES_STEPS or replay is not None else None
+        TransitionStore(step_bytes, held_steps, threading.RLock())
+        if strategy.SHARES_STEPS or replay is not None
+        else None
     )
     return ExperienceLog(step_format, strategy, store=store, writer=writer, replay=replay)
 
@@ -149,7 +151,7 @@ def _build_strategy(
         _log.warning("learning from %s, so the run needs more env_steps: %s", choice.strategy.NAME, choice.reason)
     else:
         _log.info("learning from %s, because %s", choice.strategy.NAME, choice.reason)
-    progress = Progress(config.run.total_env_steps)
+    progress = ProgressCounters(config.run.total_env_steps)
     if issubclass(choice.strategy, SharingStrategy):
         return choice.strategy(round_settings, log, slots, progress, time.monotonic)
     scaling = NodeCountScaling(config, algorithm, environment_share=slots / round_settings.slots)
@@ -202,7 +204,7 @@ def import_earlier_runs(log: ExperienceLog, imported: deque[ImportedSteps]) -> N
         _log.info("%s", line)
     while imported and log.writer is not None:
         part = imported.popleft()
-        log.writer.append(Chunk(part.log, part.first, log.format.converted(part.steps).tobytes()))
+        log.writer.append(TransitionChunk(part.log, part.first, log.format.converted(part.steps).tobytes()))
         log.writer.flush()
 
 
@@ -219,7 +221,7 @@ def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str
         _log.warning("the replay buffer has only the transitions of live peers, because run.experience_mb is 0")
     if log.writer is None or log.store is None:
         return
-    places: list[tuple[int, int, LogFilePart]] = []  # the version, number of steps and location of each chunk
+    places: list[tuple[int, int, LogFileChunk]] = []  # the version, number of steps and location of each chunk
     versions: dict[LogId, int] = {}
     lengths: Counter[LogId] = Counter()
     left_out: Counter[str] = Counter()
@@ -234,7 +236,7 @@ def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str
             left_out[reason] += count
         else:
             versions[log_id] = max(versions.get(log_id, IMPORTED), int(steps[VERSION][-1]))
-            places.append((versions[log_id], count, part._replace(chunk=Chunk(log_id, first, b""))))
+            places.append((versions[log_id], count, part._replace(chunk=TransitionChunk(log_id, first, b""))))
     for reason, count in left_out.items():
         _log.warning("this node doesn't learn from %s earlier env_steps: %s", f"{count:,}", reason)
 
@@ -248,7 +250,7 @@ def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str
             _read_again(place, log.store)
 
 
-def _read_again(place: LogFilePart, store: StepStore) -> None:
+def _read_again(place: LogFileChunk, store: TransitionStore) -> None:
     with suppress(RunDirectoryError):  # The file's node may have removed or replaced it.
         for part in islice(read_file(place.path, CHUNK_BYTES, start=place), 1):
             if part.header == place.header:

@@ -66,7 +66,7 @@ class InitialPeers:
     rendezvous_client: ThreadedRendezvousClient | None = None  # With a rendezvous, it owns the node's rank and port.
 
 
-class Setup:
+class NodeSetup:
     """Reserves a node's port, runs the preflight check, builds the network, and finds the run directory.
 
     Closing ``stack`` releases the port and the environment instance of the preflight check.

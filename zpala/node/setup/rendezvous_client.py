@@ -24,14 +24,14 @@ from zpala.errors import ConfigError, ExitCode, SecurityError
 from zpala.gossip import codec
 from zpala.gossip.hosts import HostList
 from zpala.gossip.topology import Topology
-from zpala.runs.directory import RunFacts, writing
+from zpala.runs.directory import LaunchInfo, writing
 from zpala.runs.manifest import digest
 from zpala.runs.rendezvous import (
     BEAT_S,
     RANKS_MAX,
-    FolderListing,
     Rendezvous,
     RendezvousEntry,
+    RendezvousListing,
     hosts_of,
     node_name,
     open_rendezvous,
@@ -63,7 +63,7 @@ class _Peer:
     missed_since: float | None = None  # the time since which this node should have been connected to the peer
 
 
-class PeerTable:
+class RendezvousFailureDetector:
     """A failure detector that works on the heartbeats in the other nodes' rendezvous entries.
 
     It has no I/O, and gets the time as an argument. ``size`` is the number of nodes that a launcher has submitted. A
@@ -130,7 +130,7 @@ class RendezvousClient:
     The constructor raises ``RunIsFinished`` if the run has already finished.
     """
 
-    def __init__(self, rendezvous: Rendezvous, facts: RunFacts, config: Config, clock: Callable[[], float]) -> None:
+    def __init__(self, rendezvous: Rendezvous, facts: LaunchInfo, config: Config, clock: Callable[[], float]) -> None:
         self.run_id = bytes.fromhex(facts.id)
         self.env_steps = self.cluster_env_steps = 0  # The node sets them while it trains; see ``RendezvousEntry``.
         self.end: Callable[[int, str], None] = self.exit_now  # The node replaces it while it trains.
@@ -141,7 +141,7 @@ class RendezvousClient:
         goal = [settings.total_env_steps, list(map(str, settings.targets)), settings.eval_patience]
         self._goal = digest(goal)[:12]
         self._topology = load_topology(config.gossip.topology, max(1, facts.nodes), or_more=True)
-        self._table = PeerTable(facts.nodes, self.patience_s)
+        self._table = RendezvousFailureDetector(facts.nodes, self.patience_s)
         self._lock = threading.Lock()
         self._proxy: Proxy | None = None
         self._hosts: HostList | None = None  # the list that the proxy has
@@ -241,7 +241,7 @@ class RendezvousClient:
         os._exit(exit_code)
 
     def _candidates(
-        self, entry: RendezvousEntry, name: str | None, first_rank: int, listing: FolderListing
+        self, entry: RendezvousEntry, name: str | None, first_rank: int, listing: RendezvousListing
     ) -> Iterator[tuple[int, int]]:
         """Yields the pairs of rank and incarnation number under which this process may try to register.
 
@@ -283,7 +283,7 @@ class RendezvousClient:
         if beats:
             self._update(status="" if cached is None else codec.encode(cached.status).hex())
 
-    def _read_entries(self, listing: FolderListing, *, everything: bool) -> None:
+    def _read_entries(self, listing: RendezvousListing, *, everything: bool) -> None:
         """Reads the rendezvous entries of new processes, and with ``everything`` also of all that haven't exited."""
         for rank, start in listing.starts.items():
             peer = self._table.peers.get(rank)

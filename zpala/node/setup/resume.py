@@ -33,8 +33,8 @@ from zpala.runs.directory import (
     RUNS,
     UNFETCHED,
     Launcher,
+    LaunchInfo,
     ResumeMode,
-    RunFacts,
     check_run_format,
     directory_name,
     is_locked,
@@ -60,7 +60,7 @@ class Invocation:
     hosts_text: str
     node: str | None  # None stands for ``zpala launch``, which runs all nodes.
     is_seed: bool = False  # In a launch with several seeds, a finished run is reused, too.
-    facts: RunFacts = field(default_factory=RunFacts)  # A new run gets them as its launch.json.
+    facts: LaunchInfo = field(default_factory=LaunchInfo)  # A new run gets them as its launch.json.
 
     @property
     def hosts(self) -> HostList:

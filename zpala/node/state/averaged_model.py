@@ -12,8 +12,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import Tensor
 
-from zpala.gossip.parameter_layout import Schema
-from zpala.node.state.training_state import SavedState, StateScope, TrainingState
+from zpala.gossip.parameter_layout import ParameterLayout
+from zpala.node.state.training_state import LoadScope, SavedState, TrainingState
 
 ENTRIES_BYTES_MAX = 4 * 2**20  # The largest entry is the consumer offsets of many logs.
 COUNTER_MAX = 2**62  # A counter that outgrows int64 can't be saved any more.
@@ -29,7 +29,7 @@ class NodeModel:
         self._state = state
         self._flat = flat = algorithm.flat
         self._vectors = {"parameters": flat.parameters, **algorithm.optimizer.state}
-        self.schema = Schema(flat.entries, flat.numel, flat.trainable_from)
+        self.schema = ParameterLayout(flat.entries, flat.numel, flat.trainable_from)
         self.device = algorithm.device
         self.state_sizes = {name: vector.numel() for name, vector in self._vectors.items()}
         self.extra_bytes_max = ENTRIES_BYTES_MAX + sum(tensor.nbytes for tensor in algorithm.run_state.state().values())
@@ -44,7 +44,7 @@ class NodeModel:
     def capture(self, state: Mapping[str, Tensor]) -> bytes:
         for name, vector in self._vectors.items():
             state[name].copy_(vector)
-        source = self._state.current(StateScope.RUN)
+        source = self._state.current(LoadScope.RUN)
         # safetensors refuses tensors that share their memory or are not contiguous.
         copies = {
             name: tensor.cpu().clone(memory_format=torch.contiguous_format)
@@ -55,7 +55,7 @@ class NodeModel:
     def load_peer_state(self, state: Mapping[str, Tensor], extra_state: bytes) -> None:
         parameters = {entry.name: entry.view(state["parameters"]) for entry in self._flat.entries}
         vectors = SavedState(
-            StateScope.RUN, parameters, {name: state[name] for name in self._state.algorithm.optimizer.state}
+            LoadScope.RUN, parameters, {name: state[name] for name in self._state.algorithm.optimizer.state}
         )
         line, _, attributes = extra_state.partition(b"\n")
         try:

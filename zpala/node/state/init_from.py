@@ -17,7 +17,7 @@ from zpala.errors import ConfigError, Error
 from zpala.gossip.events import INHERITED
 from zpala.node.state.environment_states import WRAPPERS
 from zpala.node.state.restore import check_resumable
-from zpala.node.state.training_state import SavedState, StateScope
+from zpala.node.state.training_state import LoadScope, SavedState
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
 from zpala.rl.models.normalizer import STATISTICS, BackgroundSubtraction
@@ -106,7 +106,7 @@ class InitialWeights:
         parameters = {name: torch.from_numpy(self.parameters[name]) for name in wanted}
         # Nodes without these weights have version 0, so they load the weights from this node.
         return SavedState(
-            StateScope.RUN_FILES, parameters, entries={WRAPPERS: self.wrapper_states, "run": {"version": 1}}
+            LoadScope.RUN_FILES, parameters, entries={WRAPPERS: self.wrapper_states, "run": {"version": 1}}
         )
 
     def without_other_background(self, source: SavedState, network: Network, env_id: str) -> SavedState:

@@ -13,7 +13,7 @@ import torch
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.state.environment_states import WRAPPERS
-from zpala.node.state.training_state import SavedState, StateScope, TrainingState
+from zpala.node.state.training_state import LoadScope, SavedState, TrainingState
 from zpala.rl.learning.hyperparameters import schedules, value_at
 from zpala.rl.models.networks import Network
 from zpala.runs.checkpoints import (
@@ -79,9 +79,7 @@ def furthest_checkpoint(run: Path, own: Checkpoint | None) -> Checkpoint | None:
     return None
 
 
-def restore(
-    checkpoint: Checkpoint, scope: StateScope, state: TrainingState, config: Config, manifest: Manifest
-) -> None:
+def restore(checkpoint: Checkpoint, scope: LoadScope, state: TrainingState, config: Config, manifest: Manifest) -> None:
     """Loads ``checkpoint`` into ``state``, and logs the settings that have changed.
 
     ``scope`` is ``NODE`` for this node's checkpoint, and ``RUN_FILES`` for that of another node or run.
@@ -109,12 +107,12 @@ def restore(
         ) from error
     summary = checkpoint.summary
     counted = f"{summary.cluster_env_steps:,} env_steps of all nodes"
-    if scope is StateScope.NODE:
+    if scope is LoadScope.NODE:
         counted = f"{summary.env_steps:,} env_steps, {summary.updates} updates"
     _log.info("resuming from %s: %s", checkpoint.path, counted)
     if changed:
         _log.info("%s", _describe_changes(changed))
-    if scope is StateScope.NODE and config.run.init_state and "run.init_from" in changed:
+    if scope is LoadScope.NODE and config.run.init_state and "run.init_from" in changed:
         _log.warning("run.init_from has no effect on a run that resumes. To go back to it, give another --run-dir")
     if "run.total_env_steps" in changed:
         budget_before, _ = changed["run.total_env_steps"]

@@ -19,11 +19,11 @@ import numpy as np
 import torch
 
 from zpala.config.sections import RunConfig
-from zpala.experience.progress import Progress
+from zpala.experience.progress import ProgressCounters
 from zpala.gossip.messages import EndReason
 from zpala.node.state.environment_states import WRAPPERS
 from zpala.node.state.replay_checkpoints import ReplayCheckpointer
-from zpala.node.state.training_state import StateScope, TrainingState
+from zpala.node.state.training_state import LoadScope, TrainingState
 from zpala.runs.checkpoints import (
     CheckpointContent,
     CheckpointFolder,
@@ -122,13 +122,13 @@ class CheckpointSaver:
 
 
 def content_of(
-    state: TrainingState, progress: Progress, manifest: Manifest, *, complete: bool, **facts: str
+    state: TrainingState, progress: ProgressCounters, manifest: Manifest, *, complete: bool, **facts: str
 ) -> CheckpointContent:
     """Copies the training state for a checkpoint. ``complete`` adds the tensors that only resuming needs.
 
     state.json also gets the ``facts``, and a summary for the commands that read a run.
     """
-    source = state.current(StateScope.NODE)
+    source = state.current(LoadScope.NODE)
     entries = dict(source.entries)
     wrapper_states = entries.pop(WRAPPERS)
     summary = {

@@ -1,6 +1,6 @@
 """Lists every entry of the training state besides the algorithm's tensors.
 
-To make another value survive a resume, add a line to ``training_state``. With ``StateScope.RUN``, the value also
+To make another value survive a resume, add a line to ``training_state``. With ``LoadScope.RUN``, the value also
 reaches a node that joins late. Entries are sent only in a state transfer, never in averaging, so running nodes may have
 different values. An algorithm calls ``Algorithm.keep`` instead.
 """
@@ -14,16 +14,16 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from zpala.averaging.connection import Connection
-from zpala.experience.progress import Progress
+from zpala.averaging.connection import GossipConnection
+from zpala.experience.progress import ProgressCounters
 from zpala.experience.strategies.strategy import Strategy
-from zpala.gossip.events import RunCounts
+from zpala.gossip.events import RunStepCounts
 from zpala.gossip.messages import STEPS_MAX, EnvArgsUpdate
 from zpala.gossip.protocol_arguments import PriorTraining
 from zpala.node.callbacks import Callbacks
 from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.state.environment_states import WRAPPERS, EnvironmentStates
-from zpala.node.state.training_state import StateScope, TrainingState
+from zpala.node.state.training_state import LoadScope, TrainingState
 from zpala.rl.learning.algorithm import Algorithm
 
 Count = Annotated[int, Field(ge=0, le=STEPS_MAX)]
@@ -35,33 +35,33 @@ def training_state(
     report: MetricsAggregator,
     callbacks: Callbacks,
     simulators: EnvironmentStates,
-    run: RunState,
+    run: SavedGossipState,
 ) -> TrainingState:
     state = TrainingState(algorithm)
-    state.add_attribute("optimizer_steps", StateScope.RUN, algorithm.optimizer, "steps", Count)
+    state.add_attribute("optimizer_steps", LoadScope.RUN, algorithm.optimizer, "steps", Count)
     state.add(
-        "marks", StateScope.RUN if strategy.SHARES_STEPS else StateScope.NODE, strategy.offsets, strategy.load_offsets
+        "marks", LoadScope.RUN if strategy.SHARES_STEPS else LoadScope.NODE, strategy.offsets, strategy.load_offsets
     )
-    state.add("reward_scale", StateScope.RUN, simulators.reward_scale, simulators.load_reward_scale)
-    state.add(WRAPPERS, StateScope.RUN_FILES, simulators.state, simulators.load_state)
-    state.add("run", StateScope.RUN_FILES, run.state, run.load_state)
-    state.add("callbacks", StateScope.RUN_FILES, lambda: callbacks.state, callbacks.load_state)
-    state.add("progress", StateScope.NODE, strategy.progress.state, strategy.progress.load_state)
-    state.add("report", StateScope.NODE, lambda: report.state(time.monotonic()), report.load_state)
+    state.add("reward_scale", LoadScope.RUN, simulators.reward_scale, simulators.load_reward_scale)
+    state.add(WRAPPERS, LoadScope.RUN_FILES, simulators.state, simulators.load_state)
+    state.add("run", LoadScope.RUN_FILES, run.state, run.load_state)
+    state.add("callbacks", LoadScope.RUN_FILES, lambda: callbacks.state, callbacks.load_state)
+    state.add("progress", LoadScope.NODE, strategy.progress.state, strategy.progress.load_state)
+    state.add("report", LoadScope.NODE, lambda: report.state(time.monotonic()), report.load_state)
     state.on_load.append(strategy.state_loaded)
     return state
 
 
-class RunState:
+class SavedGossipState:
     """Saves and loads the gossip protocol's state: run id, model version, step counts and environment arguments.
 
     The values from a checkpoint become ``history``, from which ``connection`` is built. A state transfer needn't
     include them, because live peers gossip them.
     """
 
-    connection: Connection
+    connection: GossipConnection
 
-    def __init__(self, progress: Progress, callbacks: Callbacks) -> None:
+    def __init__(self, progress: ProgressCounters, callbacks: Callbacks) -> None:
         self.history = PriorTraining()
         self._progress = progress
         self._callbacks = callbacks
@@ -84,10 +84,10 @@ class RunState:
             counts = tuple((rank, incarnation, steps) for rank, incarnation, steps in state["counts"])
             decision = self._callbacks.resume_decision(EnvArgsUpdate(*state["decision"]))
             run_id = bytes.fromhex(state["nonce"])
-            resumed = RunCounts(run_id=run_id, rank=0, incarnation=0, counts=counts, decision=decision)
+            resumed = RunStepCounts(run_id=run_id, rank=0, incarnation=0, counts=counts, decision=decision)
         self.history = PriorTraining(version=int(state["version"]), resumed=resumed)
 
     def rename(self, run_id: bytes) -> None:
         """Switches to the run id that all nodes of the rendezvous share."""
-        run_counts = self.history.resumed or RunCounts(run_id=run_id, rank=0, incarnation=0, counts=())
+        run_counts = self.history.resumed or RunStepCounts(run_id=run_id, rank=0, incarnation=0, counts=())
         self.history = replace(self.history, resumed=replace(run_counts, run_id=run_id))

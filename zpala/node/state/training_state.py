@@ -18,7 +18,7 @@ from torch import Tensor
 from zpala.rl.learning.algorithm import Algorithm, follow_new_parameters
 
 
-class StateScope(IntEnum):
+class LoadScope(IntEnum):
     """Says which nodes may load an entry of the training state, and from which sources.
 
     A ``SavedState`` has the entries of its scope and of all lower scopes.
@@ -33,7 +33,7 @@ class StateScope(IntEnum):
 class SavedState:
     """A state to load. Parameters, tensors and entries that it omits keep their current values."""
 
-    scope: StateScope
+    scope: LoadScope
     parameters: Mapping[str, Tensor]
     optimizer: Mapping[str, Tensor] = field(default_factory=dict)
     attributes: Mapping[str, Tensor] = field(default_factory=dict)  # see ``Algorithm.keep``
@@ -41,7 +41,7 @@ class SavedState:
 
 
 class _Entry(NamedTuple):
-    scope: StateScope
+    scope: LoadScope
     give: Callable[[], Any]
     take: Callable[[Any], None]
 
@@ -58,22 +58,22 @@ class TrainingState:
         self.on_load: list[Callable[[], None]] = [lambda: follow_new_parameters(algorithm)]
         self._entries: dict[str, _Entry] = {}
 
-    def add(self, name: str, scope: StateScope, give: Callable[[], Any], take: Callable[[Any], None]) -> None:
+    def add(self, name: str, scope: LoadScope, give: Callable[[], Any], take: Callable[[Any], None]) -> None:
         """Registers an entry. ``give`` returns its value as JSON; ``take`` loads a value, or raises ValueError."""
         if name in self._entries:
             raise ValueError(f"the training state already has an entry {name}. Choose another name.")
         self._entries[name] = _Entry(scope, give, take)
 
-    def add_attribute(self, name: str, scope: StateScope, owner: object, attribute: str, value_type: Any) -> None:
+    def add_attribute(self, name: str, scope: LoadScope, owner: object, attribute: str, value_type: Any) -> None:
         """Registers an attribute of ``owner``, whose loaded values are checked against ``value_type``."""
         check = TypeAdapter(value_type).validate_python
         self.add(name, scope, lambda: getattr(owner, attribute), lambda value: setattr(owner, attribute, check(value)))
 
-    def current(self, scope: StateScope) -> SavedState:
+    def current(self, scope: LoadScope) -> SavedState:
         """Returns the state with the entries of ``scope`` and of lower scopes. The tensors are not copied."""
         algorithm = self.algorithm
         attributes = algorithm.run_state.state()
-        if scope is StateScope.NODE:
+        if scope is LoadScope.NODE:
             attributes |= algorithm.node_state.state()
         entries = {name: entry.give() for name, entry in self._entries.items() if entry.scope <= scope}
         return SavedState(scope, algorithm.flat.named_parameters(), algorithm.optimizer.state, attributes, entries)
@@ -87,13 +87,13 @@ class TrainingState:
             for name, vector in source.optimizer.items():
                 algorithm.optimizer.state[name].copy_(vector)
             algorithm.run_state.load(source.attributes)
-            if source.scope is StateScope.NODE:
+            if source.scope is LoadScope.NODE:
                 algorithm.node_state.load(source.attributes)
             for name, entry in self._entries.items():
                 if entry.scope <= source.scope and name in source.entries:
                     entry.take(source.entries[name])
         except (KeyError, TypeError, RuntimeError) as error:
             raise ValueError(error) from error
-        if source.scope is not StateScope.NODE:
+        if source.scope is not LoadScope.NODE:
             for listener in self.on_load:
                 listener()

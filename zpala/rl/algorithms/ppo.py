@@ -110,7 +110,7 @@ class PPOSettings(PolicyGradientSettings):
     )
 
 
-class Minibatch(NamedTuple):
+class MinibatchIndices(NamedTuple):
     """Selects the B steps of the rollout from which one optimiser step learns.
 
     B depends only on the size of the rollout, so that few CUDA graphs have to be recorded.
@@ -224,7 +224,7 @@ class PPO(PolicyGradient):
         )
         return returns, explained_variance(old_values, returns, batch.valid)
 
-    def _minibatches(self, rollout: Rollout, progress: float) -> Iterator[Minibatch]:
+    def _minibatches(self, rollout: Rollout, progress: float) -> Iterator[MinibatchIndices]:
         """Yields the minibatches of all epochs. Every epoch shuffles the rollout again."""
         settings = self.settings
         clip_range = None
@@ -239,7 +239,7 @@ class PPO(PolicyGradient):
             valid_steps = self._to_device(rollout.valid.flatten().nonzero().squeeze(-1))
         for _ in range(settings.epochs):
             for indices, valid in shuffle(valid_steps, rollout):
-                yield Minibatch(indices, valid, clip_range)
+                yield MinibatchIndices(indices, valid, clip_range)
 
     def _shuffle_steps(self, valid_steps: Tensor, rollout: Rollout) -> Iterator[tuple[Tensor, Tensor]]:
         """Yields one epoch's minibatches of the ``valid_steps`` i64[V], as (step indices, mask).
@@ -273,7 +273,7 @@ class PPO(PolicyGradient):
     def _minibatches_per_epoch(self, rollout: Rollout) -> int:
         return max(1, round(rollout.batch_size / self.settings.minibatch_size))
 
-    def _gradient(self, minibatch: Minibatch, fixed: Fixed) -> Tensor:
+    def _gradient(self, minibatch: MinibatchIndices, fixed: Fixed) -> Tensor:
         """Writes the gradient, and returns the loss, the gradient's norm and the loss's terms."""
         indices = minibatch.indices
         names = [name for name in LOSS_INPUTS if name in fixed]
@@ -315,7 +315,7 @@ def ppo_loss(
     evaluated: LogProbsAndEntropy,
     values: Tensor,
     steps: Fixed,
-    minibatch: Minibatch,
+    minibatch: MinibatchIndices,
     settings: PPOSettings,
     entropy_coefficient: float | Tensor,
 ) -> PPOLoss:

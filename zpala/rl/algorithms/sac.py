@@ -35,7 +35,7 @@ from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.replay_buffer import Transitions
 from zpala.rl.models.networks import TwinCritics
-from zpala.rl.models.residual_policy import CorrectedGaussian
+from zpala.rl.models.residual_policy import ResidualGaussian
 from zpala.rl.rollout import Rollout
 
 # Scaled rewards have this root mean square. With a discount factor of 0.99, values are then about 3 or less.
@@ -143,7 +143,7 @@ class SAC(OffPolicy):
         settings = self.settings
         critics = self.network.critics
         self.policy = self.network.distribution
-        is_correction = isinstance(self.policy, CorrectedGaussian)
+        is_correction = isinstance(self.policy, ResidualGaussian)
         self._scales_rewards = settings.scale_rewards or is_correction
         temperature = min(settings.initial_temperature, INITIAL_TEMPERATURE_MAX if is_correction else math.inf)
         # A trained network, such as one loaded for evaluation, keeps its temperature and its critics' weights.
@@ -184,7 +184,7 @@ class SAC(OffPolicy):
         """
         learns_policy = self.optimizer.steps % self.settings.policy_delay == 0
         gradient = self._gradient if learns_policy else self._critic_gradient
-        if isinstance(self.policy, CorrectedGaussian):
+        if isinstance(self.policy, ResidualGaussian):
             self._policy_group.lr_factor = 1.0 - progress  # Annealing averages out the critics' noise.
         inputs = self._step_inputs(batch)
         results: list[float] = self.executor.learn(gradient, inputs, {}).tolist()
@@ -207,7 +207,7 @@ class SAC(OffPolicy):
     def _scaled_rewards(self, batch: Transitions) -> Tensor:
         if not self._scales_rewards or self.replay is None:
             return batch.rewards
-        if not isinstance(self.policy, CorrectedGaussian):
+        if not isinstance(self.policy, ResidualGaussian):
             return SCALED_REWARD * (batch.rewards / self.replay.reward_magnitude())
         # Centre the rewards (Naik et al. 2024, arXiv 2405.09999): the critics learn only the difference from a constant
         # value, which leaves the optimal policy unchanged. Otherwise an offset in the rewards would inflate the
@@ -229,7 +229,7 @@ class SAC(OffPolicy):
         temperature_loss = self.network.log_temperature.squeeze() * (entropy - target_entropy)
         statistics = (critic_loss, mean_q, actor_loss, entropy, self._temperature())
         total = critic_loss + actor_loss + temperature_loss
-        if isinstance(self.policy, CorrectedGaussian):
+        if isinstance(self.policy, ResidualGaussian):
             weights = torch.full_like(inputs.rewards, 1.0 / len(inputs.rewards))
             # Use mean absolute values, because a single outlier would dominate a root mean square.
             noise = errors.abs().mean().square() / inputs.rewards.abs().mean().clamp(min=1e-6)

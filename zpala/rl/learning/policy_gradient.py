@@ -21,7 +21,7 @@ from zpala.rl.learning.executor import Fixed
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, Weight, value_at
 from zpala.rl.learning.returns import ReturnInputs, ValueInputs, batch_of, mean_weights
 from zpala.rl.models.networks import ActorCritic, ActorCriticOutput
-from zpala.rl.models.residual_policy import CorrectedGaussian
+from zpala.rl.models.residual_policy import ResidualGaussian
 from zpala.rl.rollout import PerStep, Rollout
 
 # Names of the tensors that ``act`` stores in ``rollout.extra`` if ``per_step`` lists them.
@@ -220,7 +220,7 @@ class PolicyGradient(Algorithm):
 
         The noise is estimated as the mean absolute deviation of the ``advantages``.
         """
-        if not isinstance(self.policy, CorrectedGaussian):
+        if not isinstance(self.policy, ResidualGaussian):
             return loss
         weights = mean_weights(valid)
         if self.settings.normalize_advantage:

@@ -51,7 +51,7 @@ class TensorLayout(NamedTuple):
     dtype: torch.dtype
 
 
-class Program(NamedTuple):
+class TracedGraph(NamedTuple):
     """A function's recorded operations and its arguments' layouts, ready to be pickled."""
 
     graph: torch.fx.GraphModule
@@ -106,7 +106,7 @@ class Trace:
         return function
 
 
-def build_library(program: Program, path: Path) -> None:
+def build_library(program: TracedGraph, path: Path) -> None:
     """Compiles ``program`` for this CPU. The file ``path`` appears only when it is complete."""
     from torch._inductor import aot_compile
 
@@ -167,11 +167,11 @@ class _Recorder(TorchDispatchMode):
                 self._nodes[tensor] = self._graph.call_function(operator.getitem, (node, index))
         return result
 
-    def program(self, outputs: Sequence[Tensor]) -> Program:
+    def program(self, outputs: Sequence[Tensor]) -> TracedGraph:
         """Ends the recording, and returns a graph that returns ``outputs``."""
         self._graph.output([self._node_of(tensor) for tensor in outputs])
         layouts = tuple(TensorLayout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for tensor in self.arguments)
-        return Program(torch.fx.GraphModule({}, self._graph), layouts)
+        return TracedGraph(torch.fx.GraphModule({}, self._graph), layouts)
 
     def _node_of(self, tensor: Tensor) -> torch.fx.Node:
         """Returns the graph node of ``tensor``. An unknown tensor becomes a new argument."""

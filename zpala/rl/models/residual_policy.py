@@ -16,13 +16,13 @@ from torch import Tensor, nn
 from zpala.rl.action_spaces import ActionSpace, Box
 from zpala.rl.models.distributions import LogProbsAndEntropy, SquashedGaussian
 from zpala.rl.models.trunks import part_of
-from zpala.rl.spec import ControllerRow
+from zpala.rl.spec import ControllerObservationLayout
 
 PREFERENCE = 9.0  # the odds with which a new policy takes the controller's discrete choice
 INITIAL_LOG_STD = -1.5  # A new policy explores with about a tenth of the actions' range.
 
 
-class CorrectedGaussian(SquashedGaussian):
+class ResidualGaussian(SquashedGaussian):
     """The action distribution of a residual policy: the action of the user's controller plus a squashed Gaussian.
 
     The residual is at most ``limit`` times the range of ``space``, and the sum is clipped to ``space``. The
@@ -106,10 +106,10 @@ class CorrectedGaussian(SquashedGaussian):
 class ControllerInput(nn.Module):
     """Reads the action of the user's controller from stored observations, and centres the policy on that action."""
 
-    def __init__(self, row: ControllerRow, space: ActionSpace) -> None:
+    def __init__(self, row: ControllerObservationLayout, space: ActionSpace) -> None:
         super().__init__()
         self._part = row.action
-        self.gaussian = CorrectedGaussian(space, row.limit) if isinstance(space, Box) else None
+        self.gaussian = ResidualGaussian(space, row.limit) if isinstance(space, Box) else None
         sizes = () if isinstance(space, Box) else space.sizes
         leads = [math.log(PREFERENCE * max(1, size - 1)) for size in sizes for _ in range(size)]
         self._leads: Tensor  # the logit bonus for the controller's discrete choices

@@ -16,7 +16,7 @@ from zpala.system.user_code.pickled_objects import stored_object
 from zpala.system.user_code.references import CodeReference
 
 
-class NotDefined(ConfigError):
+class AttributeNotFound(ConfigError):
     """Raised if the user's ``module`` lacks the requested attribute. The caller can search it for an alternative."""
 
     module: ModuleType
@@ -27,7 +27,7 @@ def load(name: str) -> Any:
     """Returns the function, class or object called ``name``; see ``references.py`` for the forms.
 
     Raises:
-        NotDefined: The file or module has no such attribute.
+        AttributeNotFound: The file or module has no such attribute.
         ConfigError: There is no such file, module or pickle, or its code raised an exception.
     """
     reference = CodeReference.parse(name)
@@ -44,7 +44,7 @@ def load(name: str) -> Any:
         advice = f". {install_advice(error)}" if install_advice(error) else ""
         raise ConfigError(f"can't {action}: {type(error).__name__}: {error}{raised_at(error)}{advice}") from error
     if not hasattr(module, attribute):
-        missing = NotDefined(f"{reference.place} has no {attribute!r}")
+        missing = AttributeNotFound(f"{reference.place} has no {attribute!r}")
         missing.module = module
         raise missing
     return getattr(module, attribute)
