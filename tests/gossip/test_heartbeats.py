@@ -45,7 +45,7 @@ def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> Node
         settings=rules,
         incarnation=incarnation,
         members=members,
-        rng=random.Random(1),
+        rng=random.Random(incarnation),
         run_id=run_id,
     )
 
@@ -155,6 +155,20 @@ def test_a_process_whose_clock_was_set_back_is_counted_and_live(steps_before: in
     assert node.total == peer.total == 910
     assert live(peer, 1.0) == [(0, WAITING)]
     assert node.run_record().reaped_env_steps == steps_before
+
+
+def test_two_processes_that_refute_the_same_entry_are_both_counted() -> None:
+    peer = made(1)
+    future = [ProcessEntry(0, 100, 300)]
+    peer.merge(future, RUN, 0.0)
+    for incarnation, env_steps in ((50, 20), (60, 7)):
+        node = made(incarnation=incarnation)
+        node.merge(future, RUN, 0.0)
+        node.set_own(env_steps)
+        peer.merge(node.entries(0.0), RUN, 0.0)
+    node.merge(peer.entries(0.0), RUN, 0.0)
+    peer.merge(node.entries(0.0), RUN, 0.0)
+    assert node.total == peer.total == 327
 
 
 @QUICK

@@ -45,6 +45,7 @@ from zpala.gossip.phases import ACTIVE, COMMITTED, COPYING, EXITING, TRANSITIONS
 
 # The largest count of one rank. The sum over 2**16 ranks still fits into 64 bits.
 ENV_STEPS_MAX = 2**46
+REFUTATION_MAX = 2**20  # The largest increment of an incarnation in ``set_own``. Clocks count nanoseconds.
 # The cluster's rate is measured over RATE_WINDOW_S, or over RATE_WINDOW_UPDATES updates if they
 # take longer. env_steps are counted once per update, so a shorter window sees none or too many.
 RATE_WINDOW_S = 5.0
@@ -115,12 +116,13 @@ class ProcessTable:
 
         If the clock was set back, an earlier process of this rank has a higher incarnation, and its entry would
         supersede this process's. So this process refutes that entry with a still higher incarnation, as a node does
-        in HashiCorp's memberlist.
+        in HashiCorp's memberlist. The increment is random: two processes that refute the same entry must get
+        different incarnations, or only the larger of their counts would remain.
         """
         node = self._node
         newest = self.detector.newest(node.rank, self._incarnation).entry.incarnation
         if max(newest, node.incarnation) > self._incarnation:
-            self._incarnation = min(max(newest + 1, node.incarnation), COUNT_MAX)
+            self._incarnation = min(max(newest + node.rng.randrange(1, REFUTATION_MAX), node.incarnation), COUNT_MAX)
             self._reaped_env_steps = self._own_env_steps
         self._own_env_steps = max(self._own_env_steps, env_steps)
         self._record_env_steps(ProcessEntry(node.rank, self._incarnation, self._own_env_steps - self._reaped_env_steps))
