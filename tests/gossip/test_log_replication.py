@@ -263,6 +263,7 @@ def test_invented_logs_of_the_greatest_length_are_limited_and_fit_into_messages(
     node.receive(1, TransitionChunk(invented[0], COUNT_MAX, b"aa"))
     for log in invented:
         node.receive(1, TransitionChunk(log, STEPS_MAX - 1, b"aa"))
+    assert sum("run.init_state" in str(action) for action in node.state.out.take()) == 1, "one warning"
     node.logs.on_request(node.peer(1), TransitionsRequest(session=1, log=invented[0], first=COUNT_MAX))
     totals = {action.message.total for action in node.advance() if isinstance(action.message, LogDigest)}
     assert totals == {LOGS_MAX * STEPS_MAX}

@@ -246,4 +246,10 @@ class LogReplicator:
         return not is_own and (log in self._known or len(self._known) < LOGS_MAX)
 
     def _note_growth(self, log: LogId) -> None:
+        if log not in self._known and len(self._known) == LOGS_MAX - 1:
+            text = (
+                f"nodes of this run have started {LOGS_MAX:,} times, so this node ignores the steps of peers that "
+                "start later; continue in a new run, with run.init_from and run.init_state"
+            )
+            self._node.out.log("warning", text)
         self._known[log] = self._untold[log] = None
