@@ -70,7 +70,7 @@ class Node:
         )
         try:
             with made as port:
-                port.join(LIMIT_S)
+                port.join()
                 self.has_joined = True
                 deadline = time.monotonic() + LIMIT_S
                 while not all(node.has_joined for node in nodes):

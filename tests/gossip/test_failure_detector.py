@@ -7,10 +7,12 @@ from typing import Any
 import pytest
 
 from tests.sim.cluster import VirtualCluster, ring
+from zpala.averaging.connection import JOIN_MARGIN_S
 from zpala.gossip.events import RunStepCounts
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import NodeIdentity, PriorTraining
 from zpala.gossip.settings import GossipSettings
+from zpala.gossip.startup import DISCOVER_S
 
 
 @pytest.mark.slow
@@ -46,3 +48,22 @@ def test_the_budget_holds_after_thousands_of_restarts() -> None:
     assert cluster.run(60.0, lambda: not cluster.live())
     made_steps = sum(node.learner.updates for node in cluster.nodes) * cluster.steps_per_update
     assert 16_000 <= made_steps < 18_000
+
+
+def test_the_start_outlasts_the_death_of_a_distant_node_that_should_start_the_run() -> None:
+    """Node 0 has the best model, and node 3 the second best. Node 5 never starts, so the others wait for it."""
+    settings = GossipSettings(dead_s=300.0)
+    versions = {0: 9, 3: 8}
+
+    class Resumed(Protocol):
+        def __init__(self, identity: NodeIdentity, history: PriorTraining, **arguments: Any) -> None:
+            super().__init__(identity=identity, history=PriorTraining(versions.get(identity.rank, 0)), **arguments)
+
+    starts = [0.0, 0.0, 0.0, 0.0, 0.0, 1e9]
+    cluster = VirtualCluster(6, 1, topology=ring(6), settings=settings, protocol_class=Resumed, start_times=starts)
+    second = cluster.nodes[3].protocol
+    deadline = cluster.now + second.start_delay_max_s + DISCOVER_S
+    cluster.run(settings.start_timeout_s - 1.0)
+    cluster.kill(0)
+    assert not cluster.run(JOIN_MARGIN_S + 1.0, lambda: bool(second.run_id))
+    assert cluster.run(deadline - cluster.now, lambda: bool(second.run_id))

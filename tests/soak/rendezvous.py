@@ -72,7 +72,7 @@ def attend(run: Path, config: Config, options: argparse.Namespace, results: Any)
     )
     with connection:
         client.connect(connection.proxy)
-        connection.join(LIMIT_S)
+        connection.join()
         while connection.view.live < options.nodes - 1:
             connection.poll(ProcessProgress(), 1.0)
         met_at, before = time.monotonic(), counts.total()

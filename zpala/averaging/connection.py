@@ -30,7 +30,7 @@ from zpala.gossip.staleness import StalenessLimit
 from zpala.transport.binding import RankClaim
 
 WAIT_SLICE_S = 0.1  # longest wait between two checks for signals and failed threads
-# A joining node waits this much longer than gossip.start_timeout_s, because a running node sends
+# A joining node waits this much longer than the start of a run can take, because a running node sends
 # its state only between two optimiser steps, and a step with compilation may take minutes.
 JOIN_MARGIN_S = 600.0
 
@@ -113,11 +113,12 @@ class GossipConnection:
 
     # ---- calls that may wait ---------------------------------------------------------------------
 
-    def join(self, limit_s: float) -> None:
-        """Waits until the model has the run's parameters; raises NetworkError after ``limit_s``.
+    def join(self) -> None:
+        """Waits until the model has the run's parameters; raises NetworkError after a timeout.
 
         The timeout restarts while a peer's hosts.txt doesn't list this node.
         """
+        limit_s = self.protocol.start_delay_max_s + JOIN_MARGIN_S
         deadline = time.monotonic() + limit_s
         while not self._has_view:
             if time.monotonic() > deadline:

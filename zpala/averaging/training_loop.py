@@ -16,7 +16,7 @@ from pydantic import ValidationError
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from zpala.averaging.connection import JOIN_MARGIN_S, GossipConnection
+from zpala.averaging.connection import GossipConnection
 from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state import OptimizerStates
 from zpala.averaging.same_seed_check import SameSeedCheck
@@ -181,7 +181,7 @@ class Gossip:
         _log.info("waiting for %d processes, at most %g s", wait_for, gossip_settings.start_timeout_s)
         try:
             self._connection.__enter__()
-            self._connection.join(gossip_settings.start_timeout_s + JOIN_MARGIN_S)
+            self._connection.join()
             _listeners.add(listener)
             trainable = self._model.parameters[self._model.trainable_from :]
             self._seed_check: SameSeedCheck | None = SameSeedCheck(trainable, hosts)

@@ -138,6 +138,11 @@ class Protocol:
         """Whether a live peer is connected in both directions."""
         return self._node.members.has_connected_peer()
 
+    @property
+    def start_delay_max_s(self) -> float:
+        """The longest wait for missing nodes, plus the time to detect that the node with the best model has died."""
+        return self._node.settings.start_timeout_s + self._detector.distant_dead_s
+
     def payload_bytes(self, payload: Payload) -> memoryview:
         if payload.source == "bytes":
             return memoryview(payload.data)

@@ -17,7 +17,7 @@ from functools import partial
 
 from torch import Tensor
 
-from zpala.averaging.connection import JOIN_MARGIN_S, GossipConnection
+from zpala.averaging.connection import GossipConnection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.sections import Config
 from zpala.environments.adapters.instance_identity import BLOCK, numbered_instances
@@ -434,13 +434,12 @@ class Node:
         """Waits for the run to start, or loads a peer's state if the run has already started."""
         setup = self._setup
         connection = self._connection
-        timeout_s = self._gossip.start_timeout_s
         self._shutdown.stop_file = None  # The port answers now, and a shared disk may be slow.
         self._directory.record(answers=True)
         if len(self._hosts.present or self._hosts) > 1 and self._gossip.wait_for != 1:
-            _log.info("%s: waiting for the other nodes, at most %g s", self._name, timeout_s)
+            _log.info("%s: waiting for the other nodes, at most %g s", self._name, self._gossip.start_timeout_s)
         with waiting_for("the other nodes"):
-            connection.join(timeout_s + JOIN_MARGIN_S)
+            connection.join()
         if not self._has_started_before and connection.run_counts is not None and connection.run_counts.has_predecessor:
             self._has_started_before = True
             _log.info("%s has trained in this run with another directory: its simulators get new seeds", self._name)
