@@ -33,7 +33,7 @@ class Average(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         self.gossip = zpala.Gossip(objects["model"], objects["optimizer"], **self.arguments)
-        # this process joins late: adopt the others' learning rate, and end with them
+        # this process joins late: take the others' learning rate, and end with them
         if self.gossip.steps > state.global_step:
             state.global_step = objects["lr_scheduler"].last_epoch = self.gossip.steps
 

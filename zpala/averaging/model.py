@@ -1,4 +1,4 @@
-"""The interface through which a ``Connection`` reads and changes a model."""
+"""The interface through which a ``GossipConnection`` reads and changes a model."""
 
 from __future__ import annotations
 

@@ -171,19 +171,19 @@ def _state_layout(
         return None
     small = nn.Parameter(torch.zeros(shape, dtype=parameter.dtype, device=parameter.device))
     small.grad = torch.zeros_like(small)
-    trial = object.__new__(type(optimizer))
-    trial_group = {**group, "params": [small]}
-    vars(trial).update(vars(optimizer))
+    dummy = object.__new__(type(optimizer))
+    dummy_group = {**group, "params": [small]}
+    vars(dummy).update(vars(optimizer))
     # The attributes of a new optimiser replace the state and the hooks.
-    vars(trial).update(vars(Optimizer([small], {})), defaults=optimizer.defaults, param_groups=[trial_group])
-    vars(trial).pop("step", None)  # A scheduler wraps ``step`` to count the real optimiser's steps.
+    vars(dummy).update(vars(Optimizer([small], {})), defaults=optimizer.defaults, param_groups=[dummy_group])
+    vars(dummy).pop("step", None)  # A scheduler wraps ``step`` to count the real optimiser's steps.
     try:
-        trial.step()
-        state = trial.state[small]
+        dummy.step()
+        state = dummy.state[small]
     except Exception:  # For example, Adagrad creates its state before the first step.
         state = optimizer.state.get(parameter, {"unknown": ...})
         shape = tuple(parameter.shape)
-    for name, value in trial_group.items():
+    for name, value in dummy_group.items():
         if name == "params" or value is group.get(name):
             continue
         if (value == group.get(name)) is not True:  # Comparing tensors doesn't return a bool.

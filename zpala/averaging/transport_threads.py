@@ -1,4 +1,4 @@
-"""The threads of a ``Connection``: the proxy with its protocol, and the watcher of hosts.txt."""
+"""The threads of a ``GossipConnection``: the proxy with its protocol, and the watcher of hosts.txt."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from zpala.transport.sockets import DEAD_LINK_S
 
 @dataclass(frozen=True, slots=True)
 class ProcessHooks:
-    """The hooks by which a ``Connection`` notices failures and signals, and can end its process."""
+    """The hooks by which a ``GossipConnection`` notices failures and signals, and can end its process."""
 
     supervisor: ThreadSupervisor
     interrupted: Callable[[], bool] = lambda: False  # True ends any wait with ``Interrupted``.

@@ -140,11 +140,11 @@ def preflight_as_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> En
             raise ConfigError(f"the preflight check has not ended within {limit_s:g} s.") from None
     for line in reversed(result.stdout.splitlines()):  # A login shell or a container may print further lines.
         with suppress(ValidationError):
-            findings = EnvPreflightReport.model_validate_json(line)
-            if findings.error:
-                error_type = ConfigError if findings.exit_code == ExitCode.USAGE else Error
-                raise error_type(findings.error, findings.exit_code)
-            return findings
+            report = EnvPreflightReport.model_validate_json(line)
+            if report.error:
+                error_type = ConfigError if report.exit_code == ExitCode.USAGE else Error
+                raise error_type(report.error, report.exit_code)
+            return report
     raise ConfigError(
         f"the preflight check with --setup and --python has ended with exit status {result.returncode}; "
         "any output is above. "
@@ -168,10 +168,10 @@ def main() -> None:
             )
         add_pickles(request.manifest.pickles())
         config = load_config(toml_source(request.config, "the settings"), {})
-        _, findings = preflight_here(config, request.resume)
+        _, report = preflight_here(config, request.resume)
     except Error as error:
-        findings = EnvPreflightReport(manifest=request.manifest, error=str(error), exit_code=error.exit_code)
-    print(f"\n{findings.model_dump_json()}", file=answers, flush=True)
+        report = EnvPreflightReport(manifest=request.manifest, error=str(error), exit_code=error.exit_code)
+    print(f"\n{report.model_dump_json()}", file=answers, flush=True)
     end_process(0)
 
 

@@ -255,9 +255,9 @@ class Display:
             node.new_rows = 0
         if (value := self._totals().get("charts/cluster_return")) is not None:
             self._returns.append(value)
-        news = (self._env_steps(), summarise(self._totals())["averaged with"])
-        if self._live is None and news != self._last_printed:
-            self._last_printed = news
+        summary = (self._env_steps(), summarise(self._totals())["averaged with"])
+        if self._live is None and summary != self._last_printed:
+            self._last_printed = summary
             self.tell(self.line())
 
     def refresh(self) -> None:

@@ -34,7 +34,7 @@ from zpala.rl.rollout import Rollout
 # bytes or this many rounds, whichever is more. Further transitions wait in ``ExperienceLog.backlog``.
 NEW_BYTES_MAX = 1_000_000
 NEW_ROUNDS_MIN = 4
-STEP_OBJECT_BYTES = 200  # about the memory of a ``EncodedTransition`` besides its record
+STEP_OBJECT_BYTES = 200  # about the memory of an ``EncodedTransition`` besides its record
 
 _log = logging.getLogger(__name__)
 
@@ -116,8 +116,7 @@ class ExperienceLog:
         self._tell_strategy(chunk, steps, np.arange(len(steps) if is_new else 0))
 
     def receive(self, on_imported: Callable[[Steps], None] | None = None) -> int:
-        """Validates the transitions that have newly reached the ``TransitionStore`` from disks and peers, and counts
-        them.
+        """Validates and counts the transitions that have newly reached the ``TransitionStore`` from disks and peers.
 
         The valid transitions go to the replay buffer and the strategy. ``on_imported`` is called with the transitions
         of earlier runs, one chunk at a time.
@@ -167,9 +166,7 @@ class ExperienceLog:
         return indices[chunk.first + indices >= first_needed]
 
     def _unseen(self) -> Iterator[tuple[TransitionChunk, Numbers]]:
-        """Yields the transitions in the ``TransitionStore`` that are not validated yet, in chunks with serial
-        numbers.
-        """
+        """Yields the ``TransitionStore``'s transitions that are not validated yet, in chunks with serial numbers."""
         if self.store is not None:
             for log, length in self.store.lengths().items():
                 while (seen := self.strategy.steps.lengths[log] + self.backlog[log]) < length:

@@ -285,7 +285,7 @@ class Node:
             connection=self._connection,
             log=self._log,
             pool=lambda: self._pool,
-            episode_budget=EpisodeLengthCheck(run.total_env_steps, setup.preflight.time_limit),
+            episode_length_check=EpisodeLengthCheck(run.total_env_steps, setup.preflight.time_limit),
             evaluations=self._evaluations,
             callbacks=self._callbacks,
             metrics=self._metrics,

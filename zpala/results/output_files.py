@@ -35,17 +35,17 @@ def writing(out: Path) -> Iterator[Path]:
             partial.unlink()
 
 
-def points_file(picture: Path, first_columns: Sequence[str]) -> Path:
-    """Returns the path of the CSV file beside ``picture``, whose header begins with ``first_columns``.
+def points_file(plot: Path, first_columns: Sequence[str]) -> Path:
+    """Returns the path of the CSV file beside ``plot``, whose header begins with ``first_columns``.
 
     The user has not named that file. So an existing file with another header raises RunDirectoryError instead of being
     overwritten.
     """
-    points = picture.with_suffix(".csv")
+    points = plot.with_suffix(".csv")
     header = ",".join(first_columns).encode()
     with suppress(OSError), points.open("rb") as file:
         if file.read(len(header)) != header:
             raise RunDirectoryError(
-                f"{points} has other data, and the points of {picture.name} would replace it. Choose another --out."
+                f"{points} has other data, and the points of {plot.name} would replace it. Choose another --out."
             )
     return points

@@ -51,7 +51,7 @@ class PettingZooAdapter(EnvAdapter):
         self._step_infos: ByAgent = {}
         self._active: list[Hashable] = []
         self._just_ended: set[Hashable] = set()  # the active agents that the last step has ended
-        self._has_new_lives = False
+        self._has_respawns = False
         # The return of every agent that has been in this episode.
         self._returns: dict[Hashable, float] = {}
         self._return = 0.0
@@ -96,8 +96,8 @@ class PettingZooAdapter(EnvAdapter):
         self._step_infos = infos
         self._steps += 1
         ended = {agent for agent in self.agents if terminations.get(agent) or truncations.get(agent)}
-        self._has_new_lives |= bool(self._just_ended.intersection(self.env.agents) - ended)
-        dead = set() if self._has_new_lives else self._just_ended
+        self._has_respawns |= bool(self._just_ended.intersection(self.env.agents) - ended)
+        dead = set() if self._has_respawns else self._just_ended
         acted = [agent for agent in self._active if agent not in dead]
         listed = [] if self._steps == self._max_episode_steps else self._listed_agents()
         staying = [agent for agent in listed if agent not in ended]
@@ -135,7 +135,7 @@ class PettingZooAdapter(EnvAdapter):
 
     def own_observations(self) -> Mapping[int, Any]:
         observations = self._observations if self._inner_rewards is None else self._inner_rewards.own_observations
-        dead = set() if self._has_new_lives else self._just_ended
+        dead = set() if self._has_respawns else self._just_ended
         living = [agent for agent in self._active if agent in observations and agent not in dead]
         return {self._slots[agent]: observations[agent] for agent in living}
 

@@ -59,8 +59,8 @@ class Console:
 
     def row(self, row: Row) -> None:
         # A change of speed alone prints no line, because the speed keeps falling during a long environment step.
-        if (news := format_line({**row, "charts/SPS": 0})) != self._last_printed:
-            self._last_printed = news
+        if (line := format_line({**row, "charts/SPS": 0})) != self._last_printed:
+            self._last_printed = line
             self._print(format_line(row))
 
     def result(self, node: str, evaluation: str, last_row: Row) -> None:

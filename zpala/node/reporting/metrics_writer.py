@@ -28,7 +28,7 @@ class MetricsWriter:
     connection: GossipConnection
     log: ExperienceLog
     pool: Callable[[], Pool]
-    episode_budget: EpisodeLengthCheck
+    episode_length_check: EpisodeLengthCheck
     evaluations: Evaluator
     callbacks: Callbacks
     metrics: MetricsLog
@@ -41,7 +41,7 @@ class MetricsWriter:
         view = self.connection.view
         if not (self.report.has_whole_episode or (view.return_count and view.crashed_share < 1.0)):
             self._follow_simulators()
-            self.episode_budget.check(self.report.elapsed_s(now))
+            self.episode_length_check.check(self.report.elapsed_s(now))
         if self.report.due(now):
             self._write(now, self.report.progress.open_env_steps)
         self._trained_until = time.monotonic()
@@ -66,7 +66,7 @@ class MetricsWriter:
             own["experience/env_steps"] = self.log.strategy.steps.lengths.total() + self.log.backlog.total()
         if "charts/episodic_length" in own:
             self._follow_simulators()
-            span = self.episode_budget.span(float(own["charts/episodic_length"]), cluster_env_steps)
+            span = self.episode_length_check.span(float(own["charts/episodic_length"]), cluster_env_steps)
             own["charts/episodic_span"] = round(span, 4)
         is_alone = not self.connection.view.live and self.connection.view_before_leave is None
         if is_alone and "charts/episodic_return" in own:
@@ -89,4 +89,4 @@ class MetricsWriter:
         steps = self.report.episode_steps + int(lengths.sum())
         agents = (progress.env_steps + progress.open_env_steps) / max(1, steps)
         simulators = self.log.strategy.run_slots(self.hosts) // possible_agents
-        self.episode_budget.see(simulators, min(max(1.0, agents), possible_agents), steps / len(lengths))
+        self.episode_length_check.see(simulators, min(max(1.0, agents), possible_agents), steps / len(lengths))

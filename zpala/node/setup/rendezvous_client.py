@@ -141,7 +141,7 @@ class RendezvousClient:
         goal = [settings.total_env_steps, list(map(str, settings.targets)), settings.eval_patience]
         self._goal = digest(goal)[:12]
         self._topology = load_topology(config.gossip.topology, max(1, facts.nodes), or_more=True)
-        self._table = RendezvousFailureDetector(facts.nodes, self.patience_s)
+        self._failure_detector = RendezvousFailureDetector(facts.nodes, self.patience_s)
         self._lock = threading.Lock()
         self._proxy: Proxy | None = None
         self._hosts: HostList | None = None  # the list that the proxy has
@@ -166,7 +166,7 @@ class RendezvousClient:
         with self._lock:
             with suppress(OSError):  # The polling thread reports the error.
                 self._read_entries(self._rendezvous.listing(), everything=True)
-            self._hosts = self._table.hosts(self._entry)
+            self._hosts = self._failure_detector.hosts(self._entry)
             return self._hosts
 
     def topology(self, hosts: HostList) -> Topology:
@@ -188,7 +188,7 @@ class RendezvousClient:
         """Returns the ranks of the nodes on this machine and in this Slurm job, including this node's."""
         own = self._entry
         with self._lock:
-            entries = self._table.present()
+            entries = self._failure_detector.present()
         near = [entry for entry in entries if (entry.machine, entry.job) == (own.machine, own.job)]
         return sorted(entry.rank for entry in (own, *near))
 
@@ -196,7 +196,7 @@ class RendezvousClient:
         """Returns whether another node has made an update, or has a transition in its experience log."""
         self.hosts()
         with self._lock:
-            return any(peer.entry.cluster_env_steps for peer in self._table.peers.values())
+            return any(peer.entry.cluster_env_steps for peer in self._failure_detector.peers.values())
 
     def is_checkpoint_due(self) -> bool:
         """Returns whether there are live peers that have made env_steps, and all of them are shutting down.
@@ -205,7 +205,7 @@ class RendezvousClient:
         """
         self.hosts()
         with self._lock:
-            stepped = [entry for entry in self._table.present() if entry.cluster_env_steps]
+            stepped = [entry for entry in self._failure_detector.present() if entry.cluster_env_steps]
         return bool(stepped) and not any(entry.answers for entry in stepped)
 
     def connect(self, proxy: Proxy | None) -> None:
@@ -269,7 +269,7 @@ class RendezvousClient:
         if has_peer:
             self._entry = own.model_copy(update={"has_met": True})
         self._read_entries(listing, everything=beats and own.answers and not has_peer)
-        if self._proxy is not None and (hosts := self._table.hosts(self._entry)) != self._hosts:
+        if self._proxy is not None and (hosts := self._failure_detector.hosts(self._entry)) != self._hosts:
             self._hosts = hosts
             self._proxy.change_hosts(hosts, self.topology(hosts))
         knows_of_finish = cached is not None and bool(cached.status.reported_state.finish_reason)
@@ -278,7 +278,7 @@ class RendezvousClient:
             self._end_once(ExitCode.INTERRUPTED, "zpala stop ends this node")
         elif listing.is_finished(self._goal) and not knows_of_finish:
             self._end_once(ExitCode.FINISHED, "other nodes have finished the run")
-        elif not self._entry.has_met and (unreachable := self._table.unreachable()):
+        elif not self._entry.has_met and (unreachable := self._failure_detector.unreachable()):
             self._end_once(ExitCode.NETWORK, self._describe(unreachable))
         if beats:
             self._update(status="" if cached is None else codec.encode(cached.status).hex())
@@ -286,12 +286,12 @@ class RendezvousClient:
     def _read_entries(self, listing: RendezvousListing, *, everything: bool) -> None:
         """Reads the rendezvous entries of new processes, and with ``everything`` also of all that haven't exited."""
         for rank, start in listing.starts.items():
-            peer = self._table.peers.get(rank)
+            peer = self._failure_detector.peers.get(rank)
             is_new = peer is None or peer.entry.start < start
             may_change = everything and peer is not None and peer.entry.exit_code is None
             is_due = rank != self._entry.rank and (is_new or may_change)
             if is_due and (entry := self._rendezvous.read(rank, start)) is not None:
-                self._table.record(entry, self._entry, self._clock())
+                self._failure_detector.record(entry, self._entry, self._clock())
 
     def _update(self, **fields: object) -> None:
         fields |= {"env_steps": self.env_steps, "cluster_env_steps": self.cluster_env_steps}

@@ -222,8 +222,8 @@ class Soap(Adam):
         sizes = [2 * count**2 for count in inputs.values()]
         self.state["covariances_and_bases"] = memory = flat.parameters.new_zeros(sum(sizes))
         self._matrices = []
-        for (entry, count), piece in zip(inputs.items(), torch.split(memory, sizes), strict=True):
-            covariance, basis = piece.view(2, count, count).unbind()
+        for (entry, count), block in zip(inputs.items(), torch.split(memory, sizes), strict=True):
+            covariance, basis = block.view(2, count, count).unbind()
             basis.diagonal().fill_(1.0)
             self._matrices.append(_Matrix(entry.offset, entry.size, covariance, basis))
 

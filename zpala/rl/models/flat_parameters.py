@@ -190,16 +190,16 @@ class FlatParameters(FlatVector):
         trainable = [parameter for parameter in self._module_parameters if parameter.requires_grad]
         computed = torch.autograd.grad(loss, trainable, materialize_grads=True)
         gradients = dict(zip(trainable, computed, strict=True))
-        pieces = []
+        segments = []
         for parameter, entry in zip(self._module_parameters, self.entries, strict=True):
             if parameter.requires_grad:
                 gradient = gradients[parameter]
             else:
                 gradient = torch.zeros_like(parameter)
             padding = entry.stop - entry.offset - entry.size
-            pieces.append(gradient.flatten())
-            pieces.append(gradient.new_zeros(padding))
-        self.gradients.copy_(torch.cat(pieces))
+            segments.append(gradient.flatten())
+            segments.append(gradient.new_zeros(padding))
+        self.gradients.copy_(torch.cat(segments))
 
     def zero_gradients(self) -> None:
         """Sets every gradient to 0.
