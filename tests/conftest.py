@@ -65,9 +65,9 @@ def _hangup_is_heard() -> None:
 
 @pytest.fixture(autouse=True, scope="module")
 def _own_state_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Training notes which runs are trusted. The tests' notes don't belong into the home folder.
+    """Training stores the checksums of trusted runs. Those of the tests don't belong in the home folder.
 
-    Each file has its own notes, so that its results don't depend on the files that ran before it.
+    Each file has its own checksums, so that its results don't depend on the files that ran before it.
     """
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
 

@@ -210,7 +210,7 @@ def settings_of_process() -> list[object]:
 @pytest.mark.slow
 def test_functions_work_in_several_threads_and_leave_the_program_as_it_was(tmp_path: Path) -> None:
     torch.set_num_threads(2)
-    random.random()  # An earlier test may have left the state in which a trial would leave it again.
+    random.random()  # An earlier test may have left the state in which a preflight check would leave it again.
     np.random.random()
     before = settings_of_process()
 

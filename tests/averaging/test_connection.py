@@ -133,7 +133,7 @@ def test_three_nodes_average_while_they_learn(pool: ThreadPoolExecutor) -> None:
     )
 
 
-def test_notes_reach_a_peer_even_if_they_are_larger_than_the_parameters(pool: ThreadPoolExecutor) -> None:
+def test_extra_state_reaches_a_peer_even_if_it_is_larger_than_the_parameters(pool: ThreadPoolExecutor) -> None:
     hosts = host_list(2)
     extra_state = [letter * 100 * NUMEL for letter in (b"a", b"b")]
     nodes = [

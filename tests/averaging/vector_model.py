@@ -1,4 +1,4 @@
-"""The smallest ``Model``: one vector and its notes."""
+"""The smallest ``AveragedModel``: one vector and its extra state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Draws the guide's picture: the falling film without and with control.
+"""Draws the guide's figure: the falling film without and with control.
 
 zpala launch examples/falling_film.toml -n 1
 python -m tests.benchmarks.film_picture runs/latest

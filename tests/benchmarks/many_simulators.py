@@ -4,7 +4,7 @@
 
 The nodes save a checkpoint after every update. Afterwards, some of these play new episodes with sampled actions.
 ``--simulators`` counts those of all nodes. Beyond 500, they need more than one node. Runs are appended to the data
-file, and those that it has already are not repeated. The table and the picture show that file.
+file, and those that it has already are not repeated. The table and the plot show that file.
 """
 
 from __future__ import annotations

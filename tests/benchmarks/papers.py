@@ -2,8 +2,8 @@
 
     python -m tests.benchmarks.papers claims                  # the runs that test the papers' claims
     python -m tests.benchmarks.papers paac                    # PAAC's games, 80 million env_steps each
-    python -m tests.benchmarks.papers paac --stop-at 2000     # a short trial, which the command above continues
-    python -m tests.benchmarks.papers record                  # trains nothing; updates the page, its data and picture
+    python -m tests.benchmarks.papers paac --stop-at 2000     # a short run, which the command above continues
+    python -m tests.benchmarks.papers record                  # trains nothing; updates the page, its data and plot
 
 Each run is one ``zpala launch``, which is printed. After Ctrl-C or a crash, repeat the command to resume.
 """
@@ -277,7 +277,7 @@ def merge(stored: Sequence[Result], new: Mapping[str, Result]) -> dict[str, Resu
 
 
 def record(folder: Path) -> str:
-    """Updates the data, the picture and the page's tables, and returns the runs' table."""
+    """Updates the data, the plot and the page's tables, and returns the runs' table."""
     stored = read_results(DATA)
     by_name = merge(stored, read_runs(CLAIMS, folder, stored))
     results = list(by_name.values())

@@ -45,7 +45,7 @@ class Slow(gymnasium.Env[Any, Any]):
         return self._observation(), float(action), self._steps == EPISODE_STEPS, False, {}
 
     def render(self) -> Any:
-        """Returns a picture that gets brighter during the episode."""
+        """Returns an image that gets brighter during the episode."""
         return np.full((64, 64, 3), 255 * self._steps // EPISODE_STEPS, np.uint8)
 
     def _observation(self) -> Any:

@@ -27,7 +27,7 @@ class Sleeping(gymnasium.Wrapper[Any, Any, Any, Any]):
         self._step_s = step_s * float(os.environ.get(SLOWNESS_VARIABLE, "1"))
 
     def step(self, action: Any) -> tuple[Any, Any, bool, bool, dict[str, Any]]:
-        """Sleeps, steps the environment, and notes the time."""
+        """Sleeps, steps the environment, and records the time."""
         time.sleep(self._step_s)
         with Path(os.environ.get(LEDGER_VARIABLE, os.devnull)).open("a", encoding="utf-8") as ledger:
             ledger.write(f"{time.monotonic()}\n")

@@ -83,7 +83,9 @@ class Returns(zpala.Callback):
 
 
 def train_zpala(settings: Mapping[str, object], calls: Path, seconds: float) -> None:
-    with suppress(zpala.TrainingFailed):  # the callback has stopped the run; after a failure, too few calls are noted
+    with suppress(
+        zpala.TrainingFailed
+    ):  # the callback has stopped the run; after a failure, too few calls are recorded
         zpala.train(
             env=f"{SIMULATORS}:Uneven",
             env_args={**SLOW_PENDULUM, "calls": str(calls)},

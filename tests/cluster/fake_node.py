@@ -81,7 +81,7 @@ def follow_plan(plan: int | str, directory: NodeDirectory, metrics: MetricsLog) 
             return plan
         case "alone":  # finishes without ever having heard of the other node
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # The launcher would stop the slower one.
-            # The launcher takes a row that comes before the news of the start for one of an earlier process.
+            # The launcher takes a row that comes before it has seen the start for one of an earlier process.
             wait_until((run.parent / f"{name}.seen").exists)
             metrics.log({**row, "gossip/unmet": "1" if name == "n0" else "0"})
             directory.record(reason=EndReason.BUDGET)

@@ -3,7 +3,7 @@
     python -m tests.cluster.simulation --seeds 2000
 
 Connections are lost, nodes are killed or hang, machines restart, the launcher is killed, and a second launcher or
-``zpala stop`` runs beside it. Actions take time, may have their effect and still fail, and sightings arrive late.
+``zpala stop`` runs beside it. Actions take time, may have their effect and still fail, and statuses arrive late.
 Files are fetched by the real ``copy``.
 """
 

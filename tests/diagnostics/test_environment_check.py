@@ -169,7 +169,7 @@ def test_a_crash_in_gymnasiums_checker_is_a_warning() -> None:
 
 
 @pytest.mark.slow
-def test_a_slow_simulator_starts_once_and_its_findings_are_shown_at_once(
+def test_a_slow_simulator_starts_once_and_its_report_is_shown_at_once(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(preflight, "SLOW_START_S", 0.1)

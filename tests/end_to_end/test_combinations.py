@@ -1,4 +1,4 @@
-"""Two real nodes train with every pair of: way of learning, images, workers, controller, resume and late joiner.
+"""Two real nodes train with every pair of: strategy, images, workers, controller, resume and late joiner.
 
 The simulators and the algorithms keep their own records (``traced_task.py``, ``traced_algorithms.py``). The test
 waits for entries in these, so a slow machine only makes it longer.
@@ -115,7 +115,7 @@ class TracedRun:
         else:
             self.wait(lambda: any(self._has_counted(rank, "updates") for rank in self.live))
         learners = [rank for rank, node in self.live.items() if self.batches(node)]
-        if len(learners) < len(self.live):  # A slow node may only copy models for as long as its peer lives.
+        if len(learners) < len(self.live):  # A slow node may only load its peer's state for as long as its peer lives.
             self.stop(learners)
             self.wait(lambda: all(self.batches(node) for node in self.live.values()))
 
@@ -209,7 +209,7 @@ def join_late(run: TracedRun) -> None:
 
 
 def check_batches(run: TracedRun) -> None:
-    """Every byte of a learned step is as simulated, and the steps come from the nodes that the way promises."""
+    """Every byte of a learned step is as simulated, and the steps come from the nodes that the strategy promises."""
     steps = run.steps()
     for node, rank in run.ranks.items():
         for batch in run.batches(node):

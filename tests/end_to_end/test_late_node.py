@@ -14,7 +14,7 @@ BUDGET = 10_000
 
 
 @pytest.mark.slow
-def test_it_adopts_before_its_first_update_and_ends_with_the_others(processes: Processes) -> None:
+def test_it_loads_a_peers_state_before_its_first_update_and_ends_with_the_others(processes: Processes) -> None:
     hosts = processes.hosts(2)
     options = (*PACED, "--total-env-steps", BUDGET)
     early = processes.node(hosts, "--set", "gossip.start_timeout_s=0.5", *options)
@@ -28,14 +28,14 @@ def test_it_adopts_before_its_first_update_and_ends_with_the_others(processes: P
     early.send(signal.SIGCONT)
     late.wait_for(f"joining run {run}")
     assert (late.end(), early.end()) == (0, 0), early.text + late.text
-    adopted = int(late.wait_for(r"received parameters of version (\d+)").group(1))
+    loaded_version = int(late.wait_for(r"received parameters of version (\d+)").group(1))
     first_row = next(index for index, line in enumerate(late.lines) if line.startswith("[n1]"))
-    assert adopted > 0
+    assert loaded_version > 0
     assert any("received parameters" in line for line in late.lines[:first_row])
 
     early_directory, late_directory = (processes.folder / "run/nodes" / name for name in ("n0", "n1"))
     state = load_checkpoint(late_directory).state
-    assert state["run"]["version"] == state["optimizer_steps"] == adopted + state["updates"] > adopted
+    assert state["run"]["version"] == state["optimizer_steps"] == loaded_version + state["updates"] > loaded_version
 
     for process in (early, late):
         process.wait_for("averaged with 1/1 peers")

@@ -30,7 +30,7 @@ def witnessed(folder: Path, step_s: float = 0.03) -> tuple[object, ...]:
 
 
 def ledger(folder: Path) -> list[tuple[int, int, float]]:
-    """Returns the seed, number and time of each finished step, except the few of the environment's trial."""
+    """Returns the seed, number and time of each finished step, except the few of the preflight check."""
     lines = [line.split() for line in (folder / "ledger").read_text().rpartition("\n")[0].splitlines()]
     return [(int(seed), int(step), float(at)) for seed, step, at in lines if int(seed) > 1000]
 

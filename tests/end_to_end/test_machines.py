@@ -133,12 +133,12 @@ def captured(machine: Computer, processes: Processes, file: Path) -> Iterator[No
 
 
 def parameters_in(capture: Path, model: Path) -> int:
-    """Returns how many pieces of 8 weights of the ``model`` are in ``capture``."""
+    """Returns how many chunks of 8 weights of the ``model`` are in ``capture``."""
     packets = capture.read_bytes()
     weights = b"".join(array.tobytes() for array in load_checkpoint(model).model.values())
     assert len(packets) > len(weights), "the nodes have sent their parameters"
-    pieces = {weights[first : first + 32] for first in range(0, len(weights), 32)}
-    return sum(piece in packets for piece in pieces if len(set(piece)) > 16)
+    chunks = {weights[first : first + 32] for first in range(0, len(weights), 32)}
+    return sum(chunk in packets for chunk in chunks if len(set(chunk)) > 16)
 
 
 def survive_everything(tmp_path: Path, processes: Processes, cut_s: float) -> None:

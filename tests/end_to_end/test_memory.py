@@ -16,7 +16,7 @@ from zpala.runs.checkpoints import load_checkpoint
 pytestmark = pytest.mark.slow
 
 LIMIT_MB = 400
-PIECE = frame(bytes(4000), MORE) * 500  # 2 MB
+CHUNK = frame(bytes(4000), MORE) * 500  # 2 MB
 
 
 def test_a_message_without_end_ends_the_node_with_a_checkpoint(processes: Processes) -> None:
@@ -34,8 +34,8 @@ def test_a_message_without_end_ends_the_node_with_a_checkpoint(processes: Proces
         with RawClient.dealer(port) as client:
             try:
                 while sent < 3 * LIMIT_MB * 10**6:
-                    client.send_raw(PIECE)
-                    sent += len(PIECE)
+                    client.send_raw(CHUNK)
+                    sent += len(CHUNK)
             except OSError:  # the node has gone
                 pass
 

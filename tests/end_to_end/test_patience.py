@@ -37,7 +37,7 @@ def environment(processes: Processes) -> None:
 
 
 def test_a_launch_names_its_wait_for_a_slow_start_and_can_be_stopped_in_it(processes: Processes) -> None:
-    (processes.folder / "first").touch()  # The trial starts at once.
+    (processes.folder / "first").touch()  # The preflight check starts at once.
     (processes.folder / "training.slow").touch()
     launch = processes("launch", "-n", "2", *RUN)
     wait_until(lambda: len(list(processes.folder.glob("*.starting"))) == 2)

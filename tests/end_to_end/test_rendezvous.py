@@ -1,4 +1,4 @@
-"""Real nodes that meet in the run directory, without a scheduler."""
+"""Real nodes that find each other through the rendezvous, without a scheduler."""
 
 from __future__ import annotations
 

@@ -170,7 +170,7 @@ def test_one_node_with_its_own_number_of_simulators_learns_from_the_batch_of_the
     assert run.metrics("n0")["batch/env_steps"][-1] == pytest.approx(256, abs=30)  # A reset is no env_step.
 
 
-def test_unequal_nodes_add_up_and_one_that_was_paused_copies_a_state(processes: Processes) -> None:
+def test_unequal_nodes_add_up_and_one_that_was_paused_loads_a_peers_state(processes: Processes) -> None:
     """The first node starts alone, in a hosts.txt with one line."""
     hosts = processes.hosts(2)
     first_line, second_line = hosts.read_text().splitlines()

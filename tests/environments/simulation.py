@@ -1,6 +1,6 @@
 """Runs the real ``Pool`` and ``EnvRunner`` on a simulated clock, with simulators that keep a ledger.
 
-An actor carries out a whole request at once, and notes how long each call would have taken. The
+An actor carries out a whole request at once, and records how long each call would have taken. The
 pool then sees these calls pass as the clock advances, and gets the reply after the last one.
 """
 
@@ -69,7 +69,7 @@ class Result(NamedTuple):
 
 
 class Stopped(BaseException):
-    """Ends a call in which the process dies or hangs. A host lets it pass."""
+    """Ends a call in which the process dies or hangs. An ``EnvRunner`` lets it pass."""
 
     def __init__(self, fault: Fault) -> None:
         self.fault = fault
@@ -92,7 +92,7 @@ class World(ActorRuntime):
         duration_s: Returns the duration of an environment's call.
         penalty: The crash penalty that the ledger expects.
         calls: The time of each call so far.
-        steps: The finished steps of each column.
+        steps: The finished steps of each slot.
         results: The ended episodes of each environment.
         games: The newest game of each environment.
         violations: The broken rules. An exception would only count as a crash of the simulator.
@@ -141,7 +141,7 @@ class SimulatedActor:
         games: The games in the actor's process.
     """
 
-    working: SimulatedActor  # The actor whose host is running. A new game finds its world here.
+    working: SimulatedActor  # The actor whose runner is active. A new game finds its world here.
 
     def __init__(
         self, world: World, job: RunnerSpec, in_worker: bool, limits: CallTimeouts, first_environment: int
@@ -153,10 +153,10 @@ class SimulatedActor:
         self.done_at = 0.0
         self.is_stopping = False
         self.games: list[Game] = []
-        self.latest: ActiveCall  # the call that the host is making
+        self.latest: ActiveCall  # the call that the runner is making
         self._in_worker = in_worker
         self._first_environment = first_environment
-        self._host: EnvRunner | None = None
+        self._runner: EnvRunner | None = None
         self._is_spoilt = False
         self._timeline: deque[tuple[ActiveCall, float, bool]] = deque()  # a call, its end, and whether it returns
         self._work: Iterator[None] = iter(())  # It pauses in a call that hangs.
@@ -213,16 +213,16 @@ class SimulatedActor:
     def _serve(self, request: RunnerRequest, row: StepOutputs | None) -> Iterator[None]:
         if self._is_spoilt:
             yield from self._close()
-        self._host = host = self._host or EnvRunner(self.job, self._announce)
+        self._runner = env_runner = self._runner or EnvRunner(self.job, self._announce)
         self._reply = reply = RunnerReply.empty(self.job)
-        host_row = row
+        runner_row = row
         if self._in_worker:
-            if self._worker_row is None and host.format is not None:
-                self._worker_row = host.format.empty_row(self.job.simulators * self.job.size)
-            host_row = self._worker_row
+            if self._worker_row is None and env_runner.format is not None:
+                self._worker_row = env_runner.format.empty_row(self.job.simulators * self.job.size)
+            runner_row = self._worker_row
             self._send_progress = lambda: self._copy_results(reply, row)
         try:
-            host.serve(request, host_row, reply)
+            env_runner.serve(request, runner_row, reply)
             self._send_progress()
         except Stopped as stopped:
             yield from self._lose(stopped.fault)
@@ -252,8 +252,8 @@ class SimulatedActor:
 
     def _close(self) -> Iterator[None]:
         try:
-            if self._host is not None:
-                self._host.close()
+            if self._runner is not None:
+                self._runner.close()
         except Stopped as stopped:
             yield from self._lose(stopped.fault)
         if any(game.is_open for game in self.games):
@@ -274,7 +274,7 @@ class SimulatedActor:
         for game in self.games:
             game.is_open = False
         self.games = []
-        self._host = self._worker_row = self._stepping = None
+        self._runner = self._worker_row = self._stepping = None
         self._is_spoilt = False
 
 
@@ -282,7 +282,7 @@ class Game:
     """One instance of an environment. It writes all that it does into the ledger.
 
     Every observation is a new number, so a step can't be mistaken for another. Episodes end by
-    termination and truncation in turn. The agent "returns" ends in step 1, begins a new life at
+    termination and truncation in turn. The agent "returns" ends in step 1, begins a new episode at
     once, and leaves in step 3. The agent "appears" comes in step 1, leaves in 2, and comes back in 3.
     """
 

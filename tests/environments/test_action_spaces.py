@@ -19,8 +19,8 @@ from zpala.rl.rollout import Rollout
 INF = float("inf")
 
 
-class Notes(ScriptedEnv):
-    """Writes down the actions that it gets, and then all over them, as some simulators do."""
+class ActionRecorder(ScriptedEnv):
+    """Records the actions that it gets, and then overwrites them, as some simulators do."""
 
     def __init__(self, space: spaces.Space[Any], number: int) -> None:
         super().__init__(number, [Game(2, True, False), Game(1, False, True)])
@@ -91,7 +91,7 @@ def test_the_simulator_gets_what_its_space_says(
     received: list[Any],
 ) -> None:
     assert action_space(space) == expected
-    envs = [Notes(space, number) for number in range(2)]
+    envs = [ActionRecorder(space, number) for number in range(2)]
     pool = started_vector(SyncVectorEnv([lambda: envs[0], lambda: envs[1]], autoreset_mode=AutoresetMode.SAME_STEP))
     rollout = Rollout(pool.format.spec, 3, 2)
     chosen = torch.tensor(stored, dtype=expected.dtype)

@@ -1,4 +1,4 @@
-"""Actor threads: their columns of the rollout, their timing, and their errors."""
+"""Actor threads: their slots of the rollout, their timing, and their errors."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Piloted(Cockpit):
         )
 
 
-def test_two_actors_fill_their_own_columns_of_one_rollout() -> None:
+def test_two_actors_fill_their_own_slots_of_one_rollout() -> None:
     pool = started(f"{__name__}:Piloted", 5, options=PoolOptions(actors=2))
     assert [group.columns for group in pool.groups] == [slice(0, 2), slice(2, 5)]
     rollout = new_rollout(pool, 3)

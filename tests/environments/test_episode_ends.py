@@ -74,7 +74,7 @@ def native_without_limit() -> Iterator[str]:
     del gymnasium.registry[name]
 
 
-def test_a_native_vector_environment_that_knows_no_limit_gives_way_to_plain_ones(native_without_limit: str) -> None:
+def test_a_native_vector_environment_that_knows_no_limit_is_replaced_by_plain_ones(native_without_limit: str) -> None:
     assert lengths(started(native_without_limit, 1, seeds=[1]), 20) == []
     assert lengths(started(native_without_limit, 1, seeds=[1], max_episode_steps=6), 20) == [6, 6, 6]
 

@@ -1,4 +1,4 @@
-"""Simulations with many agents: each possible agent is a column."""
+"""Simulations with many agents: each possible agent is a slot."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ def play(
     return rollout.arrays(), [episode for episodes in ended for episode in episodes]
 
 
-def marks(flags: Any) -> list[str]:
+def flag_patterns(flags: Any) -> list[str]:
     return ["".join("x" if flag else "." for flag in column) for column in flags.T]
 
 
 def test_agents_join_leave_and_return() -> None:
     arrays, _ = play(6, num_envs=2)
-    assert marks(arrays["valid"]) == ["xx..xx", ".xx...", "...xx.", "......"] * 2
-    assert marks(arrays["terminated"]) == [".x....", "......", "......", "......"] * 2
-    assert marks(arrays["truncated"]) == ["....x.", "..x...", "....x.", "......"] * 2
+    assert flag_patterns(arrays["valid"]) == ["xx..xx", ".xx...", "...xx.", "......"] * 2
+    assert flag_patterns(arrays["terminated"]) == [".x....", "......", "......", "......"] * 2
+    assert flag_patterns(arrays["truncated"]) == ["....x.", "..x...", "....x.", "......"] * 2
     assert arrays["rewards"].T.tolist() == [[1, 2, 0, 0, 5, 1], [0, 12, 13, 0, 0, 0], [0, 0, 0, 24, 0, 0], [0] * 6] * 2
     for t, column in np.argwhere(arrays["valid"]):
         assert arrays["observations"][t, column].tolist() == [column % 4, t % 5]
@@ -54,11 +54,11 @@ class KeepsAgents(Scripted):
 
 
 @pytest.mark.parametrize(("letter", "flag"), [("T", "terminated"), ("C", "truncated")])
-def test_an_agent_that_ends_and_stays_listed_starts_a_new_life_at_once(letter: str, flag: str) -> None:
+def test_an_agent_that_ends_and_stays_listed_starts_a_new_episode_at_once(letter: str, flag: str) -> None:
     script = {"respawns": "++T+TT+T".replace("T", letter), "lives": "+++++++T"}
     arrays, (episode,) = play(7, env_id=f"{__name__}:KeepsAgents", args={"script": script})
-    assert marks(arrays["valid"]) == ["xxxxxxx"] * 2
-    assert marks(arrays[flag])[0] == ".x.xx.x"
+    assert flag_patterns(arrays["valid"]) == ["xxxxxxx"] * 2
+    assert flag_patterns(arrays[flag])[0] == ".x.xx.x"
     assert arrays["rewards"][:, 0].tolist() == [1, 2, 3, 4, 5, 6, 7]
     assert arrays["observations"][:7, 0].tolist() == [[0, t] for t in range(7)]
     assert (episode.return_, episode.length) == ((28 + 98) / 2, 7)
@@ -67,8 +67,8 @@ def test_an_agent_that_ends_and_stays_listed_starts_a_new_life_at_once(letter: s
 def test_a_dead_agent_that_stays_listed_and_flagged_ends_only_once() -> None:
     script = {"dies": "++TTTT", "lives": "+++++T"}
     arrays, episodes = play(10, env_id=f"{__name__}:KeepsAgents", args={"script": script})
-    assert marks(arrays["valid"]) == ["xx..." * 2, "xxxxx" * 2]
-    assert marks(arrays["terminated"]) == [".x..." * 2, "....x" * 2]
+    assert flag_patterns(arrays["valid"]) == ["xx..." * 2, "xxxxx" * 2]
+    assert flag_patterns(arrays["terminated"]) == [".x..." * 2, "....x" * 2]
     assert arrays["rewards"][:, 0].tolist() == [1, 2, 0, 0, 0] * 2
     assert [episode.length for episode in episodes] == [5, 5]
 
@@ -93,8 +93,8 @@ def test_an_episode_has_the_mean_return_and_the_mean_metrics_of_its_agents() -> 
 
 def test_the_time_limit_truncates_all_agents() -> None:
     arrays, episodes = play(2, max_episode_steps=2)
-    assert marks(arrays["terminated"])[:2] == [".x", ".."]
-    assert marks(arrays["truncated"])[:2] == ["..", ".x"]
+    assert flag_patterns(arrays["terminated"])[:2] == [".x", ".."]
+    assert flag_patterns(arrays["truncated"])[:2] == ["..", ".x"]
     assert arrays["final_observations"][1, 1].tolist() == [1, 2]
     assert [episode.length for episode in episodes] == [2]
 

@@ -207,7 +207,7 @@ def stored(space: spaces.Space[Any], observation: Any) -> NDArray[Any]:
     ],
     ids=str,
 )
-def test_whole_numbers_are_scaled_by_the_bounds_of_their_space(
+def test_integers_are_scaled_by_the_bounds_of_their_space(
     space: spaces.Space[Any], observation: Any, expected: Any, divisor: str
 ) -> None:
     found = stored(space, np.array(observation, space.dtype))

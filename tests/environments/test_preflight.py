@@ -216,14 +216,14 @@ def steps_so_far(simulator: Any) -> int:
     return int(simulator.env.steps)
 
 
-def test_a_vector_factory_is_tried_with_the_size_of_the_run() -> None:
+def test_the_preflight_check_calls_a_vector_factory_with_the_size_of_the_run() -> None:
     with pytest.raises(ConfigError, match="for num_envs=2, the factory returned 3"):
         find_format(configure("vector", workers=0, args={"extra": 1}))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", ["auto", 2])
-def test_the_programs_of_a_simulator_end_with_the_trial(tmp_path: Path, workers: object) -> None:
+def test_the_programs_of_a_simulator_end_with_the_preflight_check(tmp_path: Path, workers: object) -> None:
     config = configure("leaves_program", args={"pid_file": str(tmp_path / "pid")}, workers=workers)
     assert try_environment(config).workers == 2
     wait_until(lambda: not alive(int((tmp_path / "pid").read_text())))  # A killed process takes a moment to end.

@@ -100,7 +100,7 @@ def make_two_levers() -> gymnasium.Env[Any, Any]:
     return gymnasium.wrappers.TransformAction(levers, tuple, gymnasium.spaces.MultiDiscrete([2, 3]))
 
 
-def test_the_way_out_that_a_refusal_of_actions_offers_is_one() -> None:
+def test_the_remedy_that_a_refusal_of_actions_offers_works() -> None:
     with pytest.raises(UnsupportedEnvironment, match="TransformAction"):
         environment_spec("tests.rl.scripted:make_levers")
     pool = started("tests.environments.test_registry:make_two_levers", 2, seeds=[1, 2])
@@ -148,7 +148,7 @@ def test_disabled_autoreset_of_a_factory_is_rejected() -> None:
         environment_spec("tests.rl.scripted:make_vector", args={"mode": "Disabled"})
 
 
-def test_args_reach_the_factory_and_the_agreement() -> None:
+def test_args_reach_the_factory_and_the_config_fingerprint() -> None:
     spec = environment_spec("tests.rl.scripted:make", args={"number": 4})
     assert spec.config_fingerprint()["environment"] == "tests.rl.scripted:make number=4"
     pool = started("tests.rl.scripted:make", 2, seeds=[0, 0], args={"number": 4})

@@ -45,7 +45,7 @@ def tanks(num_envs: int, mode: str) -> SyncVectorEnv:
 
 
 def actions(env: str, controller: object, steps: int, **settings: Any) -> list[list[Any]]:
-    """Returns the valid actions of each column of two environments, while the controller plays."""
+    """Returns the valid actions of each slot of two environments, while the controller plays."""
     name = as_settings({"environment.controller": controller})["environment.controller"]
     pool = started(env, 2, controller=name, **settings)
     columns: list[list[Any]] = [[] for _ in pool.row.valid]
@@ -86,7 +86,7 @@ def test_each_agent_gets_the_action_for_its_own_observation() -> None:
 
 
 class Faulty:
-    """Works in its first step, so that only a trial that lets it play finds the fault."""
+    """Works in its first step, so that only a preflight check that lets it play finds the fault."""
 
     def __init__(self, fault: Any) -> None:
         self._fault = fault
@@ -114,7 +114,7 @@ class Faulty:
         ("CartPole-v1", "2", r"integers in Discrete\(2\)"),
     ],
 )
-def test_the_trial_names_the_controller_and_its_mistake(env: str, fault: str, message: str) -> None:
+def test_the_preflight_check_names_the_controller_and_its_mistake(env: str, fault: str, message: str) -> None:
     RELEASED.clear()
     timeout_s = 2.0 if fault == "'hangs'" else LIMIT_S
     settings = EnvironmentConfig(id=env, controller=f"{__name__}:Faulty({fault})", workers=0, timeout_s=timeout_s)

@@ -101,7 +101,7 @@ def test_a_run_of_the_papers_stops_early_resumes_and_is_evaluated_once(tmp_path:
     assert len(read_ended(outdated)["evaluation"]) == 30
 
 
-def test_a_run_of_the_papers_that_began_anew_does_not_replace_a_better_record() -> None:
+def test_a_run_of_the_papers_that_began_anew_does_not_replace_a_better_result() -> None:
     short = {"name": "run", "env_steps": 1, "is_over": False}
     long = {"name": "run", "env_steps": 9, "is_over": False}
     finished = {"name": "run", "env_steps": 5, "is_over": True}

@@ -92,7 +92,7 @@ def test_the_small_world_lists_its_shortcuts() -> None:
 
 @pytest.mark.parametrize("size", [32, 64, 100])
 def test_small_world_is_small_and_sparse(size: int) -> None:
-    """Few sessions per node, and ways of about log(size) where a ring needs size / 2."""
+    """Few sessions per node, and paths of about log(size) where a ring needs size / 2."""
     rows = rows_of("small_world", size)
     assert 3 <= sum(map(len, rows)) / size <= 4
     assert max(map(len, rows)) <= 8

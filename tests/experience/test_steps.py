@@ -143,7 +143,7 @@ def test_any_bytes_give_a_finite_rollout(position: int, inserted: bytes) -> None
     assert not rollout.has_illegal_actions()
 
 
-def test_a_node_that_copies_a_model_finds_the_earlier_steps_in_the_log_and_cuts_no_piece() -> None:
+def test_a_node_that_loads_a_peers_state_finds_the_earlier_steps_in_the_log_and_cuts_no_fragment() -> None:
     """Three simulators have made six steps each, and the model has learned from four of each."""
     round_settings = RoundSettings(num_steps=6, slots=1, shortest=4, size_max=100, wait_s=1.0)
     strategy = SharedBatch(round_settings, LogId(0, 1), 1, ProgressCounters(1000), lambda: 0.0)
@@ -159,7 +159,7 @@ def test_a_node_that_copies_a_model_finds_the_earlier_steps_in_the_log_and_cuts_
     assert rollout.batch_size == 6
 
 
-def test_overlapping_pieces_count_once_and_a_target_ends_at_a_gap_or_a_crash() -> None:
+def test_overlapping_chunks_count_once_and_a_target_ends_at_a_gap_or_a_crash() -> None:
     """The steps 5 and 6 were lost, and the simulator crashed after step 8."""
     numbers = [0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]
     log, replay = log_of(NUMBERS)
@@ -251,8 +251,8 @@ def test_a_step_keeps_a_tensor_that_numpy_has_no_type_for() -> None:
 
 
 @pytest.mark.parametrize("rows", [2, 3])
-def test_n_step_targets_follow_a_piece_through_the_columns_of_a_rollout(rows: int) -> None:
-    """Two pieces of five steps fill two rows of five columns."""
+def test_n_step_targets_follow_a_fragment_through_the_columns_of_a_rollout(rows: int) -> None:
+    """Two fragments of five steps fill two rows of five columns."""
     numbers = [0, 1, 2, 3, 4, 10, 11, 12, 13, 14]
     rollout = Rollout(NUMBERS.spec, rows, 5)
     RolloutPacker().pack(np.zeros(10, np.int64), numbered(numbers), rollout)

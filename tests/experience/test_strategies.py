@@ -36,8 +36,9 @@ class Clock:
 
 
 class NoPeers:
-    """Has the part of a ``GossipLink`` that ``commit`` needs. tests/gossip/test_rounds.py runs the ways with a whole
-    one.
+    """Has the part of a ``GossipLink`` that ``commit`` needs.
+
+    tests/gossip/test_rounds.py runs the strategies with a whole one.
     """
 
     view = ClusterView()
@@ -138,7 +139,7 @@ def test_a_peer_that_never_closes_costs_one_wait() -> None:
     assert decide(strategy, WAIT_S) is RoundAction.UPDATE
 
 
-def test_no_node_waits_for_a_peer_that_has_copied_the_next_model() -> None:
+def test_no_node_waits_for_a_peer_that_has_loaded_the_next_model() -> None:
     strategy = shared_batch()
     add(strategy, OWN, SIZE)
     set_view(strategy, learned=SIZE)
@@ -156,7 +157,7 @@ def test_late_steps_are_dropped_only_on_policy_and_beyond_the_age_limit(is_off_p
     assert (GONE in learn(strategy)) == (is_off_policy or age == POLICY_AGE_MAX)
 
 
-def test_steps_of_a_copied_model_are_not_new_even_if_they_arrive_later() -> None:
+def test_steps_that_a_loaded_model_has_consumed_are_not_pending_even_if_they_arrive_later() -> None:
     strategy = shared_batch()
     add(strategy, PEER, 3)
     strategy.load_offsets(offsets(SIZE, [(PEER, 2), (GONE, 2)]))
@@ -164,7 +165,7 @@ def test_steps_of_a_copied_model_are_not_new_even_if_they_arrive_later() -> None
     assert learn(strategy) == {PEER: [2], GONE: [2, 3, 4]}
 
 
-def test_the_marks_keep_the_place_of_each_column() -> None:
+def test_the_consumer_offsets_keep_the_position_of_each_slot() -> None:
     strategy = shared_batch(num_steps=2)
     add(strategy, PEER, 1, version=1, slot=0)
     add(strategy, PEER, 2, version=0, slot=1)
@@ -176,7 +177,7 @@ def test_the_marks_keep_the_place_of_each_column() -> None:
     assert {stream[1]: steps[0].position for stream, steps in successor.batch().items()} == {0: 0, 1: 3}
 
 
-def test_only_off_policy_rounds_grow_with_the_simulators_and_the_limit_of_age_follows_the_pieces() -> None:
+def test_only_off_policy_rounds_grow_with_the_simulators_and_the_age_limit_follows_the_fragments() -> None:
     round_settings = replace(ROUND_SETTINGS, num_steps=64, slots=4, shortest=32, size_max=1000)
     on_policy = SharedBatch(round_settings, OWN, 4, ProgressCounters(BUDGET), Clock())
     off_policy = SharedReplay(round_settings, OWN, 4, ProgressCounters(BUDGET), Clock())
@@ -187,7 +188,7 @@ def test_only_off_policy_rounds_grow_with_the_simulators_and_the_limit_of_age_fo
 
 
 def chunks_after(strategy: Strategy, counts: list[int]) -> list[list[int]] | None:
-    """Learns from ``counts`` new steps of each column, and returns the rounds in which the reused ones were made."""
+    """Learns from ``counts`` pending steps of each slot, and returns the rounds in which the reused ones were made."""
     for slot, count in enumerate(counts):
         add(strategy, GONE, count, slot=slot)
     batch = strategy.batch()
@@ -198,7 +199,7 @@ def chunks_after(strategy: Strategy, counts: list[int]) -> list[list[int]] | Non
     return [[step.version // strategy.size for step in steps] for steps in reused.values()]
 
 
-def test_short_pieces_are_lengthened_to_whole_rounds_but_not_with_old_steps() -> None:
+def test_short_fragments_are_extended_to_whole_rounds_but_not_with_old_steps() -> None:
     strategy = shared_batch(num_steps=8, shortest=5)
     assert chunks_after(strategy, [2, 2, 2, 2]) == [[], [], [], []]
     assert chunks_after(strategy, [2, 2, 2, 2]) == 4 * [[0, 0]]
@@ -213,13 +214,13 @@ def test_the_simulators_of_the_run_file_get_no_earlier_steps_however_uneven_they
     assert [chunks_after(strategy, counts) for counts in ([4, 4], [7, 1], [1, 7])] == 3 * [None]
 
 
-def test_without_a_shortest_piece_no_steps_are_kept_for_reuse() -> None:
+def test_without_a_minimum_fragment_length_no_steps_are_kept_for_reuse() -> None:
     strategy = shared_batch(shortest=0)
     assert [chunks_after(strategy, [SIZE]) for _ in range(3)] == 3 * [None]
     assert not strategy._used
 
 
-def test_a_node_that_is_overtaken_with_all_steps_at_hand_copies_even_if_its_batch_fills_meanwhile() -> None:
+def test_a_node_that_is_overtaken_with_all_steps_at_hand_loads_a_state_even_if_its_batch_fills_meanwhile() -> None:
     strategy = shared_batch()
     add(strategy, OWN, 1)
     set_view(strategy, learned=SIZE, closed=SIZE, closed_at=2)
@@ -250,7 +251,7 @@ def test_a_peer_that_claims_to_be_far_ahead_does_not_let_the_backlog_grow_for_ev
     assert not strategy.may_step()
 
 
-def test_the_greatest_numbers_in_marks_and_rounds_still_leave_a_round_that_can_be_sent() -> None:
+def test_the_greatest_numbers_in_offsets_and_rounds_still_leave_a_round_that_can_be_sent() -> None:
     strategy = shared_batch()
     strategy.load_offsets(offsets(COUNT_MAX, [(OWN, COUNT_MAX), (PEER, COUNT_MAX)]))
     set_view(strategy, learned=COUNT_MAX, size=COUNT_MAX, closed=COUNT_MAX, closed_at=COUNT_MAX)
@@ -263,7 +264,7 @@ def test_the_greatest_numbers_in_marks_and_rounds_still_leave_a_round_that_can_b
     assert codec.encode(LogDigest(session=1, run_id=b"", rounds=(RoundEntry(1, 1, 1, own_round),), lengths=(), total=0))
 
 
-def test_invented_logs_and_columns_dont_pile_up_in_the_marks() -> None:
+def test_invented_logs_and_slots_dont_pile_up_in_the_consumer_offsets() -> None:
     strategy = shared_batch()
     add(strategy, OWN, 1)
     for number in range(10, 20):

@@ -180,7 +180,7 @@ class RawNode:
     Args:
         server: A server on the port that the node's hosts file lists for ``rank``.
         port: The node's port.
-        agreement: The values that the node requires in HELLO.
+        config_fingerprint: The values that the node requires in HELLO.
     """
 
     def __init__(

@@ -88,7 +88,7 @@ def test_a_silent_cable_carries_nothing_and_says_nothing(
     assert arrives(other, one, LIMIT_S)
 
 
-def test_one_way_is_a_hole(cable: Cable, ends: tuple[socket.socket, socket.socket]) -> None:
+def test_a_one_way_outage_is_a_black_hole(cable: Cable, ends: tuple[socket.socket, socket.socket]) -> None:
     one, other = ends
     with cable.one_way(cable.hosts[0]):
         assert not arrives(one, other, 0.2)

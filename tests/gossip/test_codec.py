@@ -164,7 +164,7 @@ def test_the_longest_heartbeat_can_be_sent() -> None:
     )
 
 
-def test_the_longest_news_of_logs_can_be_sent() -> None:
+def test_the_longest_log_digest_can_be_sent() -> None:
     lengths = 64 * (m.LogLength(LOG, U64_MAX),)
     assert encode(m.LogDigest(session=U64_MAX, run_id=bytes(8), rounds=64 * (ROUND,), lengths=lengths, total=U64_MAX))
 

@@ -1,4 +1,4 @@
-"""Decisions of callbacks: one node decides, and all nodes have the same one at the end."""
+"""A callback on one node updates the environment's arguments, and all nodes end with the same ones."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_the_lowest_live_rank_decides_and_all_follow_over_several_hops_through_d
     assert cluster.run(10.0, lambda: newest(cluster) == {EnvArgsUpdate(last.number + 1, '{"by": 0}')})
 
 
-def test_of_two_decisions_at_the_same_time_one_wins_everywhere() -> None:
+def test_of_two_env_args_updates_at_the_same_time_one_wins_everywhere() -> None:
     cluster = VirtualCluster(4, periods=0.5, topology=ring(4), settings=GossipSettings(topology="ring"))
     assert cluster.run(10.0, cluster.all_started)
     for rank in (0, 2):

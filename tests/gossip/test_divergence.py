@@ -50,22 +50,22 @@ def progress(cluster: VirtualCluster, seconds: float) -> list[int]:
 
 
 @pytest.mark.slow
-def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_learns() -> None:
+def test_of_two_halves_the_one_with_fewer_updates_loads_the_others_state_while_it_learns() -> None:
     cluster = apart(1, periods=[0.04, 0.04, 0.06, 0.06])
     ahead = cluster.nodes[0].learner.vector.copy()
     versions = [node.learner.version for node in cluster.nodes]
     assert min(versions[:2]) > max(versions[2:]) + 20
     steps = [node.learner.updates for node in cluster.nodes]
-    adopted = len(cluster.state_loads)
+    loads_before = len(cluster.state_loads)
     for node in cluster.nodes:
         node.learner.longest_wait_s = 0.0
         node.learner.slot[:] = 7.0 if node.rank < 2 else 8.0
     cluster.network.heal()
     behind = cluster.nodes[2:]
-    assert cluster.run(20.0, lambda: len(cluster.state_loads) >= adopted + 2)
+    assert cluster.run(20.0, lambda: len(cluster.state_loads) >= loads_before + 2)
     cluster.run(3.0)
     assert [node.fatal for node in cluster.nodes] == [None] * 4
-    assert sorted({rank for _, rank in cluster.state_loads[adopted:]}) == [2, 3]
+    assert sorted({rank for _, rank in cluster.state_loads[loads_before:]}) == [2, 3]
     assert [node.protocol.metrics()["rejoins"] for node in cluster.nodes] == [0, 0, 1, 1]
     assert [node.learner.slot[0] for node in cluster.nodes] == [7.0] * 4  # the optimiser's state came along
     for node in cluster.nodes:
@@ -94,7 +94,7 @@ def test_of_two_halves_the_one_with_fewer_updates_copies_the_other_while_it_lear
     [(2, 0), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((2, 1), (4, 3), (6, 5)))],
 )
 def test_it_ends_in_one_state_for_any_difference_in_updates(size: int, seed: int) -> None:
-    """The versions of the halves overlap, so either may give way. Connections break all the time."""
+    """The versions of the halves overlap, so either may yield. Connections break all the time."""
     cluster = apart(seed, size=size)
     cluster.network.heal()
     cluster.network.reset = 0.01
@@ -111,7 +111,7 @@ def test_it_ends_in_one_state_for_any_difference_in_updates(size: int, seed: int
     assert not cluster.violations
 
 
-def test_a_node_that_is_far_from_most_others_copies_one_of_them_though_it_has_more_updates() -> None:
+def test_a_node_that_is_far_from_most_others_loads_one_of_their_states_though_it_has_more_updates() -> None:
     cluster = VirtualCluster(4, 3, periods=[0.04, 0.06, 0.06, 0.06])
     assert cluster.run(20.0, cluster.all_started)
     cluster.run(3.0)
@@ -122,7 +122,7 @@ def test_a_node_that_is_far_from_most_others_copies_one_of_them_though_it_has_mo
     assert cluster.nodes[0].learner.vector[0] > 0
 
 
-def test_of_equal_versions_the_higher_line_gives_way() -> None:
+def test_of_equal_versions_the_higher_rank_yields() -> None:
     cluster = VirtualCluster(2, 3, periods=1e6)
     assert cluster.run(20.0, cluster.all_started)
     cluster.run(1.0)
@@ -226,7 +226,7 @@ def test_damaged_parts_are_never_installed_and_not_requested_after_three() -> No
     assert node.protocol.metrics()["adoption_rejected"] == 3
 
 
-def test_the_run_may_end_while_a_state_is_adopted() -> None:
+def test_the_run_may_end_during_a_state_transfer() -> None:
     cluster = two_apart(8)
     cluster.network.bandwidth = 100.0
     node = cluster.nodes[1]
@@ -254,7 +254,7 @@ def test_after_the_heal_the_run_ends_as_any_other() -> None:
     assert cluster.distance() < 5e-3
 
 
-def test_a_running_node_that_adopts_again_is_not_ended_by_a_newcomer_that_disagrees() -> None:
+def test_a_running_node_that_loads_a_state_again_is_not_ended_by_a_newcomer_that_disagrees() -> None:
     cluster = VirtualCluster(
         3, 10, settings=GossipSettings(wait_for=2), periods=[0.04, 0.06, 0.06], start_times=[0.0, 0.0, 1e6]
     )

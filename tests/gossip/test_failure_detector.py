@@ -37,12 +37,12 @@ def test_distant_nodes_stay_live_with_a_long_timeout_until_they_die(dead_s: floa
 @pytest.mark.slow
 def test_the_budget_holds_after_thousands_of_restarts() -> None:
     counts = tuple((incarnation % 4, incarnation, 10) for incarnation in range(100, 5100))
-    record = RunStepCounts(run_id=b"the run.", rank=0, incarnation=0, counts=counts)
+    run_counts = RunStepCounts(run_id=b"the run.", rank=0, incarnation=0, counts=counts)
 
     class Resumed(Protocol):
         def __init__(self, identity: NodeIdentity, history: PriorTraining, **arguments: Any) -> None:
             identity = NodeIdentity(identity.rank, 10_000, identity.run_id)
-            super().__init__(identity=identity, history=PriorTraining(resumed=record), **arguments)
+            super().__init__(identity=identity, history=PriorTraining(resumed=run_counts), **arguments)
 
     cluster = VirtualCluster(4, 1, protocol_class=Resumed, periods=0.1, budget=50_000 + 16_000)
     assert cluster.run(60.0, lambda: not cluster.live())

@@ -68,12 +68,12 @@ def running(size: int, seed: int = 0, period_s: float = PERIOD_S, **options: Any
 
 def averaged(cluster: GrowingCluster, seconds: float) -> set[frozenset[int]]:
     """Who averages with whom within the next seconds."""
-    marks = {node.rank: len(node.endings) for node in cluster.nodes}
+    endings_before = {node.rank: len(node.endings) for node in cluster.nodes}
     cluster.run(seconds)
     return {
         frozenset({node.rank, ending.peer.rank})
         for node in cluster.nodes
-        for ending in node.endings[marks[node.rank] :]
+        for ending in node.endings[endings_before[node.rank] :]
         if ending.added
     }
 

@@ -1,4 +1,4 @@
-"""Heartbeats pass on counters and signs of life correctly if messages are lost, repeated or reordered."""
+"""Heartbeats pass on counters and liveness correctly if messages are lost, repeated or reordered."""
 
 from __future__ import annotations
 
@@ -215,7 +215,7 @@ def test_the_rate_is_steady_when_an_update_takes_a_minute() -> None:
         assert (second < 300 and second != 60) or rate == pytest.approx(20.0, rel=0.1)
 
 
-def test_a_chain_of_nodes_never_makes_news_younger() -> None:
+def test_a_chain_of_nodes_never_makes_a_heartbeat_younger() -> None:
     """Nodes with different clocks pass one report of rank 0 on, from 1 to 2 and so on, with random pauses."""
     rng = random.Random(3)
     now, entry = 100.0, told(0, 0)
@@ -228,7 +228,7 @@ def test_a_chain_of_nodes_never_makes_news_younger() -> None:
         assert entry.phase == RUNNING
 
 
-def test_the_younger_news_and_the_newer_process_count() -> None:
+def test_the_younger_heartbeat_and_the_newer_process_count() -> None:
     node = made()
     node.merge([told(1, 50)], RUN, 100.0)
     node.merge([told(1, 80, LEAVING)], RUN, 101.0)
@@ -304,7 +304,7 @@ def test_the_learner_hears_of_a_neighbours_phase_before_the_next_heartbeat(
     assert (first.learner.view.joining, first.learner.view.live) == (joining, live)
 
 
-def test_a_neighbour_that_copies_a_state_stays_live_and_first() -> None:
+def test_a_neighbour_that_loads_a_state_stays_live_and_first() -> None:
     cluster = VirtualCluster(2, 1, periods=[1.0, 0.5])
     cluster.run(4.0)
     behind, ahead = cluster.nodes

@@ -118,7 +118,7 @@ def test_only_keys_of_hosts_txt_may_stop_a_node() -> None:
 
 
 def test_messages_of_a_keyed_peer_fill_neither_the_log_nor_the_memory() -> None:
-    """The names in a HELLO's agreement and the codes of a REJECT are the peer's own."""
+    """The names in a HELLO's configuration fingerprint and the codes of a REJECT are untrusted input."""
     protocol, _ = alone_with_a_session()
     said = []
     for number in range(100):

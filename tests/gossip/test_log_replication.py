@@ -101,14 +101,14 @@ class Node:
         return [chunk for chunks in self.deliveries for chunk in chunks]
 
 
-def talk(*nodes: Node, turns: int = 10, loses_news: bool = False) -> None:
+def talk(*nodes: Node, turns: int = 10, loses_digests: bool = False) -> None:
     by_rank = {node.state.rank: node for node in nodes}
     for _ in range(turns):
         for node in nodes:
             for action in node.advance():
                 target = by_rank[action.rank if isinstance(action, SendRequest) else action.link[0]]
                 sender = target.peer(node.state.rank)
-                if isinstance(action.message, LogDigest) and not loses_news:
+                if isinstance(action.message, LogDigest) and not loses_digests:
                     target.logs.on_digest(sender, action.message, target.now)
                 elif isinstance(action.message, TransitionsRequest):
                     target.logs.on_request(sender, action.message)
@@ -137,7 +137,7 @@ def test_heartbeats_repeat_the_lengths_of_all_logs_in_turn() -> None:
     for chunk in chunks:
         old.receive(1, chunk)
     old.logs.on_round(RoundStatus(OWN_NUMBER))
-    talk(old, new, loses_news=True)
+    talk(old, new, loses_digests=True)
     assert new.delivered == []
     for _ in range(5):  # The fifth is needed because its own log takes a turn, too.
         old.logs.on_heartbeat(has_distant_nodes=False)
@@ -212,7 +212,7 @@ def test_after_a_timeout_another_peer_is_asked_and_a_late_answer_still_counts() 
         assert node.delivered == [TransitionChunk(OLD, 0, b"aabb")]
 
 
-def test_the_centre_of_a_star_passes_news_on_only_if_its_neighbours_have_distant_nodes() -> None:
+def test_the_centre_of_a_star_passes_digests_on_only_if_its_neighbours_have_distant_nodes() -> None:
     centre, left, right = Node(0, [1, 2]), Node(1, [0]), Node(2, [0])
     talk(centre, left, right)
     assert 1 not in right.state.rounds

@@ -41,7 +41,7 @@ def advance(membership: Membership, start: float, end: float) -> list[tuple[floa
     return changes
 
 
-def test_silence_makes_suspect_then_dead_and_a_word_makes_alive() -> None:
+def test_silence_makes_suspect_then_dead_and_a_message_makes_alive() -> None:
     membership, member = make()
     detector = FailureDetector(membership, SETTINGS)
     assert advance(membership, 0.0, 8.0) == [(2.5, Liveness.SUSPECT), (5.5, Liveness.DEAD)]
@@ -159,7 +159,7 @@ def test_suspects_the_silent_and_the_quarantined_are_not_waited_for() -> None:
     assert not membership.may_wait_for(member, 100.0)
 
 
-def test_older_news_is_not_taken() -> None:
+def test_an_older_progress_report_is_ignored() -> None:
     membership, member = make()
     membership.record_progress(member, running(10), b"n", 0.0)
     membership.record_progress(

@@ -1,4 +1,4 @@
-"""The rule that bridges over missing nodes, and the connections that follow from it."""
+"""The rule that repairs the overlay around missing nodes, and the connections that follow from it."""
 
 from __future__ import annotations
 
@@ -129,6 +129,6 @@ def test_a_needed_peer_that_disconnects_is_dialled_again_and_keeps_its_quarantin
 
 @pytest.mark.slow
 def test_every_topology_survives_deaths_and_late_starts() -> None:
-    """In seed 1932, a bridge ends just as the run begins."""
+    """In seed 1932, a connection to a repair peer ends just as the run begins."""
     for seed in (*range(2 * len(NAMES)), 1932):
         assert simulate(seed)[0] == [], f"seed {seed}"

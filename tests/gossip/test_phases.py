@@ -34,7 +34,7 @@ def test_the_code_fires_the_triggers_of_the_table_and_sets_the_phase_in_one_plac
 
 
 def with_a_late_node() -> VirtualCluster:
-    """Returns two nodes, of which the second has just begun to copy the state of the first."""
+    """Returns two nodes, of which the second has just begun to load the state of the first."""
     cluster = VirtualCluster(2, 1, periods=0.2, settings=GossipSettings(wait_for=1), start_times=[0.0, 3.0])
     assert cluster.run(5.0, lambda: cluster.nodes[1].protocol.phase is Phase.JOINING)
     return cluster
@@ -49,7 +49,7 @@ def test_a_state_that_is_loaded_after_a_stop_starts_no_learner() -> None:
     assert protocol.phase is Phase.LEAVING
 
 
-def test_a_node_whose_copy_outlasts_the_drain_waits_again() -> None:
+def test_a_node_whose_state_transfer_outlasts_the_drain_waits_again() -> None:
     cluster = with_a_late_node()
     donor, late = cluster.nodes
     cluster.network.corrupt = lambda source, target, message, content: content + 1.0

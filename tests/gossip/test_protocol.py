@@ -147,7 +147,7 @@ def test_the_same_hello_on_the_same_link_keeps_the_session_and_on_another_replac
 
 
 def test_log_lines_about_unknown_fields_are_limited() -> None:
-    """A stranger chooses how the fields of its agreement are called."""
+    """A stranger chooses how the fields of its configuration fingerprint are called."""
     protocol = make(2)
     protocol.on_up(b"x", hello(), 0.1)
     protocol._node.fire(Trigger.RUN_STARTED, 0.1)
@@ -277,7 +277,7 @@ def test_an_answer_from_the_wrong_line_is_no_session() -> None:
 
 
 def test_every_header_that_is_sent_can_be_encoded() -> None:
-    """The agreement, the texts and the counters must fit the frames."""
+    """The configuration fingerprint, the texts and the counters must fit the frames."""
     config_fingerprint = {f"field {i}": "x" * 32 for i in range(20)}
     protocol = make(config_fingerprint=config_fingerprint)
     actions = protocol.start(0.0) + protocol.on_up(

@@ -1,4 +1,4 @@
-"""Nodes collect each batch together and all learn from it, and no slow, hanging or dead node holds the others."""
+"""Nodes collect each batch together and all learn from it, and no slow, hanging or dead node blocks the others."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_a_slow_node_brings_fewer_steps_instead_of_holding_the_others() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", [None, ring(4)], ids=["full", "ring"])
-def test_a_learner_that_hangs_costs_one_wait_and_then_copies_a_state(topology: Topology | None) -> None:
+def test_a_learner_that_hangs_costs_one_wait_and_then_loads_a_peers_state(topology: Topology | None) -> None:
     cluster = running([PERIOD_S] * 4, topology)
     *healthy, hanging = cluster.round_learners()
     hanging.hang()
@@ -111,7 +111,7 @@ def test_a_learner_that_hangs_costs_one_wait_and_then_copies_a_state(topology: T
     assert cluster.problems() == []
 
 
-def test_a_dead_node_holds_nobody_and_the_others_fill_the_batch() -> None:
+def test_a_dead_node_blocks_nobody_and_the_others_fill_the_batch() -> None:
     cluster = running([PERIOD_S] * 3)
     updates = cluster.round_learners()[0].updates
     cluster.kill(2)
@@ -136,7 +136,7 @@ def test_damaged_steps_are_fetched_from_another_node() -> None:
 
 
 @pytest.mark.slow
-def test_after_a_partition_the_model_with_more_env_steps_is_copied_not_that_with_more_rounds() -> None:
+def test_after_a_partition_the_model_with_more_env_steps_is_loaded_not_that_with_more_rounds() -> None:
     cluster = running([PERIOD_S, PERIOD_S, 0.7 * PERIOD_S], is_off_policy=True, is_crowded=True)
     first, _, lone = cluster.round_learners()
     before = first.updates, lone.updates
@@ -165,7 +165,7 @@ def test_after_a_partition_the_nodes_return_to_equal_batches() -> None:
 
 @pytest.mark.slow
 @both_modes
-def test_a_slow_learner_keeps_simulating_and_copies_its_peer_until_that_dies(is_off_policy: bool) -> None:
+def test_a_slow_learner_keeps_simulating_and_loads_its_peers_state_until_that_dies(is_off_policy: bool) -> None:
     cluster = running([PERIOD_S] * 2, is_off_policy=is_off_policy)
     fast, slow = cluster.round_learners()
     slow.learning_s = 4 * PERIOD_S
@@ -180,7 +180,7 @@ def test_a_slow_learner_keeps_simulating_and_copies_its_peer_until_that_dies(is_
     assert slow.updates >= updates + 2
 
 
-def test_a_node_that_does_not_learn_is_left_out_and_copies_a_peer_before_it_averages_again() -> None:
+def test_a_node_that_does_not_learn_is_left_out_and_loads_a_peers_state_before_it_averages_again() -> None:
     cluster = VirtualCluster(2, periods=0.1, settings=GossipSettings(max_staleness=2))
     cluster.run(4.0)
     peer, idle = cluster.nodes
@@ -219,7 +219,7 @@ def test_a_joining_node_catches_up_before_it_changes_any_model() -> None:
 
 
 @pytest.mark.parametrize("field", ["version", "optimizer_steps"])
-def test_a_state_whose_counts_would_overflow_a_message_is_not_copied(field: str) -> None:
+def test_a_state_whose_counts_would_overflow_a_message_is_not_loaded(field: str) -> None:
     cluster = running([PERIOD_S] * 2)
     protocol = cluster.nodes[0].protocol
     capture = protocol.on_state_captured

@@ -236,7 +236,7 @@ def test_a_node_that_joins_in_the_last_seconds_ends_with_the_others() -> None:
 
 
 @pytest.mark.parametrize("has_trained", [True, False])
-def test_the_last_learner_stays_for_a_peer_that_copies_it_and_has_not_heard_of_the_end(has_trained: bool) -> None:
+def test_the_last_learner_stays_for_a_peer_that_loads_its_state_and_has_not_heard_of_the_end(has_trained: bool) -> None:
     start_times = [0.0, 0.0 if has_trained else 3.0]
     cluster = VirtualCluster(2, 8, periods=0.05, settings=GossipSettings(wait_for=1), start_times=start_times)
     cluster.run(2.9)

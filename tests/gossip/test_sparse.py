@@ -75,7 +75,7 @@ def test_a_dead_node_is_no_longer_counted_and_one_that_leaves_at_once() -> None:
 
 
 def test_two_runs_that_form_at_the_same_time_become_one() -> None:
-    """Each side of a partition starts a run, with bridges over the other side."""
+    """Each side of a partition starts a run, and repairs its overlay around the other side."""
     size, rng = 10, random.Random(5)
     starts = [rng.uniform(0.0, 4.0) for _ in range(size)]
     topology = load_topology("torus", size)

@@ -17,7 +17,7 @@ def test_opens_for_max_staleness_updates() -> None:
     assert [limit.ask(updates, 0.0) is None for updates in range(6)] == [True, True, True, True, False, False]
 
 
-def test_news_opens_and_an_old_version_does_not() -> None:
+def test_a_newer_version_opens_the_limit_and_an_old_version_does_not() -> None:
     limit = StalenessLimit(4, 6.0)
     limit.set_eligible([1])
     assert limit.record_delta(1, 10, updates=2)
@@ -58,7 +58,7 @@ def test_a_line_that_is_no_longer_eligible_may_come_back_with_smaller_versions()
 
 
 @pytest.mark.parametrize("staleness", [1, 2, 5])
-def test_two_closed_nodes_always_have_news_for_each_other(staleness: int) -> None:
+def test_two_closed_nodes_always_have_newer_versions_for_each_other(staleness: int) -> None:
     """The lemma of the module: random updates and exchanges, some applied late, on a complete graph of five."""
     rng = random.Random(staleness)
     size = 5
@@ -116,7 +116,7 @@ def waited_share(cluster: VirtualCluster, rank: int, seconds: float) -> float:
         pytest.param([0.04, 0.05, 0.05, 0.06], 0.0, marks=pytest.mark.slow),
         pytest.param(
             [0.03, 0.03, 0.03, 0.3], 0.0, marks=pytest.mark.slow
-        ),  # one 10 x slower holds nobody while others have news
+        ),  # one 10 x slower blocks nobody while others have newer versions
         ([0.03, 0.3], 0.02),  # alone with one 10 x slower, max_staleness 16
     ],
 )
@@ -151,7 +151,7 @@ def test_a_limit_of_one_update_still_moves() -> None:
 
 
 def test_one_far_slower_peer_alone_paces_the_fast_one() -> None:
-    # ratio 50, max_staleness 16: the fast one may do 16 updates per news of the slow one, and is never forced open
+    # ratio 50, max_staleness 16: the fast one may do 16 updates per version of the slow one, and is never forced open
     cluster = run(VirtualCluster(2, 6, periods=[0.02, 1.0]), 30.0)
     fast, slow = cluster.nodes
     assert cluster.forced == []
@@ -185,7 +185,7 @@ def test_a_hung_learner_releases_the_others() -> None:
     before = [node.learner.updates for node in others]
     cluster.run(5.0)
     for node, updates in zip(others, before, strict=True):
-        assert node.learner.updates - updates > 85  # free, or with the others' news
+        assert node.learner.updates - updates > 85  # free, or with the others' newer versions
         assert node.learner.view is None or 0 not in node.learner.view.eligible
     assert cluster.forced == []
 

@@ -44,7 +44,7 @@ def test_a_late_node_takes_parameters_optimizer_version_counters_and_run_id() ->
     own = late.learner.vector.copy()
     assert joined(cluster, 2) < 1.0
     donors = cluster.nodes[:2]
-    assert late.learner.slot[0] == 10.0  # everybody adopted line 0's at the start
+    assert late.learner.slot[0] == 10.0  # every node loaded the state of rank 0 at the start
     versions = [node.learner.version for node in donors]
     assert min(versions) - 5 <= late.learner.version <= max(versions)
     assert late.learner.updates == 0

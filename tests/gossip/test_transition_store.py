@@ -1,4 +1,4 @@
-"""``TransitionStore`` behaves like a list of the last steps, and no sequence of pieces makes it grow."""
+"""``TransitionStore`` behaves like a list of the last steps, and no sequence of chunks makes it grow."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class PlainStore:
 
 @pytest.mark.parametrize("capacity", [1, 2, 7, 40])
 @pytest.mark.parametrize("start", [0, STEPS_MAX - 200], ids=["from zero", "up to the greatest length"])
-def test_gaps_overlaps_and_empty_or_oversized_pieces_are_held_as_in_a_list(capacity: int, start: int) -> None:
+def test_gaps_overlaps_and_empty_or_oversized_chunks_are_stored_as_in_a_list(capacity: int, start: int) -> None:
     rng = random.Random(capacity)
     store, plain = TransitionStore(STEP_BYTES, capacity), PlainStore(capacity)
     for _ in range(400):
@@ -69,7 +69,7 @@ def test_gaps_overlaps_and_empty_or_oversized_pieces_are_held_as_in_a_list(capac
     assert store.count > 3 * capacity
 
 
-def test_requests_and_rejected_pieces_leave_no_trace() -> None:
+def test_requests_and_rejected_chunks_leave_no_trace() -> None:
     store = TransitionStore(STEP_BYTES, 4)
     store.read(LOGS[0], 0, 100)
     for first, count in ((0, 0), (STEPS_MAX, 1), (COUNT_MAX, 0), (COUNT_MAX, 1)):

@@ -61,7 +61,7 @@ def agreed(name: str = "a2c", **settings: dict[str, object]) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("name", sorted(ALGORITHMS))
-def test_another_algorithm_is_another_agreement(name: str) -> None:
+def test_another_algorithm_has_another_config_fingerprint(name: str) -> None:
     environment: dict[str, object] = {"id": "Pendulum-v1" if name == "sac" else "CartPole-v1"}
     found = agreed(name, environment=environment)
     assert found["algorithm"] == name
@@ -113,7 +113,7 @@ def test_nodes_with_an_algorithm_of_ones_own_agree_on_file_name_and_class(tmp_pa
         ("run", "callbacks", ["zpala:Callback"], {"callbacks"}),
     ],
 )
-def test_what_sets_the_objective_must_be_equal_and_what_only_sets_the_way_need_not(
+def test_settings_of_the_objective_must_be_equal_and_those_of_the_optimisation_need_not(
     section: str, field: str, value: object, differs: set[str]
 ) -> None:
     usual, found = agreed(), agreed("a2c", **{section: {field: value}})
@@ -279,7 +279,7 @@ def test_nodes_compare_the_files_that_an_environment_imports_but_not_those_of_ca
     assert {field for field in here if here[field] != there[field]} == {"goal.py"}
 
 
-def test_the_agreement_on_many_files_fits_into_a_message_and_covers_the_last_one(tmp_path: Path) -> None:
+def test_the_config_fingerprint_of_many_files_fits_into_a_message_and_covers_the_last_one(tmp_path: Path) -> None:
     modules = [f"a_module_with_a_very_long_name_{number}" for number in range(200)]
     for module in modules:
         (tmp_path / f"{module}.py").touch()

@@ -61,7 +61,7 @@ def file(tmp_path: Path) -> Path:
 
 
 class Cluster:
-    """In place of a ``Connection``."""
+    """Stands in for a ``GossipConnection``."""
 
     def __init__(self, *, decides: bool = True) -> None:
         self.view, self.decision = ClusterView(decides=decides), UNDECIDED

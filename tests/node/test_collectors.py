@@ -217,7 +217,7 @@ def test_every_step_is_in_one_rollout_with_its_action_and_results(
     )
 
 
-def test_a_step_that_lasts_for_several_updates_holds_up_nothing_and_is_kept() -> None:
+def test_a_step_that_lasts_for_several_updates_blocks_nothing_and_is_kept() -> None:
     node = node_for("ppo")
     with running(node) as envs:
         envs[0].running.clear()
@@ -275,7 +275,7 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
 
 @pytest.mark.slow
 def test_n_step_targets_follow_an_environment_through_columns_and_rollouts() -> None:
-    """Large images take this way, because their replay buffer is filled from rollouts."""
+    """Large images take this path, because their replay buffer is filled from rollouts."""
     node = node_for("dqn")
     replay = FrameReplayBuffer(node.log.format.spec, 200, len(STEP_S))
     stored = [0] * len(STEP_S)
@@ -396,7 +396,7 @@ def test_stacked_frames_of_uneven_environments_are_stored_about_once(monkeypatch
     assert replay._frame_count < 1.15 * len(replay)
 
 
-def test_the_buffer_of_large_images_gets_the_steps_of_a_copied_model_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_buffer_of_large_images_gets_the_steps_of_a_loaded_model_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zpala.node.setup.strategy_choice.LOGGED_OBSERVATION_BYTES", 0)
     node = node_for("dqn")
     log, algorithm = node.log, node.algorithm

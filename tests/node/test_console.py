@@ -34,7 +34,7 @@ def test_text_for_people(capsys: pytest.CaptureFixture[str]) -> None:
     assert re.fullmatch(r"\d\d:\d\d:\d\d careful\n", output.err)
 
 
-def test_a_line_without_news_is_not_repeated(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unchanged_line_is_not_repeated(capsys: pytest.CaptureFixture[str]) -> None:
     with Console() as console:
         for env_steps, speed in ((3, 1.0), (3, 0.5), (4, 0.3)):
             console.row({"env_steps": env_steps, "charts/SPS": speed})

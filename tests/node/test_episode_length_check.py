@@ -12,25 +12,25 @@ from zpala.node.reporting.episode_length_check import FIRST_EPISODE_S, EpisodeLe
 
 
 def test_a_slow_simulator_with_a_time_limit_is_warned_of_at_the_start(caplog: pytest.LogCaptureFixture) -> None:
-    budget = EpisodeLengthCheck(total_env_steps=20_000, time_limit=720)
-    budget.see(simulators=6, agents=2.0, steps=800)
-    budget.check(FIRST_EPISODE_S)
-    budget.see(simulators=7, agents=2.0, steps=1)
-    budget.check(FIRST_EPISODE_S / 2)
+    length_check = EpisodeLengthCheck(total_env_steps=20_000, time_limit=720)
+    length_check.see(simulators=6, agents=2.0, steps=800)
+    length_check.check(FIRST_EPISODE_S)
+    length_check.see(simulators=7, agents=2.0, steps=1)
+    length_check.check(FIRST_EPISODE_S / 2)
     assert not caplog.messages
     for _ in range(2):
-        budget.check(FIRST_EPISODE_S)
+        length_check.check(FIRST_EPISODE_S)
     (message,) = caplog.messages
     assert "each of 7 simulator(s) gets only 1,428 steps" in message
     assert "reduce environment.num_envs so that all nodes together have at most 6" in message
 
 
 def test_without_a_time_limit_half_of_the_budget_must_pass(caplog: pytest.LogCaptureFixture) -> None:
-    budget = EpisodeLengthCheck(total_env_steps=100, time_limit=None)
+    length_check = EpisodeLengthCheck(total_env_steps=100, time_limit=None)
     for steps in (49, 50):
         assert not caplog.messages
-        budget.see(simulators=1, agents=1.0, steps=steps)
-        budget.check(1e6)
+        length_check.see(simulators=1, agents=1.0, steps=steps)
+        length_check.check(1e6)
     assert caplog.messages[0].endswith("No episode has ended within 50 steps. Increase run.total_env_steps")
 
 

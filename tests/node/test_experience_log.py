@@ -54,7 +54,7 @@ def store_of(log: ExperienceLog) -> TransitionStore:
         ({"algorithm.gamma": 1.0, "algorithm.gae_lambda": 1.0}, 256),
     ],
 )
-def test_a_piece_is_longer_than_its_returns_and_its_memory_reach(settings: dict[str, object], shortest: int) -> None:
+def test_a_fragment_is_longer_than_its_returns_and_its_memory_reach(settings: dict[str, object], shortest: int) -> None:
     assert log_for(settings).strategy.settings.shortest == shortest
 
 

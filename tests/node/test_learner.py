@@ -123,7 +123,7 @@ class Node:
 
 
 def told(node: Node) -> int:
-    """Returns how often the algorithm was told of an adoption, which must never happen within an update."""
+    """Returns how often the algorithm was told of a state transfer, which must never happen within an update."""
     names = [call.name for call in node.calls]
     for index, name in enumerate(names):
         if name == "state_loaded":
@@ -155,7 +155,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
 
 
 @pytest.mark.slow
-def test_adopted_is_called_once_for_copied_parameters_and_never_for_averaging(
+def test_state_loaded_is_called_once_for_a_state_transfer_and_never_for_averaging(
     make: Callable[..., list[Node]], pool: ThreadPoolExecutor
 ) -> None:
     first, second = nodes = make()
@@ -170,7 +170,7 @@ def test_adopted_is_called_once_for_copied_parameters_and_never_for_averaging(
 
 
 @pytest.mark.slow
-def test_a_late_node_adopts_the_state_before_its_first_rollout(
+def test_a_late_node_loads_a_peers_state_before_its_first_rollout(
     make: Callable[..., list[Node]], pool: ThreadPoolExecutor
 ) -> None:
     early, late = make(gossip__wait_for=1)
@@ -191,12 +191,12 @@ def test_a_late_node_adopts_the_state_before_its_first_rollout(
     assert late.calls[0].name == "state_loaded"
     assert late.calls[0].optimizer_steps >= 30, "the optimiser's state is the other's already"
     assert distance(late.calls[0].parameters, early.initial) < distance(late.calls[0].parameters, late.initial)
-    adopted_from = [call for call in early.calls if np.array_equal(call.parameters, late.calls[0].parameters)]
-    assert adopted_from, "what it was told of are the other's parameters, whole"
+    loaded_from = [call for call in early.calls if np.array_equal(call.parameters, late.calls[0].parameters)]
+    assert loaded_from, "what it was told of are the other's parameters, whole"
 
 
 @pytest.mark.slow
-def test_a_diverged_node_adopts_another_state(make: Callable[..., list[Node]], pool: ThreadPoolExecutor) -> None:
+def test_a_diverged_node_loads_a_peers_state(make: Callable[..., list[Node]], pool: ThreadPoolExecutor) -> None:
     nodes = make(gossip__max_staleness=4)
     nodes[1].turned_at = 40
     deltas_before = [0, 0]

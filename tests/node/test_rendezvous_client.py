@@ -1,4 +1,4 @@
-"""Nodes that meet in the run directory: who takes which rank, who counts as present, and who gives up."""
+"""The rendezvous client: how nodes claim ranks, when they count as present, and when they give up."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from zpala.errors import ConfigError, RunDirectoryError, SecurityError
 from zpala.node.setup.rendezvous_client import RendezvousFailureDetector, RunIsFinished, ThreadedRendezvousClient
 from zpala.runs.rendezvous import Rendezvous, RendezvousEntry, RendezvousListing
 
-Attend = Callable[..., ThreadedRendezvousClient]
+MakeClient = Callable[..., ThreadedRendezvousClient]
 PATIENCE_S = 100.0
 
 
@@ -31,7 +31,7 @@ def entry(rank: int, **fields: object) -> RendezvousEntry:
 
 
 @pytest.fixture
-def attend(tmp_path: Path) -> Iterator[Attend]:
+def make_client(tmp_path: Path) -> Iterator[MakeClient]:
     made: list[ThreadedRendezvousClient] = []
 
     def make(settings: dict[str, object] | None = None, **environ: str) -> ThreadedRendezvousClient:
@@ -48,44 +48,46 @@ def attend(tmp_path: Path) -> Iterator[Attend]:
         client.claim.close()
 
 
-def test_a_rank_is_free_once_its_process_has_ended_or_its_job_was_requeued(attend: Attend, tmp_path: Path) -> None:
-    first, second = attend(SLURM_JOB_ID="7"), attend(SLURM_JOB_ID="8")
+def test_a_rank_is_free_once_its_process_has_ended_or_its_job_was_requeued(
+    make_client: MakeClient, tmp_path: Path
+) -> None:
+    first, second = make_client(SLURM_JOB_ID="7"), make_client(SLURM_JOB_ID="8")
     assert (first.claim.rank, second.claim.rank) == (0, 1)
     assert first.run_id == second.run_id
     assert [host.key for host in first.hosts()] == [
         node.claim.key and node.claim.key.public for node in (first, second)
     ]
-    assert attend(SLURM_JOB_ID="7", SLURM_PROCID="5").claim.rank == 5
+    assert make_client(SLURM_JOB_ID="7", SLURM_PROCID="5").claim.rank == 5
     second.close(75)
-    assert attend().claim.rank == 1
+    assert make_client().claim.rank == 1
     first.close(75)  # Otherwise it would end this process, as one that is replaced.
     Rendezvous(tmp_path / "run").write(entry(0, job="7"))
-    assert attend(SLURM_JOB_ID="7").claim.rank == 2
-    assert attend(SLURM_JOB_ID="7", SLURM_RESTART_COUNT="1").claim.rank == 0
+    assert make_client(SLURM_JOB_ID="7").claim.rank == 2
+    assert make_client(SLURM_JOB_ID="7", SLURM_RESTART_COUNT="1").claim.rank == 0
     assert first.claim.key is not None
     assert not any(first.claim.key.secret.hex() in path.read_text() for path in tmp_path.rglob("*") if path.is_file())
 
 
 def test_processes_that_see_none_of_each_others_files_get_different_ranks(
-    attend: Attend, monkeypatch: pytest.MonkeyPatch
+    make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Rendezvous, "listing", lambda self: RendezvousListing(frozenset(), {}))
-    assert [attend().claim.rank for _ in range(3)] == [0, 1, 2]
+    assert [make_client().claim.rank for _ in range(3)] == [0, 1, 2]
 
 
-def test_a_finished_run_takes_a_node_only_with_another_goal(attend: Attend) -> None:
-    attend().finish()
+def test_a_finished_run_takes_a_node_only_with_another_goal(make_client: MakeClient) -> None:
+    make_client().finish()
     with pytest.raises(RunIsFinished):
-        attend()
-    assert attend({"run.total_env_steps": 2_000_000}).claim.rank == 1
+        make_client()
+    assert make_client({"run.total_env_steps": 2_000_000}).claim.rank == 1
 
 
 def test_a_folder_that_others_can_write_is_refused_and_so_are_other_runs_and_topologies(
-    attend: Attend, tmp_path: Path
+    make_client: MakeClient, tmp_path: Path
 ) -> None:
     umask = os.umask(0)
     try:
-        attend().close(0)
+        make_client().close(0)
     finally:
         os.umask(umask)
     folder = tmp_path / "run/rendezvous"
@@ -93,49 +95,51 @@ def test_a_folder_that_others_can_write_is_refused_and_so_are_other_runs_and_top
     for path in (folder / "n0.1", folder):
         path.chmod(0o775)
         with pytest.raises(SecurityError, match=f"{path}: .*chmod"):
-            attend()
+            make_client()
     (tmp_path / "run/hosts.txt").write_text("a:1\n")
     (tmp_path / "run/launch.json").unlink()
     with pytest.raises(RunDirectoryError, match="another directory"):
-        attend()
+        make_client()
 
 
-def test_the_topology_grows_to_the_next_size_that_it_allows(attend: Attend) -> None:
-    first = attend({"gossip.topology": "hypercube"})
+def test_the_topology_grows_to_the_next_size_that_it_allows(make_client: MakeClient) -> None:
+    first = make_client({"gossip.topology": "hypercube"})
     sizes = []
     for _ in range(4):
-        attend({"gossip.topology": "hypercube"})
+        make_client({"gossip.topology": "hypercube"})
         sizes.append(first.topology(first.hosts()).size)
     assert sizes == [2, 4, 4, 8]
 
 
-def test_a_node_without_a_place_in_the_graph_is_refused_until_the_file_has_one(attend: Attend, tmp_path: Path) -> None:
+def test_a_node_without_a_place_in_the_graph_is_refused_until_the_file_has_one(
+    make_client: MakeClient, tmp_path: Path
+) -> None:
     edges = tmp_path / "graph.edges"
     edges.write_text("0 1\n")
     settings = {"gossip.topology": str(edges)}
-    first = attend(settings)
-    attend(settings)
+    first = make_client(settings)
+    make_client(settings)
     with pytest.raises(ConfigError, match=r"graph\.edges: not connected for 3 nodes"):
-        attend(settings)
+        make_client(settings)
     assert len(first.hosts()) == 2
     edges.write_text("0 1\n1 2\n")
-    assert attend(settings).claim.rank == 2
+    assert make_client(settings).claim.rank == 2
     edges.unlink()
     assert first.topology(first.hosts()).size == 2
 
 
 def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
     own = entry(1)
-    table = RendezvousFailureDetector(size=8, patience_s=PATIENCE_S)
+    detector = RendezvousFailureDetector(size=8, patience_s=PATIENCE_S)
     for other in (entry(0), entry(3), entry(9)):
-        table.record(other, own, now=1000.0)
-    hosts = table.hosts(own)
+        detector.record(other, own, now=1000.0)
+    hosts = detector.hosts(own)
     assert (len(hosts), hosts.present) == (10, frozenset({0, 1, 3, 9}))
     for other in (entry(0, beat=1), entry(3), entry(9, beat=1, exit_code=75)):
-        table.record(other, own, now=1001.0 + PATIENCE_S)
-    assert table.hosts(own).present == frozenset({0, 1})
-    table.record(entry(3, start=2), own, now=1002.0 + PATIENCE_S)
-    assert table.hosts(own).present == frozenset({0, 1, 3})
+        detector.record(other, own, now=1001.0 + PATIENCE_S)
+    assert detector.hosts(own).present == frozenset({0, 1})
+    detector.record(entry(3, start=2), own, now=1002.0 + PATIENCE_S)
+    assert detector.hosts(own).present == frozenset({0, 1, 3})
 
 
 @pytest.mark.parametrize(
@@ -162,8 +166,8 @@ def test_a_node_is_present_until_it_ends_or_its_counter_stands_still() -> None:
 def test_of_two_live_nodes_that_never_connect_exactly_one_gives_up(
     own: RendezvousEntry, other: RendezvousEntry, lives: bool, gives_up: bool
 ) -> None:
-    table = RendezvousFailureDetector(size=2, patience_s=PATIENCE_S)
+    detector = RendezvousFailureDetector(size=2, patience_s=PATIENCE_S)
     for beat, now in enumerate((0.0, PATIENCE_S - 1, PATIENCE_S + 1)):
-        assert not table.unreachable()
-        table.record(other.model_copy(update={"beat": beat if lives else 0}), own, now)
-    assert bool(table.unreachable()) == table.hosts(own).awaits_peer == gives_up
+        assert not detector.unreachable()
+        detector.record(other.model_copy(update={"beat": beat if lives else 0}), own, now)
+    assert bool(detector.unreachable()) == detector.hosts(own).awaits_peer == gives_up

@@ -1,4 +1,4 @@
-"""The entries of the training state that each source sets, and the notes of a hostile peer."""
+"""The entries of the training state that each source sets, and the extra state of a hostile peer."""
 
 from __future__ import annotations
 
@@ -186,7 +186,7 @@ HOSTILE_EXTRA_STATES = {
 
 
 @pytest.mark.parametrize("name", HOSTILE_EXTRA_STATES)
-def test_unusable_notes_cost_only_their_entries(name: str) -> None:
+def test_unusable_extra_state_costs_only_its_entries(name: str) -> None:
     node = Node()
     _, extra_state_before = node.captured()
     node.model.load_peer_state(Node().trained().captured()[0], HOSTILE_EXTRA_STATES[name])

@@ -91,9 +91,9 @@ def test_a_plot_has_a_panel_for_each_game_and_a_summary_where_the_shortest_run_e
     assert ["battle_zone", "24,283.8", "62.9%", "2", "runs"] in [line.split() for line in text.splitlines()]
     assert text.count("human-normalised: ") == 1
     assert "median 128.5%, Atari-5 76.5%" in text
-    picture = (tmp_path / "games.svg").read_text()
-    assert picture.count('<g id="axes_') == 6
-    assert all(f"<!-- {game} -->" in picture for game in ATARI_5)
+    svg = (tmp_path / "games.svg").read_text()
+    assert svg.count('<g id="axes_') == 6
+    assert all(f"<!-- {game} -->" in svg for game in ATARI_5)
     assert "median 128.5%, Atari-5 76.5%" in plot_runs([tmp_path / "games.csv"], out=None)
 
 

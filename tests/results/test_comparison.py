@@ -1,4 +1,4 @@
-"""The verdict on an agent against the controller, and the picture of their episodes."""
+"""The verdict on an agent against the controller, and the plot of their episodes."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def test_a_noisy_controller_differs_from_itself_in_a_twentieth_of_the_trials(tmp
         ),
     ],
 )
-def test_the_picture_follows_a_vector_environment_and_many_agents(
+def test_the_plot_follows_a_vector_environment_and_many_agents(
     tmp_path: Path, settings: dict[str, Any], last_names: list[str]
 ) -> None:
     overrides = {f"environment.{name}": value for name, value in {"controller": 0, "workers": 0, **settings}.items()}
@@ -160,10 +160,10 @@ def test_the_picture_follows_a_vector_environment_and_many_agents(
     assert len(rows) == zpala.evaluate(tmp_path, episodes=1).scores[0].length
 
 
-def test_the_picture_has_the_steps_of_both_in_the_units_of_the_environment(tmp_path: Path) -> None:
+def test_the_plot_has_the_steps_of_both_in_the_units_of_the_environment(tmp_path: Path) -> None:
     run = untrained(tmp_path / "run", noise=0.3)
-    picture = zpala.Run(run).plot_episode(tmp_path / "episode.svg", show=["action", "observation.l*,info.target"])
-    with picture.with_suffix(".csv").open(encoding="utf-8") as file:
+    plot_file = zpala.Run(run).plot_episode(tmp_path / "episode.svg", show=["action", "observation.l*,info.target"])
+    with plot_file.with_suffix(".csv").open(encoding="utf-8") as file:
         rows = list(csv.DictReader(file))
     names = ["observation.level", "observation.target", "action", "reward", "info.target"]
     assert list(rows[0]) == ["player", "step", *names]
@@ -172,7 +172,7 @@ def test_the_picture_has_the_steps_of_both_in_the_units_of_the_environment(tmp_p
     level, target, action, reward, _ = np.array([[float(row[name]) for row in rows] for name in names])
     np.testing.assert_allclose(reward, -np.abs(0.5 * level + action - target), atol=1e-5)
     np.testing.assert_allclose(action[STEPS:], target[STEPS:] / 2, atol=1e-5)
-    text = picture.read_text(encoding="utf-8")
+    text = plot_file.read_text(encoding="utf-8")
     assert [name for name in names if f"<!-- {name} -->" in text] == ["observation.level", "action", "info.target"]
     assert text.count('id="axes_') == 2
 

@@ -120,7 +120,7 @@ def save(
 
 
 def change_manifest(run: Path, **fields: object) -> None:
-    """Gives every node a newer checkpoint with other ``fields`` in its record, as the sender of a run can."""
+    """Gives every node a newer checkpoint with other ``fields`` in its manifest, as the sender of a run can."""
     for node in node_directories(run):
         checkpoint = load_checkpoint(node)
         manifest = manifest_of(checkpoint).model_copy(update=fields)
@@ -469,7 +469,7 @@ def test_nodes_of_different_networks_have_no_mean(run: Path) -> None:
         evaluated([run], episodes=1)
 
 
-def test_a_missing_algorithm_file_is_taken_from_the_record_or_named(tmp_path: Path) -> None:
+def test_a_missing_algorithm_file_is_taken_from_the_manifest_or_named(tmp_path: Path) -> None:
     path = tmp_path / "mine.py"
     path.write_text("from zpala import A2C\nclass Mine(A2C): ...\n")
     config = load_config(None, {"network.hidden_sizes": [8], "algorithm.name": f"{path}:Mine"})

@@ -1,4 +1,4 @@
-"""``zpala plot``: points, means and speeds against numbers computed by hand; reproducible pictures and CSV."""
+"""``zpala plot``: points, means and speeds against numbers computed by hand; reproducible plots and CSV."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def test_directories_of_several_machines_are_one_run(tmp_path: Path) -> None:
     assert title([found]).startswith("mine.py:make, A2C")
 
 
-def test_the_picture_and_its_points(run: Path, tmp_path: Path) -> None:
+def test_the_plot_and_its_points(run: Path, tmp_path: Path) -> None:
     out = tmp_path / "results" / "curves.png"
     text = plot_runs([run], out=out, sps=True)
     assert out.read_bytes().startswith(PNG)
@@ -221,7 +221,7 @@ def test_a_long_run_keeps_every_evaluation(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_points_stand_for_their_runs_in_a_later_picture(run: Path, tmp_path: Path) -> None:
+def test_points_stand_for_their_runs_in_a_later_plot(run: Path, tmp_path: Path) -> None:
     rows = rows_of([100] * 6)
     drained = make_run(tmp_path / "alone", {"n0": [*rows, {**rows[-1], "time_s": 90.0, "phase": "finished"}]})
     text = plot_runs([run, drained], out=tmp_path / "first.png", labels=["two", "one"])
@@ -277,11 +277,11 @@ def test_names_are_shown_as_they_were_written(tmp_path: Path) -> None:
     nodes = {"n0": [row | {metric: 1.0} for row in rows_of([100] * 3)]}
     runs = [make_run(tmp_path / str(index), nodes, algorithm__num_steps=index + 1) for index in range(len(labels))]
     text = plot_runs(runs, out=tmp_path / "a.svg", labels=labels, metric=metric)
-    picture = (tmp_path / "a.svg").read_text(encoding="utf-8")
+    svg = (tmp_path / "a.svg").read_text(encoding="utf-8")
     for label in labels:
         assert label in text
-        assert f"<!-- {label} -->" in picture
-    assert "Oblique" not in picture, "formulas have this font"
+        assert f"<!-- {label} -->" in svg
+    assert "Oblique" not in svg, "formulas have this font"
     assert [run.label for run in read_runs([tmp_path / "a.csv"])] == labels
 
 

@@ -74,7 +74,7 @@ def flat(name: str, value: Any) -> dict[str, Any]:
 
 
 class Diarist(gymnasium.Env[Any, Any]):
-    """Notes its steps. Episodes have three, and every second one is truncated."""
+    """Records its steps. Episodes have three, and every second one is truncated."""
 
     def __init__(self, observations: str = "floats", actions: str = "discrete", masks: bool = False) -> None:
         self.observation_space = OBSERVATIONS[observations]

@@ -44,7 +44,7 @@ class Mark(gymnasium.Env[Any, Any]):
 class Two(Mark):
     """Half a point for the mark's number, half a point for whether it is the last one.
 
-    By chance 8 (1/3 + 1/2) / 2 = 3.3.
+    Random actions get 8 (1/3 + 1/2) / 2 = 3.3.
     """
 
     action_space = spaces.MultiDiscrete([3, 2])
@@ -63,7 +63,7 @@ class Aim(Mark):
 
 
 class Parts(Two):
-    """The mark is the sum of a number and of a light in a picture."""
+    """The mark is the sum of a number and of a light in an image."""
 
     observation_space = spaces.Dict(
         {

@@ -178,7 +178,7 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
             self._wait()
 
     def _transfer(self, source: Tensor, is_asynchronous: bool) -> None:
-        """Notes a copy between host and device. CUDA reads memory that isn't pinned before the call returns."""
+        """Tracks a copy between host and device. CUDA reads memory that isn't pinned before the call returns."""
         if not is_asynchronous or self._tape is not None:
             self._wait()
         elif isinstance(source, OnDevice):

@@ -37,9 +37,9 @@ def digest(observation: NDArray[Any]) -> bytes:
 class RecordedEnv(gymnasium.Env[NDArray[Any], np.int64]):
     """Plays ``games`` one after the other, for ever; ``told`` has what happened. Rewards count the steps.
 
-    With ``size`` observations are stacks of four pictures, size x size bytes each, of which the newest shows (number,
+    With ``size`` observations are stacks of four frames, size x size bytes each, of which the newest shows (number,
     game, step). What is below it at the beginning, and in the final observation, is another thing in every game: black,
-    the same picture, noise, the end of the game before, the same with one changed byte. Without, they are rows of the
+    the same frame, noise, the end of the game before, the same with one changed byte. Without, they are rows of the
     three numbers.
     """
 
@@ -79,13 +79,13 @@ class RecordedEnv(gymnasium.Env[NDArray[Any], np.int64]):
             self._observation[:] = (self._number, self._game, self._step)
             return
         stack = self._observation
-        picture = np.full(stack.shape[1:], 255, np.uint8)
-        picture.reshape(-1)[:5] = (self._number, self._game & 255, self._game >> 8, self._step & 255, self._step >> 8)
+        frame = np.full(stack.shape[1:], 255, np.uint8)
+        frame.reshape(-1)[:5] = (self._number, self._game & 255, self._game >> 8, self._step & 255, self._step >> 8)
         noise = self._random.integers(0, 255, stack[1:].shape, np.uint8)
         changed = stack[1:].copy()
         changed[self._game // 5 % 3, -1, -1] ^= 1
-        below = (np.zeros_like(noise), np.stack([picture] * 3), noise, stack[1:], changed)
-        self._observation = np.concatenate([below[kind], picture[np.newaxis]])
+        below = (np.zeros_like(noise), np.stack([frame] * 3), noise, stack[1:], changed)
+        self._observation = np.concatenate([below[kind], frame[np.newaxis]])
 
 
 def recorded(
@@ -101,5 +101,5 @@ def recorded(
 
 
 def spec_of(size: int) -> EnvironmentSpec:
-    """Pictures are declared as Atari's: the replay shares their frames."""
+    """Images are declared as Atari's: the replay shares their frames."""
     return replace(spec((4, size, size), "uint8", 4), atari=True) if size else spec((3,), "float32", 4)

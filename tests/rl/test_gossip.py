@@ -30,7 +30,7 @@ ROUNDING = 2e-5  # of sums of hundreds of float32 deltas
 
 
 class Agent:
-    """One node's algorithm, its environments and its columns.
+    """One node's algorithm, its environments and its slots.
 
     All start from the same parameters; their games and random numbers differ.
     """

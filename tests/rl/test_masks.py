@@ -127,7 +127,7 @@ def test_every_observation_has_its_own_mask(name: str, args: dict[str, Any]) -> 
     "game", [GAME, pytest.param(f"{__name__}:make_locks", marks=pytest.mark.slow)], ids=["discrete", "multi_discrete"]
 )
 def test_algorithms_take_only_legal_actions(name: str, network: dict[str, Any], game: str) -> None:
-    """Environments raise at illegal ones: while learning, and in evaluation by chance and by the best."""
+    """Environments raise at illegal ones: while learning, and in stochastic and greedy evaluation."""
     given = environment_spec(game)
     if isinstance(given.actions, MultiDiscrete) and ALGORITHMS[name].CAPABILITIES.heads == "action_values":
         return

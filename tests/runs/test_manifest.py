@@ -1,4 +1,4 @@
-"""The record of a run: its revisions, and what its readers make of changed settings, spaces and code."""
+"""The manifest of a run: its revisions, and what its readers make of changed settings, spaces and code."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_a_preset_does_not_replace_a_none_in_a_written_run_file(tmp_path: Path, 
     assert load_config(file, {}).values()["algorithm.clip_range_values"] is None
 
 
-def test_a_record_keeps_every_kind_of_value() -> None:
+def test_a_manifest_keeps_every_kind_of_value() -> None:
     args = {"none": None, "day": date(2020, 1, 2), "limit": math.inf, "text": 'a\n"""b', "mixed": [1, None, {"a": 0.5}]}
     manifest = make_manifest(configure(environment__args=args), specification(configure().environment))
     read = parse_manifest(manifest.to_toml(), Path())
@@ -102,13 +102,13 @@ def test_only_a_change_adds_a_revision(tmp_path: Path) -> None:
     assert [manifest.settings["algorithm.gamma"] for manifest in read_revisions(tmp_path)] == [0.9, 0.5, 0.9]
 
 
-def test_records_differ_in_code_and_settings_of_learning_but_not_in_folders(tmp_path: Path) -> None:
-    records = []
+def test_manifests_differ_in_code_and_settings_of_learning_but_not_in_folders(tmp_path: Path) -> None:
+    manifests = []
     for folder, source in (("here", SOURCE), ("there", SOURCE), ("edited", SOURCE + "COST = 1\n")):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "recorded.py").write_text(source)
-        records.append(manifest_with(environment__id=f"{tmp_path / folder}/recorded.py:make", node__name=folder))
-    here, there, edited = records
+        manifests.append(manifest_with(environment__id=f"{tmp_path / folder}/recorded.py:make", node__name=folder))
+    here, there, edited = manifests
     assert (here.differences(there), here.task) == ({}, there.task)
     assert list(here.differences(edited)) == ["recorded.py"]
     assert here.task != edited.task

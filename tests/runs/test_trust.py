@@ -124,7 +124,7 @@ def test_an_own_run_needs_no_trust_in_a_later_process() -> None:
     zpala.load_policy(run, trust=True)
 
 
-def test_a_program_without_a_folder_for_notes_trusts_its_own_run() -> None:
+def test_a_program_without_a_folder_for_trusted_checksums_trusts_its_own_run() -> None:
     Path("state").write_text("")
     zpala.load_policy(untrained(Path("run"), environment__args={"sutton_barto_reward": True}))
 

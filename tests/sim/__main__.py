@@ -71,7 +71,7 @@ def main() -> int:
 def play(scenarios: Sequence[Scenario], jobs: int, until: float) -> Iterator[Outcome]:
     """Yields the result of every scenario that starts before the time ``until``."""
     left = iter(scenarios)
-    # The faults make the ways log warnings, which would hide the violations.
+    # The faults make the strategies log warnings, which would hide the violations.
     with ProcessPoolExecutor(jobs, mp_context=get_context("spawn"), initializer=logging.disable) as pool:
         running = {pool.submit(examine, scenario) for scenario in islice(left, AHEAD * jobs)}
         while running:

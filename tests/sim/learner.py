@@ -57,7 +57,7 @@ class Learner:
         self.longest_wait_s = 0.0
         self.staleness_max = 0
         self.due_at = math.inf  # latest end of the next update, or of the wait at the staleness limit
-        self.news_wanted = False
+        self.reported_waiting = False
         self.applied: list[ApplyAveragingDelta] = []
         self.dropped = 0  # number of deltas that were dropped when the parameters were replaced
         self._lent: deque[int] = deque()  # the proxy's buffers for the next snapshots
@@ -212,7 +212,7 @@ class Learner:
             self.check_patience(forced=False)
             if self.state != "stale" or self.due_at < until:
                 self.begin_wait(until)
-            self.want_news(True)
+            self.report_waiting(True)
             return
         if self.staleness_limit.forced > forced:
             node.cluster.forced.append((now, node.rank, self.staleness_limit.waited_for))
@@ -249,13 +249,13 @@ class Learner:
         if self.state == "stale":
             now = self.node.cluster.now
             self.longest_wait_s = max(self.longest_wait_s, now - self._wait_began)
-            self.want_news(False)
+            self.report_waiting(False)
 
-    def want_news(self, wanted: bool) -> None:
+    def report_waiting(self, is_waiting: bool) -> None:
         """Tells the proxy whether the learner waits for fresh parameters."""
-        if wanted is not self.news_wanted:
-            self.news_wanted = wanted
-            self.node.do(self.node.protocol.on_waiting(wanted, self.node.cluster.now))
+        if is_waiting is not self.reported_waiting:
+            self.reported_waiting = is_waiting
+            self.node.do(self.node.protocol.on_waiting(is_waiting, self.node.cluster.now))
 
     # ---- faults ------------------------------------------------------------------------------------------------------
 

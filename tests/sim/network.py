@@ -257,21 +257,21 @@ class Network:
     ) -> None:
         if self.blocked:
             ends = connection.source.rank, connection.target.rank
-            way = ends if direction == "up" else ends[::-1]
-            if way in self.blocked:
+            route = ends if direction == "up" else ends[::-1]
+            if route in self.blocked:
                 self.held += 1
-                self._waiting.setdefault(way, []).append((connection, direction, nbytes, deliver, arguments))
+                self._waiting.setdefault(route, []).append((connection, direction, nbytes, deliver, arguments))
                 return
         self._clock.at(self._arrival(connection, direction, nbytes), deliver, None, *arguments)
 
     def _arrival(self, connection: Connection, direction: str, nbytes: int) -> float:
         now, (least_s, most_s) = self._clock.now, self.latency_s
-        way_s = (
+        delay_s = (
             least_s
             + (most_s - least_s) * self._rng.random()
             + self.further_s(connection.source.rank, connection.target.rank)
         )
-        arrival = max(now + way_s + nbytes / self.bandwidth, connection.last.get(direction, -math.inf))
+        arrival = max(now + delay_s + nbytes / self.bandwidth, connection.last.get(direction, -math.inf))
         connection.last[direction] = arrival
         return arrival
 

@@ -93,7 +93,7 @@ class SimulatedNode:
             now=cluster.now,
         )
         self._watch_endings()
-        self._watch_news()
+        self._watch_progress()
         self._snapshot: Vector | None = None
         self._snapshot_version = -1
         self._through = 0
@@ -222,7 +222,7 @@ class SimulatedNode:
 
         exchanges.ended = watch
 
-    def _watch_news(self) -> None:
+    def _watch_progress(self) -> None:
         membership, patience = self.membership, self.cluster.patience
         learn = membership.record_progress
 

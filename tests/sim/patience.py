@@ -5,7 +5,7 @@ its update periods) without progress, plus the time until the next ``ClusterView
 ``max_wait_s``.
 
 The time counts from the arrival of the last progress, which a partition can delay. After a pause, a node may restart
-its timers. For a peer that has copied a state, the time counts from the end of that.
+its timers. For a peer that has loaded a state, the time counts from the end of that.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ class Patience:
 
     def heard(self, me: Process, member: Member, now: float) -> None:
         """``me`` has received the progress of ``member``; older reports don't count."""
-        key, news = (me, member.rank), (member.incarnation, member.updates)
+        key, progress = (me, member.rank), (member.incarnation, member.updates)
         before = self._heard.get(key)
-        if before is None or news > before[0] or key in self._joining:
-            self._heard[key] = news, now
+        if before is None or progress > before[0] or key in self._joining:
+            self._heard[key] = progress, now
         if member.reported_state.phase in COPYING:
             self._joining.add(key)
         else:
@@ -51,11 +51,11 @@ class Patience:
     def waits(self, me: Process, holders: Mapping[int, float], now: float, *, forced: bool) -> None:
         """``me`` waits for ``holders`` (rank -> update period in seconds), or has timed out (``forced``)."""
         for rank, period_s in holders.items():
-            news, since = self._heard[me, rank]
+            progress, since = self._heard[me, rank]
             silence_s = now - max(since, self._woke.get(me, since))
             allowed_s = max(self._settings.dead_s, STALL_PERIODS * period_s) + self._settings.heartbeat_s + MAIL_S
-            if silence_s > allowed_s and (me, rank, news, forced) not in self._reported:
-                self._reported.add((me, rank, news, forced))
+            if silence_s > allowed_s and (me, rank, progress, forced) not in self._reported:
+                self._reported.add((me, rank, progress, forced))
                 what = "has reached the timeout of its wait for" if forced else "waits at its staleness limit for"
                 self._violations.append(
                     f"{now:.3f}: node {me[0]} {what} node {rank}, whose learner it has not heard of for "

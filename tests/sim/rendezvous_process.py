@@ -201,7 +201,7 @@ class Process:
         self._applied_through = 0
         self._lent: deque[int] = deque()
         self._view = events.ClusterView()
-        self._record: events.RunStepCounts | None = None
+        self._run_counts: events.RunStepCounts | None = None
         self._saved_at = world.clock.now
         self._exit_code: int | None = None  # the status with which it is ending
 
@@ -303,7 +303,7 @@ class Process:
             case events.ClusterView():
                 self._view = event
             case events.RunStepCounts():
-                self._record = event
+                self._run_counts = event
             case events.Drained():
                 self._leave()
             case events.Fatal():
@@ -349,9 +349,9 @@ class Process:
             self.proxy.call(self.proxy.protocol.on_published, published, buffer)
 
     def _save(self) -> None:
-        if self.updates and self._record is not None:
+        if self.updates and self._run_counts is not None:
             self._saved_at = self._clock.now
-            history = PriorTraining(self._version, resumed=replace(self._record, rank=0, incarnation=0))
+            history = PriorTraining(self._version, resumed=replace(self._run_counts, rank=0, incarnation=0))
             self.folder.save(self.entry.rank, Checkpoint(self.client.cluster_env_steps, history))
 
     # ---- the end -----------------------------------------------------------------------------------------------------

@@ -56,7 +56,7 @@ class Training:
     shares_steps: bool = True
     is_off_policy: bool = False
     has_shared_disk: bool = False
-    is_crowded: bool = False  # whether there are more simulators than the run file has, and their pieces are too short
+    is_crowded: bool = False  # whether there are more simulators than the run file has, and their fragments are short
 
     def round_settings(self, wait_s: float) -> RoundSettings:
         return RoundSettings(
@@ -82,15 +82,15 @@ class Disk:
 
 
 class RoundLearner(Learner):
-    """A node with simulators and a way. Its optimiser's state holds the index of its model's lineage.
+    """A node with simulators and a strategy. Its optimiser's state holds the index of its model's lineage.
 
     Only nodes that share their steps resume from a disk.
 
     Attributes:
         learning_s: The duration of learning from one round.
         simulates: Whether its simulators begin further steps.
-        has_news: Whether anything has happened in this turn, so that the next follows at once.
-        adoption: A peer's state that waits until the learner listens.
+        has_changes: Whether anything has happened in this turn, so that the next follows at once.
+        peer_state: A peer's state that waits until the learner listens.
         batches: The numbers of the steps in each update.
         timeouts: The number of updates before which it gave up waiting for a peer.
     """
@@ -100,7 +100,7 @@ class RoundLearner(Learner):
         self.training = training
         self.learning_s = LEARNING_SHARE * period_s
         self.simulates = True
-        self.has_news = False
+        self.has_changes = False
         self.busy_until = -math.inf
         self.peer_state: LoadPeerState | None = None
         self.state_loads = 0
@@ -191,7 +191,7 @@ class RoundLearner(Learner):
 
     def update(self) -> None:
         if self.state == "learning" and self.node.cluster.now >= self.due_at:  # An event may have replaced this call.
-            self.has_news = False
+            self.has_changes = False
             self.sampler.write()
             next(self._turns, None)
 
@@ -201,7 +201,7 @@ class RoundLearner(Learner):
 
     def _rest(self) -> Iterator[None]:
         tick_s = self.period_s / STEPS_PER_PERIOD / TICKS_PER_STEP
-        self.next_update(0.0 if self.has_news else tick_s * self.node.cluster.rng.uniform(0.7, 1.3))
+        self.next_update(0.0 if self.has_changes else tick_s * self.node.cluster.rng.uniform(0.7, 1.3))
         yield
 
     def boot(self) -> None:
@@ -229,7 +229,7 @@ class RoundLearner(Learner):
             self.next_update()
 
     def finish(self, reason: str) -> None:
-        """Leaves the loop. The way decides when the final averaging begins."""
+        """Leaves the loop. The strategy decides when the final averaging begins."""
         self.end_wait()
         self.state = "learning"
         self._end_reason = reason
@@ -245,7 +245,7 @@ class RoundLearner(Learner):
         self.peer_state = None
         if self.state not in ("finished", "drained"):
             self.state_loads += 1
-            self.has_news = True
+            self.has_changes = True
             if self.strategy.SHARES_STEPS:
                 self.strategy.load_offsets(json.loads(event.extra_state))
             self.strategy.state_loaded()
@@ -263,7 +263,7 @@ class RoundLearner(Learner):
             super().publish(waiting)
 
     def read_store(self, log: LogId) -> None:
-        """Gives the ledger and the way the steps of ``log`` that they haven't seen."""
+        """Gives the ledger and the strategy the steps of ``log`` that they haven't seen."""
         while (seen := self.strategy.steps.lengths[log]) < self.store.length(log):
             (_, first, data), _ = self.store.read(log, seen, PAYLOAD_BYTES)
             steps = [
@@ -276,7 +276,7 @@ class RoundLearner(Learner):
             )
             needed = [(slot, step) for slot, step in steps if step.position >= first_needed]
             self.strategy.add(log, first + len(steps), needed)
-            self.has_news = True
+            self.has_changes = True
 
     def _record_update(self, batch: Batch) -> None:
         records = [step.record for steps in batch.values() for step in steps]
@@ -310,7 +310,7 @@ class RoundLearner(Learner):
                     self.violation("lengthens a piece with wrong steps")
 
     def _check_counts(self) -> None:
-        """Checks the way's progress. Steps that are shared are checked by ``VirtualCluster.unsettled``."""
+        """Checks the strategy's progress. Steps that are shared are checked by ``VirtualCluster.unsettled``."""
         progress = self.strategy.progress
         if not progress.updates == self.updates == len(self.batches):
             self.violation(f"has miscounted its {len(self.batches)} updates")
@@ -325,7 +325,7 @@ class SimulatedWork:
         self.optimizer_steps = 0  # in this round
         self._learner = learner
         self._cluster = learner.node.cluster
-        self._under_way: dict[int, tuple[float, int]] = {}  # column -> the end of its step, and its policy's version
+        self._under_way: dict[int, tuple[float, int]] = {}  # slot -> the end of its step, and its policy's version
         self._unwritten: deque[tuple[float, bytes]] = deque()
 
     def start_steps(self) -> None:
@@ -377,12 +377,12 @@ class SimulatedWork:
         self.optimizer_steps += 1
         learner.optimizer_steps += 1
         learner.busy_until = learner.clock() + duration_s
-        learner.has_news = True
+        learner.has_changes = True
         learner.strategy.stepped(learner.link)
 
 
 class SimulatedLink:
-    """Is the ``GossipLink`` between the way of ``learner`` and its node's protocol."""
+    """Is the ``GossipLink`` between the strategy of ``learner`` and its node's protocol."""
 
     def __init__(self, learner: RoundLearner) -> None:
         self.applied: list[ApplyAveragingDelta] = []
@@ -409,7 +409,7 @@ class SimulatedLink:
         if learner.is_snapshot_due:
             self.average()
         self.take_steps()
-        learner.has_news |= self.view is not self._last_view
+        learner.has_changes |= self.view is not self._last_view
         self._last_view = self.view
 
     def take_steps(self) -> None:

@@ -227,7 +227,7 @@ class Simulation:
     def _end(self) -> None:
         """One node reaches the end of the run and tells the others."""
         cluster = self.cluster
-        if cluster.network.cut or cluster.network.blocked:  # news of the end would not cross a partition
+        if cluster.network.cut or cluster.network.blocked:  # the announcement of the end would not cross a partition
             cluster.network.heal()
             self._connected_at = cluster.now + HEALED_S
         if cluster.now < self._connected_at:  # also after a partition that has just ended by itself

@@ -1,7 +1,7 @@
 """Follows every step from its simulator to the logs, the disks and the models. The code under test doesn't use it.
 
 The steps are numbered in the order in which they were made. A model's *lineage* is the set of steps that it has
-really learned from, through all copies and checkpoints. The ledger never reads positions, lengths or marks.
+really learned from, through all state transfers and checkpoints. The ledger never reads positions, lengths or offsets.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from tests.sim.ledger import Process
 
-RECORD = struct.Struct("<III")  # a step's number, its column, and the version of the policy that chose it
+RECORD = struct.Struct("<III")  # a step's number, its slot, and the version of the policy that chose it
 
 
 def numbers_in(data: bytes) -> list[int]:

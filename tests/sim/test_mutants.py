@@ -125,13 +125,13 @@ def test_not_bridging_over_missing_nodes(monkeypatch: pytest.MonkeyPatch, text: 
 # ---- logs ------------------------------------------------------------------------------------------------------------
 
 
-def test_copying_a_model_without_its_marks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loading_a_model_without_its_consumer_offsets(monkeypatch: pytest.MonkeyPatch) -> None:
     load_offsets = Strategy.load_offsets
     monkeypatch.setattr(Strategy, "load_offsets", lambda self, saved: load_offsets(self, {"learned": saved["learned"]}))
     caught("learns from a step twice", LOGS)
 
 
-def test_marks_without_their_columns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consumer_offsets_without_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     offsets = Strategy.offsets
 
     def without_slots(self: Strategy) -> dict[str, Any]:
@@ -142,7 +142,7 @@ def test_marks_without_their_columns(monkeypatch: pytest.MonkeyPatch) -> None:
     caught("learns from a step twice", LOGS)
 
 
-def test_marks_that_include_the_new_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consumer_offsets_that_include_the_pending_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     offsets = Strategy.offsets
 
     def with_new_steps(self: Strategy) -> dict[str, Any]:
@@ -192,7 +192,7 @@ def test_never_repeating_a_length(monkeypatch: pytest.MonkeyPatch) -> None:
     caught("steps in its log", LOGS)
 
 
-def test_appending_a_piece_that_two_peers_have_sent_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_appending_a_chunk_that_two_peers_have_sent_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     add = TransitionStore.add
 
     def without_comparing(self: TransitionStore, chunk: TransitionChunk) -> range:

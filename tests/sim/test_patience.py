@@ -54,7 +54,7 @@ def test_a_learner_that_stands_still_is_waited_for_until_its_time_is_over(
     ("updates", "incarnation", "progress"),
     [(30, 20, False), (29, 20, False), (40, 19, False), (31, 20, True), (0, 21, True)],  # another process is progress
 )
-def test_only_news_are_progress(
+def test_only_a_newer_update_or_process_is_progress(
     patience: Patience, violations: list[str], updates: int, incarnation: int, progress: bool
 ) -> None:
     patience.heard(ME, peer(updates, incarnation), 105.0)

@@ -112,7 +112,7 @@ def test_a_node_that_stands_still_is_noticed() -> None:
 
 
 def test_a_learner_that_hung_answers_its_mail_when_it_wakes() -> None:
-    """Or nobody could adopt a state from that node ever after."""
+    """Otherwise no peer could ever load that node's state again."""
     cluster = VirtualCluster(3, 4, periods=0.2)
     assert cluster.run(10.0, cluster.all_started)
     donor = cluster.nodes[0]

@@ -27,7 +27,7 @@ class FailingSimulator(gymnasium.Env[np.ndarray, np.int64]):
 
     def __init__(self, folder: str) -> None:
         self._faults = Path(folder, "faults.txt")
-        self._chance = random.SystemRandom()
+        self._rng = random.SystemRandom()
         self._program = subprocess.Popen(["sleep", "100000"], start_new_session=True)
         self._cue = 0
         self._steps = 0
@@ -41,8 +41,8 @@ class FailingSimulator(gymnasium.Env[np.ndarray, np.int64]):
 
     def step(self, action: np.int64) -> tuple[np.ndarray, float, bool, bool, dict[str, Any]]:
         time.sleep(STEP_S)
-        if self._chance.random() < STEP_S / LIFE_S:
-            self._fail(self._chance.choice(FAULTS))
+        if self._rng.random() < STEP_S / LIFE_S:
+            self._fail(self._rng.choice(FAULTS))
         self._steps += 1
         reward = float(action == self._cue)
         return self._next_cue(), reward, self._steps == LENGTH, False, {}

@@ -1,4 +1,4 @@
-"""The long trials of ``zpala launch --peers``. They need root, sshd and tcpdump.
+"""The soak tests of ``zpala launch --peers``. They need root, sshd and tcpdump.
 
 python -m tests.soak.machines faults     # all faults in one run; the link is cut for a minute
 python -m tests.soak.machines start      # seconds to the first update of 16 machines, also by hand
@@ -71,8 +71,8 @@ def main() -> None:
             survive_everything(folder, processes, cut_s=60.0)
             print("the run has finished, and the desk has all its files")
         elif options.trial == "clear":
-            pieces = parameters_without_keys(folder, processes)
-            print(f"{pieces} pieces of the model are in the clear")
+            chunks = parameters_without_keys(folder, processes)
+            print(f"{chunks} pieces of the model are in the clear")
         else:
             for by_hand in (True, False) * options.pairs:
                 seconds = start_time(folder / "site", options.machines, by_hand=by_hand)

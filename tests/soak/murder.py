@@ -8,7 +8,7 @@ rejoining at the same time. Disconnecting nodes needs root. The test checks thes
 
 * The env_steps of every running node keep growing. A stall may last at most twice as long as it takes to detect a dead
   peer.
-* A restarted node averages within 10 s after it adopts a peer's parameters, and within 25 s after its start.
+* A restarted node averages within 10 s after it loads a peer's parameters, and within 25 s after its start.
 * No node exits unless it was killed. The metrics and the checkpoints are readable, and memory does not grow.
 * The run still learns after the faults: every node reaches a mean return of 475.
 
@@ -48,7 +48,7 @@ from zpala.runs.metrics_log import read_rows
 POLL_S = 0.2
 NOTICED_S = 5.5  # gossip.dead_s and a heartbeat
 STILL_S = 2 * NOTICED_S
-ADOPTED_TO_AVERAGING_S = 10.0
+LOADED_TO_AVERAGING_S = 10.0
 START_TO_AVERAGING_S = 25.0
 RSS_SLOPE = 1.0  # MB/min
 RSS_AFTER_S, RSS_SPAN_S = 60.0, 120.0  # memory samples count after RSS_AFTER_S, and must span at least RSS_SPAN_S
@@ -61,7 +61,7 @@ WEIGHTS = {"stop": 5, "kill": 2, "terminate": 2, "disconnect": 1}
 
 
 @dataclass
-class Life:
+class Incarnation:
     """One process of one node."""
 
     name: str
@@ -69,8 +69,8 @@ class Life:
     process: Process
     directory: Path
     started_at: float
-    first: bool  # the process started with the run, so it adopted no parameters
-    adopted_at: float | None = None
+    first: bool  # the process started with the run, so it loaded no peer's state
+    loaded_at: float | None = None
     averaging_at: float | None = None
     stopped: bool = False
     moved_at: float = 0.0  # when its env_steps last grew; 0: not yet
@@ -110,8 +110,8 @@ class Soak:
         }
         self.violations: list[str] = []
         self.faults: Counter[str] = Counter()
-        self.lives: list[Life] = []
-        self.present: dict[str, Life] = {}
+        self.incarnations: list[Incarnation] = []
+        self.present: dict[str, Incarnation] = {}
         self.due: list[tuple[float, str, str]] = []  # (time, action, node name)
         self.began = time.monotonic()
         self._numbers: Counter[str] = Counter()
@@ -133,19 +133,25 @@ class Soak:
         process = self.processes(
             *node, "--set", "algorithm.lr=4e-3", *slow, *(f"--set={setting}" for setting in self.settings)
         )
-        life = Life(name, number, process, self.processes.folder / run / "nodes" / name, time.monotonic(), first)
-        self.present[name] = life
-        self.lives.append(life)
+        incarnation = Incarnation(
+            name, number, process, self.processes.folder / run / "nodes" / name, time.monotonic(), first
+        )
+        self.present[name] = incarnation
+        self.incarnations.append(incarnation)
 
     def fault(self) -> bool:
         """Injects one fault into a node that is learning. Returns False if too many nodes are down already."""
-        healthy = [life for life in self.present.values() if life.learns() and life.averaging_at is not None]
+        healthy = [
+            incarnation
+            for incarnation in self.present.values()
+            if incarnation.learns() and incarnation.averaging_at is not None
+        ]
         if len(healthy) <= len(self._numbers) - self.down:
             return False
-        life, kind = self.rng.choice(healthy), self.rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
+        incarnation, kind = self.rng.choice(healthy), self.rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
         self.faults[kind] += 1
         if kind == "disconnect":
-            port = self.ports[life.name]
+            port = self.ports[incarnation.name]
             cut = [
                 "ss",
                 "-H",
@@ -164,21 +170,21 @@ class Soak:
                 ")",
             ]
             if not subprocess.run(cut, capture_output=True, check=True).stdout:
-                self.violations.append(f"{self.at()} {life.name} had no connections to cut")
+                self.violations.append(f"{self.at()} {incarnation.name} had no connections to cut")
             return True
         if kind == "stop":
-            life.stopped = True
-            life.process.send(signal.SIGSTOP)
-            self.due.append((time.monotonic() + self.rng.uniform(1.0, 8.0), "continue", life.name))
+            incarnation.stopped = True
+            incarnation.process.send(signal.SIGSTOP)
+            self.due.append((time.monotonic() + self.rng.uniform(1.0, 8.0), "continue", incarnation.name))
             return True
-        life.process.send(signal.SIGKILL if kind == "kill" else signal.SIGTERM)
-        status = life.process.end(20.0)
+        incarnation.process.send(signal.SIGKILL if kind == "kill" else signal.SIGTERM)
+        status = incarnation.process.end(20.0)
         if status != (128 + signal.SIGKILL if kind == "kill" else ExitCode.STOPPED):
             self.violations.append(
-                f"{self.at()} {life.name} ended with {status} after {kind}: {life.process.text[-500:]}"
+                f"{self.at()} {incarnation.name} ended with {status} after {kind}: {incarnation.process.text[-500:]}"
             )
-        del self.present[life.name]
-        self.due.append((time.monotonic() + self.rng.uniform(0.0, 3.0), "start", life.name))
+        del self.present[incarnation.name]
+        self.due.append((time.monotonic() + self.rng.uniform(0.0, 3.0), "start", incarnation.name))
         return True
 
     def do_what_is_due(self) -> None:
@@ -189,64 +195,66 @@ class Soak:
             if what == "start":
                 self.start(name)
             else:
-                life = self.present[name]
-                life.process.send(signal.SIGCONT)
-                life.stopped, life.moved_at = False, now
+                incarnation = self.present[name]
+                incarnation.process.send(signal.SIGCONT)
+                incarnation.stopped, incarnation.moved_at = False, now
 
     # ---- monitoring
     # ------------------------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
-        for life in list(self.present.values()):
+        for incarnation in list(self.present.values()):
             now = time.monotonic()
-            if not life.process.running():
-                self.violations.append(f"{self.at()} {life.name} has ended: {life.process.text[-800:]}")
-                del self.present[life.name]
+            if not incarnation.process.running():
+                self.violations.append(f"{self.at()} {incarnation.name} has ended: {incarnation.process.text[-800:]}")
+                del self.present[incarnation.name]
                 continue
-            life.process.read_on()
-            self._read_lines(life, now)
-            self._read_rows(life, now)
-            self._judge(life, now)
+            incarnation.process.read_on()
+            self._read_lines(incarnation, now)
+            self._read_rows(incarnation, now)
+            self._judge(incarnation, now)
 
-    def _read_lines(self, life: Life, now: float) -> None:
-        for line in life.process.lines[life.lines_read :]:
+    def _read_lines(self, incarnation: Incarnation, now: float) -> None:
+        for line in incarnation.process.lines[incarnation.lines_read :]:
             if "received parameters" in line:
-                life.adopted_at = life.adopted_at or now
-            if life.averaging_at is None and "averaged with " in line and "averaged with no peer" not in line:
-                life.averaging_at = now
-        life.lines_read = len(life.process.lines)
+                incarnation.loaded_at = incarnation.loaded_at or now
+            if incarnation.averaging_at is None and "averaged with " in line and "averaged with no peer" not in line:
+                incarnation.averaging_at = now
+        incarnation.lines_read = len(incarnation.process.lines)
 
-    def _read_rows(self, life: Life, now: float) -> None:
-        for row in life.rows.read():
-            if row["env_steps"] > life.env_steps:
-                if life.moved_at and not life.stopped:
-                    life.longest_still_s = max(life.longest_still_s, now - life.moved_at)
-                life.env_steps, life.moved_at = row["env_steps"], now
-            life.mean_return, life.games = (
+    def _read_rows(self, incarnation: Incarnation, now: float) -> None:
+        for row in incarnation.rows.read():
+            if row["env_steps"] > incarnation.env_steps:
+                if incarnation.moved_at and not incarnation.stopped:
+                    incarnation.longest_still_s = max(incarnation.longest_still_s, now - incarnation.moved_at)
+                incarnation.env_steps, incarnation.moved_at = row["env_steps"], now
+            incarnation.mean_return, incarnation.games = (
                 row.get("charts/episodic_return") or 0.0,
                 row.get("charts/episodic_return_count") or 0,
             )
             if "gossip/consensus_distance" in row:
-                life.distances.append(row["gossip/consensus_distance"])
+                incarnation.distances.append(row["gossip/consensus_distance"])
             if "system/rss_mb" in row:
-                life.rss.append((now - life.started_at, row["system/rss_mb"]))
+                incarnation.rss.append((now - incarnation.started_at, row["system/rss_mb"]))
 
-    def _judge(self, life: Life, now: float) -> None:
-        if life.learns() and now - life.moved_at > STILL_S:
-            self.violations.append(f"{self.at()} {life.name} has stood still for {now - life.moved_at:.1f} s")
-            life.longest_still_s, life.moved_at = now - life.moved_at, now
-        if life.first or life.averaging_at is not None or life.stopped:
+    def _judge(self, incarnation: Incarnation, now: float) -> None:
+        if incarnation.learns() and now - incarnation.moved_at > STILL_S:
+            self.violations.append(
+                f"{self.at()} {incarnation.name} has stood still for {now - incarnation.moved_at:.1f} s"
+            )
+            incarnation.longest_still_s, incarnation.moved_at = now - incarnation.moved_at, now
+        if incarnation.first or incarnation.averaging_at is not None or incarnation.stopped:
             return
-        if life.adopted_at is not None and now - life.adopted_at > ADOPTED_TO_AVERAGING_S:
+        if incarnation.loaded_at is not None and now - incarnation.loaded_at > LOADED_TO_AVERAGING_S:
             self.violations.append(
-                f"{self.at()} {life.name} adopted {now - life.adopted_at:.1f} s ago and does not average"
+                f"{self.at()} {incarnation.name} adopted {now - incarnation.loaded_at:.1f} s ago and does not average"
             )
-            life.averaging_at = now
-        elif now - life.started_at > START_TO_AVERAGING_S:
+            incarnation.averaging_at = now
+        elif now - incarnation.started_at > START_TO_AVERAGING_S:
             self.violations.append(
-                f"{self.at()} {life.name} started {now - life.started_at:.1f} s ago and does not average"
+                f"{self.at()} {incarnation.name} started {now - incarnation.started_at:.1f} s ago and does not average"
             )
-            life.averaging_at = now
+            incarnation.averaging_at = now
 
     def at(self) -> str:
         return f"{time.monotonic() - self.began:.1f} s:"
@@ -272,16 +280,20 @@ class Soak:
     def play(self, minutes: float, faults: int, target_minutes: float) -> dict[str, Any]:
         start_s = max(60.0, 10.0 * len(self._numbers))
         self.wait(
-            lambda: all(life.averaging_at for life in self.present.values()), start_s, "everybody averages at the start"
+            lambda: all(incarnation.averaging_at for incarnation in self.present.values()),
+            start_s,
+            "everybody averages at the start",
         )
         calm = self.count(lambda: self.wait_until(time.monotonic() + CALM_S)) if self.step_s else None
         env_steps, seconds = self.count(lambda: self.harm(minutes, faults))
         started = time.monotonic()
         reached = target_minutes > 0 and self.wait(
-            lambda: all(life.games >= 100 and life.mean_return >= TARGET for life in self.present.values()),
+            lambda: all(
+                incarnation.games >= 100 and incarnation.mean_return >= TARGET for incarnation in self.present.values()
+            ),
             60 * target_minutes,
             f"every node has a mean return of {TARGET:g}: "
-            f"{ {name: life.mean_return for name, life in self.present.items()} }",
+            f"{ {name: incarnation.mean_return for name, incarnation in self.present.items()} }",
         )
         result = self.end(minutes, faults, time.monotonic() - started if reached else None)
         if calm is None:
@@ -297,9 +309,9 @@ class Soak:
 
     def count(self, play: Callable[[], None]) -> tuple[int, float]:
         """Calls ``play``. Returns the env_steps that all nodes made meanwhile, and its duration in seconds."""
-        before, began = sum(life.env_steps for life in self.lives), time.monotonic()
+        before, began = sum(incarnation.env_steps for incarnation in self.incarnations), time.monotonic()
         play()
-        return sum(life.env_steps for life in self.lives) - before, time.monotonic() - began
+        return sum(incarnation.env_steps for incarnation in self.incarnations) - before, time.monotonic() - began
 
     def wait_until(self, moment: float) -> None:
         while time.monotonic() < moment:
@@ -320,37 +332,49 @@ class Soak:
                 )
             time.sleep(POLL_S)
         self.wait(lambda: not self.due and len(self.present) == len(self._numbers), 30.0, "everybody is back")
-        self.wait(lambda: all(life.averaging_at for life in self.present.values()), 40.0, "everybody averages again")
+        self.wait(
+            lambda: all(incarnation.averaging_at for incarnation in self.present.values()),
+            40.0,
+            "everybody averages again",
+        )
 
     def end(self, minutes: float, faults: int, target_s: float | None) -> dict[str, Any]:
-        for life in self.present.values():
-            life.process.send(signal.SIGTERM)
-        for life in self.present.values():
-            status = life.process.end(20.0)
+        for incarnation in self.present.values():
+            incarnation.process.send(signal.SIGTERM)
+        for incarnation in self.present.values():
+            status = incarnation.process.end(20.0)
             if status != ExitCode.STOPPED:
-                self.violations.append(f"{life.name} ended with {status}: {life.process.text[-500:]}")
+                self.violations.append(f"{incarnation.name} ended with {status}: {incarnation.process.text[-500:]}")
         readable = self._check_files()
-        slopes = [slope for life in self.lives if (slope := _slope(life.rss)) is not None]
+        slopes = [slope for incarnation in self.incarnations if (slope := _slope(incarnation.rss)) is not None]
         if slopes and median(slopes) > RSS_SLOPE:
             self.violations.append(f"memory grows by {median(slopes):.2f} MB/min")
-        back = [life for life in self.lives if not life.first and life.averaging_at is not None]
+        back = [
+            incarnation
+            for incarnation in self.incarnations
+            if not incarnation.first and incarnation.averaging_at is not None
+        ]
         return {
             "minutes": minutes,
             "faults": dict(self.faults),
             "asked": faults,
-            "processes": len(self.lives),
-            "longest_still_s": round(max(life.longest_still_s for life in self.lives), 2),
+            "processes": len(self.incarnations),
+            "longest_still_s": round(max(incarnation.longest_still_s for incarnation in self.incarnations), 2),
             "start_to_averaging_s": _spread(
-                [life.averaging_at - life.started_at for life in back if life.averaging_at]
+                [incarnation.averaging_at - incarnation.started_at for incarnation in back if incarnation.averaging_at]
             ),
             "adopted_to_averaging_s": _spread(
-                [life.averaging_at - life.adopted_at for life in back if life.averaging_at and life.adopted_at]
+                [
+                    incarnation.averaging_at - incarnation.loaded_at
+                    for incarnation in back
+                    if incarnation.averaging_at and incarnation.loaded_at
+                ]
             ),
-            "adopted": sum(life.adopted_at is not None for life in back),
+            "adopted": sum(incarnation.loaded_at is not None for incarnation in back),
             "came_back": len(back),
             "rss_slope_mb_per_min": _spread(slopes),
-            "distance": _spread([distance for life in self.lives for distance in life.distances]),
-            "median_return": round(median(life.mean_return for life in self.present.values())),
+            "distance": _spread([distance for incarnation in self.incarnations for distance in incarnation.distances]),
+            "median_return": round(median(incarnation.mean_return for incarnation in self.present.values())),
             "files_read": readable,
             "target_reached_after_s": None if target_s is None else round(target_s, 1),
             "violations": self.violations,
@@ -359,14 +383,14 @@ class Soak:
     def _check_files(self) -> int:
         """Reads the metrics and the checkpoints of every process. Returns the number of successful reads."""
         read = 0
-        for life in self.lives:
-            path = life.directory / "metrics.jsonl"
+        for incarnation in self.incarnations:
+            path = incarnation.directory / "metrics.jsonl"
             if path.exists():
                 rows, lines = list(read_rows(path)), path.read_bytes().count(b"\n")
                 read += 1
                 if len(rows) < lines:
                     self.violations.append(f"{path}: {lines - len(rows)} lines cannot be read")
-            for checkpoint in checkpoint_paths(life.directory / "checkpoints"):
+            for checkpoint in checkpoint_paths(incarnation.directory / "checkpoints"):
                 try:
                     load_checkpoint(checkpoint, complete=True)
                     read += 1

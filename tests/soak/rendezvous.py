@@ -3,7 +3,7 @@
     python -m tests.soak.rendezvous --nodes 64
     python -m tests.soak.rendezvous --nodes 8 --late 30
 
-The processes only meet and connect. With ``--late``, a process sees another's files only that many seconds after it
+The processes only register and connect. With ``--late``, a process sees another's files only that many seconds after it
 could first have.
 """
 
@@ -51,7 +51,7 @@ def delay_files(late_s: float) -> None:
     Rendezvous.listing = listing  # type: ignore[assignment]
 
 
-def attend(run: Path, config: Config, options: argparse.Namespace, results: Any) -> None:
+def join_run(run: Path, config: Config, options: argparse.Namespace, results: Any) -> None:
     """Joins the run, and reports when all other processes are live in it. Then it counts its operations on files."""
     delay_files(options.late)
     counts: Counter[str] = Counter()
@@ -95,7 +95,8 @@ def main() -> None:
     results = context.Queue()
     with tempfile.TemporaryDirectory() as folder:
         processes = [
-            context.Process(target=attend, args=(Path(folder), config, options, results)) for _ in range(options.nodes)
+            context.Process(target=join_run, args=(Path(folder), config, options, results))
+            for _ in range(options.nodes)
         ]
         began = time.monotonic()
         try:

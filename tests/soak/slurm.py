@@ -187,7 +187,7 @@ def compare_with_ledger(home: Path, kills: list[float]) -> list[float]:
     ``kills`` has the times of the hard kills.
     """
     ledger = np.loadtxt(home / "ledger")
-    ledger = ledger[ledger[:, 0] > 1000]  # The trial has small seeds.
+    ledger = ledger[ledger[:, 0] > 1000]  # The preflight check has small seeds.
     steps = zpala.Run(home / "run").steps()
     logged = set(zip(map(int, steps["observation.0"]), map(int, steps["observation.1"]), strict=True))
     assert len(logged) == len(steps["step"]), "a step is in the log twice"

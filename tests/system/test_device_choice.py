@@ -1,4 +1,4 @@
-"""A GPU is used only after a trial kernel has run on it."""
+"""A GPU is used only after a test kernel has run on it."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ BUDGET = 10**9
 
 
 class PlayedLearner:
-    """Applies every delta at once and publishes after it, as a learner does at each update boundary.
+    """Applies every delta at once and publishes after it, as a learner does at each sync.
 
     It learns when the test calls ``learn``; with ``drift`` it also does after every delta. It follows the rules of
     ``averaging.connection``: it reports its end only after its last snapshot, and loads no peer's state afterwards.

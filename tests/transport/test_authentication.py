@@ -21,7 +21,7 @@ from zpala.transport.keys import SecretKey, new_key
 from zpala.transport.sockets import Socket
 from zpala.transport.topology_files import load_topology
 
-CONDITION = m.ReportedState(phase="waiting")
+REPORTED_STATE = m.ReportedState(phase="waiting")
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00"  # of ZMTP 3.0, up to the mechanism
 LATER = 2**62  # an incarnation that would fence any other
 
@@ -92,7 +92,7 @@ def hello(siege: Siege, rank: int, incarnation: int = LATER) -> bytes:
             rank=rank,
             incarnation=incarnation,
             config_fingerprint=siege.pair.config_fingerprint,
-            reported_state=CONDITION,
+            reported_state=REPORTED_STATE,
         )
     )
 
@@ -197,7 +197,7 @@ def test_twenty_impostors_do_not_disturb_the_real_ones(
     assert not any(stranger.poll(0) for stranger in strangers)
 
 
-def test_nothing_is_left_open_by_two_lives_with_keys(
+def test_nothing_is_left_open_by_two_starts_and_stops_with_keys(
     make_key: Callable[[], SecretKey], knock: Callable[..., Socket]
 ) -> None:
     """The proxies stop in time, so they have closed every socket and monitor, even while strangers connect."""

@@ -1,4 +1,4 @@
-"""``--peers`` without a file: a meeting in the run directory."""
+"""``--peers`` without a file: a rendezvous in the run directory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from zpala.errors import ConfigError
 from zpala.transport.discovery import rendezvous_folder
 
 
-def test_nodes_meet_in_the_named_directory_or_in_that_of_their_job() -> None:
+def test_the_rendezvous_is_in_the_named_directory_or_in_that_of_their_job() -> None:
     part = {"SLURM_JOB_ID": "8", "SLURM_JOB_ID_HET_GROUP_0": "7"}
     assert rendezvous_folder(Path("hosts.txt"), None, "ab", part) is None
     assert rendezvous_folder(Path("dir:runs/a"), None, "ab", part) == Path("runs/a")

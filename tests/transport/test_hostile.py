@@ -210,7 +210,7 @@ def decoded(body: bytes) -> m.UpMessage | None:
 
 
 def impersonates(body: bytes) -> bool:
-    """Chance has made it a believable HELLO of an honest node: only keys protect from that."""
+    """Random changes have made it a believable HELLO of an honest node: only keys protect from that."""
     message = decoded(body)
     return isinstance(message, m.Hello) and message.rank != RAW and message.incarnation > 10**17
 
@@ -232,7 +232,9 @@ def test_damaged_frames_are_rejected_and_counted(pair: Pair) -> None:
                     reported_state=m.ReportedState(phase="waiting"),
                 )
                 client.say(hello)
-                answer = client.hear(m.Welcome, m.Reject, down=True)  # chance may have made a HELLO of a later process
+                answer = client.hear(
+                    m.Welcome, m.Reject, down=True
+                )  # random changes may have made a HELLO of a later process
                 frames = honest_frames(pair, answer.session if isinstance(answer, m.Welcome) else 1)
                 bodies = [body for body in (mutation(frames, source) for _ in range(BATCH)) if not impersonates(body)]
                 bad += sum(decoded(body) is None for body in bodies)
@@ -271,7 +273,7 @@ def is_served(client: RawClient, rank: int) -> None:
         assert time.monotonic() < deadline, "nobody answers"
 
 
-def test_chance_bytes_and_other_protocols_cost_their_connection(pair: Pair) -> None:
+def test_random_bytes_and_other_protocols_cost_their_connection(pair: Pair) -> None:
     source = random.Random(2)
     openings = [
         b"GET / HTTP/1.1\r\nHost: example\r\n\r\n",

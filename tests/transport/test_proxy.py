@@ -42,7 +42,7 @@ Event = tuple[Any, ...]
 
 
 class Script(Protocol):
-    """Notes every call of the proxy and answers with the actions that the test has prepared for it."""
+    """Records every call of the proxy and answers with the actions that the test has prepared for it."""
 
     def __init__(self) -> None:  # none of the real one's parts
         self.calls: queue.Queue[Event] = queue.Queue()
@@ -367,7 +367,7 @@ def test_stop_has_a_limit_whatever_the_protocol_does(
     assert stage.script.expect("stop") == ()
 
 
-def test_nothing_is_left_open_by_a_life_of_a_proxy(
+def test_nothing_is_left_open_by_starting_and_stopping_a_proxy(
     supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
 ) -> None:
     counts = []

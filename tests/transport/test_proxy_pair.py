@@ -1,4 +1,4 @@
-"""Two nodes as threads start, average, copy a state, finish and leave."""
+"""Two nodes as threads start, average, transfer a state, finish and leave."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The simulators of the comparison, which note the time of every step in the same way for all trainers."""
+"""The simulators of the comparison, which record the time of every step in the same way for all trainers."""
 
 from __future__ import annotations
 

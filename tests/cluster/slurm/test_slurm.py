@@ -320,7 +320,9 @@ def test_a_job_whose_port_is_taken_moves_although_the_login_machine_cannot_run_t
     assert re.search(r"n1 +stopped +\d+ +[\d,]+ +\d+\.\d", cluster.run("zpala status runs/a"))
 
 
-def test_the_tasks_of_a_batch_script_meet_without_host_names_and_start_their_own_steps(cluster: SlurmCluster) -> None:
+def test_the_tasks_of_a_batch_script_find_each_other_without_host_names_and_start_their_own_steps(
+    cluster: SlurmCluster,
+) -> None:
     solver = "srun -N1 -n2 -w $(hostname) true && ! env | grep -E '^SLURM_(STEP_ID|NODELIST)='"
     (cluster.home / "helper.py").write_text(
         f"import subprocess\ndef start_solver():\n    subprocess.run({solver!r}, shell=True, check=True)\n"

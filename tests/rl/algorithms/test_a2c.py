@@ -78,7 +78,7 @@ def test_normalized_advantages_have_mean_0_and_deviation_1_over_the_valid_steps(
     loss.total.backward()  # type: ignore[no-untyped-call]
     assert loss.value.item() == pytest.approx((25 + 1 + 9) / 3)
     assert logits.grad is not None
-    slope = math.sqrt(3 / 2) / 2 / 3  # advantage 2 / sqrt(8 / 3) = sqrt(3 / 2), chance 1/2, mean of three steps
+    slope = math.sqrt(3 / 2) / 2 / 3  # advantage 2 / sqrt(8 / 3) = sqrt(3 / 2), probability 1/2, mean of three steps
     expected = [[-slope, slope], [-slope, slope], [0.0, 0.0], [0.0, 0.0]]
     torch.testing.assert_close(logits.grad, torch.tensor(expected))
 

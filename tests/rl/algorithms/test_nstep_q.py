@@ -121,7 +121,7 @@ def test_the_gradient_is_scaled_down() -> None:
     assert agent.flat.gradients.norm().item() == pytest.approx(0.01, rel=1e-3)
 
 
-def test_the_target_follows_after_so_many_updates_and_when_another_state_was_adopted() -> None:
+def test_the_target_follows_after_n_updates_and_when_a_peers_state_was_loaded() -> None:
     agent = q_agent(NStepQ, NStepQSettings(target_update_steps=3))
     before = agent.flat.parameters.clone()
     for update in range(1, 7):

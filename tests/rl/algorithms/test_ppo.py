@@ -134,11 +134,11 @@ def test_every_valid_step_is_used_once_per_epoch(size: int, minibatches: int, pa
         return learn(minibatch, fixed)
 
     agent._gradient = watch  # type: ignore[method-assign]
-    attended: list[int] = []
-    agent.optimizer.hooks.append(lambda: attended.append(agent.optimizer.steps))
+    hook_steps: list[int] = []
+    agent.optimizer.hooks.append(lambda: hook_steps.append(agent.optimizer.steps))
     statistics = agent.update(rollout, 1e-3, 0.0)
     assert statistics.named["minibatches"] == agent.optimizer.steps == len(seen) == 2 * minibatches
-    assert attended == list(range(1, 2 * minibatches + 1)), "after every step"
+    assert hook_steps == list(range(1, 2 * minibatches + 1)), "after every step"
     assert sizes_padded == {padded}, "every size needs a CUDA graph"
     sizes = [len(part) for part in seen]
     assert max(sizes) - min(sizes) <= 1

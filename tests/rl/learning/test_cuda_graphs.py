@@ -328,7 +328,7 @@ def test_a_layer_that_is_frozen_later_has_no_gradient_in_a_recording() -> None:
 
 
 def test_the_tape_is_as_strict_as_a_device() -> None:
-    """What is recorded on it depends on no value and on no chance."""
+    """What is recorded on it depends on no value and on no random number."""
     recorder = TapeRecorder()
     x = torch.ones(3)
     for work in (

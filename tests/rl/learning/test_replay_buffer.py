@@ -27,7 +27,7 @@ MODES = [AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP]
 
 
 class Player:
-    """Plays rollouts of any length, each going on where the last one ended, by chance."""
+    """Plays rollouts of any length with random actions. Each continues where the last one ended."""
 
     def __init__(self, environments: Pool) -> None:
         self.environments = environments

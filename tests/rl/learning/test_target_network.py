@@ -52,7 +52,7 @@ def test_it_sees_observations_normalised_as_the_network_does() -> None:
     assert torch.equal(target(observations), network(observations))
 
 
-def test_frozen_parameters_are_the_present_ones_until_they_learn_again() -> None:
+def test_frozen_parameters_are_the_current_ones_until_they_learn_again() -> None:
     network = small_network()
     flat = FlatParameters(network)
     target = TargetNetwork(network, flat, 100, 1.0)

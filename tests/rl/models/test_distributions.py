@@ -48,9 +48,9 @@ def test_several_choices_are_independent() -> None:
     first, second = Reference(logits=logits[0, :2]), Reference(logits=logits[0, 2:])
     for i in range(2):
         for j in range(3):
-            chance = float(first.probs[i] * second.probs[j])
+            probability = float(first.probs[i] * second.probs[j])
             share = float(((actions[:, 0] == i) & (actions[:, 1] == j)).float().mean())
-            assert abs(share - chance) < 4 * math.sqrt(chance * (1 - chance) / 60_000)
+            assert abs(share - probability) < 4 * math.sqrt(probability * (1 - probability) / 60_000)
     found = policy.evaluate(logits, actions)
     torch.testing.assert_close(found.log_probabilities, first.log_prob(actions[:, 0]) + second.log_prob(actions[:, 1]))  # type: ignore[no-untyped-call]
     torch.testing.assert_close(found.entropies[0], first.entropy() + second.entropy())  # type: ignore[no-untyped-call]

@@ -167,7 +167,7 @@ def test_unsupported_parameters_are_rejected() -> None:
 
 
 def test_a_change_between_forward_and_backward_is_noticed() -> None:
-    """A delta that is added while an acting graph is kept would make its gradients wrong without a word."""
+    """A delta that is added while an acting graph is kept would make its gradients wrong silently."""
     module = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 1))
     flat = FlatParameters(module)
     loss = module(torch.ones(2, 3)).square().sum()

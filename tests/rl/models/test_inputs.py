@@ -222,14 +222,14 @@ def rows(count: int) -> tuple[torch.Tensor, dict[str, np.ndarray]]:
 
 def test_packed_rows_come_apart() -> None:
     packed, parts = rows(6)
-    vector, picture = Preprocessor(PACKED, ["picture"], None, unpacks=True)(packed)
+    vector, image = Preprocessor(PACKED, ["picture"], None, unpacks=True)(packed)
     expected = np.concatenate([parts["place"], parts["bytes"] / np.float32(255), parts["grid"].reshape(6, 4)], axis=1)
     np.testing.assert_allclose(vector.numpy(), expected, rtol=1e-6)
-    assert np.array_equal(picture.numpy(), parts["picture"])
+    assert np.array_equal(image.numpy(), parts["picture"])
     # A part of a bigger memory, as the rollout gives it.
     again = Preprocessor(PACKED, ["picture"], None, unpacks=True)(packed[1:4])
     assert torch.equal(again[0], vector[1:4])
-    assert torch.equal(again[1], picture[1:4])
+    assert torch.equal(again[1], image[1:4])
 
 
 @pytest.mark.parametrize("name", ["auto", "mlp", "nature_cnn", "nips_cnn", "impala_resnet"])

@@ -92,9 +92,9 @@ def test_a_sequence_equals_its_steps(beginnings: float) -> None:
         return torch.stack(outputs)
 
     found = []
-    for way in (slow, lambda x, state: core(x, fresh, states_before(fresh, state))):
+    for implementation in (slow, lambda x, state: core(x, fresh, states_before(fresh, state))):
         leaves = [x.clone().requires_grad_(), state.clone().requires_grad_()]
-        outputs = way(*leaves)
+        outputs = implementation(*leaves)
         found.append(
             [
                 outputs,

@@ -56,7 +56,7 @@ def named(
     )
 
 
-def pictures(count: int) -> Tensor:
+def random_images(count: int) -> Tensor:
     return torch.randint(0, 256, (count, 4, 44, 44), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
 
 
@@ -98,7 +98,7 @@ def test_initial_weights_are_orthogonal() -> None:
 @pytest.mark.parametrize("name", IMAGE_NETWORKS)
 def test_channels_last_changes_the_layout_and_not_the_result(name: str) -> None:
     contiguous, last = named(name), named(name, channels_last=True)
-    observation = pictures(3)
+    observation = random_images(3)
     torch.testing.assert_close(contiguous(observation), last(observation), rtol=1e-4, atol=1e-5)
     assert contiguous.describe() == last.describe()
     assert [name for name, _ in contiguous.named_parameters()] == [name for name, _ in last.named_parameters()]
@@ -120,7 +120,7 @@ def test_auto_takes_the_network_that_fits() -> None:
     assert isinstance(build(spec((128,), "uint8")).trunk, MLP)
 
 
-# By hand: weights and biases of each layer, for pictures of 4 x 84 x 84, without the heads.
+# By hand: weights and biases of each layer, for images of 4 x 84 x 84, without the heads.
 NATURE = (4 * 64 + 1) * 32 + (32 * 16 + 1) * 64 + (64 * 9 + 1) * 64 + (64 * 7 * 7 + 1) * 512  # 84 -> 20 -> 9 -> 7
 NIPS = (4 * 64 + 1) * 16 + (16 * 16 + 1) * 32 + (32 * 9 * 9 + 1) * 256  # 84 -> 20 -> 9
 IMPALA = (
@@ -178,12 +178,12 @@ def pool(x: Tensor) -> Tensor:
 def test_the_nips_network_computes_what_the_paper_draws() -> None:
     network = named("nips_cnn")
     assert isinstance(network.trunk, NipsCNN)
-    x = pictures(2) / 255
+    x = random_images(2) / 255
     x = convolve(x, network.trunk.convolution1).clamp(min=0)
     x = convolve(x, network.trunk.convolution2).clamp(min=0)
     assert x.shape == (2, 32, 4, 4)
     features = (x.flatten(1) @ network.trunk.hidden.weight.T + network.trunk.hidden.bias).clamp(min=0)
-    logits, values = network(pictures(2))
+    logits, values = network(random_images(2))
     torch.testing.assert_close(logits, features @ network.policy.weight.T + network.policy.bias, rtol=1e-4, atol=1e-6)
     torch.testing.assert_close(
         values, (features @ network.value.weight.T + network.value.bias)[:, 0], rtol=1e-4, atol=1e-5
@@ -198,7 +198,7 @@ def test_the_impala_network_computes_what_the_paper_draws() -> None:
             if parameter.dim() == 1:
                 parameter.copy_(torch.linspace(-0.1, 0.1, len(parameter)) * (1 + number % 3))
     convolutions = [layer for layer in network.modules() if isinstance(layer, nn.Conv2d)]
-    x = pictures(2) / 255
+    x = random_images(2) / 255
     for stage in range(3):
         first, *inner = convolutions[5 * stage : 5 * stage + 5]
         x = pool(convolve(x, first, padding=1))
@@ -208,7 +208,7 @@ def test_the_impala_network_computes_what_the_paper_draws() -> None:
             x = x + convolve(added, block[1], padding=1)
     assert x.shape == (2, 32, 6, 6)
     features = (x.clamp(min=0).flatten(1) @ network.trunk.hidden.weight.T + network.trunk.hidden.bias).clamp(min=0)
-    torch.testing.assert_close(network.trunk(pictures(2)), features, rtol=1e-4, atol=1e-5)
+    torch.testing.assert_close(network.trunk(random_images(2)), features, rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.slow
@@ -230,7 +230,7 @@ def test_impala_weights_are_orthogonal_and_its_first_values_small() -> None:
 @pytest.mark.parametrize(("given", "name"), KINDS)
 def test_a_separate_critic_shares_nothing(given: EnvironmentSpec, name: str) -> None:
     """The value moves no parameter of the policy, and the other way round; with one trunk it does."""
-    observation = pictures(2) if given is SMALL else torch.randn(2, 4, generator=torch.Generator().manual_seed(0))
+    observation = random_images(2) if given is SMALL else torch.randn(2, 4, generator=torch.Generator().manual_seed(0))
     for separate in (True, False):
         network = named(name, given, separate=separate)
         moved = []
@@ -293,7 +293,7 @@ def test_one_step_of_the_flat_gradient_moves_both_trunks(name: str) -> None:
     network = named(name, separate=True, channels_last=True)
     flat = FlatParameters(network)
     before = {key: value.clone() for key, value in flat.named_parameters().items()}
-    logits, values = network(pictures(2))
+    logits, values = network(random_images(2))
     (logits.square().sum() + values.square().sum()).backward()
     assert_views(network, flat)
     flat.parameters.sub_(flat.gradients, alpha=1e-2)

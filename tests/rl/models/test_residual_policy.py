@@ -86,7 +86,7 @@ def test_the_critics_see_the_controllers_action(shape: tuple[int, ...], name: st
     assert abs(first - second) > 1e-3
 
 
-def test_a_correction_reaches_the_other_bound_and_the_critics_see_what_the_simulator_gets() -> None:
+def test_a_residual_reaches_the_other_bound_and_the_critics_see_what_the_simulator_gets() -> None:
     gaussian = ResidualGaussian(Box((295.0,), (302.0,)), 1.0)
     outputs = gaussian.around(
         torch.tensor([[99.0, 0.0], [-99.0, 0.0], [99.0, 0.0]]), torch.tensor([[295.0], [295.0], [298.5]])
@@ -102,7 +102,7 @@ def in_other_units(scale: float, offset: float) -> Any:
     return gymnasium.wrappers.TransformReward(Tank(), lambda reward: scale * float(reward) + offset)
 
 
-def test_sac_learns_the_same_correction_with_any_scale_and_offset_of_the_rewards() -> None:
+def test_sac_learns_the_same_residual_with_any_scale_and_offset_of_the_rewards() -> None:
     corrections = []
     for args in ({"scale": 1.0, "offset": 0.0}, {"scale": 1000.0, "offset": -5000.0}):
         training = Training(f"{__name__}:in_other_units", SAC, controller=STEADY, args=args)
@@ -119,7 +119,7 @@ def test_sac_learns_the_same_correction_with_any_scale_and_offset_of_the_rewards
     [SAC | {"initial_temperature": 0.01}, {"name": "ppo", "epochs": 4}, {"name": "a2c"}],
     ids=lambda s: s["name"],
 )
-def test_a_poor_controller_holds_no_agent(settings: dict[str, Any]) -> None:
+def test_the_agent_can_move_far_from_a_poor_controller(settings: dict[str, Any]) -> None:
     """The controller keeps the valve shut, and the target needs it half open."""
     training = Training(TANK, settings | {"gamma": 0.7}, controller=0.0, args={"is_fixed": True})
     training.learn(150, lr=0.003)
