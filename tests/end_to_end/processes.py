@@ -213,5 +213,5 @@ def alive(pid: int) -> bool:
     """Is there such a process, and is it no zombie?"""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):
         return False

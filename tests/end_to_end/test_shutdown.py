@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import select
 import shutil
 import signal
 import time
@@ -26,6 +24,7 @@ from tests.end_to_end.processes import (
     column,
     launched_nodes,
 )
+from tests.system.test_child_process import must_end
 from tests.waiting import LIMIT_S, wait_until
 from zpala.cluster.plan import load_plan
 from zpala.cluster.status import StatusPoller
@@ -232,13 +231,8 @@ def test_a_signal_ends_launch_before_it_has_nodes(processes: Processes) -> None:
 @pytest.mark.slow
 def test_nodes_end_in_order_when_launch_is_killed(processes: Processes) -> None:
     process, pids = launch(processes)
-    watched = [os.pidfd_open(pid) for pid in pids]
-    process.send(signal.SIGKILL)
-    deadline = time.monotonic() + LIMIT_S
-    for descriptor in watched:
-        ended, _, _ = select.select([descriptor], [], [], max(deadline - time.monotonic(), 0.0))
-        os.close(descriptor)
-        assert ended, "a node outlives the launch that started it"
+    with must_end(pids):
+        process.send(signal.SIGKILL)
     assert process.end() == 128 + signal.SIGKILL
     for name in ("n0", "n1"):
         assert status_of(processes.folder / "run/nodes" / name) == ExitCode.STOPPED

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import threading
 import time
 from pathlib import Path
@@ -18,6 +19,7 @@ from zpala.environments.stepping.worker import INTERRUPT_S
 LENGTH = 5  # of an episode
 SLOW_S = INTERRUPT_S + 0.5
 RELEASE = threading.Event()  # It ends a hang in the test's own process.
+_PROGRAMS: list[subprocess.Popen[bytes]] = []  # A Popen warns if it is collected while its program runs.
 
 
 class Fragile(gymnasium.Env[np.ndarray, np.int64]):
@@ -46,7 +48,8 @@ class Fragile(gymnasium.Env[np.ndarray, np.int64]):
         self._fault, self._place = faults[self._generation] if is_victim else ("", "")
         self._resets = self._steps = self._step_of_episode = 0
         if program:
-            self._note("programs", os.posix_spawnp("sleep", ["sleep", "1000"], os.environ, setsid=True))
+            _PROGRAMS.append(subprocess.Popen(["sleep", "1000"], start_new_session=True))
+            self._note("programs", _PROGRAMS[-1].pid)
         self._fail_at("create")
 
     def reset(

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import multiprocessing
-import os
-import select
 import signal
 import subprocess
 import sys
@@ -13,11 +11,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from tests.system import child_functions
 from tests.system.stored_names import name_of
-from tests.waiting import LIMIT_S
+from tests.waiting import LIMIT_S, wait_until
 from zpala.cluster.preload import preload_nodes
 from zpala.system.child_process import ChildProcess, StartMethod
 
@@ -30,22 +29,21 @@ def receive(child: ChildProcess) -> Any:
     return child.connection.recv()
 
 
+def is_running(process: psutil.Process) -> bool:
+    """Returns whether the process has not ended. A zombie has, and so has a process whose pid was reused."""
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
 @contextmanager
 def must_end(pids: Sequence[int]) -> Iterator[None]:
     """Asserts that the processes run at the start of the block, and end soon after it."""
-    descriptors = [os.pidfd_open(pid) for pid in pids]
-    try:
-        assert not select.select(descriptors, [], [], 0.0)[0]
-        yield
-        left = [
-            pid
-            for pid, descriptor in zip(pids, descriptors, strict=True)
-            if not select.select([descriptor], [], [], LIMIT_S)[0]
-        ]
-        assert not left
-    finally:
-        for descriptor in descriptors:
-            os.close(descriptor)
+    processes = [psutil.Process(pid) for pid in pids]
+    assert all(map(is_running, processes))
+    yield
+    wait_until(lambda: not any(map(is_running, processes)))
 
 
 @pytest.mark.parametrize("start_method", START_METHODS)
