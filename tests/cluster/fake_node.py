@@ -14,6 +14,7 @@ import signal
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -55,14 +56,15 @@ def start(arguments: Sequence[str], console: Console) -> int:
     directory = create_node_directory(run, name, config_toml="", hosts_text="", resume="--resume" in arguments)
     console.log_to(Path("/dev/full") if plan == "full" else directory.log_path)
     _log.info("%s is here", name)
-    with MetricsLog(directory.path, tensorboard=False) as metrics:
+    with closing(MetricsLog(directory.path, tensorboard=False)) as metrics:
         status = follow_plan(plan, directory, metrics)
     directory.finish(status)
     return status
 
 
 def follow_plan(plan: int | str, directory: NodeDirectory, metrics: MetricsLog) -> int:
-    name, run = directory.node, directory.run
+    name = directory.path.name
+    run = directory.path.parents[1]
     row: Row = {
         "node": name,
         "env_steps": 500,

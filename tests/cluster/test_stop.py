@@ -74,7 +74,7 @@ def told_to_stop(host: Host, monkeypatch: pytest.MonkeyPatch) -> backend.DirectQ
     """Returns the backend of a node that has accepted the request to stop."""
     node = backend.DirectQueryBackend(host, None, None, answer_s=1.0)
     with monkeypatch.context() as patch:
-        patch.setattr(backend, "ask_node", lambda *arguments, stop: StatusReply(host))
+        patch.setattr(backend, "ask_node", lambda *arguments, stop: StatusReply())
         node.perform(SignalNode(host.rank, signal.SIGTERM))
     return node
 

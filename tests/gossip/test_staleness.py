@@ -20,12 +20,12 @@ def test_opens_for_max_staleness_updates() -> None:
 def test_a_newer_version_opens_the_limit_and_an_old_version_does_not() -> None:
     limit = StalenessLimit(4, 6.0)
     limit.set_eligible([1])
-    assert limit.record_delta(1, 10, updates=2)
+    limit.record_delta(1, 10, updates=2)
     assert limit.ask(5, 0.0) is None
-    assert not limit.record_delta(1, 10, updates=5)
-    assert not limit.record_delta(1, 9, updates=5)
+    limit.record_delta(1, 10, updates=5)
+    limit.record_delta(1, 9, updates=5)
     assert (limit.ask(6, 0.0), limit.waited_for) == (6.0, (1,))
-    assert limit.record_delta(1, 11, updates=6)
+    limit.record_delta(1, 11, updates=6)
     assert limit.ask(6, 0.0) is None
     assert limit.staleness(9) == 3
 
@@ -51,10 +51,11 @@ def test_a_wait_ends_after_the_limit_and_opens_once() -> None:
 def test_a_line_that_is_no_longer_eligible_may_come_back_with_smaller_versions() -> None:
     limit = StalenessLimit(1, 6.0)
     limit.set_eligible([1, 2])
-    assert limit.record_delta(1, 100, updates=1)
+    limit.record_delta(1, 100, updates=1)
     limit.set_eligible([2])
     limit.set_eligible([1, 2])
-    assert limit.record_delta(1, 3, updates=2)
+    limit.record_delta(1, 3, updates=2)
+    assert limit.staleness(2) == 0
 
 
 @pytest.mark.parametrize("staleness", [1, 2, 5])

@@ -104,7 +104,7 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
         controller: int | None = None,
         **settings: object,
     ) -> Evaluator:
-        directory = NodeDirectory(tmp_path, tmp_path / "nodes" / node, node)
+        directory = NodeDirectory(tmp_path / "nodes" / node)
         directory.path.mkdir(parents=True, exist_ok=True)
         run = {f"run.{name}": value for name, value in {"eval_every": 100, **settings}.items()}
         config = load_config(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -30,7 +31,7 @@ ROW: dict[str, float | int | str] = {
 
 
 def test_rows_are_on_disk_as_soon_as_they_are_logged(tmp_path: Path) -> None:
-    with MetricsLog(tmp_path, tensorboard=False) as log:
+    with closing(MetricsLog(tmp_path, tensorboard=False)) as log:
         log.log(ROW)
         log.log({"env_steps": 2})
         assert list(read_rows(tmp_path / "metrics.jsonl")) == [ROW, {"env_steps": 2}]
@@ -38,7 +39,7 @@ def test_rows_are_on_disk_as_soon_as_they_are_logged(tmp_path: Path) -> None:
 
 
 def test_what_is_not_finite_becomes_null(tmp_path: Path) -> None:
-    with MetricsLog(tmp_path, tensorboard=False) as log:
+    with closing(MetricsLog(tmp_path, tensorboard=False)) as log:
         log.log({"a": float("nan"), "b": float("inf"), "c": 1.5})
     assert json.loads((tmp_path / "metrics.jsonl").read_text()) == {"a": None, "b": None, "c": 1.5}
 
@@ -68,7 +69,7 @@ def test_a_full_disk_costs_rows_but_not_the_file(
             raise OSError(28, "No space left on device")
         return write(descriptor, part)
 
-    with MetricsLog(tmp_path, tensorboard=False) as log:
+    with closing(MetricsLog(tmp_path, tensorboard=False)) as log:
         log.log({"row": 1})
         monkeypatch.setattr(os, "write", short_write)
         room[0] = 5
@@ -82,14 +83,14 @@ def test_a_full_disk_costs_rows_but_not_the_file(
 
 def test_the_first_row_after_a_crash_does_not_join_a_partial_line(tmp_path: Path) -> None:
     (tmp_path / "metrics.jsonl").write_text('{"row": 1}\n{"ro')
-    with MetricsLog(tmp_path, tensorboard=False) as log:
+    with closing(MetricsLog(tmp_path, tensorboard=False)) as log:
         log.log({"row": 3})
     assert list(read_rows(tmp_path / "metrics.jsonl")) == [{"row": 1}, {"row": 3}]
 
 
 def test_tensorboard_gets_the_tags_and_the_step(tmp_path: Path) -> None:
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
-    with MetricsLog(tmp_path, tensorboard=True, hyperparameters="[run]\nseed = 1\n") as log:
+    with closing(MetricsLog(tmp_path, tensorboard=True, hyperparameters="[run]\nseed = 1\n")) as log:
         log.log(ROW)
     events = accumulator.EventAccumulator(str(tmp_path / "tb"))
     events.Reload()
@@ -104,7 +105,7 @@ def test_tensorboard_gets_the_tags_and_the_step(tmp_path: Path) -> None:
 
 def test_tensorboard_keeps_the_points_of_the_checkpoint_that_a_node_resumes_from(tmp_path: Path) -> None:
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
-    with MetricsLog(tmp_path, tensorboard=True) as log:
+    with closing(MetricsLog(tmp_path, tensorboard=True)) as log:
         for env_steps in (100, 200, 300):
             log.log({"env_steps": env_steps, "eval/return": 1.0})
     MetricsLog(tmp_path, tensorboard=True, env_steps=200).close()
@@ -115,7 +116,7 @@ def test_tensorboard_keeps_the_points_of_the_checkpoint_that_a_node_resumes_from
 def test_a_broken_tensorboard_ends_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     pytest.importorskip("tensorboard")
     (tmp_path / "tb").write_text("a file where the directory should be")
-    with MetricsLog(tmp_path, tensorboard=True) as log:
+    with closing(MetricsLog(tmp_path, tensorboard=True)) as log:
         log.log(ROW)
     assert len(list(read_rows(tmp_path / "metrics.jsonl"))) == 1
     assert caplog.text.count("can't write TensorBoard") == 1

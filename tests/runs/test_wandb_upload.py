@@ -26,6 +26,7 @@ pytestmark = pytest.mark.skipif(find_spec("wandb") is None, reason="needs the ex
 
 NODE = """
 import json, sys, time
+from contextlib import closing
 from pathlib import Path
 from zpala.runs import wandb_upload
 from zpala.runs.metrics_log import MetricsLog
@@ -35,7 +36,7 @@ node = Path(sys.argv[1])
 wandb_upload.NETWORK_TIMEOUT_S = float(sys.argv[3])
 wandb_upload.FIRST_RETRY_S = 0.1
 upload = wandb_upload.WandbUpload(node, "project")
-with MetricsLog(node, tensorboard=False) as log:
+with closing(MetricsLog(node, tensorboard=False)) as log:
     for row in json.loads(sys.argv[2]):
         log.log(row)
 while (node / "keep training").exists():

@@ -134,10 +134,6 @@ class EpisodeMeans(NamedTuple):
     metrics: Annotated[tuple[MetricMean, ...], Field(max_length=METRICS_MAX)] = ()
     crashes: Episodes = 0  # the number of episodes that ended because their environment crashed
 
-    @property
-    def crashed_share(self) -> float:
-        return self.crashes / max(self.return_count, 1)
-
 
 NO_EPISODES = EpisodeMeans()
 

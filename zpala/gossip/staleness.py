@@ -72,16 +72,14 @@ class StalenessLimit:
         for rank in self._applied_versions.keys() - self._eligible:
             del self._applied_versions[rank]
 
-    def record_delta(self, rank: int, peer_version: int, updates: int) -> bool:
+    def record_delta(self, rank: int, peer_version: int, updates: int) -> None:
         """Records that the learner has applied a peer's parameter delta, after making ``updates`` updates in total.
 
-        Returns whether ``peer_version`` is newer than any applied from that peer. Only then is the staleness reset.
+        The staleness is reset only if ``peer_version`` is newer than any applied from that peer.
         """
-        if peer_version <= self._applied_versions.get(rank, -1):
-            return False
-        self._applied_versions[rank] = peer_version
-        self._fresh_at_update = updates
-        return True
+        if peer_version > self._applied_versions.get(rank, -1):
+            self._applied_versions[rank] = peer_version
+            self._fresh_at_update = updates
 
     def staleness(self, updates: int) -> int:
         return updates - self._fresh_at_update

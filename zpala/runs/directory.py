@@ -94,11 +94,9 @@ class LaunchInfo(BaseModel, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class NodeDirectory:
-    """The file paths of one node. ``path`` is the node's directory inside the run directory ``run``."""
+    """The file paths of one node. ``path`` is the node's directory inside the run directory."""
 
-    run: Path
     path: Path
-    node: str
 
     @property
     def log_path(self) -> Path:
@@ -237,7 +235,7 @@ def create_node_directory(
         ) from None
     except OSError as error:
         raise unwritable(path, error) from None
-    return NodeDirectory(run, path, node)
+    return NodeDirectory(path)
 
 
 def _log_checkpoints_of_other_nodes(run: Path, node: str) -> None:

@@ -79,12 +79,6 @@ class MetricsLog:
             except Exception as error:
                 self._warn_once("TensorBoard", error)
 
-    def __enter__(self) -> MetricsLog:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
-
     def _append(self, row: Row) -> None:
         finite = {  # JSON has no NaN and no infinity.
             key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in row.items()

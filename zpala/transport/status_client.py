@@ -47,7 +47,6 @@ class NoReplyReason(StrEnum):
 class StatusReply:
     """One node's reply to ``zpala status`` or ``zpala stop``, or the reason why there is none."""
 
-    host: Host
     status: Status | None = None
     round_trip_s: float = 0.0
     problem: NoReplyReason | None = None  # the reason why ``status`` is None
@@ -81,7 +80,7 @@ def ask_node(
     """
     if host.key is not None and key is None:
         advice = "no secret key of a line in hosts.txt; give --key, or run this on a node's machine"
-        return StatusReply(host, problem=NoReplyReason.NO_KEY, advice=advice)
+        return StatusReply(problem=NoReplyReason.NO_KEY, advice=advice)
     if not (addresses := _addresses_of(host)):
         return _unresolved(host)
     question = codec.encode(StatusQuery() if stop is None else Stop(node=host.name, run=stop))
@@ -105,7 +104,7 @@ def _most_informative(failures: Sequence[StatusReply]) -> StatusReply:
 
 def _unresolved(host: Host) -> StatusReply:
     advice = f"this machine can't resolve {host.address}; check hosts.txt and the DNS server"
-    return StatusReply(host, problem=NoReplyReason.UNKNOWN_NAME, advice=advice)
+    return StatusReply(problem=NoReplyReason.UNKNOWN_NAME, advice=advice)
 
 
 def _converse(
@@ -117,7 +116,7 @@ def _converse(
         "its port is open but silent; the node may be starting, ending or hanging, "
         "or another program may have the port; read its log.txt"
     )
-    silence = StatusReply(host, problem=NoReplyReason.SILENT, advice=advice)
+    silence = StatusReply(problem=NoReplyReason.SILENT, advice=advice)
     probe_at = time.monotonic() + PROBE_S
     deadline = probe_at + answer_s
     while (now := time.monotonic()) < deadline:
@@ -131,26 +130,26 @@ def _converse(
             try:
                 message = codec.decode_down(dealer.socket.recv())
             except codec.ProtocolError as error:
-                other_version = StatusReply(host, problem=NoReplyReason.OTHER_VERSION, advice=error.detail)
+                other_version = StatusReply(problem=NoReplyReason.OTHER_VERSION, advice=error.detail)
                 return _probe(host, address, answer_s) or other_version
             if isinstance(message, Status):
                 if message.reported_state.phase not in set(Phase):
                     advice = f"its phase {message.reported_state.phase!r} is unknown here"
-                    return StatusReply(host, problem=NoReplyReason.OTHER_VERSION, advice=advice)
-                return StatusReply(host, message, time.monotonic() - (asked_at or now))
+                    return StatusReply(problem=NoReplyReason.OTHER_VERSION, advice=advice)
+                return StatusReply(message, time.monotonic() - (asked_at or now))
             if isinstance(message, Reject):
                 rejection = NoReplyReason.OTHER_VERSION if "version" in message.mine else NoReplyReason.REJECTED
-                return StatusReply(host, problem=rejection, advice=message.mine)
+                return StatusReply(problem=rejection, advice=message.mine)
         for event, value in dealer.failed_handshakes():
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                 advice = "its copy of hosts.txt doesn't contain this machine's public key"
-                return StatusReply(host, problem=NoReplyReason.KEY_REJECTED, advice=advice)
+                return StatusReply(problem=NoReplyReason.KEY_REJECTED, advice=advice)
             if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                return StatusReply(host, problem=NoReplyReason.KEY_MISMATCH, advice=explain_failure(value, keyed))
+                return StatusReply(problem=NoReplyReason.KEY_MISMATCH, advice=explain_failure(value, keyed))
             # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
             if asked_at is None and keyed and value != errno.EAGAIN:
                 advice = "it breaks off the handshake; check that its line in hosts.txt has its key"
-                silence = StatusReply(host, problem=NoReplyReason.KEY_MISMATCH, advice=advice)
+                silence = StatusReply(problem=NoReplyReason.KEY_MISMATCH, advice=advice)
     if asked_at is None:
         return silence
     # ZeroMQ mistakes any program's first bytes for an old version of its protocol, so a successful send doesn't prove
@@ -187,22 +186,22 @@ def _probe(host: Host, address: str, wait_s: float) -> StatusReply | None:
             first_byte = _first_byte(connection, wait_s)
     except ConnectionRefusedError:
         advice = f"no program listens on port {host.port}; start the node, then read its log.txt"
-        return StatusReply(host, problem=NoReplyReason.PORT_CLOSED, advice=advice)
+        return StatusReply(problem=NoReplyReason.PORT_CLOSED, advice=advice)
     except ConnectionResetError:
         first_byte = b""
     except OSError as error:
         advice = f"can't connect to {host.host_port} ({error.strerror or error}); check the machine and its firewall"
-        return StatusReply(host, problem=NoReplyReason.UNREACHABLE, advice=advice)
+        return StatusReply(problem=NoReplyReason.UNREACHABLE, advice=advice)
     if first_byte in (None, ZMTP_SIGNATURE):
         return None
     if first_byte:
         advice = f"the program on port {host.port} doesn't speak ZeroMQ; check the port in hosts.txt"
-        return StatusReply(host, problem=NoReplyReason.OTHER_PROGRAM, advice=advice)
+        return StatusReply(problem=NoReplyReason.OTHER_PROGRAM, advice=advice)
     advice = (
         f"port {host.port} hangs up without an answer, as a port forwarder does if it reaches no node; "
         "start the node, then read its log.txt"
     )
-    return StatusReply(host, problem=NoReplyReason.PORT_CLOSED, advice=advice)
+    return StatusReply(problem=NoReplyReason.PORT_CLOSED, advice=advice)
 
 
 def _first_byte(connection: socket.socket, wait_s: float) -> bytes | None:
