@@ -25,7 +25,16 @@ from zpala.cluster.control_loop import ControlLoop, signals
 from zpala.cluster.env_preflight import EnvPreflightReport, preflight_as_job, preflight_here
 from zpala.cluster.launch_display import Display, zpala_executable
 from zpala.cluster.local_backend import LocalBackend
-from zpala.cluster.plan import LaunchPlan, RemoteOptions, exported, find_plan, is_on_machines, load_plan, new_plan
+from zpala.cluster.plan import (
+    LaunchPlan,
+    RemoteOptions,
+    discard_plan,
+    exported,
+    find_plan,
+    is_on_machines,
+    load_plan,
+    new_plan,
+)
 from zpala.cluster.preload import preload_nodes
 from zpala.cluster.reconciler import DesiredState, Goal, ObservedStatus
 from zpala.cluster.remote.connection import with_real_address
@@ -454,9 +463,7 @@ def _local_plan(command: Invocation, run: Path, resume: bool) -> Iterator[Launch
                 if not resume and file.exists() and file.read_text(encoding="utf-8") != text:
                     advice = "this run directory belongs to another run. Give another --run-dir."
                     raise RunDirectoryError(f"{file}: {advice}")
-            with suppress(RunDirectoryError):  # A copied run must not delete the original's keys.
-                if (earlier := find_plan(run)) is not None:  # Its launcher was killed.
-                    earlier.discard()
+            discard_plan(run)  # A launcher that was killed has left its plan.
             plan.set_hosts(command.hosts.hosts)
             plan.save()
             write_run_files(run, config_toml=config_toml, hosts_text=plan.hosts_text, resume=True)

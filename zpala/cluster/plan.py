@@ -139,6 +139,13 @@ def find_plan(run: Path) -> LaunchPlan | None:
     return plan
 
 
+def discard_plan(run: Path) -> None:
+    """Deletes the plan of ``run`` and its keys, if it has one."""
+    with suppress(RunDirectoryError):  # A copied run must not delete the original's keys.
+        if (plan := find_plan(run)) is not None:
+            plan.discard()
+
+
 def load_plan(run: Path) -> LaunchPlan:
     """Returns the plan of ``run`` as ``find_plan`` does, but raises if there is none."""
     if (plan := find_plan(run)) is None:

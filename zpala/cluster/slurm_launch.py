@@ -23,7 +23,7 @@ from pathlib import Path
 from zpala.cluster.action_executor import ActionExecutor, try_observe
 from zpala.cluster.control_loop import ControlLoop
 from zpala.cluster.launch_display import Display
-from zpala.cluster.plan import RemoteOptions, find_plan, new_plan
+from zpala.cluster.plan import RemoteOptions, discard_plan, find_plan, new_plan
 from zpala.cluster.reconciler import DesiredState, Goal, ObservedStatus, ProcessStage
 from zpala.cluster.slurm.backends import SlurmBackend, queue_of
 from zpala.cluster.slurm.commands import CLUSTER_FILE, FOLDER, RunJobCache, SlurmClient, job_file
@@ -38,7 +38,7 @@ from zpala.cluster.slurm.script import (
 from zpala.cluster.slurm.submission import Submission, sbatch_options
 from zpala.cluster.ssh_launch import changed_settings, check_changes
 from zpala.cluster.timeouts import checkpoint_limit_s, stop_limit_s
-from zpala.errors import ConfigError, RunDirectoryError, SlurmStateUnknown
+from zpala.errors import ConfigError, SlurmStateUnknown
 from zpala.node.setup.resume import Invocation
 from zpala.runs.code_snapshot import protect, take_snapshot
 from zpala.runs.directory import (
@@ -220,9 +220,7 @@ class SlurmLaunch:
         if not self.submission.withdraw():
             _log.warning("Slurm may have held jobs of this attempt. To cancel them: zpala stop %s", self._run)
         elif self._is_new:
-            with suppress(RunDirectoryError):
-                if (plan := find_plan(self._run)) is not None:
-                    plan.discard()
+            discard_plan(self._run)
             shutil.rmtree(self._run, ignore_errors=True)
             with suppress(OSError):
                 if not (RUNS / "latest").exists():

@@ -202,6 +202,11 @@ def end_programs_with_this_process() -> None:
 def run_command(connection: Connection, arguments: Sequence[str]) -> None:
     """Runs ``zpala <arguments>`` as the function of a ``ChildProcess``."""
     connection.close()
+    run_in_this_process(arguments)
+
+
+def run_in_this_process(arguments: Sequence[str]) -> None:
+    """Runs ``zpala <arguments>`` as if this process had been started with that command."""
     sys.argv = ["zpala", *arguments]
     sys.orig_argv = [sys.executable, "-m", "zpala", *arguments]  # run.json records it
     runpy.run_module("zpala", run_name="__main__")

@@ -8,10 +8,8 @@ to stdout when the check has passed, and continues after it has read a line from
 from __future__ import annotations
 
 import os
-import runpy
 import signal
 import sys
-from base64 import b64decode
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,7 +18,7 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error
 from zpala.runs.directory import ResumeMode
 from zpala.runs.manifest import Manifest, make_manifest, parse_manifest
-from zpala.system.child_process import end_programs_with_this_process, start_fork_server
+from zpala.system.child_process import end_programs_with_this_process, run_in_this_process, start_fork_server
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import STDERR, STDOUT, end_process, print_error
 from zpala.system.torch_env_vars import prepare_import
@@ -39,7 +37,7 @@ def check(folder: Path, name: str) -> None:
     from zpala.node.setup.preflight import check_environment, inherited_preflights
     from zpala.node.start import check_wandb
 
-    add_pickles({label: b64decode(pickle) for label, pickle in shipped.objects.items()})
+    add_pickles(shipped.pickles())
     config = load_config(folder / messages.CONFIG, {})
     check_wandb(config)
     _, hosts = read_hosts(folder / messages.HOSTS)
@@ -93,9 +91,7 @@ def main(arguments: list[str]) -> None:
     os.close(to_helper)
     sys.stdout.flush()
     os.dup2(null, STDOUT)  # the launcher reads the rows from metrics.jsonl
-    sys.argv = ["zpala", *arguments]
-    sys.orig_argv = [sys.executable, "-m", "zpala", *arguments]  # run.json records it
-    runpy.run_module("zpala", run_name="__main__")
+    run_in_this_process(arguments)
 
 
 if __name__ == "__main__":

@@ -185,9 +185,7 @@ class OffPolicy(Algorithm):
                 buffer that can be sampled, and ``replay_ratio`` is the number of optimiser steps
                 per env_step.
         """
-        replay = self._get_or_create_replay(rollout)
-        if isinstance(replay, FrameReplayBuffer):
-            replay.add(rollout)
+        replay = self._store_rollout(rollout)
         env_steps = rollout.valid_steps()
         counted_steps = self._with_earlier(replay, env_steps)
         self.env_steps += env_steps
@@ -213,9 +211,7 @@ class OffPolicy(Algorithm):
         """Stores transitions without optimiser steps, because the model loaded from a peer has learned from them."""
         if self.settings.clip_rewards:
             rollout.rewards.clamp_(-1.0, 1.0)
-        replay = self._get_or_create_replay(rollout)
-        if isinstance(replay, FrameReplayBuffer):
-            replay.add(rollout)
+        self._store_rollout(rollout)
 
     def state_loaded(self) -> None:
         """Resets the count of optimiser steps since the last update, because their result was overwritten."""
@@ -282,8 +278,11 @@ class OffPolicy(Algorithm):
             self._means[name] = mean + (number - mean) / self._counts[name]
         return statistics.finite
 
-    def _get_or_create_replay(self, rollout: Rollout) -> ReplayBuffer:
-        """Returns the replay buffer. The first call creates it, and restores a saved one."""
+    def _store_rollout(self, rollout: Rollout) -> ReplayBuffer:
+        """Adds the rollout to the replay buffer, unless the experience log backs that buffer, and returns the buffer.
+
+        The first call creates the buffer, and restores a saved one.
+        """
         if self.replay is None:
             self.replay = FrameReplayBuffer(
                 rollout.spec,
@@ -295,4 +294,6 @@ class OffPolicy(Algorithm):
             self._saved_replay = {}
             if saved:
                 self.replay.load_state(saved)
+        if isinstance(self.replay, FrameReplayBuffer):
+            self.replay.add(rollout)
         return self.replay

@@ -102,6 +102,7 @@ class ConvTrunk(ImageTrunk):
 
     CONVOLUTIONS: ClassVar[tuple[tuple[int, int, int], ...]]  # (channels, kernel size, stride)
     UNITS: ClassVar[int]  # the width of the linear layer
+    SIDE_MIN: ClassVar[int]  # the shortest side of an image, in pixels, that gets these layers
     convolution1: CachedConv2d
     convolution2: CachedConv2d  # The network for the smallest images has only one convolution.
 
@@ -125,8 +126,15 @@ class ConvTrunk(ImageTrunk):
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        """Returns ``CONVOLUTIONS`` and ``UNITS`` for images with this shorter ``side``."""
-        return cls.CONVOLUTIONS, cls.UNITS
+        """Returns the convolutions and the width of the linear layer for images with this shorter ``side``.
+
+        Below ``SIDE_MIN``, all trunks have the layers for small images that ``NatureCNN`` describes.
+        """
+        if side >= cls.SIDE_MIN:
+            return cls.CONVOLUTIONS, cls.UNITS
+        if side >= 20:
+            return ((32, 3, 1), (64, 3, 2), (64, 3, 2)), 512
+        return ((16, 3, 1),), 128
 
     @staticmethod
     def padding(side: int, convolutions: Sequence[tuple[int, int, int]]) -> int:
@@ -154,15 +162,7 @@ class NatureCNN(ConvTrunk):
     name = "nature_cnn"
     CONVOLUTIONS = ((32, 8, 4), (64, 4, 2), (64, 3, 1))
     UNITS = 512
-    SMALL = ((32, 3, 1), (64, 3, 2), (64, 3, 2))
-
-    @classmethod
-    def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        if side >= 36:
-            return cls.CONVOLUTIONS, cls.UNITS
-        if side >= 20:
-            return cls.SMALL, cls.UNITS
-        return ((16, 3, 1),), 128
+    SIDE_MIN = 36
 
 
 class NipsCNN(ConvTrunk):
@@ -174,10 +174,7 @@ class NipsCNN(ConvTrunk):
     name = "nips_cnn"
     CONVOLUTIONS = ((16, 8, 4), (32, 4, 2))
     UNITS = 256
-
-    @classmethod
-    def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        return (cls.CONVOLUTIONS, cls.UNITS) if side >= 20 else NatureCNN.layout(side)
+    SIDE_MIN = 20
 
 
 class SmallCNN(ConvTrunk):
@@ -190,10 +187,7 @@ class SmallCNN(ConvTrunk):
     CONVOLUTIONS = ((16, 8, 4), (32, 4, 2), (32, 3, 2))
     UNITS = 256
     VALUE_GAIN = 0.025  # Normalised features are large, and large initial values would swamp the first rewards.
-
-    @classmethod
-    def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
-        return (cls.CONVOLUTIONS, cls.UNITS) if side >= 36 else NatureCNN.layout(side)
+    SIDE_MIN = 36
 
     @staticmethod
     def padding(side: int, convolutions: Sequence[tuple[int, int, int]]) -> int:
