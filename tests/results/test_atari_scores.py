@@ -15,7 +15,7 @@ from zpala.config.precedence import load_config
 from zpala.environments.adapters import atari
 from zpala.environments.settings import EnvironmentConfig
 from zpala.errors import RunDirectoryError
-from zpala.results.atari_scores import ATARI_5, game_name, human_normalized, summarize
+from zpala.results.atari_scores import ATARI_5, game_name, human_normalized, summarise
 from zpala.results.curves import read_runs
 from zpala.results.evaluate import PlayOptions, evaluate_runs
 from zpala.results.multi_game_eval import evaluate_games
@@ -61,13 +61,13 @@ def test_the_result_says_that_the_agent_was_stuck(tmp_path: Path, monkeypatch: p
 )
 def test_atari_5_of_published_returns(returns: list[float], percent: int) -> None:
     """The expected values are rounded, and take -18.55 for random play in Double Dunk instead of -18.6."""
-    estimate = summarize(dict(zip(ATARI_5, returns, strict=True)))["Atari-5"]
+    estimate = summarise(dict(zip(ATARI_5, returns, strict=True)))["Atari-5"]
     assert 100 * estimate == pytest.approx(percent, abs=0.6)
 
 
 def test_the_median_is_of_all_games_that_the_human_has_played() -> None:
     """These are the returns of random play, of the human, and twice as far from random play."""
-    assert summarize({"qbert": 163.9, "pong": 14.6, "phoenix": 13723.8, "tetris": 5}) == {"median": pytest.approx(1)}
+    assert summarise({"qbert": 163.9, "pong": 14.6, "phoenix": 13723.8, "tetris": 5}) == {"median": pytest.approx(1)}
 
 
 def logged(run: Path, env_id: str, final: float, env_steps: int = 1000, **settings: object) -> Path:

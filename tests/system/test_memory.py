@@ -13,9 +13,9 @@ import pytest
 
 from tests.waiting import LIMIT_S
 from zpala.system import memory
-from zpala.system.memory import POLL_INTERVAL_S, MemoryLimit, available_bytes, free_bytes, used_bytes
+from zpala.system.memory import POLL_INTERVAL_S, MemoryLimit, free_bytes, total_bytes, used_bytes
 
-TOTAL = available_bytes(Path("/nowhere"))
+TOTAL = total_bytes(Path("/nowhere"))
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_the_smallest_limit_counts(tmp_path: Path, files: dict[str, str], expect
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    assert available_bytes(tmp_path) == expected
+    assert total_bytes(tmp_path) == expected
 
 
 def test_a_process_that_grows_is_warned_of_once_and_then_is_too_big(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from zpala.system.cgroups import available_cores
-from zpala.system.memory import available_bytes
+from zpala.system.memory import total_bytes
 from zpala.system.slurm_allocation import allocated_bytes, allocated_cores, hide_job_layout, lacks_gpu
 
 
@@ -30,4 +30,4 @@ def test_a_task_keeps_its_share_of_the_machine_and_hides_what_mpi_would_take_for
 def test_the_allocation_limits_a_node_even_where_slurm_does_not_enforce_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SLURM_CPUS_ON_NODE", "1")
     monkeypatch.setenv("SLURM_MEM_PER_CPU", "300")
-    assert (available_cores(), available_bytes()) == (1, 300 * 2**20)
+    assert (available_cores(), total_bytes()) == (1, 300 * 2**20)

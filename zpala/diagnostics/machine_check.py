@@ -16,7 +16,7 @@ from rich.table import Table
 
 from zpala.system.cgroups import available_cores, cpu_quota
 from zpala.system.device_choice import try_device, why_gpu_is_missing
-from zpala.system.memory import available_bytes
+from zpala.system.memory import total_bytes
 from zpala.system.tables_and_progress import render_table
 from zpala.version import __version__
 
@@ -37,7 +37,7 @@ def examine(root: Path = Path("/")) -> list[CheckResult]:
     """Reports on this machine, whose /proc and /sys are below ``root``."""
     cores = available_cores(root)
     quota = cpu_quota(root)
-    memory = available_bytes(root)
+    memory = total_bytes(root)
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     disk = shutil.disk_usage(Path.cwd()).free
     quota_note = ""

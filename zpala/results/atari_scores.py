@@ -79,7 +79,7 @@ def reference_scores() -> Mapping[str, tuple[float, float]]:
     return {row["game"]: (float(row["random"]), float(row["human"])) for row in rows}
 
 
-def summarize(returns: Mapping[str, float]) -> dict[str, float]:
+def summarise(returns: Mapping[str, float]) -> dict[str, float]:
     """Returns the "median" of the human-normalised ``returns`` by game, and "Atari-5" if its five games are present.
 
     Atari-5 estimates the median of all 57 games. In percent, it is 10^s - 1, where s is the weighted
@@ -100,7 +100,7 @@ def describe_summary(heading: str, returns: Mapping[str, float], runs: Mapping[s
     for game, value in returns.items():
         count = f"{runs[game]} run{'' if runs[game] == 1 else 's'}"
         lines.append(f"  {game:<{width}}  {value:>11,.1f}  {human_normalized(game, value):>8.1%}  {count}")
-    summary = ", ".join(f"{name} {score:.1%}" for name, score in summarize(returns).items())
+    summary = ", ".join(f"{name} {score:.1%}" for name, score in summarise(returns).items())
     lines.append(f"  human-normalised: {summary}")
     absent = [game for game in ATARI_5 if game not in returns]
     if 0 < len(absent) < len(ATARI_5) / 2:

@@ -16,7 +16,7 @@ from zpala.results.atari_scores import (
     human_normalized,
     recorded_environment,
     reference_scores,
-    summarize,
+    summarise,
 )
 from zpala.results.evaluate import Evaluation, PlayOptions, evaluate_runs
 from zpala.runs.checkpoints import refers_to_best
@@ -51,7 +51,7 @@ class GameEvaluations:
             {
                 "protocol": protocol,
                 "human_normalized": {game: human_normalized(game, value) for game, value in returns.items()},
-                **summarize(returns),
+                **summarise(returns),
             }
             for protocol, returns in self.returns_by_protocol().items()
         ]

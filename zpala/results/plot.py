@@ -28,7 +28,7 @@ from rich import box
 from rich.table import Table
 
 from zpala.errors import ConfigError
-from zpala.results.atari_scores import describe_summary, reference_scores, summarize
+from zpala.results.atari_scores import describe_summary, reference_scores, summarise
 from zpala.results.curves import (
     CLUSTER_RETURN,
     NAME_COLUMNS,
@@ -339,7 +339,7 @@ def _add_legend(axes: Axes) -> None:
 
 def _draw_benchmarks(axes: Axes, benchmarks: Sequence[_Benchmark], colours: Mapping[str, str]) -> None:
     for benchmark in benchmarks:
-        summaries = [summarize(benchmark.returns_at(index)) for index in range(len(benchmark.x))]
+        summaries = [summarise(benchmark.returns_at(index)) for index in range(len(benchmark.x))]
         for name in summaries[0]:
             percent = [100 * summary[name] for summary in summaries]
             text = f"median of {len(benchmark.returns)}" if name == "median" else name

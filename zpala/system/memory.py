@@ -24,7 +24,7 @@ _GROUP_FILES = (("memory.max", "memory.current", ""), ("memory.limit_in_bytes", 
 _log = logging.getLogger(__name__)
 
 
-def available_bytes(root: Path = Path("/")) -> int:
+def total_bytes(root: Path = Path("/")) -> int:
     """Returns the total RAM, used or not: the machine's, or a container's or job's."""
     physical: int = psutil.virtual_memory().total
     limits = [limit for limit, _ in _cgroup_limits(root)]

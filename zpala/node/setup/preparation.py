@@ -43,7 +43,7 @@ from zpala.runs.directory import ResumeMode, node_path
 from zpala.runs.manifest import make_manifest
 from zpala.system.child_process import stop_fork_server
 from zpala.system.device_choice import choose_device
-from zpala.system.memory import MemoryLimit, available_bytes, free_bytes
+from zpala.system.memory import MemoryLimit, free_bytes, total_bytes
 from zpala.system.process_tuning import prepare_process, share_of_cores
 from zpala.system.slurm_allocation import allocated_cores, lacks_gpu
 from zpala.system.waiting import waiting_for
@@ -108,9 +108,9 @@ class NodeSetup:
         position = sum(rank < self.claim.rank for rank in local_ranks)
         self._device_choice = choose_device(config.node.device, position)
         self.device = self._device_choice.device
-        self.memory = MemoryLimit(config.node.max_memory_mb, available_bytes())
+        self.memory = MemoryLimit(config.node.max_memory_mb, total_bytes())
         # Other nodes on this machine may already have taken their share of the memory.
-        available = min(available_bytes(), nodes_here * free_bytes())
+        available = min(total_bytes(), nodes_here * free_bytes())
         check_memory(self.config, self.spec, nodes_here, available)
         self.threads = self._choose_threads(cores)
         prepare_process(self.threads, deterministic=config.run.deterministic)
@@ -233,7 +233,7 @@ class NodeSetup:
         settings = self.config.environment
         workers = self.preflight.workers
         needed_mb = (NODE_BYTES + workers * WORKER_BYTES) // 2**20
-        memory_mb = available_bytes() // 2**20
+        memory_mb = total_bytes() // 2**20
         is_idle = self.config.node.device == "auto" and lacks_gpu() and torch.cuda.device_count()
         _log.info("Slurm has allocated %d core(s) and %d MB", cores, memory_mb)
         lacking = []
