@@ -124,14 +124,14 @@ def test_restarts_lose_no_steps_and_need_no_further_rows() -> None:
     node, distant = made(), made(2)
     node.merge((ProcessEntry(1, incarnation, 10) for incarnation in range(1, 5001)), RUN, 0.0)
     distant.merge(node.entries(0.0), RUN, 0.0)
-    assert node.total == distant.total == resume(node.run_record(), 2).total == 50_000
+    assert node.total == distant.total == resume(node.step_counts(), 2).total == 50_000
     assert len(node.entries(0.0)) == 2
 
 
 def test_steps_that_are_taken_over_from_another_run_are_no_predecessor() -> None:
     node, peer = resume(RunStepCounts(run_id=RUN, rank=0, incarnation=0, counts=((INHERITED, 0, 70),)), 1), made(1)
     peer.merge(node.entries(0.0), RUN, 0.0)
-    assert node.total == peer.total == resume(node.run_record(), 2).total == 70
+    assert node.total == peer.total == resume(node.step_counts(), 2).total == 70
     assert not node.has_predecessor
     assert live(peer, 0.0) == [(0, WAITING)]
 
@@ -139,7 +139,7 @@ def test_steps_that_are_taken_over_from_another_run_are_no_predecessor() -> None
 def test_a_checkpoint_and_a_peer_that_still_has_a_reaped_process_count_it_once() -> None:
     node = made()
     node.merge([ProcessEntry(1, 1, 100), ProcessEntry(1, 2, 20), told(1, 0, WAITING, incarnation=3)], RUN, 0.0)
-    resumed = resume(node.run_record(), 2)
+    resumed = resume(node.step_counts(), 2)
     resumed.merge([ProcessEntry(1, 2, 25, earlier_env_steps=100)], RUN, 0.0)
     assert resumed.total == 125
 
@@ -154,7 +154,7 @@ def test_a_process_whose_clock_was_set_back_is_counted_and_live(steps_before: in
     peer.merge(node.entries(1.0), RUN, 1.0)
     assert node.total == peer.total == 910
     assert live(peer, 1.0) == [(0, WAITING)]
-    assert node.run_record().reaped_env_steps == steps_before
+    assert node.step_counts().reaped_env_steps == steps_before
 
 
 def test_two_processes_that_refute_the_same_entry_are_both_counted() -> None:
@@ -188,7 +188,7 @@ def test_no_step_counts_twice_whatever_the_order_of_restarts(events: list[tuple[
         elif event == "restart":
             nodes[rank] = made(rank, incarnation=incarnation)
         else:
-            nodes[rank] = resume(node.run_record(), incarnation)
+            nodes[rank] = resume(node.step_counts(), incarnation)
             assert nodes[rank].total == node.total
         assert max(node.total for node in nodes) <= made_steps
 
@@ -266,11 +266,11 @@ def test_a_new_run_counts_from_zero_and_a_resumed_one_continues() -> None:
     node = table_of(run, resumed=run_counts)
     run.run_id = RUN
     node.follow_run()
-    assert (node.total, set(node.run_record().counts)) == (100, {(0, 0, 70), (0, 2, 0), (1, 1, 30)})
-    assert node.run_record().has_predecessor
+    assert (node.total, set(node.step_counts().counts)) == (100, {(0, 0, 70), (0, 2, 0), (1, 1, 30)})
+    assert node.step_counts().has_predecessor
     run.run_id = b"87654321"
     node.follow_run()
-    assert (node.total, node.run_record().counts) == (0, ())
+    assert (node.total, node.step_counts().counts) == (0, ())
 
 
 @pytest.mark.slow

@@ -173,7 +173,7 @@ def test_passing_on_only_the_own_log(monkeypatch: pytest.MonkeyPatch) -> None:
     send_digest = LogReplicator._send_digest
 
     def send_own_digest(self: LogReplicator, now: float) -> None:
-        self._untold = {log: None for log in self._untold if log.rank == self._node.rank}
+        self._unannounced = {log: None for log in self._unannounced if log.rank == self._node.rank}
         send_digest(self, now)
 
     monkeypatch.setattr(LogReplicator, "_send_digest", send_own_digest)
@@ -184,9 +184,9 @@ def test_never_repeating_a_length(monkeypatch: pytest.MonkeyPatch) -> None:
     on_heartbeat = LogReplicator.on_heartbeat
 
     def without_lengths(self: LogReplicator, has_distant_nodes: bool) -> None:
-        untold = dict(self._untold)
+        untold = dict(self._unannounced)
         on_heartbeat(self, has_distant_nodes)
-        self._untold = untold
+        self._unannounced = untold
 
     monkeypatch.setattr(LogReplicator, "on_heartbeat", without_lengths)
     caught("steps in its log", LOGS)

@@ -75,7 +75,7 @@ class ControlLoop:
         self._files = [NodeFollower(node_path(run, name)) for name in self._names]
         self._is_remote = not isinstance(backends[0], LocalBackend)
         self._received = [] if received is None else received  # The runs of several seeds share this list.
-        self._told = dict.fromkeys(self._names, "")  # the last problem shown for each node
+        self._shown_problems = dict.fromkeys(self._names, "")  # the last problem shown for each node
 
     def run(self, loop: ActionExecutor) -> ObservedState:
         """Performs the reconciler's actions until it finishes, and returns the final observed state."""
@@ -191,16 +191,16 @@ class ControlLoop:
         text = str(result.error) if result and result.error else advice_of(node.last)
         if node.last.problem:
             text = f"{str(node.last.problem).rstrip('.')}. {_TRYING_AGAIN}"
-        elif self._told[name].endswith(_TRYING_AGAIN):
+        elif self._shown_problems[name].endswith(_TRYING_AGAIN):
             self._display.note(name, "connected again")
-            self._told[name] = ""
+            self._shown_problems[name] = ""
         was_signalled = node.signal and node.last.stage is ProcessStage.ENDED
         if was_signalled and (node.dismissed or node.last.was_killed):
             return
-        if text and text != self._told[name]:
+        if text and text != self._shown_problems[name]:
             self._display.note(name, text)
         if text or (result and isinstance(result.action, StartNode)):
-            self._told[name] = text
+            self._shown_problems[name] = text
 
     def _labels(self, ranks: Sequence[int], prefix: str) -> str:
         return prefix + labels_of([self._backends[rank].host for rank in ranks]) if ranks else ""

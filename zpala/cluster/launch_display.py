@@ -160,7 +160,7 @@ class Display:
         if self._console.is_terminal and not self._console.is_dumb_terminal and in_main:
             self._live = Live(console=self._console, auto_refresh=False, transient=True, get_renderable=self._view)
         self._evaluated_env_steps = 0  # env_steps of the newest evaluation
-        self._has_told_of_controller = False
+        self._has_shown_controller = False
         self._returns: list[float] = []  # the cluster's return after each interval
         self._messages = _Messages(names)
         self._file_was_missing = False  # whether a node has logged a FileNotFoundError
@@ -234,8 +234,8 @@ class Display:
         if not self._gossips:
             node.row.pop("gossip/live", None)
         baselines = [row[key] for key in CONTROLLER_RETURNS if key in row]
-        if baselines and not (self._has_told_of_controller or outdated):
-            self._has_told_of_controller = True
+        if baselines and not (self._has_shown_controller or outdated):
+            self._has_shown_controller = True
             self.tell(f"the controller has the evaluation return {format_return(baselines[0])}")
         evaluated = int(node.row.get("eval/cluster_env_steps", 0))
         if evaluated > self._evaluated_env_steps:

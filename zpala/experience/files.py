@@ -207,7 +207,7 @@ class LogWriter:
         self._path: Path | None = None  # the current file, which is continued if the next chunk leaves no gap
         self._end = (header.log, 0)
         self._room = 0  # the bytes that still fit into the current file
-        self._has_failed = self._has_told_of_limit = False
+        self._has_failed = self._warned_of_limit = False
         self._lock = threading.Lock()
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="steps", daemon=True)
@@ -279,8 +279,8 @@ class LogWriter:
             kept_bytes -= size
             if kept_bytes < 0 or not size:  # An exhausted quota leaves an empty file at every attempt.
                 path.unlink()
-        if kept_bytes < 0 and not self._has_told_of_limit:
-            self._has_told_of_limit = True
+        if kept_bytes < 0 and not self._warned_of_limit:
+            self._warned_of_limit = True
             text = "the log of experience has reached %s MB, so its oldest steps are deleted. To keep them, increase %s"
             _log.warning(text, f"{self._bytes_max / 1e6:,.4g}", "run.experience_mb")
         return new

@@ -113,7 +113,7 @@ class ExperienceLog:
             serials = self.store.add(chunk)
             if self.replay is not None:
                 self.replay.admit(own, steps[len(steps) - len(serials) :], np.arange(serials.start, serials.stop))
-        self._tell_strategy(chunk, steps, np.arange(len(steps) if is_new else 0))
+        self._notify_strategy(chunk, steps, np.arange(len(steps) if is_new else 0))
 
     def receive(self, on_imported: Callable[[Steps], None] | None = None) -> int:
         """Validates and counts the transitions that have newly reached the ``TransitionStore`` from disks and peers.
@@ -135,7 +135,7 @@ class ExperienceLog:
             needed = self._needed(chunk, steps, is_possible)
             if chunk.log not in self.backlog:
                 if not len(needed) or self._strategy_has_room:
-                    self._tell_strategy(chunk, steps, needed)
+                    self._notify_strategy(chunk, steps, needed)
                     continue
                 self.strategy.add(chunk.log, chunk.first + int(needed[0]))
             self.backlog[chunk.log] = chunk.first + len(steps) - self.strategy.steps.lengths[chunk.log]
@@ -156,7 +156,7 @@ class ExperienceLog:
             chunk, _ = self.store.read(log, length, CHUNK_BYTES)
             chunk = chunk._replace(first=min(chunk.first, stop))  # The store may have dropped the whole backlog.
             steps = np.frombuffer(chunk.data, self.format.dtype)[: stop - chunk.first]
-            self._tell_strategy(chunk, steps, self._needed(chunk, steps, self._check(log, steps, is_repeated=True)))
+            self._notify_strategy(chunk, steps, self._needed(chunk, steps, self._check(log, steps, is_repeated=True)))
             self.backlog -= Counter({log: chunk.first + len(steps) - length})
 
     def _needed(self, chunk: TransitionChunk, steps: Steps, is_possible: NDArray[np.bool_]) -> Numbers:
@@ -215,7 +215,7 @@ class ExperienceLog:
             is_possible &= ~has_problem
         return is_possible
 
-    def _tell_strategy(self, chunk: TransitionChunk, steps: Steps, needed: Numbers) -> None:
+    def _notify_strategy(self, chunk: TransitionChunk, steps: Steps, needed: Numbers) -> None:
         """Passes the ``steps`` at the indices ``needed`` to the strategy, and marks all of ``chunk`` as read."""
         log, first, data = chunk
         size = steps.itemsize

@@ -137,7 +137,7 @@ class ProcessTable:
             if run_id and run_id == self._run_id:
                 # A peer's count of this process is stale, but its total of this rank's earlier processes may be higher.
                 self._record_env_steps(entry._replace(env_steps=0) if entry[:2] == own_key else entry)
-            self.record_sign_of_life(entry, run_id, now)
+            self.record_heartbeat(entry, run_id, now)
 
     def _record_env_steps(self, entry: ProcessEntry) -> None:
         """Stores the entry's env_steps counts, and updates the cluster's total.
@@ -158,7 +158,7 @@ class ProcessTable:
             self._growth += env_steps - known.env_steps
         process.counted |= not is_reaped
 
-    def record_sign_of_life(self, entry: ProcessEntry, run_id: bytes, now: float) -> None:
+    def record_heartbeat(self, entry: ProcessEntry, run_id: bytes, now: float) -> None:
         """Passes a process table entry to the failure detector. A peer in the run ``run_id`` has reported the entry.
 
         Reports from another run are ignored. If this node or the peer has no run yet, only the entries of waiting and
@@ -195,7 +195,7 @@ class ProcessTable:
         age = min(max(0.0, now - process.heard_at) / AGE_UNIT_S, AGE_UNKNOWN)
         return process.entry._replace(age=math.ceil(age))
 
-    def run_record(self) -> RunStepCounts:
+    def step_counts(self) -> RunStepCounts:
         """Returns the env_steps counts and the last update of the environment's arguments, for checkpoints."""
         entries = [process.entry for process in self._processes.values()]
         earlier = [(entry.rank, 0, entry.earlier_env_steps) for entry in entries if entry.earlier_env_steps]
@@ -286,7 +286,7 @@ class Heartbeats:
 
     def __init__(self, node: NodeState, known: ProcessTable, exchanges: Exchanges, logs: LogReplicator) -> None:
         self.due_at = math.inf
-        self._told = _Urgent()
+        self._sent_urgent = _Urgent()
         self.announced: tuple[object, ...] = ()  # the ``NodeState.announcement`` of the last heartbeat
         self._trained_until = -math.inf  # the time of the last heartbeat before the end of the run
         self._logs = logs
@@ -317,13 +317,13 @@ class Heartbeats:
                 needs_receiver=member.is_needed,
             )
             node.send(member, heartbeat)
-        node.out.learner(known.run_record())
+        node.out.learner(known.step_counts())
         # The view is sent last, so that a learner with a view also has the run's id and counts.
         self.send_view(now)
 
     def send_view_if_changed(self, now: float) -> None:
         """Sends the learner a ``ClusterView`` at once, if one of the fields listed in ``_Urgent`` has changed."""
-        if self._urgent(now) != self._told:
+        if self._urgent(now) != self._sent_urgent:
             self.send_view(now)
 
     def _urgent(self, now: float) -> _Urgent:
@@ -342,12 +342,12 @@ class Heartbeats:
         node = self._node
         known = self._known
         counters = node.counters
-        self._told = self._urgent(now)
+        self._sent_urgent = self._urgent(now)
         live = [entry.rank for entry in self._detector.live(node.in_run(), now) if entry.phase in COMMITTED]
         averaged = [member for member in node.live_or_drained() if node.averaged_with(member, now)]
         episodes = known.episodes(now)
         view = ClusterView(
-            **self._told._asdict(),
+            **self._sent_urgent._asdict(),
             live=len(live),
             unmet=known.unmet(),
             lost=self._detector.lost(self._trained_until),

@@ -65,14 +65,14 @@ class LogReplicator:
         self._reached: set[LogId] = set()  # the logs that were fetched up to their high-water mark during catch-up
         # The logs to announce in the next digests. A dictionary keeps its order, so a seed always gives the same
         # messages.
-        self._untold: dict[LogId, None] = {}
+        self._unannounced: dict[LogId, None] = {}
         self._has_changes = False
-        self._told_at = -math.inf
+        self._digest_sent_at = -math.inf
         self._has_distant_nodes = False
         self._relays_until = -math.inf  # Until then, a neighbour needs this node to relay the updates of other nodes.
 
     def deadline(self) -> float:
-        digest_at = self._told_at + DIGEST_INTERVAL_S if self._has_changes else math.inf
+        digest_at = self._digest_sent_at + DIGEST_INTERVAL_S if self._has_changes else math.inf
         timeout_s = self._node.settings.exchange_timeout_s
         return min([digest_at, *(request.sent_at + timeout_s for request in self._requests.values())])
 
@@ -80,7 +80,7 @@ class LogReplicator:
         """Schedules the lengths of some experience logs to be announced again, so that a lost digest does no harm."""
         for log in list(islice(self._known, ENTRIES_SENT_MAX // 2)):
             self._known[log] = self._known.pop(log)  # The logs take turns.
-            self._untold[log] = None
+            self._unannounced[log] = None
         self._has_distant_nodes = has_distant_nodes
         self._has_changes = True
 
@@ -110,7 +110,7 @@ class LogReplicator:
             self._relays_until = now + node.settings.dead_s
         if member.first_total is None:  # The peer may be new, and then needs all high-water marks.
             member.first_total = digest.total
-            self._untold |= dict.fromkeys(self._known)
+            self._unannounced |= dict.fromkeys(self._known)
             self._has_changes = True
         for log, length in digest.lengths:
             if length > self._store.length(log) and self._accepts(log) and len(member.ahead) < LOGS_MAX:
@@ -136,9 +136,9 @@ class LogReplicator:
         A reply after the timeout is accepted, too, or a slow connection would never deliver anything.
         """
         log = message.log
-        told_length = 0
+        announced_length = 0
         if member in self._requests and self._requests[member].log == log:
-            told_length = self._requests[member].length
+            announced_length = self._requests[member].length
             weight = _SMOOTHING if self.round_trip_s else 1.0
             self.round_trip_s += weight * (now - self._requests.pop(member).sent_at - self.round_trip_s)
         data = bytes(payload or b"")
@@ -160,7 +160,7 @@ class LogReplicator:
         if self._catching_up_until is not None and log not in self._reached:
             self._catching_up_until = now + self._node.settings.exchange_timeout_s
             has_room = len(data) + self._store.step_bytes <= PAYLOAD_BYTES
-            if has_room and self._store.length(log) >= told_length:  # A chunk also ends at a gap in the log.
+            if has_room and self._store.length(log) >= announced_length:  # A chunk also ends at a gap in the log.
                 self._reached.add(log)
 
     # ---- after every event -----------------------------------------------------------------------
@@ -169,7 +169,7 @@ class LogReplicator:
         """Requests missing transitions, notifies the learner of received ones, and sends a ``LogDigest`` if due."""
         self._ask(now)
         self._deliver(now)
-        if self._has_changes and now >= self._told_at + DIGEST_INTERVAL_S:
+        if self._has_changes and now >= self._digest_sent_at + DIGEST_INTERVAL_S:
             self._send_digest(now)
 
     def _ask(self, now: float) -> None:
@@ -215,15 +215,15 @@ class LogReplicator:
 
     def _send_digest(self, now: float) -> None:
         node = self._node
-        lengths = tuple(LogLength(log, self._store.length(log)) for log in islice(self._untold, ENTRIES_SENT_MAX))
+        lengths = tuple(LogLength(log, self._store.length(log)) for log in islice(self._unannounced, ENTRIES_SENT_MAX))
         for log, _ in lengths:
-            del self._untold[log]
+            del self._unannounced[log]
         rounds = [node.rounds[node.rank]] if node.rank in node.rounds else []
         if now < self._relays_until:
             others = (entry for entry in reversed(node.rounds.values()) if entry.rank != node.rank)
             rounds += islice(others, ENTRIES_SENT_MAX - 1)
-        self._has_changes = bool(self._untold)
-        self._told_at = now
+        self._has_changes = bool(self._unannounced)
+        self._digest_sent_at = now
         for member in node.members:
             digest = LogDigest(
                 session=member.session_out,
@@ -252,4 +252,4 @@ class LogReplicator:
                 "start later; continue in a new run, with run.init_from and run.init_state"
             )
             self._node.out.log("warning", text)
-        self._known[log] = self._untold[log] = None
+        self._known[log] = self._unannounced[log] = None

@@ -70,7 +70,7 @@ class PeerProcessState:
     averaged_at_update: float = -math.inf  # the number of this node's updates at that time
     unanswered: int = 0  # the number of consecutive offers that the peer has left unanswered
     avoid_until: float = 0.0  # The peer gets no offer before this time.
-    no_news_wait_s: float = 0.0  # the back-off after an exchange that brought no newer version
+    stale_backoff_s: float = 0.0  # the back-off after an exchange that brought no newer version
     strikes: int = 0  # the number of consecutive invalid snapshots or log chunks
     has_diverged: bool = False  # whether the peer's parameters were too distant to average
     has_converged: bool = False  # whether the peer's final parameters are known to be near this node's

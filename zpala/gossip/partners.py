@@ -16,8 +16,8 @@ BURST_S = 1.0  # The rate limit is a token bucket, which saves unused CPU budget
 DEBT_S = 30.0  # The CPU cost of replies and urgent offers delays other offers by at most this time.
 NOT_NOW_S = 0.1  # The back-off of offers to a peer whose learner is behind or has not started.
 # The back-off of urgent offers to a peer without new parameters. It doubles up to the maximum.
-NO_NEWS_FIRST_S = 0.002
-NO_NEWS_MAX_S = 0.05
+STALE_BACKOFF_FIRST_S = 0.002
+STALE_BACKOFF_MAX_S = 0.05
 # The back-off of offers to a peer that doesn't answer in time. It doubles up to the maximum.
 AVOID_S = 1.0
 AVOID_MAX_S = 30.0
@@ -142,11 +142,11 @@ class PartnerSelector:
             self._node.members.record_final_exchange(member, exchange.distance)
         if exchange.peer_version > member.mixed_version:
             member.mixed_version = exchange.peer_version
-            member.no_news_wait_s = 0.0
+            member.stale_backoff_s = 0.0
         elif started_here and self._node.learner_waits:
-            back_off_s = max(2 * member.no_news_wait_s, NO_NEWS_FIRST_S)
-            member.no_news_wait_s = min(back_off_s, NO_NEWS_MAX_S)
-            member.avoid_until = now + member.no_news_wait_s
+            back_off_s = max(2 * member.stale_backoff_s, STALE_BACKOFF_FIRST_S)
+            member.stale_backoff_s = min(back_off_s, STALE_BACKOFF_MAX_S)
+            member.avoid_until = now + member.stale_backoff_s
 
     def _on_diverged(self, exchange: Exchange, now: float) -> None:
         """Handles a peer whose parameters are too distant to average: loads its state if this node is the outlier.

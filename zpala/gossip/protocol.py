@@ -433,7 +433,7 @@ class Protocol:
         self._exchanges.on_disconnected(member, now)
         node.members.record_leave(member)
         member.has_drained = reason == "drained"
-        self._known.record_sign_of_life(member.entry._replace(phase=Phase.LEAVING), member.run_id, now)
+        self._known.record_heartbeat(member.entry._replace(phase=Phase.LEAVING), member.run_id, now)
         node.out.append(Disconnect(member.rank))
 
     def _record_message(self, member: Member, now: float) -> None:
@@ -444,7 +444,7 @@ class Protocol:
 
     def _record_progress(self, member: Member, message: m.Hello | m.Welcome | m.Heartbeat, now: float) -> None:
         self._node.members.record_progress(member, message.reported_state, message.run_id, now)
-        self._known.record_sign_of_life(member.entry, member.run_id, now)
+        self._known.record_heartbeat(member.entry, member.run_id, now)
         self._shutdown.check_finish(now)
 
     def on_bad_frame(self, rank: int | None, link: bytes | None, error: Exception, now: float) -> list[Action]:

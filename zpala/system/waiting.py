@@ -24,18 +24,18 @@ class WaitNotices:
     """Logs "waiting for ..." once a wait has lasted five seconds, and then twice a minute."""
 
     # The time of the last notice of any instance. A recent notice suppresses the less specific ``reminders``.
-    last_told_at = -math.inf
+    last_logged_at = -math.inf
 
     def __init__(self) -> None:
-        self._told_at = -NOTICE_INTERVAL_S
+        self._logged_at = -NOTICE_INTERVAL_S
 
     def is_due(self, waited_s: float, now: float) -> bool:
-        return waited_s >= FIRST_NOTICE_S and now - self._told_at >= NOTICE_INTERVAL_S
+        return waited_s >= FIRST_NOTICE_S and now - self._logged_at >= NOTICE_INTERVAL_S
 
     def tell(self, subject: str, now: float) -> None:
         """Logs a notice. ``subject`` completes the words "waiting for"."""
-        self._told_at = now
-        WaitNotices.last_told_at = time.monotonic()
+        self._logged_at = now
+        WaitNotices.last_logged_at = time.monotonic()
         tell(subject)
 
 
@@ -65,8 +65,8 @@ def reminders(remind: Callable[[float], None]) -> Iterator[None]:
         pause_s = FIRST_NOTICE_S
         while not ended.wait(pause_s):
             now = time.monotonic()
-            pause_s = WaitNotices.last_told_at + NOTICE_INTERVAL_S + FIRST_NOTICE_S - now
-            if pause_s <= 0.0 or WaitNotices.last_told_at < began:
+            pause_s = WaitNotices.last_logged_at + NOTICE_INTERVAL_S + FIRST_NOTICE_S - now
+            if pause_s <= 0.0 or WaitNotices.last_logged_at < began:
                 remind(now - began)
                 pause_s = NOTICE_INTERVAL_S
 

@@ -47,15 +47,15 @@ class SharedBatch(SharingStrategy):
         self._used: Batch = {}  # each stream's last consumed transitions; the least recently used stream is first
         self._closed = self._closed_at = 0
         self._skipped = 0  # the ``_target`` of the last round whose update this node left to a neighbour
-        self._has_told_of_memory = False
+        self._warned_of_memory = False
         super().__init__(settings, log, slots, progress, clock)
 
     def _resize(self) -> None:
         slots = self.run_slots()
         self.age_max = (math.ceil(self._span() / self.size) - 1 + POLICY_AGE_MAX) * self.size
         self._cut_segments(max(1, self.size // slots), self.settings.shortest)
-        if slots * self._reused_max > 2 * self.settings.size_max and not self._has_told_of_memory:
-            self._has_told_of_memory = True
+        if slots * self._reused_max > 2 * self.settings.size_max and not self._warned_of_memory:
+            self._warned_of_memory = True
             _log.warning(
                 "memory is too small to lengthen the rollout fragments of all simulators. Increase run.experience_mb"
             )

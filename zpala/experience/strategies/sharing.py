@@ -52,8 +52,8 @@ class SharingStrategy(Strategy):
         self._clock = clock
         self._view = ClusterView()
         self._peers: dict[LogId, RoundStatus] = {}  # the live nodes, by the logs that they write
-        self._told = RoundStatus()
-        self._told_length = 0
+        self._announced = RoundStatus()
+        self._announced_length = 0
         self._offer_at = -math.inf  # the deadline for announcing the newest transitions
         self._copy_at = -math.inf  # the earliest time of the next request for a peer's state
         self._finish_at = math.inf
@@ -119,7 +119,7 @@ class SharingStrategy(Strategy):
         if not isinstance(batch, int):  # A node in lock step has no peer to keep up with.
             self._spend(learning_s)
             self._updates += 1
-            self._tell_of_slow_learning()
+            self._warn_of_slow_learning()
         self._patient_until = math.inf
         link.updated(self.progress.learned)
 
@@ -229,15 +229,15 @@ class SharingStrategy(Strategy):
         are few messages, and the count is exact when the batch is nearly complete.
         """
         own_round = self._own_round()
-        untold = self.steps.lengths[self.log] - self._told_length
+        unannounced = self.steps.lengths[self.log] - self._announced_length
         missing = self.needed - self.ready(at_least=self.needed)
         if missing <= 0:  # The batch is full, so further transitions count for the next round.
             missing += self.size
-        is_urgent = self._peers and 2 * untold * (1 + len(self._peers)) > missing
-        if own_round == self._told and not (untold and (is_urgent or is_overdue)):
+        is_urgent = self._peers and 2 * unannounced * (1 + len(self._peers)) > missing
+        if own_round == self._announced and not (unannounced and (is_urgent or is_overdue)):
             return None
-        self._told = own_round
-        self._told_length += untold
+        self._announced = own_round
+        self._announced_length += unannounced
         return own_round
 
     @property
@@ -283,7 +283,7 @@ class SharingStrategy(Strategy):
         self._learning_s += learning_s
         self._total_learning_s += learning_s
 
-    def _tell_of_slow_learning(self) -> None:
+    def _warn_of_slow_learning(self) -> None:
         """Warns once if learning, not simulation, is the bottleneck of a run with several nodes."""
         judged = self._judged_rounds
         # The time before the first optimiser step doesn't count, because a replay buffer may fill for long.

@@ -27,7 +27,9 @@ class PeerLink:
         self._log = log
         self._updates = updates
         self._report = updates.report
-        self._told = messages.ProcessProgress()  # cached, because computing it at every step slows fast environments
+        self._reported = (
+            messages.ProcessProgress()
+        )  # cached, because computing it at every step slows fast environments
 
     @property
     def view(self) -> ClusterView:
@@ -48,11 +50,11 @@ class PeerLink:
         self.connection.drain(reason, self._refresh(), DRAIN_S + 5.0)
 
     def average(self) -> None:
-        self.connection.average(self._told)
+        self.connection.average(self._reported)
 
     def listen(self, wait_s: float) -> None:
         with self._report.timed("gossip"):
-            self.connection.poll(self._told, wait_s)
+            self.connection.poll(self._reported, wait_s)
             if self._log.has_room and self.connection.confirm_steps():
                 self._log.receive()
         self.strategy.count(self.view)
@@ -69,5 +71,5 @@ class PeerLink:
         progress = self.strategy.progress
         episodes = self._report.episode_means(self.view.return_share)
         learns = not (self._updates.lacks_steps or self.strategy.follows)
-        self._told = messages.ProcessProgress(progress.updates, progress.env_steps, episodes, learns)
-        return self._told
+        self._reported = messages.ProcessProgress(progress.updates, progress.env_steps, episodes, learns)
+        return self._reported

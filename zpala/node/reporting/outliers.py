@@ -51,7 +51,7 @@ class OutlierDetector:
         self._rewards = _Sizes(FIRST_REWARDS)
         self._losses: dict[str, _Sizes] = defaultdict(lambda: _Sizes(FIRST_LOSSES))
         self._is_done_with_rewards = clips_rewards
-        self._has_told_of_loss = False
+        self._warned_of_loss = False
 
     def check(self, rollout: Rollout, statistics: Mapping[str, float], env_steps: int) -> None:
         """Checks the rewards and losses of one update. ``env_steps`` is the run's count, for the warnings."""
@@ -69,7 +69,7 @@ class OutlierDetector:
                 rewards.usual,
             )
         for name, value in statistics.items():
-            if name.endswith("loss") and not self._has_told_of_loss:
+            if name.endswith("loss") and not self._warned_of_loss:
                 self._check_loss(name, value, env_steps)
 
     def _check_loss(self, name: str, value: float, env_steps: int) -> None:
@@ -77,6 +77,6 @@ class OutlierDetector:
         if losses.usual == np.inf:
             losses.add(np.array([value]), env_steps)
         elif abs(value) > LOSS_FACTOR * max(1.0, losses.usual):
-            self._has_told_of_loss = True
+            self._warned_of_loss = True
             text = "losses/%s has exploded from %.3g to %.3g at %s env_steps. Look for extreme rewards, or reduce --lr"
             _log.warning(text, name, losses.usual, value, f"{env_steps:,}")

@@ -122,7 +122,7 @@ class OffPolicy(Algorithm):
         # The env_steps and optimiser steps in the current window of ``_judge_spare_time``.
         self._window_env_steps = 0
         self._window_steps = 0
-        self._has_told_of_spare_time = False
+        self._has_logged_spare_time = False
         # Whether ``learn_meanwhile`` was allowed to make steps since the last ``update``.
         self._offered_spare_time = False
 
@@ -196,7 +196,7 @@ class OffPolicy(Algorithm):
                 finite = self._step_once(replay, learning_rate, progress)
             # Extra steps in spare time don't count towards the steps that are due later.
             self._steps_due = max(0.0, self._steps_due - self._steps_made)
-        if self._offered_spare_time and not self._has_told_of_spare_time:
+        if self._offered_spare_time and not self._has_logged_spare_time:
             self._judge_spare_time(env_steps)
         self._offered_spare_time = False
         self._counts.clear()
@@ -248,7 +248,7 @@ class OffPolicy(Algorithm):
         self._window_env_steps = 0
         self._window_steps = 0
         if ratio < ENOUGH_STEPS_SHARE * allowed:
-            self._has_told_of_spare_time = True
+            self._has_logged_spare_time = True
             _log.info(
                 "the environments leave spare time for only %.3g of the %.3g optimiser steps per "
                 "env_step that algorithm.min_train_frequency allows. If env_steps are expensive, "
