@@ -204,6 +204,17 @@ def test_launch_resumes_with_as_many_nodes_as_the_run_had_last() -> None:
     assert (config.run.directory, nodes) == (run, 3)
 
 
+@pytest.mark.parametrize(
+    ("setting", "option", "same", "other"),
+    [("run.directory", "--run-dir", "runs/latest", "copy"), ("preset", "--preset", "cartpole", "a2c-acrobot")],
+)
+def test_a_resume_refuses_an_option_that_it_cannot_honour(setting: str, option: str, same: str, other: str) -> None:
+    run = start_run(launch_command())
+    assert resumed_launch(run, {setting: same}, trust=True)[0].run.directory == run
+    with pytest.raises(ConfigError, match=f"{option} {other}"):
+        resumed_launch(run, {setting: other}, trust=True)
+
+
 def test_launch_does_not_resume_a_run_of_several_machines() -> None:
     with pytest.raises(ConfigError, match="zpala node of n0"):
         resumed_launch(start_run(command()), {}, trust=True)

@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from zpala.config.sections import Config
+from zpala.config.toml_files import file_source
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import FINISH_REASONS
@@ -46,6 +47,7 @@ from zpala.runs.manifest import Differences, Manifest, describe_differences, new
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import Rendezvous, facts_of
 from zpala.runs.trust import settings_for_resuming
+from zpala.system.paths import user_path
 from zpala.transport.discovery import read_hosts
 
 _log = logging.getLogger(__name__)
@@ -134,7 +136,8 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
             raise ConfigError(f"{option} starts a new run, and --resume continues one: leave out one of them.")
     if argument is None and "run.directory" not in overrides:
         raise ConfigError("--resume: name the run directory, for example zpala launch runs/latest --resume.")
-    run = argument or Path(str(overrides["run.directory"]))
+    named = user_path(str(overrides.get("run.directory") or argument))
+    run = argument or named
     if is_checkpoint(run):
         raise ConfigError(
             f"{run}: this is a checkpoint, and --resume continues a run from its newest one. To go back to it, "
@@ -145,11 +148,22 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
             f"{run}: this is no run directory: it has no config.toml. Name the directory that "
             "zpala launch printed, or start a new run with --no-resume."
         )
+    if named.resolve() != run.resolve():
+        raise ConfigError(
+            f"--run-dir {named}: --resume continues {run} in its own directory. To continue in another one, "
+            f"repeat the run's first command with --init-from {shlex.quote(str(run))} --set run.init_state=true."
+        )
     facts = read_facts(run)
     if facts.launcher is Launcher.MANUAL:
         _, hosts = read_hosts(run / "hosts.txt")
         raise ConfigError(
             f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}."
+        )
+    earlier_preset = file_source(run / "config.toml").values.get("preset")
+    if overrides.get("preset") not in (None, earlier_preset):
+        raise ConfigError(
+            f"--preset {overrides['preset']}: --resume takes all settings from {run / 'config.toml'}, so another "
+            "preset has no effect. Change single settings, or start a new run with --init-from."
         )
     run = run.resolve()  # The link runs/latest may change.
     if run.is_relative_to(Path.cwd()):
