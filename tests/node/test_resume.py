@@ -15,8 +15,9 @@ import pytest
 
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
+from zpala.cluster.env_preflight import preflight_here
 from zpala.config.precedence import load_config
-from zpala.errors import ConfigError, RunDirectoryError
+from zpala.errors import ConfigError, Error, RunDirectoryError
 from zpala.node.setup.resume import Invocation, choose_run, resumed_launch, starts_anew
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
 from zpala.runs.directory import (
@@ -31,7 +32,7 @@ from zpala.runs.directory import (
     reserve_run,
     write_run_files,
 )
-from zpala.runs.manifest import DataFile, Manifest, SourceFile, add_revision
+from zpala.runs.manifest import DataFile, Manifest, SourceFile, add_revision, make_manifest
 
 HOSTS = "n0 10.0.0.1:5670\nn1 10.0.0.2:5670\n"
 MORE_HOSTS = HOSTS + "n2 10.0.0.3:5670\n"
@@ -213,6 +214,17 @@ def test_a_resume_refuses_an_option_that_it_cannot_honour(setting: str, option: 
     assert resumed_launch(run, {setting: same}, trust=True)[0].run.directory == run
     with pytest.raises(ConfigError, match=f"{option} {other}"):
         resumed_launch(run, {setting: other}, trust=True)
+
+
+@pytest.mark.parametrize("setting", ["run.init_from", "run.steps_from"])
+def test_a_repeated_launch_does_not_need_the_run_that_it_started_from(setting: str) -> None:
+    config = load_config(None, {"preset": "dqn-cartpole", "environment.workers": 0, setting: "deleted"})
+    with pytest.raises(Error, match="deleted"):
+        preflight_here(config, ResumeMode.UNFINISHED)
+    started = replace(launch_command(), config=config, manifest=make_manifest(config, None))
+    run = start_run(started)
+    _, report = preflight_here(config, ResumeMode.UNFINISHED)
+    assert chosen(replace(started, manifest=report.manifest)) == run
 
 
 def test_launch_does_not_resume_a_run_of_several_machines() -> None:

@@ -72,6 +72,7 @@ def preflight_here(
     from zpala.node.setup.experience_log import describe_earlier_runs, read_earlier_runs
     from zpala.node.setup.ignored_settings import better_option, describe_flattened_images
     from zpala.node.setup.preflight import check_environment
+    from zpala.node.setup.resume import earlier_manifest
     from zpala.node.state.init_from import weights
     from zpala.node.state.restore import check_resumable
     from zpala.system.memory import free_bytes
@@ -92,12 +93,15 @@ def preflight_here(
     for callback in config.run.callbacks:
         find_callback(callback)
     manifest = make_manifest(config, spec)
-    if config.run.init_from is not None and resume is not ResumeMode.AUTO:
+    # A run that continues no longer needs the runs that it has started from, so they may have been deleted.
+    earlier = earlier_manifest(config, resume)
+    continues = resume is ResumeMode.AUTO or (earlier is not None and not earlier.differences(manifest))
+    if config.run.init_from is not None and not continues:
         trained = weights(config.run.init_from)
         if config.run.init_state:
             trained.whole_state(manifest, network)
         trained.chosen(network, config.run.init_parts)
-    imported = {} if resume is ResumeMode.AUTO else read_earlier_runs(config, preflight.format, manifest.task)
+    imported = {} if continues else read_earlier_runs(config, preflight.format, manifest.task)
     # Check this now, before config.toml gets settings that the nodes would refuse.
     if resume is ResumeMode.AUTO and config.run.directory is not None:
         folders = sorted(config.run.directory.glob("nodes/*/checkpoints"))
