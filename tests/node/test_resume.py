@@ -16,6 +16,7 @@ import pytest
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.cluster.env_preflight import preflight_here
+from zpala.cluster.ssh_launch import changed_settings
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error, RunDirectoryError
 from zpala.node.setup.resume import Invocation, choose_run, resumed_launch, starts_anew
@@ -32,7 +33,7 @@ from zpala.runs.directory import (
     reserve_run,
     write_run_files,
 )
-from zpala.runs.manifest import DataFile, Manifest, SourceFile, add_revision, make_manifest
+from zpala.runs.manifest import DataFile, Manifest, SourceFile, add_revision, make_manifest, parse_manifest
 
 HOSTS = "n0 10.0.0.1:5670\nn1 10.0.0.2:5670\n"
 MORE_HOSTS = HOSTS + "n2 10.0.0.3:5670\n"
@@ -225,6 +226,26 @@ def test_a_repeated_launch_does_not_need_the_run_that_it_started_from(setting: s
     run = start_run(started)
     _, report = preflight_here(config, ResumeMode.UNFINISHED)
     assert chosen(replace(started, manifest=report.manifest)) == run
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "is_change"),
+    [
+        ("run.eval_patience", 5, True),
+        ("run.eval_args", {"level": 2}, True),
+        ("node.device", "cpu", True),
+        ("run.directory", "runs/mine", False),
+        ("gossip.wait_for", 1, False),
+    ],
+)
+def test_a_launch_attaches_only_if_that_ignores_none_of_its_settings(
+    setting: str, value: object, is_change: bool
+) -> None:
+    """Without a change, a launch neither restarts a finished run on Slurm nor gives running nodes its settings."""
+    settings = {"run.eval_every": 100, "run.eval_patience": 3}
+    before = parse_manifest(make_manifest(load_config(None, settings), None).to_toml(), Path())
+    now = make_manifest(load_config(None, {**settings, setting: value}), None)
+    assert changed_settings(before, now).partition(" ")[0] == (setting if is_change else "")
 
 
 def test_launch_does_not_resume_a_run_of_several_machines() -> None:

@@ -53,6 +53,9 @@ from zpala.runs.manifest import Manifest, add_revision, describe_differences, di
 from zpala.runs.trained_models import load_agents
 from zpala.system.tables_and_progress import progress
 
+# These settings only find or start a run, so a command that attaches to it may have other values.
+_START_SETTINGS = {"run.directory", "gossip.wait_for", "gossip.start_timeout_s"}
+
 _log = logging.getLogger(__name__)
 
 
@@ -216,10 +219,13 @@ class SshLaunch:
 
 
 def changed_settings(before: Manifest, now: Manifest) -> str:
-    """Describes how two manifests of a run differ, ignoring files, or returns "" if they don't."""
-    differences = before.differences(now)
-    files = before.checksums().keys() | now.checksums().keys()
-    return describe_differences({name: differences[name] for name in differences.keys() - files})
+    """Describes how two manifests of a run differ, ignoring files, or returns "" if they don't.
+
+    Settings that don't affect learning count, too, because nodes read all settings only when they start.
+    """
+    differences = before.differences(now) | before.local_differences(now)
+    ignored = before.checksums().keys() | now.checksums().keys() | _START_SETTINGS
+    return describe_differences({name: differences[name] for name in differences.keys() - ignored})
 
 
 def check_changes(run: Path, changes: str, before: Manifest, now: Manifest, *, attaches: bool) -> None:

@@ -131,6 +131,11 @@ class Manifest(BaseModel, frozen=True):
         differences = _differences(self.learning(), now.learning())
         return {name: values for name, values in differences.items() if name not in one_sided}
 
+    def local_differences(self, now: Manifest) -> Differences:
+        """Returns (old, new) for each setting that differs in the manifest ``now``, but doesn't affect learning."""
+        differences = _differences(self.settings, now.settings)
+        return {name: values for name, values in differences.items() if name.startswith(_LOCAL_SETTINGS)}
+
     def edited_files(self) -> list[str]:
         """Returns the paths of the user's files that have changed since they were recorded."""
         paths = {shipped_path(file.path): file.checksum for file in self.sources.values()}
