@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import socket
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +15,7 @@ from torch import nn
 import zpala
 from tests.cluster.test_status import HOST, other_program, training, write_facts
 from tests.ports import free_ports
-from tests.waiting import wait_until
+from tests.waiting import LIMIT_S, wait_until
 from zpala.cluster import direct_query_backend as backend
 from zpala.cluster import stop as tool
 from zpala.cluster.reconciler import ProcessStage, SignalNode
@@ -70,9 +72,11 @@ def test_the_nodes_of_a_run_directory_that_ended_before(tmp_path: Path) -> None:
     assert results[2].text.startswith("failed: ended with exit status 7: environment")
 
 
-def told_to_stop(host: Host, monkeypatch: pytest.MonkeyPatch) -> backend.DirectQueryBackend:
+def told_to_stop(
+    host: Host, monkeypatch: pytest.MonkeyPatch, directory: Path | None = None
+) -> backend.DirectQueryBackend:
     """Returns the backend of a node that has accepted the request to stop."""
-    node = backend.DirectQueryBackend(host, None, None, answer_s=1.0)
+    node = backend.DirectQueryBackend(host, directory, None, answer_s=1.0)
     with monkeypatch.context() as patch:
         patch.setattr(backend, "ask_node", lambda *arguments, stop: StatusReply())
         node.perform(SignalNode(host.rank, signal.SIGTERM))
@@ -101,6 +105,45 @@ def test_a_node_that_holds_its_port_in_silence_has_not_ended(monkeypatch: pytest
         node = told_to_stop(replace(HOST, port=listener.getsockname()[1]), monkeypatch)
         assert node.observe().stage is ProcessStage.TRAINING
     assert node.observe().stage is ProcessStage.ENDED
+
+
+def test_an_end_that_was_seen_counts_although_the_port_is_open_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A port forwarder closes the connection that reached the node, and may keep later ones open."""
+    with other_program(b"") as port:
+        node = told_to_stop(replace(HOST, port=port), monkeypatch)
+        assert node.observe().stage is ProcessStage.ENDED
+    with socket.create_server(("127.0.0.1", port)):
+        assert node.observe().stage is ProcessStage.ENDED
+
+
+def test_a_node_that_greets_is_probed_again_as_soon_as_it_hangs_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It exits soon after that, and behind some port forwarders, only an open connection shows the exit."""
+    monkeypatch.setattr("zpala.transport.status_client.PROBE_S", LIMIT_S)
+    monkeypatch.setattr("zpala.transport.status_client.ANSWER_S", LIMIT_S)
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
+        node = told_to_stop(replace(HOST, port=listener.getsockname()[1]), monkeypatch)
+        observed = pool.submit(node.observe)
+        with listener.accept()[0] as connection:
+            connection.sendall(b"\xff" + bytes(8) + b"\x7f")
+            assert not wait([observed], timeout=0.1).done
+        assert observed.result(LIMIT_S).stage is ProcessStage.TRAINING
+        assert node.poll_s < 0.01
+    node.observe()
+    assert node.poll_s == backend.POLL_S
+
+
+@pytest.mark.parametrize(("exit_code_before", "stage"), [(None, ProcessStage.ENDED), (75, ProcessStage.TRAINING)])
+def test_only_a_new_exit_status_from_a_container_ends_the_wait_for_a_silent_port(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exit_code_before: int | None, stage: ProcessStage
+) -> None:
+    monkeypatch.setattr("zpala.transport.status_client.ANSWER_S", 0.01)
+    write_facts(tmp_path, "n0", host="container", exit_code=exit_code_before)
+    directory = tmp_path / "nodes/n0"
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        node = told_to_stop(replace(HOST, port=listener.getsockname()[1]), monkeypatch, directory)
+        assert node.observe().stage is ProcessStage.TRAINING
+        (directory / "run.json").write_text(json.dumps({"host": "container", "exit_code": 75}))
+        assert node.observe().stage is stage
 
 
 def test_a_node_whose_name_vanishes_is_not_said_to_run(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,6 +19,8 @@ from zpala.runs.process_status import ProcessStatus, read_process_facts
 from zpala.transport.keys import SecretKey
 from zpala.transport.status_client import NoReplyReason, StatusReply, ask_node, probe
 
+POLL_S = 0.2
+
 
 class NodeAbsent(NetworkError):
     """No node listens on the expected port, and no files explain why."""
@@ -30,7 +32,7 @@ class DirectQueryBackend:
     ``launched`` says that ``zpala launch`` has started the run, so a node without files has not started yet.
     """
 
-    poll_s = 0.2
+    poll_s = POLL_S
 
     def __init__(
         self, host: Host, directory: Path | None, key: SecretKey | None, answer_s: float, *, launched: bool = False
@@ -42,15 +44,18 @@ class DirectQueryBackend:
         self._launched = launched
         self._is_stopping = False
         self._has_left_file = False
+        self._awaits_exit_code = False  # The node's files had no exit status when it was told to stop.
+        self._last_probe: StatusReply | None = None
 
     def observe(self) -> ObservedStatus:
+        self.poll_s = POLL_S
         facts = self._facts()
         if facts is None and self._launched:
             return ObservedStatus(ProcessStage.IDLE)
         if facts is not None and facts.alive and _is_silent(facts):
             return ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING if facts.reason else "")
         # Another program may have the port of an ended node. Files from elsewhere may be outdated.
-        is_current = facts is not None and (self._launched or facts.host == platform.node())
+        is_current = facts is not None and (self._launched or self._awaits_exit_code or facts.host == platform.node())
         if facts is not None and is_current and facts.exit_code is not None:
             return ObservedStatus(ProcessStage.ENDED, facts.exit_code)
         if self._has_left_file and facts is not None and not _is_silent(facts):
@@ -66,9 +71,15 @@ class DirectQueryBackend:
         return self._without_answer(answer, self._facts())  # It may have ended meanwhile.
 
     def _while_stopping(self) -> ObservedStatus:
-        """Observes a node that was told to stop. It no longer answers, but its port stays open until it exits."""
-        answer = probe(self.host)
-        if answer is None:
+        """Observes a node that was told to stop. It no longer answers, but its port stays open until it exits.
+
+        A port forwarder may keep new connections open and silent after that. Only a connection that is open during the
+        exit then shows it, by closing. So one probe follows the other at once, and the end is remembered.
+        """
+        if self._last_probe is None or not self._last_probe.is_absent:
+            self._last_probe = probe(self.host)
+        if (answer := self._last_probe) is None:
+            self.poll_s = 0.001  # The probe itself waits.
             return ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING)
         if answer.is_absent:
             return ObservedStatus(ProcessStage.ENDED)
@@ -115,6 +126,7 @@ class DirectQueryBackend:
             if answer.problem is not None:
                 raise NetworkError(f"{answer.problem}: {answer.advice}")
         self._is_stopping = True
+        self._awaits_exit_code = facts is not None and facts.exit_code is None
 
     def close(self) -> None:
         pass

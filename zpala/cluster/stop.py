@@ -86,7 +86,8 @@ def _outcome(node: TrackedNode, had_finished: bool) -> tuple[str, bool]:
     if last.is_alive and node.failures:
         return str(node.failures[-1]), False
     if last.is_alive:
-        return f"not seen to end within {END_S:g} s: it may still be writing a checkpoint; read its log.txt", False
+        causes = "it may still be writing a checkpoint, or a port forwarder may hide its end"
+        return f"not seen to end within {END_S:g} s: {causes}; read its log.txt", False
     if not last.fetched:
         reasons = map(str, node.failures)
         return " ".join(["ended, but its last files are not fetched.", *reasons]), False

@@ -7,7 +7,7 @@ import socket
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -158,8 +158,12 @@ def _converse(
 
 
 def probe(host: Host) -> StatusReply | None:
-    """Returns why the node's port has no node or can't be reached, or None if a node may be behind it."""
-    answers = [_probe(host, address, ANSWER_S) for address in _addresses_of(host)]
+    """Returns why the node's port has no node or can't be reached, or None if a node may be behind it.
+
+    It stays connected to a node that greets it for ``PROBE_S`` seconds, or until that node closes its sockets. So a
+    caller that probes in a loop is connected nearly all the time.
+    """
+    answers = [_probe(host, address, ANSWER_S, lingers=True) for address in _addresses_of(host)]
     if not answers:
         return _unresolved(host)
     failures = [answer for answer in answers if answer is not None]
@@ -173,7 +177,7 @@ def _addresses_of(host: Host) -> tuple[str, ...]:
         return ()
 
 
-def _probe(host: Host, address: str, wait_s: float) -> StatusReply | None:
+def _probe(host: Host, address: str, wait_s: float, *, lingers: bool = False) -> StatusReply | None:
     """Connects to the node's port, and waits ``wait_s`` seconds for the first byte. Returns the problem, or None.
 
     An accepted connection doesn't prove that a node runs, because a port forwarder accepts before it connects onwards.
@@ -184,6 +188,10 @@ def _probe(host: Host, address: str, wait_s: float) -> StatusReply | None:
     try:
         with socket.create_connection((address, host.port), CONNECT_S) as connection:
             first_byte = _first_byte(connection, wait_s)
+            if lingers and first_byte == ZMTP_SIGNATURE:
+                connection.settimeout(PROBE_S)
+                with suppress(OSError), connection.makefile("rb") as stream:
+                    stream.read(64)  # ZeroMQ sends its whole greeting of 64 bytes only after it has received one.
     except ConnectionRefusedError:
         advice = f"no program listens on port {host.port}; start the node, then read its log.txt"
         return StatusReply(problem=NoReplyReason.PORT_CLOSED, advice=advice)
