@@ -73,7 +73,7 @@ def test_a_new_run_continues_an_earlier_checkpoint(processes: Processes, algorit
         assert end.summary.cluster_env_steps >= budget
         assert own_steps < end.summary.cluster_env_steps, "the steps of the checkpoint count"
         assert end.state["optimizer_steps"] > origin.state["optimizer_steps"]
-        assert end.summary.run.nonce != origin.summary.run.nonce
+        assert end.summary.run.nonce[:8] > origin.summary.run.nonce[:8], "each attempt has its own start time"
         for name, array in origin.model.items():
             np.testing.assert_allclose(end.model[name], array, atol=1e-6, err_msg=name)
     assert old_files() == before

@@ -11,7 +11,7 @@ import pytest
 
 from tests.sim.cluster import VirtualCluster, full, ring
 from zpala.errors import ExitCode
-from zpala.gossip.events import RunStepCounts
+from zpala.gossip.events import INHERITED, RunStepCounts
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import NodeIdentity, PriorTraining
 from zpala.gossip.settings import GossipSettings
@@ -133,3 +133,47 @@ def test_a_node_that_has_lost_its_files_rejoins_with_one_warning() -> None:
     cluster.run(10.0)
     assert again.learner.updates > 0
     assert len([log for log in again.logs if log.level == "warning" and "--resume never" in log.text]) == 1
+
+
+def gone_back(checkpoints: list[bytes], **options: Any) -> VirtualCluster:
+    """Returns nodes that start with ``run.init_state``. Their run ids have a start time and one of ``checkpoints``."""
+
+    class GoneBack(Protocol):
+        def __init__(self, identity: NodeIdentity, history: PriorTraining, **arguments: Any) -> None:
+            run_id = (round(arguments["now"]) + identity.rank).to_bytes(4) + checkpoints[identity.rank]
+            inherited = RunStepCounts(run_id=run_id, rank=0, incarnation=0, counts=((INHERITED, 0, 10**6),))
+            super().__init__(identity, history=PriorTraining(resumed=inherited, starts_anew=True), **arguments)
+
+    return VirtualCluster(len(checkpoints), 1, protocol_class=GoneBack, periods=0.2, **options)
+
+
+@pytest.mark.parametrize("start_apart", [False, True])
+def test_nodes_that_go_back_to_one_checkpoint_form_one_run(start_apart: bool) -> None:
+    cluster = gone_back([b"same"] * 2, settings=GossipSettings(start_timeout_s=1.0))
+    if start_apart:
+        cluster.network.partition([0], [1])
+    cluster.run(5.0)
+    assert (cluster.nodes[0].protocol.run_id != cluster.nodes[1].protocol.run_id) == start_apart
+    cluster.network.heal()
+    cluster.run(8.0)
+    assert cluster.nodes[0].protocol.run_id == cluster.nodes[1].protocol.run_id
+    assert len(cluster.learning()) == 2
+    assert [node.protocol._known.total // 10**6 for node in cluster.nodes] == [1, 1]
+
+
+def test_a_node_that_goes_back_joins_no_run_of_another_checkpoint() -> None:
+    cluster = gone_back([b"this", b"that"])
+    cluster.run(5.0)
+    assert [node.fatal and node.fatal.exit_code for node in cluster.nodes] == [None, ExitCode.NETWORK]
+
+
+def test_a_second_attempt_to_go_back_does_not_join_a_node_of_the_first() -> None:
+    cluster = gone_back([b"same"] * 2)
+    cluster.run(5.0)
+    assert len(cluster.learning()) == 2
+    cluster.kill(0)
+    again = cluster.restart(0)
+    cluster.run(5.0)
+    assert again.fatal is not None
+    assert "is still running on n1" in again.fatal.text
+    assert again.learner.updates == 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from zpala.gossip.events import RunStepCounts
+from zpala.gossip.events import INHERITED, RunStepCounts
 from zpala.gossip.hosts import HostList
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.settings import GossipSettings
@@ -68,6 +68,18 @@ class PriorTraining:
     # Whether the user has asked for a new run. The node then refuses to join a run in which its rank has trained
     # before: that is the old run, which a forgotten node has kept alive.
     starts_anew: bool = False
+
+    def may_join(self, run_id: bytes) -> bool:
+        """Returns whether the state of the run ``run_id`` may replace this process's state.
+
+        A resumed node stays in its run. A node that has only inherited another run's checkpoint may join any run that
+        began with the same checkpoint. The ids of such runs differ only in their first four bytes, the start time.
+        """
+        if self.resumed is None:
+            return True
+        if [rank for rank, _, _ in self.resumed.counts] == [INHERITED]:
+            return run_id[4:] == self.resumed.run_id[4:]
+        return run_id == self.resumed.run_id
 
 
 @dataclass(frozen=True, slots=True)

@@ -115,7 +115,7 @@ class Startup:
         distant = [entry for entry in self._known.detector.others(now) if entry.phase == Phase.WAITING]
         seen = [peer.entry for peer in peers] + distant
         run_id = run_to_join(peers)
-        if run_id and self._history.resumed and run_id != self._own_run_id:
+        if run_id and not self._history.may_join(run_id):
             node.fail(
                 ExitCode.NETWORK,
                 f"the other nodes are in run {run_id.hex()}, and this node's checkpoint is of run "
@@ -261,11 +261,11 @@ class Startup:
         peer's run id in hex digits.
         """
         node = self._node
-        young = node.phase in LEARNING and now - node.since < self._young_s and not self._history.resumed
+        young = node.phase in LEARNING and now - node.since < self._young_s
         if not young or not RUN_ID_PATTERN.fullmatch(run) or run >= node.run_id.hex():
             return False
         older_s = int.from_bytes(node.run_id[:4]) - int(run[:8], 16)
-        if older_s > self._settings.start_timeout_s + self._young_s:
+        if older_s > self._settings.start_timeout_s + self._young_s or not self._history.may_join(bytes.fromhex(run)):
             return False
         node.out.log("info", f"two runs have begun at the same time: joining {run}")
         node.run_id = bytes.fromhex(run)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -43,8 +44,9 @@ class InitialWeights:
     def whole_state(self, now: Manifest, network: Network) -> Checkpoint:
         """Returns the checkpoint that a run with ``run.init_state`` continues. Raises ConfigError if it can't.
 
-        The checkpoint gets a new run id, so that no node of the earlier run can replace its model with a newer one. All
-        nodes derive the same id, which keeps the 4 bytes with the start time.
+        The checkpoint gets a new run id, so that no node of the earlier run can replace its model with a newer one. The
+        id is the current time, which tells two attempts apart, followed by a checksum of the checkpoint's run and
+        env_steps. The run takes the id of the node that starts it; see ``PriorTraining.may_join``.
         """
         try:
             checkpoint = load_checkpoint(self.furthest, complete=True)
@@ -63,7 +65,7 @@ class InitialWeights:
                 f"run.init_state: {self.furthest} has {env_steps:,} env_steps, which count towards the budget of "
                 f"{budget:,}. Increase --total-env-steps."
             )
-        run_id = earlier_id[:8] + xxhash.xxh32_hexdigest(f"{earlier_id} {env_steps}".encode())
+        run_id = f"{time.time_ns() // 10**9:08x}" + xxhash.xxh32_hexdigest(f"{earlier_id} {env_steps}".encode())
         run = {**checkpoint.state["run"], "nonce": run_id, "counts": [[INHERITED, 0, env_steps]]}
         return replace(checkpoint, state={**checkpoint.state, "run": run})
 
