@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import threading
+import warnings
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -418,6 +419,24 @@ def test_endless_episodes_are_cut_off(
     assert (score.episodes, score.length, score.mean) == (3, length, length)
     assert ("environment.max_episode_steps" in evaluation.table()) == warns
     assert bool(json.loads(evaluation.json())["warning"]) == warns
+
+
+def complaining() -> Lengths:
+    warnings.warn("the licence expires", stacklevel=1)
+    return Lengths(endless=True)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("default:the licence expires")
+def test_a_cut_off_episode_does_not_hide_the_environments_warnings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(evaluate, "CUT_OFF_STEPS", 5)
+    config = configure("tests.results.test_evaluate:complaining")
+    save(tmp_path / "run", "n0", config, parameters_of(config, 0))
+    warning = evaluated([tmp_path / "run"], episodes=1, overrides={"environment.workers": 1}).warning
+    assert "environment.max_episode_steps" in warning
+    assert "the licence expires" in warning
 
 
 def test_wrappers_keep_the_statistics_of_training(tmp_path: Path) -> None:

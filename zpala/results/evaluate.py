@@ -130,7 +130,7 @@ class Evaluation:
         scores: One score per node. With several nodes, the score of their average follows as the
             last one. The controller's score comes first.
         missing: Messages that explain why some nodes could not be evaluated.
-        warning: A message that tells how many episodes were cut off, or "" if none was.
+        warning: The environments' warnings and the number of episodes that were cut off, or "" if there are none.
         comparison: The paired comparison of the last score with the controller's score, or None without a controller.
         protocol: The conditions under which an Atari game was played, such as "sticky actions (0.25)", and
             those of training if they differ. It is "" for other environments.
@@ -319,13 +319,13 @@ def evaluate_runs(
         scores.append(_score_of_seeds(trained))
     game = game_name(config.environment)
     scores = [replace(score, human_normalized=human_normalized(game, score.mean)) for score in scores]
-    warning = " ".join(sorted(warnings))
     if cut_off:
-        warning = (
+        warnings.add(
             f"{cut_off} of {total} episodes did not end within {limit:,} env_steps, "
             "and count with their return so far. "
             "Give the environment a time limit, for example with environment.max_episode_steps."
         )
+    warning = " ".join(sorted(warnings))
     greedy = not options.stochastic
     protocol = _describe_protocol(config.environment, manifest)
     return Evaluation(config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol)
