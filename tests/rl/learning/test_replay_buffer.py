@@ -351,6 +351,24 @@ def test_games_so_short_that_frames_run_out_of_room_cost_the_oldest_steps_only()
     assert all(780 < size < 850 for size in held[4:]), held
 
 
+def test_the_statistics_of_rewards_leave_out_steps_that_were_evicted_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each step ends an episode, and needs two frames. The rewards are 1, 2, ..., 64."""
+    monkeypatch.setattr("zpala.rl.learning.replay_buffer._SPARE_BYTES", 0)
+    rollout = Rollout(spec(), 64, 1)
+    rollout.observations.zero_()
+    rollout.final_observations.fill_(1.0)
+    rollout.rewards[:, 0] = torch.arange(1.0, 65.0)
+    rollout.terminated.fill_(False)
+    rollout.truncated.fill_(True)
+    rollout.valid.fill_(True)
+    replay = FrameReplayBuffer(spec(), 64, 1)
+    replay.add(rollout)
+    assert 0 < len(replay) < 64
+    kept = np.arange(1.0, 65.0)[-len(replay) :]
+    assert replay.reward_magnitude() == pytest.approx(np.sqrt(np.mean(kept**2)))
+    assert replay.value_and_spread(gamma=0.0) == pytest.approx((kept.mean(), kept.std()))
+
+
 @pytest.mark.slow
 def test_very_little_memory_holds_at_least_the_newest_row() -> None:
     environments, stories = recorded([[Game(1, False, True)]] * 2, AutoresetMode.SAME_STEP, 84, noise_only=True)

@@ -403,7 +403,11 @@ class FrameReplayBuffer(ReplayBuffer):
         return numbers
 
     def _drop_oldest(self) -> None:
-        self._size -= int(np.count_nonzero(self._valid[self._oldest % self._layout.rows]))
+        row = self._oldest % self._layout.rows
+        self._size -= int(np.count_nonzero(self._valid[row]))
+        # The statistics of the rewards read all rows, and this one may not be overwritten soon.
+        self._valid[row] = False
+        self._rewards[row] = 0.0
         self._oldest += 1
 
     # Reading
