@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
+import queue
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
-from zpala.errors import ConfigError, RunDirectoryError, SecurityError
+from zpala.errors import ConfigError, ExitCode, RunDirectoryError, SecurityError
 from zpala.node.setup.rendezvous_client import RendezvousFailureDetector, RunIsFinished, ThreadedRendezvousClient
 from zpala.runs.rendezvous import Rendezvous, RendezvousEntry, RendezvousListing
 
@@ -66,6 +68,22 @@ def test_a_rank_is_free_once_its_process_has_ended_or_its_job_was_requeued(
     assert make_client(SLURM_JOB_ID="7", SLURM_RESTART_COUNT="1").claim.rank == 0
     assert first.claim.key is not None
     assert not any(first.claim.key.secret.hex() in path.read_text() for path in tmp_path.rglob("*") if path.is_file())
+
+
+def test_an_unexpected_error_in_the_polling_thread_ends_the_node(
+    make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*, beats: bool) -> None:
+        raise KeyError("broken")
+
+    monkeypatch.setattr("zpala.node.setup.rendezvous_client.POLL_S", 0.01)
+    client = make_client()
+    ends: queue.SimpleQueue[tuple[int, str]] = queue.SimpleQueue()
+    client.end = lambda exit_code, reason: ends.put((exit_code, reason))
+    monkeypatch.setattr(client, "poll", fail)
+    exit_code, reason = ends.get(timeout=LIMIT_S)
+    assert exit_code == ExitCode.UNEXPECTED
+    assert "KeyError" in reason
 
 
 def test_processes_that_see_none_of_each_others_files_get_different_ranks(

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from zpala.config.sections import Config
-from zpala.errors import ConfigError, ExitCode, SecurityError
+from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip import codec
 from zpala.gossip.hosts import HostList
 from zpala.gossip.topology import Topology
@@ -366,12 +366,14 @@ class ThreadedRendezvousClient(RendezvousClient):
                 with self._lock:
                     if not self._closed.is_set():
                         self.poll(beats=poll % round(BEAT_S / POLL_S) == 0)
-            except SecurityError as error:
+            except Error as error:
                 self._end_once(error.exit_code, str(error))
             except OSError as error:
                 if not has_warned:
                     _log.warning("new nodes may not find this one: %s", error)
                 has_warned = True
+            except Exception as error:  # Without this thread, the node would seem dead, and miss ``zpala stop``.
+                self._end_once(ExitCode.UNEXPECTED, f"rendezvous: {type(error).__name__}: {error}")
 
 
 def _has_ended(earlier: RendezvousEntry | None, own: RendezvousEntry) -> bool:
