@@ -161,14 +161,14 @@ def test_two_processes_that_refute_the_same_entry_are_both_counted() -> None:
     peer = made(1)
     future = [ProcessEntry(0, 100, 300)]
     peer.merge(future, RUN, 0.0)
-    for incarnation, env_steps in ((50, 20), (60, 7)):
-        node = made(incarnation=incarnation)
+    first, second = made(incarnation=50), made(incarnation=60)
+    for node, env_steps in ((first, 20), (second, 7)):
         node.merge(future, RUN, 0.0)
         node.set_own(env_steps)
         peer.merge(node.entries(0.0), RUN, 0.0)
-    node.merge(peer.entries(0.0), RUN, 0.0)
-    peer.merge(node.entries(0.0), RUN, 0.0)
-    assert node.total == peer.total == 327
+    second.merge(peer.entries(0.0), RUN, 0.0)
+    peer.merge(second.entries(0.0), RUN, 0.0)
+    assert second.total == peer.total == 327
 
 
 @QUICK

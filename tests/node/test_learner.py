@@ -109,7 +109,7 @@ class Node:
         learner = Learner(PeerLink(connection, log, updates), collector, updates, report_work)
         try:
             with connection as self.port:
-                self.port.join(LIMIT_S)
+                self.port.join()
                 with pytest.raises(Interrupted):
                     learner.train(after_round=lambda: False)
         finally:

@@ -32,7 +32,7 @@ def receive(child: ChildProcess) -> Any:
 def is_running(process: psutil.Process) -> bool:
     """Returns whether the process has not ended. A zombie has, and so has a process whose pid was reused."""
     try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+        return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return False
 
