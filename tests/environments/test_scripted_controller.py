@@ -104,7 +104,7 @@ class Faulty:
 @pytest.mark.parametrize(
     ("env", "fault", "message"),
     [
-        (TANK, "'raises'", r"KeyError: 'pressure' \(.*test_controller.py:\d+\)"),
+        (TANK, "'raises'", r"KeyError: 'pressure' \(.*test_scripted_controller.py:\d+\)"),
         (TANK, "'hangs'", "has not returned"),
         (TANK, "1e999", "not finite"),
         (TANK, "[0, 0]", r"the shape \(1,\)"),
