@@ -114,7 +114,7 @@ class GossipConnection:
     # ---- calls that may wait ---------------------------------------------------------------------
 
     def join(self) -> None:
-        """Waits until the model has the run's parameters; raises NetworkError after a timeout.
+        """Blocks until training may start with the parameters that all nodes share; raises NetworkError on a timeout.
 
         The timeout restarts while a peer's hosts.txt doesn't list this node.
         """
@@ -137,10 +137,11 @@ class GossipConnection:
             self._apply()
 
     def sync(self, progress: ProcessProgress, *, hold_back: bool = False) -> int:
-        """Applies parameter deltas and publishes a snapshot between two updates, and blocks at the staleness limit.
+        """Averages between two learning updates: applies averaging deltas, and offers the parameters to the peers.
 
-        With ``hold_back``, the snapshot is published only if the call blocks. The result is the staleness: the number
-        of updates since new parameters last arrived from a neighbour, or 0 if there is no neighbour.
+        It returns the staleness: the number of updates since new parameters last arrived from a neighbour, or 0 if
+        there is no neighbour. It blocks while the staleness is at its limit. With ``hold_back``, the parameters are
+        offered only if the call blocks.
         """
         self.applied.clear()
         self._receive()
@@ -155,14 +156,20 @@ class GossipConnection:
         return self.staleness_limit.staleness(self._position) if self.view.eligible else 0
 
     def poll(self, progress: ProcessProgress, wait_s: float = 0.0) -> None:
-        """Like ``sync``, but ignores the staleness limit, and waits at most ``wait_s`` seconds for the first event."""
+        """Applies averaging deltas and any peer's state, and offers the parameters to the peers, as ``sync`` does.
+
+        It ignores the staleness limit, and waits at most ``wait_s`` seconds for an event from the gossip thread.
+        """
         self.applied.clear()
         self._receive(wait_s)
         self._apply()
         self._publish(progress)
 
     def drain(self, reason: str, progress: ProcessProgress, limit_s: float) -> None:
-        """Ends the run for ``reason``, and averages until this node's parameters are close to its neighbours'."""
+        """Runs the final averaging: ends the run for ``reason``, and averages until the neighbours' models are close.
+
+        It gives up after ``limit_s`` seconds.
+        """
         deadline = time.monotonic() + limit_s
         self._buffers.changed = True  # SAC and DQN also learn in a round that is never completed.
         progress = progress._replace(learns=True)  # Every node takes part in the final average.
@@ -178,7 +185,7 @@ class GossipConnection:
     def _check_staleness(self) -> float | None:
         """Returns the time until which the staleness limit blocks the learner, or None if the learner may continue.
 
-        It tells the proxy thread when such a wait begins or ends.
+        It tells the gossip thread when such a wait for a neighbour's parameters begins or ends.
         """
         until = self.staleness_limit.ask(self._position, time.monotonic())
         must_wait = until is not None
@@ -193,9 +200,9 @@ class GossipConnection:
     # ---- calls that never wait -------------------------------------------------------------------
 
     def average(self, progress: ProcessProgress) -> None:
-        """Applies parameter deltas and publishes a snapshot after an optimiser step within an update.
+        """Applies averaging deltas and offers the parameters to the peers, between two optimiser steps of one update.
 
-        It neither loads a peer's state nor raises ``Interrupted``, so that the update is completed.
+        It neither loads a peer's state nor raises ``Interrupted``, so that the learning update is completed.
         """
         self._buffers.changed = True
         if not self._staleness_is_auto:
@@ -208,23 +215,26 @@ class GossipConnection:
             self._publish(progress)
 
     def serve(self, progress: ProcessProgress, rollout_env_steps: int) -> None:
-        """Serves state transfers and reports ``progress`` in a long rollout or update, without changing the model."""
+        """Serves peers' requests for the training state, and reports ``progress``, during a long rollout or update.
+
+        It doesn't change the model. ``rollout_env_steps`` counts the env_steps of the unfinished rollout.
+        """
         self._receive()
         self._capture()
         self.proxy.call(self.protocol.on_progress, progress, rollout_env_steps)
 
     def keep_state(self) -> None:
-        """Copies the model's state, and serves state transfers from that copy until the next call of ``updated``.
+        """Copies the training state before an update. Until ``updated``, peers that request the state get that copy.
 
         The receiving nodes learn from the same batch themselves, so they must not get a half-finished update.
         """
         self._buffers.keep_state()
 
     def updated(self, optimizer_steps: int = 0, learned: int = 0) -> None:
-        """Records that an update has ended.
+        """Records that the learner has finished a learning update, and advances the model version.
 
-        ``optimizer_steps`` is the total so far. ``learned`` is the number of shared env_steps that the model has
-        learned from, and is a lower bound of the model version.
+        ``optimizer_steps`` is the total so far. ``learned`` is the number of env_steps that the model has learned from,
+        if the nodes share their transitions. The model version is raised to at least that number.
         """
         if self._position == self._update_began:
             self._count_step()
@@ -242,13 +252,13 @@ class GossipConnection:
         self.version += 1
 
     def report_round(self, own_round: RoundStatus) -> None:
-        """Announces to the other nodes this node's new transitions, and its progress in collecting the next batch."""
+        """Tells the peers of this node's new transitions, and how far it has collected for the next shared batch."""
         self.proxy.call(self.protocol.on_round, own_round)
 
     def confirm_steps(self) -> bool:
         """Returns whether peers' transitions have arrived since the last call.
 
-        If so, it asks the proxy thread to report the next arrival, too.
+        If so, it acknowledges them, so that the gossip thread reports the next arrival, too.
         """
         if not self._have_steps_arrived:
             return False
@@ -257,14 +267,14 @@ class GossipConnection:
         return True
 
     def copy_leader(self) -> None:
-        """Requests a state transfer from the neighbour with the highest model version.
+        """Requests the training state of the most advanced neighbour, because this node has fallen behind.
 
-        The counter ``state_loads`` grows once that state is loaded.
+        It doesn't block. The counter ``state_loads`` grows once that state has replaced this node's.
         """
         self.proxy.call(self.protocol.on_behind)
 
     def decide(self, args: str) -> None:
-        """Replaces the environment arguments of all nodes by the JSON object ``args``."""
+        """Gossips to all nodes the environment attributes that a callback has set, as the JSON object ``args``."""
         self.decision = EnvArgsUpdate(self.decision.number + 1, args)
         self.proxy.call(self.protocol.on_decided, self.decision)
 
@@ -275,7 +285,7 @@ class GossipConnection:
     # ---- between the proxy and the model ---------------------------------------------------------
 
     def _receive(self, limit_s: float = 0.0) -> None:
-        """Handles all queued events from the proxy thread, and waits up to ``limit_s`` for the first one."""
+        """Handles all queued events from the gossip thread, and waits up to ``limit_s`` for the first one."""
         self._control.supervisor.raise_if_failed()
         if self._control.interrupted():
             raise Interrupted
@@ -287,7 +297,7 @@ class GossipConnection:
             pass
 
     def _handle_event(self, event: events.ToLearnerEvent) -> None:
-        """Records an event without changing the model."""
+        """Records an event from the gossip thread. Changes to the model are only queued, for ``_apply``."""
         match event:
             case events.ApplyAveragingDelta():
                 self._buffers.deltas.append(event)
@@ -321,7 +331,7 @@ class GossipConnection:
                 raise Error(event.text, event.exit_code)
 
     def _apply(self) -> None:
-        """Loads any state received from a peer, adds the averaging deltas, and serves any state transfer request."""
+        """Loads any training state from a peer, adds the averaging deltas, and serves any request for the own state."""
         if (peer_state := self._buffers.load_peer_state()) is not None:
             if self._started:
                 self.version = max(self.version, peer_state.version)

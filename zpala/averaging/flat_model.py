@@ -69,7 +69,7 @@ class FlatModel(FlatVector):
         return f"{sum(entry.size for entry in self.entries):,} elements ({', '.join(shapes)})"
 
     def frozen_checksum(self) -> Tensor:
-        """Returns a checksum of samples of the frozen parameters, as f32[4] with 16 bits each."""
+        """Returns a 64-bit checksum of a sample of each frozen parameter's elements, as f32[4] with 16 bits each."""
         digest = xxhash.xxh3_64()
         for name, parameter in self.frozen.items():
             digest.update(name.encode())
@@ -84,10 +84,10 @@ class FlatModel(FlatVector):
 
     @torch.no_grad()
     def follow(self) -> None:
-        """Makes every trainable parameter a view of the vector again, if its memory has moved.
+        """Makes every trainable parameter a view of the flat vector again, if PyTorch has reallocated it.
 
-        On a GPU, ``flatten_parameters()`` of an LSTM moves the parameters in every forward pass. A change of
-        the model that the vector can't follow raises RuntimeError within a second.
+        On a GPU, ``flatten_parameters()`` of an LSTM moves the parameters in every forward pass. Adding,
+        removing, unfreezing or reshaping a parameter raises RuntimeError within a second.
         """
         # The search takes longer than the rest of this method, so it is rare.
         if (now := time.monotonic()) >= self._search_at:
@@ -151,7 +151,7 @@ class FlatModel(FlatVector):
                 yield name, view, tensor.data
 
     def _find_tensors(self) -> None:
-        """Checks the set of trainable parameters, and finds the module that owns each tensor."""
+        """Finds the module that owns each tensor. Raises RuntimeError if a parameter was added, removed or unfrozen."""
         parameters = dict(self._model.named_parameters())
         trainable = {name for name, parameter in parameters.items() if parameter.requires_grad}
         for name in sorted(trainable - self._trainable_names):

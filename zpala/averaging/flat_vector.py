@@ -26,7 +26,7 @@ class FlatEntry(NamedTuple):
 
     @property
     def stop(self) -> int:
-        """The offset of the next tensor. Even an empty tensor takes ``ALIGNMENT`` floats."""
+        """The offset of the next tensor in the flat vector. Even an empty tensor takes ``ALIGNMENT`` floats."""
         return self.offset + ALIGNMENT * max(1, math.ceil(self.size / ALIGNMENT))
 
     def view(self, vector: Tensor) -> Tensor:

@@ -12,7 +12,11 @@ from zpala.gossip.parameter_layout import ParameterLayout
 
 
 class AveragedModel(Protocol):
-    """A model in training. Its *state* is the parameters, the optimiser's vectors, and the bytes of *extra state*."""
+    """The interface of a model that gossip averages with peers, and copies to a node that joins or falls behind.
+
+    The copied *state* has named float32 vectors for the parameters and the optimiser's state. Any other training state,
+    such as counters, is serialised as bytes: the *extra state*.
+    """
 
     schema: ParameterLayout
     device: torch.device
@@ -26,7 +30,10 @@ class AveragedModel(Protocol):
         """Adds ``delta``, f32[numel] on the model's device, to the parameters."""
 
     def capture(self, state: Mapping[str, Tensor]) -> bytes:
-        """Copies the model's vectors into ``state`` for a state transfer to a peer, and returns the extra state."""
+        """Copies the parameters and the optimiser's state into the vectors ``state``, for sending to a peer.
+
+        It returns the remaining training state, such as counters, as bytes.
+        """
 
     def load_peer_state(self, state: Mapping[str, Tensor], extra_state: bytes) -> None:
-        """Replaces the model's state by a peer's ``state``."""
+        """Loads a peer's parameters and optimiser state (``state``), and its remaining training state (the bytes)."""

@@ -126,7 +126,7 @@ class OptimizerStates:
         return vectors[NUMBERS][SLOTS * index : SLOTS * (index + 1)], tensors
 
     def _parameters(self) -> Iterator[tuple[Optimizer, StateLayout | None, Tensor, int]]:
-        """Yields every optimised parameter, with its optimiser, layout and index in the model."""
+        """Yields (optimiser, layout of the optimiser state, parameter, index in the model) per optimised parameter."""
         indices = {tensor: index for index, tensor in enumerate(self._model.tensors()) if tensor is not None}
         for optimizer_number, optimizer in enumerate(self._optimizers):
             for group_number, group in enumerate(optimizer.param_groups):

@@ -43,7 +43,10 @@ class SameSeedCheck:
         self._ends_at = math.inf
 
     def count_step(self, version: int) -> bool:
-        """Counts an optimiser step, and returns whether the new parameters must be withheld from the peers."""
+        """Counts an optimiser step, and returns whether the new parameters must be withheld from the peers.
+
+        All processes must offer the parameters of the same step for the comparison. ``version`` is the model version.
+        """
         if self._steps > 0 or not torch.equal(self._parameters, self._initial):
             self._steps += 1
         if self._steps == COMPARED_STEPS:
@@ -54,7 +57,10 @@ class SameSeedCheck:
         return self._steps not in (0, COMPARED_STEPS)
 
     def conclude(self, applied: Sequence[ApplyAveragingDelta]) -> bool:
-        """Warns if the first exchange has found equal models; returns whether the check is over."""
+        """Warns if the first averaging (in ``applied``) shows that a peer has the same parameters as this process.
+
+        It returns whether the check is over: an averaging has happened, or the wait for one has timed out.
+        """
         if not applied:
             return time.monotonic() > self._ends_at
         delta = applied[0]  # After the first exchange, the models are always equal.

@@ -325,7 +325,7 @@ def _leave(connection: GossipConnection, claim: RankClaim, listener: int, owner_
 
 
 class TrainingLoopModel:
-    """The ``AveragedModel`` of a user's training loop.
+    """Adapts the model and optimisers of a user's training loop to ``AveragedModel``, so that gossip can average it.
 
     The model's buffers and the optimisers' state live outside the flat vector, and are copied when needed.
     """

@@ -22,9 +22,9 @@ ALONE_S = 0.1  # shortest time between two snapshots of a node without live peer
 
 
 class TransferBufferCopier:
-    """Copies snapshots, averaging deltas and state transfers between a model and the proxy thread's buffers.
+    """Copies parameters, averaging deltas and training state between a model and the gossip thread's staging buffers.
 
-    It queues the proxy's requests, and serves them when the learner is between two optimiser steps.
+    It queues the gossip thread's requests, and serves them when the learner is between two optimiser steps.
     """
 
     def __init__(self, model: AveragedModel, clock: Callable[[], float] = time.monotonic) -> None:
@@ -59,9 +59,9 @@ class TransferBufferCopier:
 
     @torch.no_grad()
     def snapshot(self, *, urgent: bool, alone: bool) -> int | None:
-        """Copies the parameters into the buffer that the proxy thread has lent, if a snapshot is due.
+        """Copies changed parameters into the gossip thread's staging buffer. Returns its index, or None if skipped.
 
-        It returns the buffer's index, or None if nothing was copied.
+        Copies are rate-limited unless ``urgent``, and more strictly if the node is ``alone`` (has no live peers).
         """
         now = self._clock()
         interval_s = max(self._copy_s / PUBLISH_SHARE, ALONE_S if alone else 0.0)
@@ -97,7 +97,7 @@ class TransferBufferCopier:
 
     @torch.no_grad()
     def load_peer_state(self) -> LoadPeerState | None:
-        """Loads a peer's state if one has arrived, and returns the event that announced it, or else None."""
+        """Loads a peer's training state into the model if one has arrived. Returns its event, or else None."""
         peer_state = self.peer_state
         if peer_state is not None:
             self._take_deltas()  # These deltas belong to the parameters that are replaced.
@@ -108,7 +108,7 @@ class TransferBufferCopier:
 
     @torch.no_grad()
     def capture(self) -> int | None:
-        """Copies the model's state into the transfer vectors if a peer has requested it; returns the request's id."""
+        """Copies the training state into the staging buffers if a peer has requested it. Returns the request's id."""
         state_id = self.wanted_state_id
         # The same vectors hold an incoming peer state until that has been loaded.
         if state_id is None or self.peer_state is not None:
@@ -123,7 +123,7 @@ class TransferBufferCopier:
 
     @torch.no_grad()
     def keep_state(self) -> None:
-        """Saves a copy of the model's state, which ``capture`` uses instead of the live model until ``updated``."""
+        """Copies the training state before an update. Until ``updated``, ``capture`` gives peers that copy."""
         self._kept_state = {
             name: torch.empty_like(vector, device=self._model.device) for name, vector in self._state.items()
         }

@@ -79,7 +79,7 @@ class ErrorReportingCommand(TyperCommand):
 
 
 def _explain(error: BaseException) -> tuple[str, ExitCode]:
-    """Returns advice for an unexpected exception, or else its traceback, and the exit status."""
+    """Returns the message and exit status for an unexpected exception: advice if the cause is known, or a traceback."""
     if isinstance(error, PermissionError) and error.filename is not None:
         return (
             f"zpala: {error.filename}: permission denied. Ask its owner for access, or name another path.",

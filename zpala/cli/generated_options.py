@@ -71,7 +71,7 @@ def _annotation(option: Option) -> Any:
 
 
 def _overrides(given: Mapping[str, Any]) -> dict[str, object]:
-    """Converts typer's values, by keyword, to settings. Omitted options are left out."""
+    """Converts the parsed command-line options to a dict by dotted setting name. Omitted options are left out."""
     overrides: dict[str, object] = {}
     for keyword, value in given.items():
         setting = OPTIONS[keyword].setting

@@ -234,7 +234,7 @@ def export(
 
 
 def _overrides(env_args: list[str] | None, controller: str | None = None) -> dict[str, object]:
-    """Returns the settings that replace those of the run."""
+    """Converts ``--env-arg`` and ``--controller`` to settings that override those of the trained run."""
     overrides = dict(parse_argument("environment.args", text) for text in env_args or [])
     if controller is not None:
         overrides["environment.controller"] = parse_value(controller)

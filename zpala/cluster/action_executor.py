@@ -36,7 +36,10 @@ T = TypeVar("T")
 
 
 class Backend(Protocol):
-    """Observes and controls one node. Its methods raise ``Error``; any thread may close it."""
+    """Observes and controls one node's process, such as over ssh or Slurm.
+
+    Its methods raise ``Error``; any thread may close it.
+    """
 
     host: Host
     poll_s: float  # interval at which the node's status is polled
@@ -99,7 +102,7 @@ class ActionExecutor:
         self._inboxes[action.rank].put(action)
 
     def collect(self) -> list[BackendReport]:
-        """Waits up to one tick for a change, updates ``nodes``, and returns the reports that have arrived."""
+        """Waits briefly for an action's end or a stage change, updates ``nodes``, and returns the backends' reports."""
         time.sleep(TICK_S / 10)  # A busy machine must not make the command spin.
         self._has_reports.wait(self._tick_s)
         self._has_reports.clear()

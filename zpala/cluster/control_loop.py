@@ -54,7 +54,7 @@ _TRYING_AGAIN = "Trying again; a running node continues meanwhile."
 
 
 class ControlLoop:
-    """Drives the nodes of a launch towards ``desired``, which signals and ``zpala stop`` change."""
+    """Drives the nodes of a launch towards the state ``desired``. A POSIX signal or ``zpala stop`` changes its goal."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class ControlLoop:
         self._shown_problems = dict.fromkeys(self._names, "")  # the last problem shown for each node
 
     def run(self, loop: ActionExecutor) -> ObservedState:
-        """Performs the reconciler's actions until it finishes, and returns the final observed state."""
+        """Performs the reconciler's actions until the action FINISH, and returns the final observed state."""
         with signals(self._received):
             for node in loop.nodes if loop.begun else ():  # They may all have ended already.
                 loop.nodes[node.rank] = self._show_node(node, begun=True)
@@ -138,7 +138,7 @@ class ControlLoop:
         return status
 
     def _update_goal(self) -> None:
-        """Changes the goal after a signal or a stop request.
+        """Changes the goal to stopping, killing or leaving the nodes, after a POSIX signal or ``zpala stop``.
 
         SIGINT (Ctrl-C) is the only signal that stops remote nodes, because a laptop that shuts down sends SIGTERM.
         """
@@ -208,9 +208,9 @@ class ControlLoop:
 
 @contextmanager
 def signals(received: list[int]) -> Iterator[None]:
-    """Appends the signals that would end this process to ``received``, in the main thread only.
+    """Catches terminating signals within the block, and appends their numbers to ``received``.
 
-    Signals within ``SAME_SIGNAL_S`` count as one.
+    Outside the main thread, it does nothing. Signals that arrive within ``SAME_SIGNAL_S`` seconds count as one.
     """
     last = 0.0
 

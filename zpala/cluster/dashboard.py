@@ -65,7 +65,7 @@ HEADERS = {
 
 
 def serve(runs: Sequence[Path], *, peers: Path | None, key: Path | None, port: int) -> None:
-    """Serves the page on 127.0.0.1 until Ctrl-C. ``peers`` lists the nodes of one more run."""
+    """Serves the dashboard on 127.0.0.1 until Ctrl-C. ``peers`` is the hosts.txt of a further run to show."""
     try:
         import uvicorn
         from starlette.applications import Starlette
@@ -256,7 +256,8 @@ def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | Non
     """Returns the data of the charts: all curves on one common x axis, of minutes or env_steps.
 
     "metrics" lists the valid values of ``metric``. "lines" has a dict for each node, with its values in each chart. The
-    nodes of each run are followed by the controller's baseline, if any, and by the nodes' mean, whose "node" is "".
+    nodes of each run are followed by the baseline of the user's hand-written controller, if any, and by the nodes'
+    mean, whose "node" is "".
     """
 
     def points(node_curve: Curve, name: str) -> tuple[Vector, Vector]:

@@ -73,8 +73,9 @@ class DirectQueryBackend:
     def _while_stopping(self) -> ObservedStatus:
         """Observes a node that was told to stop. It no longer answers, but its port stays open until it exits.
 
-        A port forwarder may keep new connections open and silent after that. Only a connection that is open during the
-        exit then shows it, by closing. So one probe follows the other at once, and the end is remembered.
+        A port forwarder may still accept connections after the node has exited. The exit is then visible only as the
+        closing of a connection that was open at that moment. So the port is probed without pauses, and an exit that was
+        seen once is remembered.
         """
         if self._last_probe is None or not self._last_probe.is_absent:
             self._last_probe = probe(self.host)
@@ -87,7 +88,7 @@ class DirectQueryBackend:
         raise NetworkError(f"it has accepted the request to stop, but its end was not seen: {answer.advice}")
 
     def _without_answer(self, answer: StatusReply, facts: ProcessStatus | None) -> ObservedStatus:
-        """Infers the status of an unresponsive node from its files, or raises NetworkError if they don't explain it."""
+        """Infers an unresponsive node's status from its run.json (``facts``), or raises NetworkError if it can't."""
         error_type = NodeAbsent if answer.is_absent else NetworkError
         error = error_type(f"{answer.problem}: {answer.advice}")
         if facts is None:
@@ -147,7 +148,7 @@ class DirectQueryBackend:
 
 
 def _is_replaced(facts: ProcessStatus, status: Status) -> bool:
-    """Returns whether the process of ``facts`` has gone, and ``status`` comes from a node of another run."""
+    """Returns whether the node's process (``facts``) has ended, and a node of another run answers on its port."""
     return not facts.alive and bool(facts.run and status.run_id) and facts.run != status.run_id.hex()
 
 

@@ -35,7 +35,7 @@ NO_PREFLIGHT = "If it can run only on the nodes' machines, or only after their -
 
 
 class PreflightRequest(BaseModel):
-    """The run that the preflight subprocess shall check."""
+    """The input of the preflight subprocess: the settings and manifest of the run to check."""
 
     config: str  # in TOML
     manifest: Manifest
@@ -62,8 +62,9 @@ def preflight_here(
 ) -> tuple[PreflightResult, EnvPreflightReport]:
     """Runs the preflight check in this process.
 
-    It raises if the environment, controller, neural network, callbacks or an earlier run would make a node fail. It
-    also checks that ``local_nodes`` nodes fit into this machine's memory.
+    It raises if a node would fail because of the environment, the user's hand-written controller, the neural network,
+    the callbacks, or an earlier run that this one starts from. It also checks that ``local_nodes`` nodes fit into this
+    machine's memory.
     """
     from zpala.environments.adapters.atari_arguments import describe_atari
     from zpala.environments.stepping.preflight import try_environment

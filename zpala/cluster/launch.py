@@ -255,7 +255,7 @@ class _Launcher:
                     return LaunchResult(run, watch.summarise(watch.run(loop)))
 
     def run_on_slurm(self, configs: Sequence[Config]) -> list[LaunchResult]:
-        """Submits the jobs of all runs, and then watches one run after another."""
+        """Submits the Slurm jobs of one run per entry of ``configs``, and then watches these runs one after another."""
         machines = self._machines
         with ExitStack() as stack:
             runs: dict[Path, SlurmLaunch] = {}
@@ -291,12 +291,12 @@ class _Launcher:
 
     @contextmanager
     def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, Display, bool]]:
-        """Yields a run's command, locked directory and display, and whether the run is resumed."""
+        """Locks the run directory, and yields the ``Invocation``, that directory, the display, and a resume flag."""
         resume = self._resume
         manifest = make_manifest(config, self._preflight.spec if self._preflight else None).model_copy(
             update={"data": self._data}
         )
-        if self._preflight is None:  # These fields come from the preflight check's own process, if there was one.
+        if self._preflight is None:  # The preflight check ran in a subprocess or was skipped, so use its report.
             tried = self._findings.manifest
             manifest = manifest.model_copy(
                 update={"task": tried.task, "spaces": tried.spaces, "sources": tried.sources}
@@ -330,7 +330,7 @@ class _Launcher:
 
 
 def _check_node_settings(config: Config, *, is_local: bool) -> None:
-    """Rejects, or warns about, the settings of ``zpala node`` whose values the launcher chooses itself."""
+    """Warns about --name and --key, and rejects --listen for local nodes, because the launcher chooses these itself."""
     node = config.node
     if is_local and node.listen is not None:
         raise ConfigError(
@@ -345,14 +345,14 @@ def _check_node_settings(config: Config, *, is_local: bool) -> None:
 
 
 def _refuse_foreign_files(run: Path) -> None:
-    """Raises RunDirectoryError if a new run on other machines would replace files in its directory."""
+    """Raises RunDirectoryError if ``run`` has a config.toml or code snapshot that a new remote run would overwrite."""
     for path in (run / "config.toml", run / code_snapshot.FOLDER):
         if path.exists():
             raise RunDirectoryError(f"{path} exists, and a new run would replace it. Give another --run-dir.")
 
 
 def _start_jobs(runs: Sequence[SlurmLaunch], machines: RemoteOptions, check: Callable[[], None]) -> None:
-    """Submits the missing jobs of all ``runs``, and releases them once Slurm has accepted all."""
+    """Submits the missing Slurm jobs of all ``runs`` on hold, and releases them once Slurm has accepted all."""
     submissions = [] if machines.dry_run else [run.submission for run in runs]
     try:
         for rank, run in itertools.product(range(machines.jobs), runs):  # Every run gets a node before one gets two.
@@ -384,7 +384,7 @@ def _start_jobs(runs: Sequence[SlurmLaunch], machines: RemoteOptions, check: Cal
 def _hosts_and_data(
     machines: RemoteOptions, config: Config, resume: bool | None
 ) -> tuple[Sequence[Host], RemoteOptions]:
-    """Returns the hosts, and the options with absolute ``--data`` paths.
+    """Returns the hosts of ``--peers``, and a copy of the options ``machines`` with absolute ``--data`` paths.
 
     A resumed run keeps its earlier hosts and data unless the command gives new ones.
     """
@@ -422,7 +422,7 @@ def _shown_warnings() -> Iterator[list[str]]:
 def _taken_run(command: Invocation, resume: ResumeMode) -> Iterator[Path]:
     """Yields the run directory for ``command``, locked so that no other ``zpala launch`` uses it.
 
-    The nodes' own locks are not enough, because the nodes need seconds to take them.
+    Each node also locks its own directory, but that is not enough, because a node needs seconds to start.
     """
     run = choose_run(command, resume)
     reserve_run(run, command.hosts_text, command.facts)
@@ -451,7 +451,7 @@ def _taken_run(command: Invocation, resume: ResumeMode) -> Iterator[Path]:
 
 @contextmanager
 def _local_plan(command: Invocation, run: Path, resume: bool) -> Iterator[LaunchPlan]:
-    """Yields the plan of a local run, writes hosts.txt and config.toml, and deletes the nodes' keys afterwards."""
+    """Writes a local run's hosts.txt and config.toml, yields its launch plan, and deletes the nodes' keys on exit."""
     config_toml = command.config.to_toml()
     plan = new_plan(run, remote=False)
     try:

@@ -93,7 +93,7 @@ _LASTING = (
 
 @dataclass(slots=True)
 class NodeRow:
-    """The data that the display has about one node."""
+    """One node's row in the progress table of ``zpala launch``: its state and its newest metrics."""
 
     name: str
     state: DisplayState = DisplayState.STARTING
@@ -115,7 +115,7 @@ class NodeRow:
         return not self.has_ended and self.state is not DisplayState.QUEUED
 
     def end(self, facts: ProcessStatus | None) -> None:
-        """Takes the end reason from the node's run.json, and replaces its latest speed with its mean speed."""
+        """Reads why the node ended from its run.json (``facts``), and replaces its latest SPS with its mean SPS."""
         self.reason = facts.reason if facts and self.has_ended else None
         if self.has_ended:  # Its last count of peers depends on the order in which the nodes have ended.
             self.row.pop("gossip/live", None)
@@ -211,7 +211,7 @@ class Display:
             self.note(name, line.text, once=is_starting and line.level == logging.WARNING)
 
     def note(self, name: str, text: str, *, once: bool = False) -> None:
-        """Queues ``text`` to be printed after the node's ``name``; see ``_Messages.add``."""
+        """Queues ``text`` for printing, prefixed with the node's ``name``. ``once`` drops other nodes' repetitions."""
         if "FileNotFoundError" in text:
             self._file_was_missing = True
         for line in text.splitlines():
@@ -222,8 +222,8 @@ class Display:
     def take_row(self, name: str, row: Mapping[str, Any], *, outdated: bool = False) -> None:
         """Records a node's new ``row`` of metrics, and prints any new evaluation.
 
-        A log interval ends once every active node has sent a row. An ``outdated`` row, which arrived together with a
-        newer one, doesn't count towards the interval.
+        The run's progress is summarised each time that every active node has sent a new row. An ``outdated`` row, which
+        arrived together with a newer one, doesn't count as new.
         """
         node = self.nodes[name]
         # An evaluation that ends after training repeats the time of the last row.
@@ -261,9 +261,9 @@ class Display:
             self.tell(self.line())
 
     def refresh(self) -> None:
-        """Prints the messages that are due, and redraws the live view.
+        """Prints the nodes' buffered messages that are due, and redraws the live progress view on the terminal.
 
-        Without that view, it periodically prints the number of nodes in each state while they start or end.
+        Without a terminal, it periodically prints the number of nodes in each state while they start or end.
         """
         now = time.monotonic()
         self.tell(*self._messages.take_due(now))
@@ -342,7 +342,7 @@ class Display:
         return _duration(time.monotonic() - self._started)
 
     def _time_left(self) -> str:
-        """Estimates the time until the budget is spent, or returns "" if it is unknown."""
+        """Estimates the time until the run's env_steps budget is spent, or returns "" if it is unknown."""
         left = self._config.run.total_env_steps - self._env_steps()
         active = [node.row for node in self.nodes.values() if node.is_active]
         rate = max((row.get("charts/cluster_SPS", 0) for row in active), default=0)
@@ -359,7 +359,7 @@ class Display:
         return f"{self._elapsed()}  nodes: {states}"
 
     def _view(self) -> RenderableType:
-        """Builds the live view, which is only one line while the nodes are starting."""
+        """Builds the terminal's live progress view, which is only one line while the nodes are starting."""
         if not any(node.phase or node.has_ended for node in self.nodes.values()):
             return Group(*self._seeds_table, Text(self._count_states()))
         budget = self._config.run.total_env_steps
@@ -514,7 +514,7 @@ class _Messages:
         self._notices_due = 0.0
 
     def add(self, name: str, line: str, *, once: bool = False) -> None:
-        """Queues a line. With ``once``, a line that has already been printed for other nodes is dropped."""
+        """Queues a line of the node ``name``. With ``once``, it is dropped if it was printed for other nodes before."""
         line = line.removeprefix(f"{name}: ")
         if once and len(self.told) < 10_000:
             counts = self.told.setdefault(line, Counter())
@@ -530,7 +530,7 @@ class _Messages:
         self._lines[line, times].add(name)
 
     def add_notice(self, name: str, text: str) -> None:
-        """Queues a notice of a long wait. All nodes' notices are printed at most once per ``NOTICE_INTERVAL_S``."""
+        """Queues a node's "waiting for ..." notice. Notices are printed at most once per ``NOTICE_INTERVAL_S``."""
         if not self._notices:
             self._notices_due = max(self._notices_due, time.monotonic() + MERGE_S)
         _, senders = self._notices.setdefault(re.sub(r"\d", "", text), (text, set()))

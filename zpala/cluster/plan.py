@@ -45,7 +45,7 @@ class RemoteOptions:
 
 
 class LaunchPlan(BaseModel):
-    """Everything that a later command needs to find the nodes of a run, and to start them again."""
+    """The launcher's saved state for a run, with which a later zpala command can find or restart the nodes."""
 
     id: str
     run: Path
@@ -75,7 +75,7 @@ class LaunchPlan(BaseModel):
         return _folder_of(self.id) / f"{host.rank}{SUFFIX}"
 
     def take_options(self, machines: RemoteOptions) -> None:
-        """Updates the plan with the options given in ``machines``. Omitted options keep their earlier values."""
+        """Copies the ssh and Slurm options ``machines`` into the plan. Omitted options keep their earlier values."""
         if machines.python is not None:
             self.python = machines.python or None
         if machines.setup is not None:
@@ -87,7 +87,7 @@ class LaunchPlan(BaseModel):
         self.slurm = self.slurm if machines.slurm is None else machines.slurm
 
     def set_hosts(self, hosts: Sequence[Host]) -> None:
-        """Stores ``hosts`` with their public keys replaced by this run's, and creates any missing keys."""
+        """Stores ``hosts``, each with the public key generated for it in this run. Missing key pairs are created."""
         self.hosts = []
         for host in hosts:
             file = self.key_file(host)
@@ -95,17 +95,17 @@ class LaunchPlan(BaseModel):
             self.hosts.append(replace(host, key=key.public))
 
     def save(self) -> None:
-        """Writes the plan beside the keys that ``set_hosts`` has created. Raises OSError."""
+        """Writes the plan into the run's private folder, beside the nodes' secret keys. Raises OSError."""
         _folder_of(self.id).mkdir(0o700, exist_ok=True)
         write_atomically(_folder_of(self.id) / _FILE, self.model_dump_json(indent=2))
 
     def discard(self) -> None:
-        """Deletes the saved plan and the secret keys."""
+        """Deletes the saved launch plan and the nodes' secret keys."""
         shutil.rmtree(_folder_of(self.id), ignore_errors=True)
 
 
 def new_plan(run: Path, *, remote: bool) -> LaunchPlan:
-    """Returns a plan without nodes for the run directory ``run``. It is not saved yet."""
+    """Returns an empty, unsaved launch plan for the run directory ``run``. ``remote`` is False for local nodes."""
     identifier = secrets.token_hex(8)
     folder = f"{directory_name(run.name)[:100]}-{identifier[:8]}" if remote else ""
     return LaunchPlan(id=identifier, folder=folder, run=run.resolve())
@@ -118,7 +118,7 @@ def is_on_machines(run: Path) -> bool:
 
 
 def find_plan(run: Path) -> LaunchPlan | None:
-    """Returns the plan of ``run``, or None if this user has not launched it from this machine.
+    """Returns the saved launch plan of ``run``, or None if this user has not launched it from this machine.
 
     The run directory may have been moved. If it is a copy and the original still exists, this raises RunDirectoryError,
     because a command would act on the original's nodes.
@@ -140,14 +140,14 @@ def find_plan(run: Path) -> LaunchPlan | None:
 
 
 def discard_plan(run: Path) -> None:
-    """Deletes the plan of ``run`` and its keys, if it has one."""
+    """Deletes the saved launch plan of ``run``, if there is one, and the nodes' secret keys."""
     with suppress(RunDirectoryError):  # A copied run must not delete the original's keys.
         if (plan := find_plan(run)) is not None:
             plan.discard()
 
 
 def load_plan(run: Path) -> LaunchPlan:
-    """Returns the plan of ``run`` as ``find_plan`` does, but raises if there is none."""
+    """Returns the saved launch plan of the run directory ``run``, or raises RunDirectoryError if there is none."""
     if (plan := find_plan(run)) is None:
         raise RunDirectoryError(
             f"{run}: you don't have the keys of this run on this machine. Use the account that has "
@@ -165,7 +165,7 @@ def has_submitted(slurm: str) -> bool:
 
 
 def copy_error(copy: Path, original: Path) -> RunDirectoryError:
-    """Returns the error for a command that would reach the nodes of a run through its copy."""
+    """Returns the error for a command that was given a ``copy`` of the run directory that the nodes belong to."""
     return RunDirectoryError(
         f"{copy}: this is a copy of {original}, and the nodes belong to that directory. Name it "
         "instead. --init-from starts a new run with the weights of the copy."
@@ -189,7 +189,7 @@ def exported(names: Sequence[str]) -> dict[str, str]:
 
 
 def _folder_of(identifier: str) -> Path:
-    """Returns the private folder of a run. It is a temporary one if the user has no home folder."""
+    """Returns the private folder for a run's launch plan and secret keys. Without a home folder, it is temporary."""
     with suppress(OSError):
         parent = state_folder() / "launched"
         parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -37,7 +37,7 @@ SETUP_CODES = (ExitCode.USAGE, ExitCode.NETWORK)  # These errors would affect ev
 class ProcessStage(StrEnum):
     """The lifecycle stage of a node's process, for the reconciler. The user sees a ``DisplayState``."""
 
-    IDLE = auto()  # It has not been started since the run was last launched as a whole.
+    IDLE = auto()  # It has not been started since the last launch that started all nodes anew.
     OUTDATED = auto()  # An earlier process still runs: its connection was lost, or it has other settings.
     CHECKING = auto()
     READY = auto()  # It has passed its preflight check. Until it is released, it ends if the connection closes.
@@ -63,14 +63,14 @@ class DisplayState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ObservedStatus:
-    """What a backend reports about its node."""
+    """The state of one node's process, as the node's local, ssh or Slurm backend has observed it."""
 
     stage: ProcessStage = ProcessStage.IDLE
     exit_code: int | None = None  # An ended process may have recorded no exit status.
     failure: Error | None = None  # The process has failed its preflight check, ended early, or is unresponsive.
     problem: Error | None = None  # The backend can't observe the node, so the other fields are stale.
-    fetched: bool = True  # The run directory has all files of the node.
-    listens: bool = False  # The node's port is open for a ``ProbePeers``.
+    fetched: bool = True  # The launcher's run directory has an up-to-date copy of the node's files.
+    listens: bool = False  # The node's port is open for the connectivity test of ``ProbePeers``.
     phase: str = ""  # the ``Phase`` of a training node, or "" if it is unknown
     status: Status | None = None  # the node's status reply, if the backend has queried it
     round_trip_s: float = 0.0
@@ -134,7 +134,7 @@ class Goal(Enum):
 
 @dataclass(frozen=True, slots=True)
 class DesiredState:
-    """A command's goal and its parameters. ``since`` is the monotonic time at which the goal was set."""
+    """The reconciler's target: the ``goal`` of a zpala command, set at the monotonic time ``since``, and its limits."""
 
     goal: Goal
     since: float
@@ -147,7 +147,7 @@ class DesiredState:
 
 @dataclass(frozen=True, slots=True)
 class TrackedNode:
-    """Everything that a command knows about one node. All times are monotonic."""
+    """The reconciler's record of one node: its last status and the actions taken so far. All times are monotonic."""
 
     rank: int
     last: ObservedStatus
@@ -200,7 +200,7 @@ class StartNode:
 
 @dataclass(frozen=True, slots=True)
 class ProbePeers:
-    """Tests whether the node's machine can connect to the ports of the ranks ``peers``."""
+    """The action that tests whether the node's machine can connect to the ports of the ranks ``peers``."""
 
     rank: int
     peers: tuple[int, ...]
@@ -208,14 +208,14 @@ class ProbePeers:
 
 @dataclass(frozen=True, slots=True)
 class ReleaseNode:
-    """Lets a node that has passed its preflight check begin to train."""
+    """The action that lets a node begin to train, once it has passed its preflight check and is waiting."""
 
     rank: int
 
 
 @dataclass(frozen=True, slots=True)
 class SignalNode:
-    """Sends a signal to the node's process. The user sees ``reason``."""
+    """The action that sends the signal ``number`` to the node's process. The user sees ``reason``."""
 
     rank: int
     number: int
@@ -225,15 +225,15 @@ class SignalNode:
 
 @dataclass(frozen=True, slots=True)
 class FetchFiles:
-    """Copies the node's new files into the run directory."""
+    """The action that downloads a remote node's new files into the launcher's run directory."""
 
     rank: int
 
 
 class LauncherAction(Enum):
-    """An action of the launcher itself, rather than of one node's backend."""
+    """A reconciler action that concerns the whole launch rather than one node: begin training, finish, or wait."""
 
-    BEGIN = auto()  # The launcher saves the run, so that a later command finds the nodes.
+    BEGIN = auto()  # The preflight phase ends. The launcher saves the run, so that a later command finds the nodes.
     FINISH = auto()
     WAIT = auto()  # ``reconcile`` never returns this; it stands for a node that isn't done.
 
@@ -302,7 +302,7 @@ def after_row(node: TrackedNode, unmet: frozenset[int], now: float, cluster_env_
 
 
 def reconcile(desired: DesiredState, observed: ObservedState) -> list[Action]:
-    """Returns the actions that are due: at most one per node, or else BEGIN or FINISH.
+    """Returns the actions that are due: at most one per node, or else BEGIN (start training) or FINISH (end the loop).
 
     The caller applies ``submitted`` when it dispatches an action. When the action completes, the caller applies
     ``after_action`` together with a newer observed status.
@@ -327,8 +327,8 @@ def reconcile(desired: DesiredState, observed: ObservedState) -> list[Action]:
 def must_attach(observed_statuses: Sequence[ObservedStatus], *, may_fetch: bool) -> bool:
     """Returns whether a launcher attaches to the existing nodes, instead of starting all nodes anew.
 
-    It attaches if any node is training. It also attaches if any node has finished, and ``may_fetch`` says that files of
-    the same, unchanged run are still on the machines.
+    It attaches if any node is training. It also attaches if any node has finished and ``may_fetch`` is set, which
+    means that the settings are unchanged and the remote machines still have files to download.
     """
     has_finished = may_fetch and any(
         observed_status.state is DisplayState.FINISHED for observed_status in observed_statuses
@@ -348,15 +348,16 @@ def is_finished(observed: ObservedState) -> bool:
 
 
 def is_fetched(node: TrackedNode) -> bool:
-    """Returns whether the node no longer runs, and has no files that the run directory lacks."""
+    """Returns whether the node no longer runs, and the launcher has downloaded all its files."""
     return not node.used or (node.last.fetched and not node.last.is_alive)
 
 
 def is_apart(node: TrackedNode, observed: ObservedState) -> bool:
-    """Returns whether ``node`` is on the side of a network partition that has to be stopped.
+    """Returns whether a network partition has put ``node`` on the side whose nodes must be stopped.
 
     Each side would spend the run's whole env_steps budget, so only one side is kept. That is a side that has finished,
-    or else the larger side once the partition has lasted ``APART_S``. The lowest rank breaks a tie.
+    or else the larger side once the partition has lasted ``APART_S``. Of equal sides, the one with the lowest rank
+    is kept.
     """
     for other in (observed.nodes[rank] for rank in node.unmet if rank < len(observed.nodes)):
         if node.rank not in other.unmet or node.rows is None or other.rows is None:
@@ -370,13 +371,13 @@ def is_apart(node: TrackedNode, observed: ObservedState) -> bool:
 
 
 def _group(node: TrackedNode, observed: ObservedState) -> tuple[int, int]:
-    """Returns a sort key for the group of nodes that ``node`` has heard of. A larger group has a smaller key."""
+    """Returns a sort key for ``node``'s side of a network partition. A side with more nodes has a smaller key."""
     met = set(range(len(observed.nodes))) - node.unmet
     return len(node.unmet), min(met, default=node.rank)
 
 
 def never_reached(observed: ObservedState) -> list[int]:
-    """Returns the ranks of the nodes that never ran, that no peer has heard of, or that a partition has cut off."""
+    """Returns the ranks that never ran, that no peer has heard of, or that a network partition has cut off."""
     trained = [node for node in observed.nodes if node.rows is not None]
     ranks = []
     for node in observed.nodes:
@@ -390,7 +391,7 @@ def never_reached(observed: ObservedState) -> list[int]:
 def exit_status(observed: ObservedState) -> int:
     """Returns the exit status of the node that failed first, or 0.
 
-    A node that was killed or never started is no failure if the others have finished the run.
+    A node that was killed or never started doesn't count as failed if another node has finished the run.
     """
     is_done = is_finished(observed)
     is_stopped = any(node.last.state is DisplayState.STOPPED for node in observed.nodes)
@@ -503,7 +504,7 @@ class _Run:
         return None
 
     def _end(self, node: TrackedNode) -> Action | None:
-        """Escalates the stop of a node: a signal, then SIGKILL after ``stop_s``, and finally None to give up."""
+        """Returns the next step in stopping a node: a signal, SIGKILL after the grace period, then None to give up."""
         desired = self._desired
         waited_s = self._now - node.signalled_at
         if node.signal == signal.SIGKILL:
@@ -518,9 +519,10 @@ class _Run:
         return SignalNode(node.rank, signal.SIGKILL, reason) if desired.kills else None
 
     def preparation(self, actions: list[Action], *, is_waiting: bool) -> list[Action]:
-        """Returns the next actions of the preflight phase: the nodes' ``actions``, port probes, then BEGIN or FINISH.
+        """Returns the next actions of the preflight phase: the nodes' ``actions``, then connectivity tests.
 
-        ``is_waiting`` says that some node has an action or its preflight check still to complete.
+        The phase ends with BEGIN if training can start, or else with FINISH. ``is_waiting`` says that some node has an
+        action or its preflight check still to complete.
         """
         nodes = self._observed.nodes
         present = [node for node in nodes if not node.last.problem]
@@ -542,7 +544,7 @@ class _Run:
         return [LauncherAction.FINISH if must_fail or ready < self._desired.wait_for else LauncherAction.BEGIN]
 
     def awaits(self, absent: Sequence[TrackedNode]) -> bool:
-        """Returns whether to keep waiting for the ``absent`` nodes, which aren't done and are unreachable."""
+        """Returns whether to keep waiting for the ``absent`` nodes, which are unreachable and still need an action."""
         if self._desired.goal is Goal.DETACH:
             return False
         running = [node for node in absent if node.used or node.last.stage is ProcessStage.QUEUED]

@@ -58,7 +58,7 @@ _log = logging.getLogger(__name__)
 
 
 class SlurmLaunch:
-    """Runs ``command`` as Slurm jobs, in the locked directory ``run``.
+    """Carries out the ``zpala launch`` invocation ``command`` as one Slurm job per node, in the locked ``run``.
 
     Call ``open``, ``submit`` for every rank, and ``prepare``. Then release the held jobs through ``submission``, and
     call ``watch``. Before that release, ``close`` cancels the new jobs, and deletes the directory of a new run.
@@ -78,7 +78,7 @@ class SlurmLaunch:
         self.submission = Submission(run, queue_of(run), check)
 
     def open(self) -> None:
-        """Finds the run's jobs, and decides whether the command attaches to them or starts anew."""
+        """Finds the run's existing Slurm jobs, and decides whether to reattach to them or to start all nodes anew."""
         run = self._run
         machines = self._machines
         with suppress(OSError):  # ``open_rendezvous`` reports a directory that belongs to another user.
@@ -119,7 +119,7 @@ class SlurmLaunch:
                 _log.warning("the run keeps the %s of an earlier command. To remove it, add %s ''", option, option)
 
     def _choose_cluster(self) -> None:
-        """Selects the cluster that ``--slurm`` or the shell's variables name, or else keeps the run's cluster."""
+        """Selects the Slurm cluster that ``--slurm`` or environment variables name, or else the run's earlier one."""
         plan = self._plan
         submission = self.submission
         slurm = submission.queue.slurm
@@ -163,7 +163,7 @@ class SlurmLaunch:
         return "\n".join(lines) + "\n"
 
     def submit(self, rank: int) -> None:
-        """Submits the job of the node ``rank`` on hold, unless it has one or the run is over."""
+        """Submits the job of the node ``rank`` on hold, unless the node already has a job or the run has finished."""
         if rank in self.submission.existing or self._is_finished or self._machines.dry_run:
             return
         script = job_file(self._run, rank, ".sh")
@@ -181,7 +181,7 @@ class SlurmLaunch:
         self.display.note(node_name(rank), notices)
 
     def prepare(self) -> None:
-        """Saves the run's files, with a new code snapshot unless the command attaches to existing jobs."""
+        """Writes the run's bookkeeping files, and its config.toml and code snapshot unless the command reattaches."""
         with writing(self._run):
             if self._is_new or not self._machines.dry_run:
                 self._save()
@@ -196,7 +196,7 @@ class SlurmLaunch:
         queue.forget()
 
     def watch(self, goal: Goal, received: list[int]) -> int:
-        """Watches the jobs, and returns the exit status. It acts on the signals in ``received``, and adds new ones."""
+        """Watches the jobs, and returns the exit status. ``received`` collects the POSIX signals to act on."""
         nodes = [SlurmBackend(self._run, host, self.submission.queue) for host in hosts_of((), self._facts.nodes)]
         desired = DesiredState(goal, time.monotonic(), stop_limit_s(self._command.config), starts=False)
         observed_statuses = list(map(try_observe, nodes))

@@ -60,7 +60,7 @@ _log = logging.getLogger(__name__)
 
 
 class SshLaunch:
-    """Runs ``command`` on the machines ``hosts``, with ``run`` as the locked run directory."""
+    """Carries out the ``zpala launch`` invocation ``command`` on ``hosts`` over ssh. The caller has locked ``run``."""
 
     def __init__(
         self, command: Invocation, run: Path, hosts: Sequence[Host], machines: RemoteOptions, display: Display
@@ -91,7 +91,7 @@ class SshLaunch:
         self._nodes = [SshBackend(plan, host, run) for host in plan.hosts]
 
     def run(self) -> int:
-        """Starts or finds the nodes, watches them, and returns the launcher's exit status."""
+        """Starts the nodes or reattaches to them, watches them, and returns the launcher's exit status."""
         with progress("connecting to the machines"):
             observed_statuses = in_parallel(self._nodes, try_observe)
         attaches = self._attaches(observed_statuses)
@@ -120,7 +120,7 @@ class SshLaunch:
             return watch.summarise(observed)
 
     def close(self) -> None:
-        """Closes the ssh connections. If a new run never began, deletes its directory and keys."""
+        """Closes the ssh connections. If a new run never got to training, deletes its directory and secret keys."""
         close_all(self._nodes)
         if not self._is_new:
             return
@@ -148,7 +148,7 @@ class SshLaunch:
         return attaches
 
     def _renew_plan(self) -> None:
-        """Puts the current settings, code and data into the plan, before all nodes start."""
+        """Records the current settings, code and data in the launch plan, for a launch that starts all nodes anew."""
         plan = self._plan
         config = self._command.config
         if self._is_new and config.run.init_from is not None:
@@ -162,7 +162,7 @@ class SshLaunch:
         plan.launch = f"{digest([plan.manifest, plan.hosts_text])} {secrets.token_hex(4)}"
 
     def _before_action(self, action: Action) -> None:
-        """Persists the state that a later command needs before ``action`` runs, in case this command is killed."""
+        """Saves the launcher's state before ``action`` runs, so that a later command can take over if this one dies."""
         if action is LauncherAction.BEGIN:
             add_revision(self._run, self._command.manifest)
             self._save()
@@ -219,7 +219,7 @@ class SshLaunch:
 
 
 def changed_settings(before: Manifest, now: Manifest) -> str:
-    """Describes how two manifests of a run differ, ignoring files, or returns "" if they don't.
+    """Describes the settings that differ between two manifests, or returns "". Code and data files are ignored.
 
     Settings that don't affect learning count, too, because nodes read all settings only when they start.
     """
@@ -229,9 +229,10 @@ def changed_settings(before: Manifest, now: Manifest) -> str:
 
 
 def check_changes(run: Path, changes: str, before: Manifest, now: Manifest, *, attaches: bool) -> None:
-    """Raises RunDirectoryError if a command that ``attaches`` to a run would make ``changes`` to its settings.
+    """Raises RunDirectoryError if the command ``attaches`` to existing nodes, although it changes their settings.
 
-    It also warns about code and data files that differ between the manifests ``before`` and ``now``.
+    ``changes`` describes the changed settings, or is "". Code and data files that differ between the manifests
+    ``before`` and ``now`` only cause a warning.
     """
     if changes and attaches:
         raise RunDirectoryError(

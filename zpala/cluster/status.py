@@ -87,7 +87,7 @@ class StatusPoller:
         close_all(self.backends)
 
     def _find_backends(self) -> None:
-        """Creates the backends, unless the run's nodes are the same as at the last call."""
+        """Sets ``backends`` to one backend per node. Those for ssh and Slurm are reused while the run is unchanged."""
         peers = self._peers
         run = peers if peers.is_dir() else None
         if not (peers / "hosts.txt" if run else peers).exists():
@@ -135,7 +135,7 @@ class StatusPoller:
 
 
 def _refuse_copy(directory: Path) -> None:
-    """Raises RunDirectoryError if a node's directory was copied from one in which it still runs."""
+    """Raises RunDirectoryError if a node's ``directory`` is a copy, and was made while the node ran in the original."""
     facts = read_process_facts(directory)
     if facts is None or facts.directory is None or facts.exit_code is not None:
         return
@@ -171,7 +171,7 @@ def watch(peers: Path, key: Path | None, render: Callable[[Sequence[NodeReport]]
 
 
 def compared(hosts: Sequence[Host], observed_statuses: Sequence[ObservedStatus]) -> list[NodeReport]:
-    """Returns a report for each node, with advice if it has a problem or differs from the others."""
+    """Returns a report for each node, with advice if it has a problem, or other settings or run id than most nodes."""
     statuses = [observed_status.status for observed_status in observed_statuses if observed_status.status is not None]
     run_id = mode([status.run_id for status in statuses if status.run_id] or [b""])
     names = statuses[0].config_fingerprint if statuses else {}
@@ -199,7 +199,7 @@ def _other_node(host: Host, status: Status) -> str:
 def _is_warm(status: Status) -> bool:
     """Returns whether a node has trained long enough to be expected to have averaged its model with a peer.
 
-    The result is False during a state transfer.
+    The result is False during a state transfer, in which a joining node downloads a peer's model.
     """
     progress = status.reported_state.progress
     return status.reported_state.phase in LEARNING and progress.learns and progress.updates >= WARM_UPDATES
@@ -208,7 +208,7 @@ def _is_warm(status: Status) -> bool:
 def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str], starting: set[int]) -> str:
     """Returns advice if a node's run id or configuration differs from the majority's, or if it is isolated.
 
-    The nodes with the ranks ``starting`` can't be expected to average yet.
+    ``run_id`` and ``settings`` are the majority's. The ranks ``starting`` are too new to have averaged their models.
     """
     for name, usual in settings.items():
         if (value := status.config_fingerprint.get(name, "")) != usual:

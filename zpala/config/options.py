@@ -171,7 +171,7 @@ def _read_python(text: str) -> Any:
 
 
 class _BareWords(ast.NodeTransformer):
-    """Replaces each unquoted word with one of ``_CONSTANTS``, or else with a string."""
+    """Replaces each unquoted word in a parsed option value with a constant (true, none, inf, ...) or a string."""
 
     def visit_Name(self, node: ast.Name) -> ast.Constant:
         return ast.Constant(_CONSTANTS.get(node.id, node.id))

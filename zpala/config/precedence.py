@@ -86,7 +86,7 @@ def load_config(run_file: Path | SettingsSource | None, overrides: Mapping[str, 
 
 
 def _is_plain_atari(sources: Sequence[SettingsSource]) -> bool:
-    """Returns whether the ``sources`` name an Atari game, and no preset, algorithm or network."""
+    """Returns whether the ``sources`` select an Atari game, but no preset, algorithm or network."""
     values: dict[str, Any] = dict(ChainMap(*(dict(source.values) for source in sources)))
     env_id = values.get("environment.id")
     if values.keys() & {"preset", "algorithm.name", "network.name"} or not isinstance(env_id, str):
@@ -97,7 +97,7 @@ def _is_plain_atari(sources: Sequence[SettingsSource]) -> bool:
 
 
 def _adapt_atari_preset(sources: Sequence[SettingsSource], algorithm: type[Algorithm]) -> SettingsSource:
-    """Returns the preset, the last of the ``sources``, without its Atari-only values for other environments.
+    """Returns the preset (the last of the ``sources``), without life loss and reward clipping outside Atari.
 
     Only ALE reports lives. Clipping would make a reward of 100 worth as much as one of 1, so the
     algorithm scales rewards instead, if it can.
@@ -174,7 +174,7 @@ def _without_values_for_others(
 
 
 def _tuned_keys(source: SettingsSource) -> set[str]:
-    """Returns the names of the settings that ``source`` has tuned for its algorithm."""
+    """Returns the names of the algorithm-specific hyperparameters that a preset or TOML file sets."""
     if not source.name:
         return set()  # Values from the command line always apply to the run's algorithm.
     tuned = set(_TUNED)

@@ -84,10 +84,10 @@ def _shipped_name(value: object) -> object:
 
 
 def _code_object(place: str, value: object) -> Any:
-    """Returns the user's function, class or callback in the setting ``place``, or None for data.
+    """Returns the user's function, class or callback that the setting's ``value`` is or names, or None for data.
 
     A string counts as code only if it names something in the main script, or an environment that
-    only this program has registered.
+    only this program has registered. ``place`` is the setting's name.
     """
     if place in TABLES or table_of(place) is not None:
         return None
@@ -99,7 +99,7 @@ def _code_object(place: str, value: object) -> Any:
 
 
 def _is_registered_by_program(env_id: str) -> bool:
-    """Returns whether the entry point of ``env_id`` is one that other processes can't import."""
+    """Returns whether other processes can't import the Gymnasium id's entry point: a callable, or in ``__main__``."""
     if env_id not in gymnasium.registry:
         return False
     entry_point = gymnasium.registry[env_id].entry_point

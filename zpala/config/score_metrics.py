@@ -31,7 +31,7 @@ class ScoreMetric(NamedTuple):
 
 
 class Target(NamedTuple):
-    """A condition that ends training when the mean of ``measure`` reaches ``value``."""
+    """A stopping condition for training: the mean of the metric ``measure`` reaches the threshold ``value``."""
 
     measure: ScoreMetric
     value: float

@@ -362,8 +362,8 @@ class Config(Section):
         """Returns the text of a TOML file from which this configuration can be loaded again.
 
         A setting that is None is written only if it was set explicitly, so that no preset replaces
-        it. Without ``everything``, a setting that no source has set is written only if it belongs
-        to the algorithm or to ``_ALWAYS_WRITTEN``.
+        it. Without ``everything``, a setting that has been left at its default is written only if it belongs
+        to ``[algorithm]`` or to ``_ALWAYS_WRITTEN``.
         """
         tables: dict[str, object] = {} if self.preset is None else {"preset": self.preset}
         for name in SECTIONS:

@@ -32,7 +32,7 @@ def file_source(path: Path) -> SettingsSource:
 
 
 def preset_source(name: object, asked_by: SettingsSource) -> SettingsSource:
-    """Reads the settings of a preset. The ConfigError for an unknown name cites ``asked_by``."""
+    """Reads the settings of a preset. For an unknown name, the ConfigError cites ``asked_by``, where it was set."""
     names = preset_names()
     if name not in names:
         raise ConfigError(f"{asked_by.place('preset')}: unknown preset {name!r}. {suggest_names(str(name), names)}")
@@ -114,7 +114,7 @@ def _storable(value: object) -> Any:
 
 
 def _utf8_string(text: object) -> str:
-    """Returns ``text``, or raises ValueError if tomli-w would write an unreadable file with it."""
+    """Returns ``text``, or raises ValueError unless it is a valid UTF-8 string, as TOML requires."""
     if not isinstance(text, str):
         raise ValueError(f"the keys of a table must be strings, not {text!r}")
     try:

@@ -138,7 +138,7 @@ class SpeedMeter:
             self.speed = _speed(first, totals, env_steps, totals.updates - first.updates)
 
     def _after_step(self, totals: BenchmarkTotals) -> None:
-        """Measures the speed within a rollout that is too long to wait for.
+        """Measures the environment steps per second within a rollout that is too long to wait for its update.
 
         It counts only steps that all environments have completed, because worker processes finish in bursts.
         """
@@ -150,7 +150,10 @@ class SpeedMeter:
 
 
 def _speed(first: BenchmarkTotals, last: BenchmarkTotals, env_steps: int, rollouts: float) -> NodeSpeed:
-    """Returns the throughput between two snapshots of a node's counters, ``env_steps`` and ``rollouts`` apart."""
+    """Returns the throughput between two snapshots of a node's counters.
+
+    ``env_steps`` and ``rollouts`` count the environment steps and rollouts between the snapshots.
+    """
     seconds = last.time_s - first.time_s
     stages_s = {name: last.stages_s.get(stage, 0.0) - first.stages_s.get(stage, 0.0) for stage, name in STAGES.items()}
     stages_s["other"] = max(0.0, seconds - sum(stages_s.values()))

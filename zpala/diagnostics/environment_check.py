@@ -66,11 +66,11 @@ def examine(
     episode: bool = False,
     in_process: bool = False,
 ) -> EnvironmentReport:
-    """Makes ``steps`` random steps in total, and passes each line of the report to ``show`` as soon as it is known.
+    """Checks the environment with ``steps`` random steps in total, and passes each new report line to ``show``.
 
     With ``episode``, the first environment instance continues until an episode ends. With ``in_process``,
-    instances that training would step in a thread run in this process. Only an unknown or
-    unimportable name raises ConfigError.
+    instances that training would step in a thread run in this process. Problems go into the report; only an
+    unknown or unimportable environment name raises ConfigError.
     """
     resolve(settings.id)
     if settings.cores is not None and not is_vector(settings):
@@ -120,7 +120,10 @@ class _Check:
                 self._show(line)
 
     def run(self, episode: bool) -> None:
-        """Fills the report, and raises the first error of an environment instance."""
+        """Runs all checks and fills the report. It raises the first error of an environment instance.
+
+        With ``episode``, the first environment is stepped until an episode ends.
+        """
         settings, report = self._settings, self.report
         start_s, kept = self._choose_workers()
         size = settings.num_envs if is_vector(settings) else 1
@@ -151,9 +154,9 @@ class _Check:
                 report.warnings.append(f"Gymnasium's checker: {error}")
 
     def _choose_workers(self) -> tuple[float, Actor | None]:
-        """Resolves ``workers = "auto"`` with the preflight check, as training does.
+        """Resolves ``workers = "auto"`` with a short trial of the environment (the preflight check), as training does.
 
-        Returns the start-up time in seconds and, if the start was slow, the instance's actor for reuse.
+        Returns the environment's start-up seconds and, if it was slow, its actor thread for reuse.
         """
         if self._settings.workers != "auto":
             return 0.0, None
@@ -176,7 +179,10 @@ class _Check:
 
     @contextmanager
     def _started(self, num_envs: int, kept: Actor | None = None) -> Iterator[Pool]:
-        """Yields a started pool. The user's code gets a worker process for isolation, unless ``in_process`` is set."""
+        """Yields a started environment pool. ``kept`` is an actor whose open environment instance it reuses.
+
+        The user's code gets a worker process for isolation, unless ``in_process`` is set.
+        """
         workers = self._workers
         if not (workers or self._in_process or is_shipped(self._settings)):
             workers = 1
@@ -231,7 +237,10 @@ class _Check:
         return f"give each a worker: --set environment.workers={self._settings.num_envs}"
 
     def _describe(self, spec: EnvironmentSpec) -> None:
-        """Reports the spaces and their problems. Raises ConfigError if no network fits them."""
+        """Adds the observation and action spaces and their problems to the report.
+
+        It raises ConfigError if no network fits them.
+        """
         report = self.report
         report.observation = spec.observation()
         report.action = spec.actions.describe()
@@ -257,7 +266,7 @@ class _Check:
                 )
 
     def _summarise(self, play: _Play) -> None:
-        """Reports the rewards, the episodes and any large observations."""
+        """Adds the reward range and episode statistics to the report, and warns about large observation values."""
         report = self.report
         report.steps = len(play.rewards)
         report.reward_min = min(play.rewards, default=None)

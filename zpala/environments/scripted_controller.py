@@ -58,10 +58,10 @@ class ControllerRunner:
         begins: NDArray[np.bool_],
         given: Mapping[int, Any] = MappingProxyType({}),
     ) -> None:
-        """Computes the hand-written controller's action for each observation, and stores it beside that in ``rows``.
+        """Computes the hand-written controller's action for each observation, and stores the actions in ``rows``.
 
-        ``observations`` and ``given`` are keyed by slot, the index into ``rows``. ``begins`` is True for the first
-        observation of an episode. A slot in ``given`` uses that action instead of calling its controller.
+        ``observations`` and ``given`` are keyed by the agent's or environment's index in ``rows``. ``begins`` is True
+        for the first observation of an episode. An action in ``given`` is used instead of calling the controller.
         """
         spec = self._format.spec
         actions = np.zeros((len(rows), *spec.actions.shape), np.float32 if self._is_continuous else np.int64)
@@ -81,7 +81,7 @@ class ControllerRunner:
         self.repeat(rows)
 
     def repeat(self, rows: NDArray[Any]) -> None:
-        """Writes the controller's latest actions into the stored observations ``rows``.
+        """Writes the hand-written controller's latest actions into the stored observations ``rows``.
 
         For an episode's final observation they are placeholders, because the controller isn't called for it.
         """
@@ -92,7 +92,7 @@ class ControllerRunner:
         return isinstance(self._space, spaces.Box)
 
     def _checked(self, returned: Any) -> NDArray[Any]:
-        """Validates the controller's action, and returns it as a flat array. Discrete actions are zero-based."""
+        """Validates the hand-written controller's action, and returns it flattened. Discrete actions are zero-based."""
         space: Any = self._space
         try:
             action = np.asarray(returned.tolist() if hasattr(returned, "tolist") else returned)
@@ -120,7 +120,7 @@ class ControllerRunner:
 
 
 def _factory(name: str) -> Callable[[], Act]:
-    """Returns a function that creates the controller ``name`` for one episode."""
+    """Returns a function that creates a fresh copy of the user's hand-written controller ``name`` for each episode."""
     reference = CodeReference.parse(name)
     args, kwargs = reference.literals()
     loaded = load(reference.name)

@@ -125,7 +125,10 @@ class EnvironmentConfig(Section):
 
     @property
     def controller_names(self) -> list[str]:
-        """A list with the hand-written controller's name, such as "pid.py:act"; empty if the setting names no code."""
+        """The code reference of the hand-written controller, as a list such as ["pid.py:act"].
+
+        The list is empty if there is no controller, or if it is a constant action.
+        """
         return [CodeReference.parse(self.controller).name] if isinstance(self.controller, str) else []
 
     @property
@@ -150,11 +153,11 @@ class EnvironmentConfig(Section):
 
     @property
     def outage_limit_s(self) -> float:
-        """The time after which a command gives up if none of its environment instances works."""
+        """The seconds after which a zpala command gives up while all of its environment instances keep failing."""
         return 20 * self.timeout_s
 
     def fitting(self, cores: int) -> int:
-        """Returns how many of the ``num_envs`` environments fit ``cores`` cores, but at least 1."""
+        """Returns how many of the ``num_envs`` environments can run on ``cores`` CPU cores, but at least 1."""
         if self.cores is None:
             return self.num_envs
         return max(1, min(self.num_envs, cores // self.cores))

@@ -130,9 +130,10 @@ def read_files(nodes: Iterable[Path], part_bytes: float = math.inf) -> Iterator[
 def read_file(
     path: Path, part_bytes: float = math.inf, *, is_strict: bool = False, start: LogFileChunk | None = None
 ) -> Iterator[LogFileChunk]:
-    """Yields a file's transitions in parts of about ``part_bytes``. The file may still grow, or have been deleted.
+    """Yields an experience log file's transitions in chunks of about ``part_bytes``.
 
-    ``start`` is a part that an earlier call has yielded. Reading then resumes at the beginning of that part.
+    The file may still grow, or have been deleted. ``start`` is a chunk that an earlier call has yielded. Reading then
+    resumes at the beginning of that chunk.
 
     Raises:
         RunDirectoryError: The file can't be read, or is not an experience log in the current format. With
@@ -270,7 +271,7 @@ class LogWriter:
             self._end = (log, first)
 
     def _begin_file(self, log: LogId, first: int, kept_bytes: int) -> Path:
-        """Deletes the oldest files until the rest fit into ``kept_bytes``, and returns a new file's path."""
+        """Deletes the oldest experience log files until the rest fit into ``kept_bytes``; returns a new file's path."""
         new = self._node / FOLDER / f"{log.number:020d}-{first:015d}.steps"
         new.parent.mkdir(exist_ok=True)
         new.unlink(missing_ok=True)  # A node that was killed imports the steps of earlier runs again.

@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 class ExperienceLog:
     """Delivers each transition once to the log files, the in-memory store, the replay buffer and the ``Strategy``.
 
-    Only the learner's thread uses this class.
+    The strategy forms the training batches. Only the learner's thread uses this class.
 
     Attributes:
         store: The transitions of all nodes in memory, or None if neither peers nor a replay buffer need them.
@@ -75,7 +75,7 @@ class ExperienceLog:
 
     @property
     def is_kept(self) -> bool:
-        """Whether log files or a replay buffer need the transitions, so that even lock-step rollouts are appended."""
+        """Whether files or a replay buffer need the transitions, so that even synchronous rollouts must be logged."""
         return self.writer is not None or self.replay is not None
 
     @property
@@ -102,7 +102,7 @@ class ExperienceLog:
     def append(self, steps: Steps, *, is_new: bool) -> None:
         """Appends transitions that this node has just collected.
 
-        With ``is_new``, the strategy queues them for a later batch. Pass False if the environments ran in lock step,
+        With ``is_new``, they are queued for a later training batch. Pass False if the environments ran in lock step,
         because the transitions are then in the next update's rollout already.
         """
         own = self.strategy.log
@@ -116,10 +116,10 @@ class ExperienceLog:
         self._notify_strategy(chunk, steps, np.arange(len(steps) if is_new else 0))
 
     def receive(self, on_imported: Callable[[Steps], None] | None = None) -> int:
-        """Validates and counts the transitions that have newly reached the ``TransitionStore`` from disks and peers.
+        """Validates the transitions that are newly in memory from disks and peers, and returns their number.
 
-        The valid transitions go to the replay buffer and the strategy. ``on_imported`` is called with the transitions
-        of earlier runs, one chunk at a time.
+        The valid transitions go to the replay buffer, and to the ``Strategy`` that forms batches. ``on_imported`` is
+        called with the transitions of earlier runs, one chunk at a time.
         """
         self._shorten_backlog()
         count = 0
@@ -160,13 +160,13 @@ class ExperienceLog:
             self.backlog -= Counter({log: chunk.first + len(steps) - length})
 
     def _needed(self, chunk: TransitionChunk, steps: Steps, is_possible: NDArray[np.bool_]) -> Numbers:
-        """Returns the indices of the valid ``steps`` that the strategy needs, without those of earlier runs."""
+        """Returns the indices of the valid (``is_possible``) ``steps`` that batches need, except imported ones."""
         indices = np.flatnonzero(is_possible & (steps[VERSION] != IMPORTED))
         first_needed = self.strategy.first_needed(chunk.log, int(steps[SLOT].max(initial=0)) + 1)
         return indices[chunk.first + indices >= first_needed]
 
     def _unseen(self) -> Iterator[tuple[TransitionChunk, Numbers]]:
-        """Yields the ``TransitionStore``'s transitions that are not validated yet, in chunks with serial numbers."""
+        """Yields the transitions in memory that are not validated yet, in chunks with their serial numbers."""
         if self.store is not None:
             for log, length in self.store.lengths().items():
                 while (seen := self.strategy.steps.lengths[log] + self.backlog[log]) < length:
@@ -216,7 +216,7 @@ class ExperienceLog:
         return is_possible
 
     def _notify_strategy(self, chunk: TransitionChunk, steps: Steps, needed: Numbers) -> None:
-        """Passes the ``steps`` at the indices ``needed`` to the strategy, and marks all of ``chunk`` as read."""
+        """Queues the ``steps`` at the indices ``needed`` for a training batch, and marks all of ``chunk`` as read."""
         log, first, data = chunk
         size = steps.itemsize
         fields = zip(needed.tolist(), steps[SLOT][needed].tolist(), steps[VERSION][needed].tolist(), strict=True)

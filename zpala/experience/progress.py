@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class ProgressCounters:
-    """Counts env_steps and updates. The ``Strategy`` advances the counters, and a resume restores ``earlier_*``."""
+    """Counts env_steps and learning updates. ``earlier_*`` are the counts from before a resume."""
 
     budget: int  # ``run.total_env_steps``
     cluster_env_steps: int = 0  # the env_steps of all nodes and processes, as far as this node knows

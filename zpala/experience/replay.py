@@ -15,10 +15,9 @@ from zpala.rl.learning.replay_buffer import ReplayBuffer, Transitions
 class LogReplayBuffer(ReplayBuffer):
     """Samples from the last ``capacity`` transitions that this node has received or collected, whatever their age.
 
-    Observations and actions stay in the node's ``TransitionStore``. The buffer has one column, and a transition's row
-    is its serial number in that store, modulo ``capacity``. An n-step target follows the transitions of one environment
-    or agent, also across updates. Checkpoints don't contain the buffer, because it can be rebuilt from the experience
-    log.
+    Observations and actions stay in the node's ``TransitionStore``. A transition's index in the buffer is its serial
+    number in that store, modulo ``capacity``. An n-step target follows the transitions of one environment or agent,
+    also across rollouts. Checkpoints don't contain the buffer, because it can be rebuilt from the experience log.
     """
 
     def __init__(self, capacity: int, *, clips_rewards: bool, pinned: bool) -> None:
@@ -27,7 +26,7 @@ class LogReplayBuffer(ReplayBuffer):
         self._reward_max = 1.0 if clips_rewards else np.inf
 
     def view(self, store: TransitionStore, dtype: np.dtype[np.void]) -> None:
-        """Backs the buffer with ``store``, which must have room for ``capacity`` transitions of ``dtype``."""
+        """Makes the buffer read from ``store``, which must have room for ``capacity`` transitions of ``dtype``."""
         self._store = store
         self._steps = store.rows.view(dtype)[:, 0]
 
@@ -60,7 +59,7 @@ class LogReplayBuffer(ReplayBuffer):
             return super().sample(batch_size, generator, n_steps=n_steps, gamma=gamma)
 
     def _move_to(self, newest: int) -> None:
-        """Evicts the transitions that are older than the ``capacity`` ones before the serial number ``newest``."""
+        """Advances the buffer's window to end before the serial number ``newest``, and evicts older transitions."""
         oldest = max(self._oldest, newest - self.capacity)
         if oldest > self._oldest:
             dropped = np.arange(self._oldest, min(oldest, self._newest)) % self.capacity

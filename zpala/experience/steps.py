@@ -201,7 +201,7 @@ class RolloutPacker:
         self._first_cell = 0  # the number of cells in all earlier rollouts
 
     def pack(self, logs: Numbers, steps: Steps, rollout: Rollout, places: Places | None = None) -> None:
-        """Fills ``rollout`` with ``steps``, which must fit into it. ``logs`` is as for ``TrajectoryLinker.link``.
+        """Fills ``rollout`` with ``steps``, which must fit into it. ``logs`` numbers each step's experience log.
 
         ``places`` gives each transition's row and column. Without it, transitions that don't fill the rollout are
         spread over its columns, leaving the last rows empty. Empty cells are marked as invalid.
@@ -251,7 +251,7 @@ def places_of_whole_fragments(lengths: Sequence[int], num_steps: int) -> Places:
 def _places(logs: Numbers, steps: Steps, rollout: Rollout) -> Places:
     """Returns the row and column in ``rollout`` for each of ``steps``.
 
-    ``steps`` must be sorted by experience log, and then by ``SLOT``.
+    ``steps`` must be sorted by experience log (``logs``), and then by environment and agent (``SLOT``).
     """
     origins = steps[SLOT].astype(np.int64)
     if len(steps) < rollout.valid.numel() or logs.min() < logs.max() or origins.max() >= rollout.num_envs:

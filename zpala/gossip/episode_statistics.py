@@ -30,7 +30,7 @@ class ClusterEpisodes:
         self.count = sum(count for _, count in self._counted)
 
     def own_share(self, fraction: float) -> int:
-        """Returns the number of its last episodes that this node should report, at least 1.
+        """Returns how many of its last episodes this node should report for the cluster's mean return, at least 1.
 
         ``fraction`` is this node's fraction of the cluster's recent env_steps. A slow node reports
         fewer episodes than the others, because an equal share would reach far into the past.

@@ -41,7 +41,7 @@ LogLevel = Literal["debug", "info", "warning", "error"]
 
 
 class TransitionChunk(NamedTuple):
-    """Consecutive transitions of an experience log, from the offset ``first`` on."""
+    """Consecutive RL transitions of one process's experience log, from the offset ``first`` on."""
 
     log: LogId
     first: int
@@ -53,15 +53,15 @@ class TransitionChunk(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartTraining:
-    """Tells the learner to publish a first snapshot, and to start training."""
+    """Tells the learner to publish a first snapshot of its parameters, and to start training."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadPeerState:
-    """Tells the learner to load a peer's state between two updates, unless it has finished.
+    """Tells the learner to load a peer's training state between two updates, unless it has finished training.
 
-    A learner that is already training drops its queued deltas, keeps its own version if that is
-    higher, and publishes a new snapshot.
+    A learner that is already training drops its queued averaging deltas, keeps its own model version if that is
+    higher, and publishes a new parameter snapshot.
     """
 
     version: int
@@ -78,7 +78,7 @@ class SnapshotBufferLent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApplyAveragingDelta:
-    """Tells the learner to add the parameter delta from an exchange with the peer ``rank``."""
+    """Tells the learner to add the parameter change that results from averaging with the peer ``rank``."""
 
     sequence: int  # 1, 2, ...; the learner adds deltas in this order
     buffer: int
@@ -100,7 +100,7 @@ class TransitionsArrived:
 class ClusterView:
     """The state of the cluster, as the protocol reports it to the learner.
 
-    A view is sent with every heartbeat, and when ``eligible``, ``neighbours_live``, ``joining``,
+    The learner gets a new one at every heartbeat, and when ``eligible``, ``neighbours_live``, ``joining``,
     ``rounds``, ``leading`` or ``finish_reason`` changes.
     """
 
@@ -167,7 +167,7 @@ class CaptureState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drained:
-    """Tells the learner that this node has left the run, so that no more deltas follow.
+    """Tells the learner that this node has left the run, so that no more averaging deltas follow.
 
     With the ``reason`` "drained", the final averaging has converged, and the learner has applied all its deltas.
     "timeout" means that the final averaging took too long, and "leave" that this node was stopped.
@@ -212,7 +212,7 @@ class SnapshotPublished:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateCaptured:
-    """The learner's reply to ``CaptureState``."""
+    """The learner's reply to ``CaptureState``: it has copied its parameters and optimiser state."""
 
     state_id: int
     version: int
@@ -227,9 +227,9 @@ class StateCaptured:
 class Payload:
     """A reference to the bytes that follow a message; ``Protocol.payload_bytes`` returns them.
 
-    The ``source`` says how long the bytes stay valid. A "buffer" stays unchanged until the proxy calls
-    ``Protocol.on_sent``, which it must do even if sending failed. A "state" array stays unchanged only until the
-    current list of actions has been carried out. With "bytes", the payload is ``data`` itself.
+    The ``source`` says how long the bytes stay valid. A "buffer" (a parameter snapshot) stays unchanged until the proxy
+    calls ``Protocol.on_sent``, which it must do even if sending failed. A "state" array (of a training state) stays
+    unchanged only until the current list of actions has been carried out. With "bytes", the payload is ``data`` itself.
     """
 
     source: Literal["buffer", "state", "bytes"]
@@ -288,7 +288,7 @@ Action = SendRequest | SendReply | Connect | Disconnect | Terminate | ToLearner 
 
 
 class Outbox(list[Action]):
-    """Collects the actions that the protocol returns for one event."""
+    """Collects the actions, such as messages to send, that the gossip protocol returns for one event."""
 
     def learner(self, event: ToLearnerEvent) -> None:
         self.append(ToLearner(event))

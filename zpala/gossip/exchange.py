@@ -49,7 +49,7 @@ class ExchangeState(Enum):
 
 @dataclass(slots=True, eq=False)
 class Exchange:
-    """This node's side of one exchange."""
+    """This node's side of one parameter exchange, in which two nodes average their models."""
 
     xid: ExchangeId
     peer: Member
@@ -94,7 +94,7 @@ class Exchanges:
         return self._unready_reason() is None
 
     def _unready_reason(self) -> str | None:
-        """Returns why this node can't begin an exchange with any peer now, or None if it can."""
+        """Returns why this node can't begin to average parameters with any peer now, or None if it can."""
         if self.current is not None:
             return "busy"
         if not self._shadow.ready:
@@ -112,7 +112,7 @@ class Exchanges:
     # ---- the beginning ---------------------------------------------------------------------------
 
     def offer(self, member: Member, now: float) -> None:
-        """Starts an exchange with ``member``. The caller must have checked ``can_start``."""
+        """Offers the peer ``member`` to average parameters. The caller must have checked ``can_start``."""
         self._number += 1
         self._counters["offers"] += 1
         xid = ExchangeId(self._node.rank, self._node.incarnation, self._number)
@@ -243,7 +243,7 @@ class Exchanges:
             self.current.deadline = max(self.current.deadline, now + self._timeout_s)
 
     def on_peer_silent(self, member: Member, now: float) -> None:
-        """Aborts an exchange with a silent peer, unless that peer may already have committed."""
+        """Aborts a parameter exchange with a silent peer, unless that peer may already have committed the average."""
         current = self.current
         if current is not None and current.peer is member and current.state is not ExchangeState.SENT:
             self._abort(current, TIMEOUT, now)
@@ -259,7 +259,7 @@ class Exchanges:
     # ---- endings ---------------------------------------------------------------------------------
 
     def _abort(self, exchange: Exchange, reason: str, now: float) -> None:
-        """Ends the exchange without a delta, and tells the peer the reason."""
+        """Ends the parameter exchange without changing the parameters, and tells the peer the reason."""
         if exchange.state is ExchangeState.SENT:
             exchange.unconfirmed = True
             self._counters["unconfirmed"] += 1
@@ -267,7 +267,7 @@ class Exchanges:
         self._end(exchange, reason, now)
 
     def _add(self, exchange: Exchange, now: float) -> None:
-        """Commits the exchange by queueing its delta for the learner."""
+        """Commits the exchange: queues its averaging delta, which the learner will add to its parameters."""
         exchange.added = True
         self.has_timed_out = False
         self._counters["applied"] += 1
@@ -302,7 +302,7 @@ class Exchanges:
         self._node.answer(member, ExchangeDone(session=member.session_in, xid=xid, reason=reason))
 
     def _send_data(self, exchange: Exchange, snapshot: Snapshot) -> None:
-        """Sends the snapshot, whose buffer stays in use until ``Protocol.on_sent``."""
+        """Sends the peer this node's parameter snapshot, whose buffer stays in use until ``Protocol.on_sent``."""
         data = ExchangeData(
             session=exchange.peer.session_in, xid=exchange.xid, version=snapshot.version, checksum=snapshot.checksum
         )

@@ -36,7 +36,7 @@ DETOUR_FACTOR = 2  # Around a dead node, a path may be this many times as long, 
 
 @dataclass(slots=True)
 class ProcessRecord:
-    """One rank's row of the process table: its newest known process, and the env_steps of all earlier ones."""
+    """One rank's row of the process table: its newest known process, and the env_steps of its earlier processes."""
 
     entry: ProcessEntry  # the highest counts and the last reported state; use ``heard_at`` instead of its ``age``
     counted: bool = False  # whether an env_steps count of this process has been reported
@@ -84,7 +84,7 @@ class FailureDetector:
     # ---- heartbeats ------------------------------------------------------------------------------
 
     def record_message(self, member: Member, now: float) -> Liveness:
-        """Marks the peer as alive now, unless it has left; returns its previous liveness."""
+        """Marks a peer that has just sent a message as alive, unless it has left; returns its previous liveness."""
         before = member.liveness
         # A peer that can only send, as behind a firewall, gets no more time by repeating its HELLO.
         if member.established or not member.live:

@@ -11,8 +11,8 @@ mean return.
   missed only if a node restarts twice, and no node that knows the second process's count has received the first
   process's count.
 * Each entry has the age of its rank's last heartbeat, and every hop adds to that age.
-* Heartbeats also relay the newest update of the environment's arguments from the user's callbacks, so that it
-  reaches all nodes.
+* Heartbeats also relay the environment arguments that the user's callbacks have set last, so that they
+reach all nodes.
 
 The learner gets the same numbers as a ``ClusterView`` with every heartbeat.
 """
@@ -59,7 +59,10 @@ STARTING = COPYING | {Phase.WAITING}
 
 
 class ProcessTable:
-    """Merges and relays the process table, and aggregates the cluster's env_steps and episode statistics."""
+    """Merges and relays the gossiped table of each rank's newest process, with its progress and last heartbeat.
+
+    It also aggregates the cluster's env_steps and episode statistics.
+    """
 
     def __init__(self, node: NodeState, detector: FailureDetector, budget: int, resumed: RunStepCounts | None) -> None:
         self.budget = budget
@@ -196,7 +199,7 @@ class ProcessTable:
         return process.entry._replace(age=math.ceil(age))
 
     def step_counts(self) -> RunStepCounts:
-        """Returns the env_steps counts and the last update of the environment's arguments, for checkpoints."""
+        """Returns all ranks' env_steps, and the environment arguments that a callback set last, for checkpoints."""
         entries = [process.entry for process in self._processes.values()]
         earlier = [(entry.rank, 0, entry.earlier_env_steps) for entry in entries if entry.earlier_env_steps]
         newest = [(entry.rank, entry.incarnation, entry.env_steps) for entry in entries if entry.total_env_steps]
@@ -231,7 +234,7 @@ class ProcessTable:
         return tuple(rank for rank, refused_at in refusals if self._heard_at(rank) <= refused_at)
 
     def episodes(self, now: float) -> ClusterEpisodes:
-        """Returns the means over the last episodes of all live nodes that learn or finished."""
+        """Returns the means over the last episodes of all live nodes that are training or have finished training."""
         means = [entry.episodes for entry in self.detector.live(self._node.in_run(), now) if entry.phase in ACTIVE]
         return ClusterEpisodes([self._node.progress.episodes, *means])
 
@@ -241,7 +244,7 @@ class ProcessTable:
         return all(episodes.return_count for episodes in (self._node.progress.episodes, *means))
 
     def decides(self, now: float) -> bool:
-        """Returns whether this node sets the environment arguments for all nodes.
+        """Returns whether this node's user callbacks set the environment arguments for all nodes.
 
         The live node with the lowest rank does so, even if it is still joining.
         """
@@ -272,7 +275,7 @@ class ProcessTable:
 
 
 class _Urgent(NamedTuple):
-    """The fields of a ``ClusterView`` that can't wait for the next heartbeat."""
+    """The fields of a ``ClusterView`` whose changes the learner gets at once, instead of at the next heartbeat."""
 
     eligible: tuple[int, ...] = ()
     neighbours_live: int = 0

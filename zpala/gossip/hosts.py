@@ -54,13 +54,13 @@ class Host:
 
     @property
     def line(self) -> str:
-        """The node's line of hosts.txt, without its key and without what only a launcher needs."""
+        """The node's line of hosts.txt, without its key, ssh user and Python interpreter."""
         line = self.name if self.name == self.host_port else f"{self.name} {self.host_port}"
         return line if self.num_envs is None else f"{line} envs={self.num_envs}"
 
     @property
     def label(self) -> str:
-        """The name and address of the node, for messages."""
+        """The name and address of the node, for log and error messages."""
         if self.name == self.host_port or not self.address:
             return self.name
         return f"{self.name} ({self.host_port})"
@@ -77,7 +77,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class HostList:
-    """All nodes of a hosts.txt, or of the rendezvous in the run directory."""
+    """All nodes of a hosts.txt, or all that have registered in the run directory (the rendezvous)."""
 
     hosts: tuple[Host, ...]
     present: frozenset[int] | None = None  # the ranks that are running, according to the rendezvous; None for hosts.txt
@@ -89,7 +89,7 @@ class HostList:
         return self.present is not None
 
     def is_present(self, rank: int) -> bool:
-        """Returns whether the node ``rank`` is expected to run."""
+        """Returns whether the rendezvous lists the node ``rank`` as running; always True with a hosts.txt."""
         return self.present is None or rank in self.present
 
     @property
@@ -104,7 +104,7 @@ class HostList:
         return f"{count} lines {digest}"
 
     def discontinued(self, later: HostList, source: str) -> str | None:
-        """Returns why ``later``, from the file ``source``, can't replace this list, or None."""
+        """Returns why the edited host list ``later``, from the file ``source``, is no valid extension, or None."""
         if self.is_rendezvous and len(later) >= len(self):
             return None
         for before, after in zip(self.hosts, later.hosts, strict=False):
@@ -171,7 +171,7 @@ def parse_hosts(text: str, source: str) -> HostList:
 
 
 def labels_of(hosts: Sequence[Host]) -> str:
-    """Joins the names and addresses of the first eight ``hosts``, for a message."""
+    """Joins the names and addresses of the first eight ``hosts``, for a log or error message."""
     return list_names([host.label for host in hosts])
 
 

@@ -27,9 +27,9 @@ SMOOTHING = 0.1  # The weight of the newest value in exponential moving averages
 
 
 class LearningRateFactor:
-    """Estimates the learning-rate factor. Its ``value`` is in [1, sqrt(nodes)].
+    """Estimates the learning-rate multiplier that makes up for the shorter steps of an averaged model.
 
-    ``momentum`` is the decay of the optimiser's first moment, in [0, 1).
+    Its ``value`` is in [1, sqrt(nodes)]. ``momentum`` is the decay of the optimiser's first moment, in [0, 1).
     """
 
     def __init__(self, momentum: float) -> None:
@@ -49,7 +49,7 @@ class LearningRateFactor:
         self._square_distance = 0.0
 
     def updated(self, live: int) -> None:
-        """Recomputes the factor before an update, for ``live`` nodes including this one."""
+        """Recomputes the learning-rate factor before each local model update, for ``live`` nodes including this one."""
         self._updates += 1
         self.nodes += SMOOTHING * (live - self.nodes)
         if abs(live - self.nodes) < 0.01:

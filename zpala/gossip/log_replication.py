@@ -48,9 +48,9 @@ class _Request:
 
 
 class LogReplicator:
-    """Replicates experience logs: pulls missing transitions from peers, and serves them the stored ones.
+    """Replicates experience logs, the append-only sequences of the transitions that each process has collected.
 
-    It notifies the learner when new transitions have arrived.
+    It pulls missing transitions from peers, serves them the stored ones, and notifies the learner of new ones.
     """
 
     def __init__(self, node: NodeState, store: TransitionStore) -> None:
@@ -77,7 +77,7 @@ class LogReplicator:
         return min([digest_at, *(request.sent_at + timeout_s for request in self._requests.values())])
 
     def on_heartbeat(self, has_distant_nodes: bool) -> None:
-        """Schedules the lengths of some experience logs to be announced again, so that a lost digest does no harm."""
+        """Schedules some experience logs' lengths to be sent to the peers again, in case a ``LogDigest`` was lost."""
         for log in list(islice(self._known, ENTRIES_SENT_MAX // 2)):
             self._known[log] = self._known.pop(log)  # The logs take turns.
             self._unannounced[log] = None
@@ -208,7 +208,7 @@ class LogReplicator:
     def _lacks_steps_of(self, member: Member) -> bool:
         """Returns whether this node has yet to catch up with the peer's experience logs.
 
-        The peer's first digest gives the total length of all its logs, including those that it hasn't announced yet.
+        The peer's first ``LogDigest`` gives the total length of all its logs, even of those not announced yet.
         """
         total = member.first_total
         return total is None or total > self._store.total or not self._reached.issuperset(member.ahead)

@@ -105,7 +105,7 @@ class Member(PeerProcessState):
 
     @property
     def established(self) -> bool:
-        """Whether there is a session in both directions."""
+        """Whether the handshake has succeeded in both directions, so that each node has a session from the other."""
         return self.link is not None and self.session_out > 0
 
     @property
@@ -167,9 +167,9 @@ class Membership:
         return self._links.get(link)
 
     def bind(self, member: Member, link: bytes, session: int) -> int:
-        """Records that messages on ``link`` come from ``member``, and returns their session.
+        """Records that the incoming connection ``link`` belongs to the peer ``member``, and returns its session id.
 
-        If the peer already uses this connection, it keeps its session. Otherwise it gets ``session``.
+        If the peer already uses this connection, it keeps its session id. Otherwise it gets ``session``.
         """
         if member.link == link:
             return member.session_in
@@ -306,12 +306,12 @@ class NodeState:
 
     @property
     def active(self) -> bool:
-        """Whether this node learns, or has finished and still averages."""
+        """Whether this node is training, or has finished training and still averages parameters with peers."""
         return self.phase in ACTIVE
 
     @property
     def committed(self) -> bool:
-        """Whether this node has started or joined a run, and so has that run's model."""
+        """Whether this node has started or joined a training run, and so has that run's model."""
         return self.phase in COMMITTED
 
     @property
@@ -332,7 +332,7 @@ class NodeState:
         return self.phase, self.run_id, self.finish_reason, self.progress.learns
 
     def fire(self, trigger: Trigger, now: float) -> bool:
-        """Moves this node to the phase that ``TRANSITIONS`` lists for ``trigger``; returns False if it lists none."""
+        """Moves this node to the lifecycle phase that ``TRANSITIONS`` lists for ``trigger``; returns False if none."""
         if trigger not in TRANSITIONS[self.phase]:
             return False
         self.phase = TRANSITIONS[self.phase][trigger]
@@ -344,7 +344,7 @@ class NodeState:
         return self.hosts[member.rank].name
 
     def send(self, member: Member, message: m.UpMessage) -> None:
-        """Queues a request or heartbeat for the peer; drops it if there is no session."""
+        """Queues a request or heartbeat for the peer; drops it if no handshake has opened a session with the peer."""
         if member.session_out:
             self.out.append(SendRequest(member.rank, message))
 
@@ -382,7 +382,7 @@ class NodeState:
         return max(AVERAGED_WITHIN_S, 3 * self.settings.exchange_timeout_s)
 
     def averaged_with(self, member: Member, now: float) -> bool:
-        """Returns whether this node has had a recent exchange with the peer."""
+        """Returns whether this node has recently averaged parameters with the peer."""
         # A node whose environments are slow or unavailable makes few updates, and so has nothing new to average.
         updates_since = self.progress.updates - member.averaged_at_update
         if member.live and updates_since < AVERAGED_WITHIN_UPDATES:
@@ -398,7 +398,7 @@ class NodeState:
         return [peer for peer in self.in_run() if self.members.is_reachable(peer, now)]
 
     def live(self) -> list[Member]:
-        """Returns the live peers in this run that learn or have finished."""
+        """Returns the live peers in this run that are training or have finished training."""
         return [peer for peer in self.in_run() if peer.live and peer.reported_state.phase in ACTIVE]
 
     def live_or_drained(self) -> list[Member]:
@@ -406,17 +406,20 @@ class NodeState:
         return self.live() + [peer for peer in self.in_run() if peer.has_drained and self.finish_reason]
 
     def has_converged(self) -> bool:
-        """Returns whether all live neighbours have finished, with nearly this node's parameters."""
+        """Returns whether all live neighbours have finished training, with parameters close to this node's."""
         return all(peer.reported_state.phase in ENDED and peer.has_converged for peer in self.live())
 
     def eligible(self, now: float) -> tuple[int, ...]:
-        """Returns the ranks of the peers whose parameters the learner may wait for at its staleness limit."""
+        """Returns the peer ranks that the learner may wait for when it has made too many updates without averaging."""
         if self.phase not in LEARNING or not self.averages:
             return ()
         return tuple(peer.rank for peer in self.in_run() if self.members.may_wait_for(peer, now))
 
     def round_of(self, member: Member) -> m.RoundStatus | None:
-        """Returns the last ``RoundStatus`` that the peer's current process has reported, if any."""
+        """Returns the peer's last reported progress in collecting the next update's transitions, if any.
+
+        Reports from before the peer's last restart don't count.
+        """
         entry = self.rounds.get(member.rank)
         return entry.round if entry is not None and entry.incarnation == member.incarnation else None
 
@@ -425,14 +428,14 @@ class NodeState:
         return max(member.reported_state.version, (self.round_of(member) or m.RoundStatus()).learned)
 
     def can_average(self, version: int, other_version: int) -> bool:
-        """Returns whether two models with these versions may be averaged. Without shared transitions, they always may.
+        """Returns whether models with these versions may be averaged; always True unless the nodes share transitions.
 
-        Nodes that share their transitions make the same updates. So their versions may differ by at most half the
-        env_steps of one update, because averaging with an older model would only undo progress.
+        Nodes that share their transitions make the same updates, and their versions count the env_steps learned from.
+        The versions may differ by at most half an update, because averaging with an older model would undo progress.
         """
         return not self.shares_steps or 2 * abs(version - other_version) <= self.round.size
 
     def leader(self, now: float) -> Member | None:
-        """Returns the neighbour with the highest model version among the reachable ones that train a model."""
+        """Returns the reachable neighbour with the most-trained model. Nodes that only collect data don't count."""
         learners = [peer for peer in self.reachable(now) if peer.learns and peer.reported_state.phase in ACTIVE]
         return max(learners, key=self.version_of, default=None)

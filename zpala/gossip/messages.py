@@ -111,7 +111,7 @@ Arguments = Annotated[str, Field(max_length=ARGUMENTS_MAX_BYTES), AfterValidator
 
 
 class ExchangeId(NamedTuple):
-    """Identifies an exchange by the process that started it, and a counter."""
+    """Identifies a parameter exchange between two nodes by the process that started it, and a counter."""
 
     rank: Rank
     incarnation: Count
@@ -126,7 +126,7 @@ class MetricMean(NamedTuple):
 
 
 class EpisodeMeans(NamedTuple):
-    """The means over a node's share of the cluster's last 100 episodes; see ``episode_statistics``."""
+    """The mean return and metrics over the episodes that one node contributes to the cluster's last 100 episodes."""
 
     return_mean: Finite = 0.0
     return_count: Episodes = 0
@@ -139,7 +139,7 @@ NO_EPISODES = EpisodeMeans()
 
 
 class ProcessProgress(NamedTuple):
-    """The updates and env_steps that one process has made itself, and statistics of its last episodes."""
+    """The model updates and env_steps that a node's current process has made, and statistics of its last episodes."""
 
     updates: Count = 0
     env_steps: Count = 0
@@ -151,7 +151,7 @@ NO_PROGRESS = ProcessProgress()
 
 
 class ProcessEntry(NamedTuple):
-    """One row of the process table, which heartbeats relay: the newest process of one rank."""
+    """The progress and heartbeat age of one rank's newest process: a row of the table that heartbeats relay."""
 
     rank: Rank
     incarnation: Count
@@ -175,7 +175,7 @@ ProcessEntries = Annotated[tuple[ProcessEntry, ...], Field(max_length=ENTRIES_SE
 class EnvArgsUpdate(NamedTuple):
     """Environment arguments that a user's callback has set for all nodes.
 
-    This is a last-writer-wins register: the update with the higher ``number`` wins, and in a tie the greater
+    This is a last-writer-wins register: the value with the higher ``number`` wins, and in a tie the greater
     ``args``.
     """
 
@@ -187,7 +187,7 @@ UNDECIDED = EnvArgsUpdate()
 
 
 class LogId(NamedTuple):
-    """Identifies an experience log by the node that writes it, and a number that differs at each start."""
+    """Identifies one process's log of collected transitions by the node's rank, and a number that is new each start."""
 
     rank: Rank
     number: Count
@@ -199,7 +199,7 @@ class LogLength(NamedTuple):
 
 
 class RoundStatus(NamedTuple):
-    """A node's progress in its current round; see ``experience/strategies/``.
+    """A node's progress in collecting the transitions for the next model update; see ``experience/strategies/``.
 
     In a *round*, the nodes together collect the transitions for one update.
     """
@@ -213,7 +213,10 @@ class RoundStatus(NamedTuple):
 
 
 class RoundEntry(NamedTuple):
-    """One process's ``RoundStatus``, as a ``LogDigest`` relays it. The entry with the higher ``serial`` is newer."""
+    """One process's progress in collecting the next update's transitions, as a ``LogDigest`` relays it.
+
+    Of a process's entries, the one with the higher ``serial`` is newer.
+    """
 
     rank: Rank
     incarnation: Count
@@ -223,7 +226,7 @@ class RoundEntry(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportedState:
-    """A node's phase and training progress, as it reports them to its peers."""
+    """A node's lifecycle phase and training progress, as it reports them to its peers."""
 
     phase: Word  # a value of ``phases.Phase``
     version: Count = 0
@@ -233,7 +236,7 @@ class ReportedState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """Introduces the sender to a peer, and asks for a session."""
+    """Begins the handshake: introduces the sender to a peer, and asks for a session id for its later messages."""
 
     node: Text
     rank: Rank
@@ -247,7 +250,7 @@ class Hello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
-    """Accepts a HELLO, and assigns the peer a session. The other fields describe the sender."""
+    """Accepts a peer's handshake (HELLO), and assigns that peer a session id. The other fields describe the sender."""
 
     session: Count
     node: Text
@@ -307,9 +310,9 @@ class ExchangeData:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExchangeDone:
-    """Ends an exchange. The ``reason`` is empty on success.
+    """Ends a parameter exchange between two nodes. The ``reason`` is empty on success.
 
-    An offer is declined with "busy", "deltas", "buffers", "not_running" or "leaving". An exchange
+    An offer to average is declined with "busy", "deltas", "buffers", "not_running" or "leaving". An exchange
     fails with "timeout", "late", "connection", "size", "checksum", "nonfinite", "norm", "diverged"
     or "version".
     """
@@ -323,7 +326,8 @@ class ExchangeDone:
 class StateRequest:
     """Asks a peer for one part of its training state, to join the run.
 
-    Part 0 is the parameters. The optimiser's vectors follow, and then any extra state.
+    Part 0 is the parameters, and the optimiser's vectors follow. If there is other training state, such as the
+    algorithm's counters, it comes last, as bytes.
     """
 
     session: Count
@@ -370,7 +374,7 @@ class TransitionsRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransitionsData:
-    """The header of an experience log's transitions from the offset ``first`` on.
+    """The header of a message with an experience log's transitions, from the offset ``first`` on.
 
     ``first`` is higher than requested if the sender has evicted the requested transitions, or never had them.
     """

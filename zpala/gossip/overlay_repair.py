@@ -25,7 +25,7 @@ from zpala.gossip.topology import Topology
 
 
 class OverlayRepair:
-    """Adds peers while nodes are missing, and removes them when those nodes return."""
+    """Connects to substitute neighbours while nodes of the topology are missing, and disconnects when those return."""
 
     def __init__(
         self,
@@ -90,10 +90,10 @@ class OverlayRepair:
         return member.is_connecting(now) and (member.live or member.is_expected)
 
     def _apply_rule(self, presence: dict[int, bool], now: float) -> None:
-        """Recomputes the needed peers with ``Topology.repair_peers``, and dials the new ones.
+        """Recomputes with ``Topology.repair_peers`` which peers this node needs, and connects to the new ones.
 
-        A new peer counts as missing until it answers, unless it is a neighbour in the topology or has a recent
-        relayed heartbeat.
+        ``presence`` says for each current peer whether it counts as live. A new peer counts as missing until it
+        answers, unless it is a neighbour in the topology or has a recent relayed heartbeat.
         """
         node = self._node
         usual = self.topology.neighbours(node.rank)

@@ -28,8 +28,8 @@ class OfferRateLimit:
     """Limits how often this node offers a peer to average parameters. Replies to peers are never delayed.
 
     An offer requires that the learner has published new parameters, and that the proxy thread has used less than
-    ``max_share`` of a CPU core. An urgent offer requires neither. All offers wait for the back-off after a declined
-    offer.
+    ``max_share`` of a CPU core. An urgent offer, as for a waiting learner, requires neither. All offers wait for the
+    back-off after a declined offer.
     """
 
     def __init__(self, max_share: float) -> None:
@@ -91,7 +91,10 @@ class PartnerSelector:
         self._exchanges.offer(member, now)
 
     def _urgent_peers(self, possible: list[Member], draining: bool) -> list[Member]:
-        """Returns the peers in ``possible`` to average with at once, regardless of the proxy's CPU time limit."""
+        """Returns the peers in ``possible`` to average with at once, regardless of the limit on averaging's CPU time.
+
+        ``draining`` says whether this node has finished training, and is in the final averaging.
+        """
         if draining:
             finished = [member for member in possible if member.reported_state.phase in ENDED]
             return [member for member in finished if not member.has_converged]

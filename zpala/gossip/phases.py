@@ -38,7 +38,7 @@ from enum import Enum, StrEnum
 
 
 class Phase(StrEnum):
-    """The state of a node. The values appear in messages and metrics."""
+    """The stage of a node's lifecycle. The values appear in messages and metrics."""
 
     WAITING = "waiting"  # It has no run yet, and waits for other nodes.
     JOINING = "joining"  # It loads a peer's state, before its learner starts.

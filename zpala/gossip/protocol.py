@@ -140,7 +140,10 @@ class Protocol:
 
     @property
     def start_delay_max_s(self) -> float:
-        """The longest wait for missing nodes, plus the time to detect that the node with the best model has died."""
+        """The longest delay before a run starts: the wait for missing nodes, plus the time to detect a dead leader.
+
+        The leader is the node with the most-trained model, which starts the run.
+        """
         return self._node.settings.start_timeout_s + self._detector.distant_dead_s
 
     def payload_bytes(self, payload: Payload) -> memoryview:
@@ -192,7 +195,7 @@ class Protocol:
         return self._advance(now)
 
     def deadline(self) -> float:
-        """Returns the time by which ``on_timer`` must be called; inf after this node's end."""
+        """Returns the time by which ``on_timer`` must be called; inf after this node has left the run."""
         if self._node.phase in FINAL:
             return math.inf
         return min(
@@ -210,7 +213,7 @@ class Protocol:
         return self._node.shares_steps and self._node.committed
 
     def _begin_event(self, now: float) -> bool:
-        """Advances the time and detects a pause of this process; returns False if the node has failed."""
+        """Records the time, and detects whether this process was paused; returns False if the node has failed."""
         node = self._node
         gap = now - self._now
         if gap > node.settings.dead_s:
@@ -251,7 +254,7 @@ class Protocol:
         return node.out.take()
 
     def _send_heartbeats(self, now: float) -> None:
-        """Acts on silent and dead peers, and then sends heartbeats."""
+        """Marks silent peers as suspected or dead, checks whether the run has ended, and sends heartbeats."""
         node = self._node
         for member in self._detector.update_liveness(now):
             if member.liveness is Liveness.DEAD:
@@ -308,7 +311,7 @@ class Protocol:
     # ---- from the network ------------------------------------------------------------------------
 
     def on_up(self, link: bytes, message: m.UpMessage, now: float, key: str | None = None) -> list[Action]:
-        """Handles a message that has arrived on the ROUTER, with the routing id ``link``.
+        """Handles a request or heartbeat that has arrived on the ROUTER socket, with the routing id ``link``.
 
         ``key`` is the public key (64 hex digits) that has authenticated the connection. If
         hosts.txt has keys, every message of a peer is checked against them.
@@ -448,7 +451,7 @@ class Protocol:
         self._shutdown.check_finish(now)
 
     def on_bad_frame(self, rank: int | None, link: bytes | None, error: Exception, now: float) -> list[Action]:
-        """Handles an invalid reply of the peer ``rank``, or an invalid request on ``link``."""
+        """Handles an invalid reply of the peer ``rank``, or an invalid request on the incoming connection ``link``."""
         node = self._node
         if self._begin_event(now):
             problem = clip(str(error))
@@ -478,7 +481,7 @@ class Protocol:
         return self._advance(now)
 
     def on_cost(self, seconds: float, now: float) -> list[Action]:
-        """Charges the proxy thread's CPU time to ``gossip.max_share``, the rate limit for offers to average."""
+        """Counts the network thread's CPU time against ``gossip.max_share``, which limits how often it averages."""
         self._partners.pacing.cost(seconds, now)
         return []
 
@@ -554,7 +557,7 @@ class Protocol:
         self._shutdown.check_finish(self._now)
 
     def _copy_leader(self, version_min: int, now: float) -> Member | None:
-        """Starts a state transfer from the neighbour with the highest version, and returns that neighbour.
+        """Starts to download the training state of the neighbour with the highest model version; returns that peer.
 
         Returns None instead if no neighbour has at least ``version_min``, or if this node is not RUNNING.
         """
@@ -570,7 +573,10 @@ class Protocol:
         self._node.out.learner(SnapshotBufferLent(buffer=self._lent))
 
     def on_waiting(self, waiting: bool, now: float) -> list[Action]:
-        """Records whether the learner waits at its staleness limit. If so, offers to average skip the rate limit."""
+        """Records whether the learner is waiting because it has made too many updates without averaging.
+
+        While it waits, this node's offers to average skip the rate limit.
+        """
         self._node.learner_waits = waiting
         self._begin_event(now)
         return self._advance(now)
@@ -601,13 +607,13 @@ class Protocol:
         return self._advance(now)
 
     def on_decided(self, decision: m.EnvArgsUpdate, now: float) -> list[Action]:
-        """Stores environment arguments that a local callback has set; heartbeats spread them."""
+        """Stores environment arguments that a user's callback on this node has set; heartbeats spread them."""
         self._known.decide(decision)
         self._begin_event(now)
         return self._advance(now)
 
     def end_run(self, reason: str, now: float) -> list[Action]:
-        """Ends the run for all nodes with one of the ``FINISH_REASONS``, if this node learns."""
+        """Ends the run for all nodes with one of the ``FINISH_REASONS``, if this node is still training."""
         if self._begin_event(now) and self._node.is_learning:
             self._node.finish_reason = reason
         return self._advance(now)
@@ -615,7 +621,7 @@ class Protocol:
     def on_finished(self, reason: str, now: float) -> list[Action]:
         """Begins the drain (the final averaging) after the learner's last update. The other nodes finish, too.
 
-        The learner continues to apply deltas and to publish, until it gets ``Drained``.
+        The learner continues to apply averaging deltas and to publish its parameters, until it gets ``Drained``.
         """
         if self._begin_event(now):
             self._startup.stay(now)
@@ -628,7 +634,7 @@ class Protocol:
         return self._advance(now)
 
     def on_state_loaded(self, now: float) -> list[Action]:
-        """Enters RUNNING after ``LoadPeerState``, unless the learner has finished in the meantime."""
+        """Enters the phase RUNNING once the learner has loaded a peer's training state, unless training has ended."""
         if self._begin_event(now) and (state := self._joiner.arrived) is not None:
             self._shadow.ready = False
             self._loaded_version = state.version
@@ -636,7 +642,7 @@ class Protocol:
         return self._advance(now)
 
     def on_stop(self, now: float) -> list[Action]:
-        """Makes this node leave within about a second. The other nodes continue."""
+        """Makes this node leave the run within about a second. The other nodes continue."""
         if self._begin_event(now):
             self._shutdown.stop(Trigger.STOP_REQUESTED, "leave", now)
         return self._advance(now)

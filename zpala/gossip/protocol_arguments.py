@@ -20,7 +20,7 @@ BUFFERS_MIN = 6
 
 @dataclass(frozen=True, slots=True)
 class NodeIdentity:
-    """Identifies one process of a node."""
+    """Identifies one process of a node; after a restart, the node has another identity."""
 
     rank: int
     # This number grows with every restart of the node: it is the wall-clock time of the start in
@@ -58,7 +58,7 @@ class StopConditions:
 
 @dataclass(frozen=True, slots=True)
 class PriorTraining:
-    """The training that preceded this process. The defaults describe a new model in a new run."""
+    """The progress that this process starts from, as after a resume. The defaults mean a new model in a new run."""
 
     version: int = 0  # see ``events``
     optimizer_steps: int = 0

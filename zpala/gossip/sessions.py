@@ -46,7 +46,7 @@ REFUSALS = ("config_mismatch", "other_run")  # These rejections show that the pe
 
 
 class Sessions:
-    """Connects this node to its peers by a handshake that checks keys, settings and run."""
+    """Connects this node to its peers by a handshake that checks keys, settings and the run id."""
 
     def __init__(self, node: NodeState, cluster: ClusterSpec, exchanges: Exchanges, startup: Startup) -> None:
         self.config_fingerprint = dict(cluster.config_fingerprint)
@@ -158,7 +158,7 @@ class Sessions:
         return key is not None and self._rank_of_key.get(key) == rank
 
     def name_of_key(self, key: str | None) -> str | None:
-        """Returns the name of the node with ``key``, or None; "" if hosts.txt has no keys."""
+        """Returns the name of the node with the public ``key``, or None if unknown; "" if hosts.txt has no keys."""
         if not self._node.hosts.keyed:
             return ""
         rank = self._rank_of_key.get(key)
@@ -249,7 +249,7 @@ class Sessions:
         return None
 
     def _check_fingerprint(self, hello: Hello) -> Reject | None:
-        """Rejects a HELLO at the first configuration mismatch; warns of other versions or a longer hosts.txt."""
+        """Rejects a HELLO at the first configuration mismatch; warns of other software or a longer hosts.txt."""
         theirs = hello.config_fingerprint
         mine = self._comparable_fingerprint(theirs)
         for field in [*mine, *sorted(theirs.keys() - mine.keys())]:
@@ -300,7 +300,10 @@ class Sessions:
         return _difference("other_run", "run", mine, theirs, fatal=has_peer)
 
     def stays_in_another_run(self, phase: str, run_id: bytes, now: float) -> bool:
-        """Joins a peer's run if this node's run must yield to it; returns whether the two runs still differ."""
+        """Returns whether this node and a peer, with ``phase`` and ``run_id``, remain in different training runs.
+
+        First, this node switches to the peer's run if that began slightly earlier; see ``Startup.yields_to_run``.
+        """
         different = self._node.committed and phase in ACTIVE and run_id != self._node.run_id
         return different and not self._startup.yields_to_run(run_id.hex(), now)
 
@@ -316,7 +319,7 @@ class Sessions:
     # ---- answers to HELLO ------------------------------------------------------------------------
 
     def on_welcome(self, member: Member, welcome: Welcome, now: float) -> bool:
-        """Stores the session; returns False instead if the WELCOME is from another rank or a stale incarnation."""
+        """Stores the session id from a peer's WELCOME; returns False if it is from another rank or an older process."""
         if welcome.rank != member.rank:
             text = (
                 f"{self._label(member.rank)} answers as rank {welcome.rank} ({welcome.node}); use "
@@ -450,7 +453,7 @@ class Sessions:
         return self._node.hosts[rank].label
 
     def _fail_or_warn(self, rank: int, topic: str, text: str, exit_code: int) -> None:
-        """Stops this node with the error ``text``, or only warns if it is already training."""
+        """Stops this node with the error ``text``, or only warns (once per rank and topic) if it is in a run."""
         if self._node.committed:
             self._warn_once(rank, topic, text)
         else:
@@ -464,7 +467,7 @@ class Sessions:
 
 
 def _difference(code: str, field: str, mine: str, yours: str, *, fatal: bool = True) -> Reject:
-    """Returns a rejection that names a value on which the two nodes differ."""
+    """Returns a handshake rejection that names the ``field`` on which the two nodes differ, and both values."""
     field = clip(field, WORD_MAX)
     return Reject(code=code, field=field, mine=clip(mine), yours=clip(yours), fatal=fatal)
 

@@ -26,7 +26,7 @@ STOP_S = 1.0  # The time that a leaving node has to complete its current exchang
 
 
 class Shutdown:
-    """Ends the run at its budget or targets, and makes this node leave gracefully."""
+    """Ends the run at its budget of env_steps or its metric thresholds, and makes this node leave gracefully."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Shutdown:
         self._stop_reason = ""
 
     def check_finish(self, now: float) -> None:
-        """Ends the run if its budget or targets are reached, or a peer has finished.
+        """Ends the run if its budget of env_steps or its metric thresholds are reached, or a peer has finished.
 
         Computing the metrics' means is too costly for every event, so this runs only when progress is reported.
         """
@@ -86,7 +86,7 @@ class Shutdown:
             self.stop(Trigger.STOP_REQUESTED, reason, now)
 
     def stop(self, trigger: Trigger, reason: str, now: float) -> None:
-        """Makes only this node leave the run, when its current exchange ends or ``STOP_S`` seconds have passed."""
+        """Makes only this node leave the run, when its current parameter exchange ends or after ``STOP_S`` seconds."""
         if self._node.fire(trigger, now):
             self.due_at = now + STOP_S
             self._stop_reason = reason

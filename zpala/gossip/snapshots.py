@@ -82,11 +82,11 @@ class BufferPool:
 
 
 class ShadowParameters:
-    """The parameters that the learner will have after applying all queued deltas to its last published snapshot.
+    """The parameters that the learner will have after adding all queued averaging deltas to its last snapshot.
 
-    While an exchange or a send also references these parameters' buffer, the ``BufferPool`` must keep one buffer free.
-    It is needed for a copy-on-write, or for the learner's next snapshot. So callers of ``freeze`` check ``moves``
-    first.
+    While a parameter exchange or an outgoing message also references these parameters' buffer, the ``BufferPool`` must
+    keep one buffer free. It is needed for a copy-on-write, or for the learner's next snapshot. So callers of ``freeze``
+    first check ``moves``, which says whether ``freeze`` would take a buffer.
     """
 
     def __init__(self, pool: BufferPool) -> None:
@@ -111,11 +111,14 @@ class ShadowParameters:
 
     @property
     def moves(self) -> bool:
-        """Whether ``freeze`` needs a free buffer for a copy-on-write: it must add deltas, but its buffer is shared."""
+        """Whether ``freeze`` needs a free buffer for a copy-on-write, to add averaging deltas to shared parameters."""
         return self.ready and self._missing > 0 and not self._pool.is_exclusive(self._buffer)
 
     def publish(self, buffer: int, version: int, applied_through: int) -> None:
-        """Takes ownership of the learner's new parameter snapshot, and frees the deltas that it already contains."""
+        """Takes ownership of the learner's new parameter snapshot, and frees the averaging deltas that it contains.
+
+        ``applied_through`` is the sequence number of the last such delta.
+        """
         if applied_through > self.sequence:
             raise ValueError(f"the learner says it applied delta {applied_through}, but only {self.sequence} exist")
         while len(self._deltas) > self.sequence - applied_through:
@@ -129,7 +132,7 @@ class ShadowParameters:
         self.revision += 1
 
     def queue(self, buffer: int) -> int:
-        """Takes ownership of a delta's buffer, and returns the delta's sequence number."""
+        """Queues the averaging delta in ``buffer``, takes ownership of that buffer, and returns a sequence number."""
         self.sequence += 1
         self._deltas.append(buffer)
         self._missing += 1
@@ -137,7 +140,7 @@ class ShadowParameters:
         return self.sequence
 
     def freeze(self) -> int:
-        """Adds the pending deltas to the shadow parameters, and returns the index of the buffer with the result.
+        """Adds the pending averaging deltas to these parameters, and returns the index of the result's buffer.
 
         That buffer is read-only until the caller releases it.
         """
@@ -168,8 +171,8 @@ class SquaredNorms(NamedTuple):
 def delta_into(peer: Vector, own: Vector, out: Vector, digest: xxhash.xxh3_64 | None = None) -> SquaredNorms:
     """Writes ``MIXING_WEIGHT`` * (peer - own) to ``out``, and hashes ``peer``, in one pass.
 
-    The peer's delta is exactly the negative, because rounding is symmetric in sign. So averaging
-    keeps the sum over all nodes.
+    The peer computes exactly the negative of this result, because rounding is symmetric in sign. So averaging
+    preserves the sum of all nodes' parameters.
     """
     factor = np.float32(MIXING_WEIGHT)
     norm = distance = 0.0
@@ -220,7 +223,7 @@ def relative_distance(own_square_norm: float, peer_square_norm: float, square_di
 
 
 def refusal(own_square_norm: float, peer_square_norm: float, distance: float) -> str | None:
-    """Returns why a peer's snapshot must not be averaged with this node's, or None."""
+    """Returns why a peer's parameters must not be averaged with this node's, or None."""
     if not math.isfinite(distance):
         return "nonfinite"
     larger = max(own_square_norm, peer_square_norm)
@@ -241,7 +244,7 @@ def _block_square_norm(block: Vector) -> float:
 
 
 class Snapshot(NamedTuple):
-    """A read-only reference to this node's parameters for one exchange. Its owner must release the buffer."""
+    """A read-only copy of this node's parameters, to average with one peer. Its owner must release the ``buffer``."""
 
     buffer: int
     version: int

@@ -48,7 +48,7 @@ AUTO_UPDATES = 16  # The staleness limit that "auto" means.
 
 
 class StalenessLimit:
-    """Makes the learner wait after too many updates without a neighbour's new parameters."""
+    """Makes the learner wait after too many local updates without averaging with a neighbour's new parameters."""
 
     def __init__(self, max_staleness: int | Literal["auto"], max_wait_s: float) -> None:
         self.max_staleness = AUTO_UPDATES if max_staleness == "auto" else max_staleness
@@ -64,7 +64,7 @@ class StalenessLimit:
         self._asked_at = 0.0
 
     def set_eligible(self, eligible: Iterable[int]) -> None:
-        """Sets the ranks that the learner may wait for.
+        """Sets the ranks of the peers whose new parameters the learner may wait for.
 
         It forgets the model versions of all other ranks, because those nodes may restart with lower versions.
         """
@@ -85,9 +85,10 @@ class StalenessLimit:
         return updates - self._fresh_at_update
 
     def ask(self, updates: int, now: float) -> float | None:
-        """Returns None if the learner may start its next update, or else the time at which it may stop waiting.
+        """Returns None if the learner may start its next update, or else the deadline of its wait for a peer.
 
-        A waiting learner must apply its queued parameter deltas, and call this method again by that time.
+        ``updates`` is the learner's total so far. A waiting learner must apply its queued averaging deltas, and call
+        this method again by the deadline.
         """
         if self._wait_since is not None:
             self.waited_s += now - self._asked_at

@@ -41,7 +41,7 @@ YOUNG_S = 30.0
 
 
 def run_to_join(peers: Sequence[Member]) -> bytes:
-    """Returns the id of the run with the most active peers, in a tie the smallest; else empty."""
+    """Returns the id of the run that most peers are active in, or b"" if there is none. The smallest id wins a tie."""
     counts = Counter(peer.run_id for peer in peers if peer.reported_state.phase in ACTIVE)
     return min(counts, key=lambda run_id: (-counts[run_id], run_id), default=b"")
 
@@ -166,7 +166,7 @@ class Startup:
         return [host for host in hosts if hosts.is_present(host.rank)]
 
     def captured(self, version: int, now: float) -> None:
-        """Starts the run if this node is WAITING, now that the learner has copied its training state for joiners."""
+        """Starts the run if this node is WAITING, now that the learner has copied its state for joining nodes."""
         if self._node.phase is Phase.REJOINING:
             self._donor.withdraw()  # The capture was requested before this node began to rejoin.
         elif self._node.fire(Trigger.RUN_STARTED, now):
@@ -210,7 +210,7 @@ class Startup:
             )
 
     def _donors(self) -> list[Member]:
-        """Returns the connected peers that can send their training state, preferring those that train a model."""
+        """Returns the connected peers that can send their training state. Pure data collectors are only a fallback."""
         connected = [member for member in self._node.live() if member.established]
         return [member for member in connected if member.learns] or connected
 

@@ -47,15 +47,15 @@ class Joiner:
         self._request_session = 0  # The session of the last request. Only a new session can have lost that request.
 
     def reset(self) -> None:
-        """Ends any transfer, without telling the donor."""
+        """Ends any download of a training state, without telling the peer that sends it."""
         self.arrived = None
         self.give_up_at = math.inf
         self.donor = None
 
     def advance(self, donors: Collection[Member], now: float) -> None:
-        """Drives the state transfer: abandons a failed donor, and chooses one of ``donors`` if there is no current one.
+        """Drives the download of a training state: abandons a failed sender, and picks one of ``donors`` if needed.
 
-        After a reconnect to the current donor, it repeats the last request.
+        After a reconnect to the current sender, it repeats the last request.
         """
         donor = self.donor
         if donor is not None:
@@ -68,7 +68,10 @@ class Joiner:
             self._choose(donors, now)
 
     def _is_gone(self, donor: Member, donors: Collection[Member]) -> bool:
-        """Returns whether the donor has restarted, died or left ``donors``. A connection reset alone doesn't count."""
+        """Returns whether ``donor``, which sends its training state, has restarted, died or dropped out of ``donors``.
+
+        A connection reset alone doesn't count.
+        """
         return (
             donor.incarnation != self._donor_incarnation
             or not donor.live
@@ -100,7 +103,7 @@ class Joiner:
         self._node.send(donor, request)
 
     def _age_max_s(self, now: float) -> float:
-        """Returns the maximum age in seconds at which this node accepts an outdated training state from the donor."""
+        """Returns how many seconds old a peer's copy of its training state may be, if that peer has trained since."""
         # An outdated state would undo the updates of a running node. With shared transitions, the node would
         # immediately be behind again.
         if self._node.committed or self._node.shares_steps:
@@ -148,7 +151,7 @@ class Joiner:
         self._node.out.learner(peer_state)
 
     def _store(self, payload: memoryview | None, digest: int) -> bool:
-        """Stores the training state's part that has just arrived, and returns whether it is intact."""
+        """Stores the part of a peer's training state that has just arrived, and returns whether it is intact."""
         if self._part == len(self._parts):
             self.extra_state = bytes(payload or b"")
             return checksum(self.extra_state) == digest

@@ -55,7 +55,7 @@ class Topology:
         return neighbours, missing
 
     def _nearest(self, start: int, live: set[int]) -> tuple[int, set[int]]:
-        """Returns the live node nearest to ``start``, and the missing nodes that would be preferred if live."""
+        """Returns the live node nearest to ``start``, and the missing nodes that would be chosen instead if live."""
         nearer: set[int] = set()
         level = {start}
         while level.isdisjoint(live):

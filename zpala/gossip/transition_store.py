@@ -23,7 +23,10 @@ INDEX_BYTES = 20  # Index memory per transition: two int64 entries, plus a margi
 
 @dataclass(slots=True)
 class _Index:
-    """The offset and the serial number of each stored transition of one experience log, both ascending."""
+    """Maps the offsets of one experience log's stored transitions to their serial numbers in the ring buffer.
+
+    Both sequences are ascending.
+    """
 
     positions: array[int] = field(default_factory=lambda: array("q"))
     serials: array[int] = field(default_factory=lambda: array("q"))
@@ -49,7 +52,7 @@ class TransitionStore:
         self._pruned_at = 0
 
     def length(self, log: LogId) -> int:
-        """Returns the high-water mark of ``log``: the offset after its last transition that was ever stored."""
+        """Returns the length of the experience log ``log``: the offset after its last transition ever stored here."""
         return self._lengths.get(log, 0)
 
     def lengths(self) -> dict[LogId, int]:

@@ -111,7 +111,7 @@ class Callbacks:
             self._callbacks.append((callback, file_label(text)))
 
     def connect(self, connection: GossipConnection, set_args: Callable[[Arguments], None]) -> None:
-        """Connects the callbacks to the peers and to ``Pool.set_args``. Call it before ``start``."""
+        """Stores the gossip ``connection`` and the setter of environment attributes. Call it before ``start``."""
         self._connection = connection
         self._set_args = set_args
 
@@ -166,7 +166,10 @@ class Callbacks:
         self.call("on_update")
 
     def row(self, row: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Adds the metrics custom/NAME and env_args/NAME, and keeps the row for the callbacks."""
+        """Returns the metrics ``row`` plus the callbacks' logged values (custom/NAME) and attributes (env_args/NAME).
+
+        The callbacks can read the result as ``metrics``.
+        """
         # At the end of the run, the connection's arguments are newer than ``env_args``.
         decided = _parse_arguments(self._connection.decision.args)
         args = {f"env_args/{name}": value for name, (value, _) in decided.items() if isinstance(value, int | float)}

@@ -177,7 +177,7 @@ class Node:
         stack.callback(setup.algorithm.executor.close)
 
     def _open_log(self, stack: ExitStack) -> None:
-        """Chooses the experience-sharing strategy, and opens the experience log."""
+        """Chooses how the nodes share transitions, and opens the experience log, which stores the transitions."""
         setup = self._setup
         self._log = open_log(
             setup.run_config,
@@ -249,7 +249,10 @@ class Node:
         self._hosts = rendezvous_client.hosts()
 
     def _skip_to(self, cluster_env_steps: int) -> None:
-        """Tells the metrics that another node's model, at ``cluster_env_steps``, has replaced the resumed model."""
+        """Discards the recent episode statistics if a far older or newer model has replaced the resumed one.
+
+        ``cluster_env_steps`` is the sum of all nodes' env_steps in the replacing model, which comes from another node.
+        """
         if (earlier := self._setup.earlier) is not None:
             self.report.skip(cluster_env_steps - earlier.summary.cluster_env_steps)
 
@@ -377,7 +380,7 @@ class Node:
         self._start_environments()
 
     def _stop_environments(self) -> None:
-        """Closes the environment pool. If one of its threads hangs, the process will exit without a normal shutdown."""
+        """Closes the environment pool. If one of its threads hangs, the process will later end with ``os._exit``."""
         if self._simulators.pool is not None and not self._pool.close():
             _log.warning("a simulator is still in a call; the process ends anyway")
             self._shutdown.abandoned = True
@@ -431,7 +434,7 @@ class Node:
         return EndReason.SIGNAL if shutdown.signal else EndReason.MEMORY
 
     def _join(self) -> None:
-        """Waits for the run to start, or loads a peer's state if the run has already started."""
+        """Waits for the other nodes to start the run, or loads a peer's training state if they already train."""
         setup = self._setup
         connection = self._connection
         self._shutdown.stop_file = None  # The port answers now, and a shared disk may be slow.

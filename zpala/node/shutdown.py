@@ -162,7 +162,7 @@ def log_error(error: Exception) -> None:
 
 
 def _error_in_code(error: Error) -> BaseException | None:
-    """Returns the exception of an environment, callback or thread that has caused ``error``."""
+    """Returns the exception of an environment, callback or thread that has caused ``error``, for its traceback."""
     if isinstance(error, ConfigError):
         return None
     cause = error.__cause__

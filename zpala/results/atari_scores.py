@@ -36,12 +36,12 @@ def game_name(settings: EnvironmentConfig) -> str:
 
 
 def protocol_of(settings: EnvironmentConfig) -> str:
-    """Returns the protocol of an Atari game, such as sticky actions, or "" for another environment."""
+    """Describes the rules under which an Atari game is played, such as sticky actions. Other environments give ""."""
     return atari_protocol(settings) if is_atari(settings.id) else ""
 
 
 def recorded_environment(manifest: Manifest) -> EnvironmentConfig:
-    """Returns the settings for ``game_name`` and ``protocol_of``, without loading code that the manifest names."""
+    """Returns the environment's id, arguments, wrappers and time limit from ``manifest``, without loading any code."""
     settings = manifest.settings
     return EnvironmentConfig.model_construct(
         id=str(settings.get("environment.id")),
@@ -52,9 +52,10 @@ def recorded_environment(manifest: Manifest) -> EnvironmentConfig:
 
 
 def experiment_of(manifest: Manifest) -> dict[str, object]:
-    """Returns the settings that identify an experiment.
+    """Returns the settings that all repetitions of an experiment share, so without the seed and the stop targets.
 
-    For Atari, the protocol replaces the game's id, arguments and spaces, so that all games share one experiment.
+    For Atari, the protocol (such as sticky actions) replaces the game's id, arguments and spaces, so that all games
+    share one experiment.
     """
     settings = {name: value for name, value in manifest.learning().items() if name not in _REPETITION_SETTINGS}
     protocol = protocol_of(recorded_environment(manifest))
@@ -94,7 +95,7 @@ def summarise(returns: Mapping[str, float]) -> dict[str, float]:
 
 
 def describe_summary(heading: str, returns: Mapping[str, float], runs: Mapping[str, int]) -> list[str]:
-    """Returns the ``heading``, a line for each game with its number of ``runs``, and the summary."""
+    """Returns lines to print: ``heading``, each game's return and number of ``runs``, and the normalised median."""
     lines = ["", f"{heading}:"]
     width = max(map(len, returns))
     for game, value in returns.items():

@@ -24,7 +24,7 @@ _VERDICTS: dict[float, Literal["better", "worse", "not distinguishable"]] = {
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The paired difference between the returns of an agent and of the controller.
+    """The paired difference between the returns of an agent and of the user's hand-written controller.
 
     A crashed episode gets the lowest return of all episodes, so that crashes benefit neither side. If only one side
     crashes in all its episodes, the verdict is against that side.
@@ -87,7 +87,7 @@ class Comparison:
         return f"{text} ({certainty})\n{details}"
 
     def next_steps(self, command: Callable[[str], str]) -> list[str]:
-        """Returns lines that advise the user what to do after this verdict.
+        """Returns lines that advise the user what to do, given how the agent compares with the hand-written controller.
 
         ``command`` maps a subcommand, "eval" or "plot", to its command line for the same agent.
         """

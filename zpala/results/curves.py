@@ -71,7 +71,7 @@ class Curve:
         return float(known[-1]) if len(known) else None
 
     def positions(self, over: str, metric: str = NODE_RETURN) -> Vector:
-        """Returns the x values of ``metric`` in "env_steps", "env_steps_per_node" or "minutes"."""
+        """Returns the x values of ``metric``, in the unit ``over``: "env_steps", "env_steps_per_node" or "minutes"."""
         if over == "minutes":
             return self.metric("time_s") / 60
         if over == "env_steps_per_node":
@@ -88,7 +88,7 @@ class Curve:
 class RunCurves:
     """The learning curves of all nodes of one run.
 
-    A run from a CSV file has only ``label``, ``name`` and ``curves``, and possibly ``game`` and ``protocol``.
+    A run from a CSV file has only ``label``, ``name`` and ``curves``, and possibly its Atari game and protocol.
     """
 
     label: str  # Runs with the same label repeat one experiment, and share a line.
@@ -227,7 +227,7 @@ def _title_parts(settings: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def _merge_machines(parts: Sequence[RunCurves]) -> list[RunCurves]:
-    """Joins the directories that one run has on several machines."""
+    """Merges those ``parts`` that were read from different machines' directories of the same run."""
     runs: list[RunCurves] = []
     for part in parts:
         for index, run in enumerate(runs):
@@ -305,14 +305,17 @@ def _set_repeated_seeds_apart(runs: Sequence[RunCurves]) -> list[RunCurves]:
 
 
 def by_game(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
-    """Groups runs by their games. A run of an unknown game, such as from a CSV file, joins the only known game."""
+    """Groups runs by their Atari game or other environment.
+
+    If the runs name fewer than two games, all form one group with the key "". A run from a CSV file may name none.
+    """
     if len({run.game for run in runs if run.game}) < 2:
         return {"": list(runs)}
     return {game: [run for run in runs if run.game == game] for game in sorted({run.game for run in runs})}
 
 
 def title(runs: Sequence[RunCurves]) -> str:
-    """Returns a title such as "CartPole-v1, 16 steps per update (A2C / PPO)", without seeds."""
+    """Returns a plot title such as "CartPole-v1, 16 steps per update (A2C / PPO)". Seeds that differ are left out."""
     if len(by_game(runs)) > 1:  # Each panel names its game, so the protocol takes the place of the id.
         runs = [replace(run, facts=tuple(filter(None, (run.protocol, *run.facts[1:])))) for run in runs]
     runs = [run for run in runs if run.facts]
@@ -349,7 +352,7 @@ def metric_names(runs: Sequence[RunCurves], prefix: str = "") -> list[str]:
 
 
 def controller_value(run: RunCurves, metric: str | None) -> float | None:
-    """Returns the hand-written controller's logged value of ``metric``, if any. None means the episode return."""
+    """Returns the hand-written controller's logged value of ``metric`` (None: the episode return), if any."""
     name = "return" if metric in (None, NODE_RETURN, CLUSTER_RETURN) else str(metric)
     # Only each node's last row counts, because the controller may have changed when the run resumed.
     for node_curve in sorted(run.curves, key=lambda node_curve: -(node_curve.newest("cluster_env_steps") or 0)):

@@ -133,7 +133,7 @@ def _play(trained: TrainedModel, player: str, seed: int, limit: float) -> Episod
 
 
 def _record(steps: Iterator[PolicyStep], pool: Pool, limit: float) -> EpisodeTrace:
-    """Records one episode of the pool's first environment. With several agents, names end with the agent's name."""
+    """Records one episode of the pool's first environment. With several agents, series names end with the agent."""
     suffixes = [f" of {agent}" for agent in pool.format.agents] or [""]
     row = pool.row.part(slice(len(suffixes)))
     trace = EpisodeTrace([], {})
@@ -189,9 +189,9 @@ def _group(name: str) -> str:
 
 
 def _panels(names: Sequence[str], patterns: Sequence[str]) -> list[Panel]:
-    """Returns the names to draw in each subplot: one name, or all matches of a comma-separated pattern.
+    """Returns the series to draw in each subplot: one series, or all matches of a pattern that has commas.
 
-    Without ``patterns``, it takes the first few names of each group in ``SHOWN``, such as the observations.
+    Without ``patterns``, it takes the reward and the first few observations, actions and info values; see ``SHOWN``.
     """
     if not names:
         raise ConfigError("the simulator has crashed in its first step, so there is nothing to draw.")
@@ -210,7 +210,7 @@ def _panels(names: Sequence[str], patterns: Sequence[str]) -> list[Panel]:
 
 
 def _matching(names: Sequence[str], pattern: str) -> list[str]:
-    """Returns the ``names`` that ``pattern`` matches, as a whole or up to a dot."""
+    """Returns the ``names`` that the glob ``pattern`` matches, as a whole or up to a dot or space."""
     matching = [name for name in names if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}[. ]*")]
     if not matching:
         raise ConfigError(f"--show {pattern}: the episode has no such quantity. It has {list_names(names, 30)}.")

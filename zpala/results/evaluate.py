@@ -78,7 +78,7 @@ class Score:
 
     Attributes:
         node: Name of the agent's node, or "average" for the mean parameters of all nodes, or
-            "controller".
+            "controller" for the user's hand-written controller.
         episodes: Number of episodes.
         mean: Mean return.
         median: Median return.
@@ -128,7 +128,7 @@ class Evaluation:
         environment: The environment's id.
         greedy: Whether the agents took their best actions instead of sampling them.
         scores: One score per node. With several nodes, the score of their average follows as the
-            last one. The controller's score comes first.
+            last one. The score of the user's hand-written controller, if any, comes first.
         missing: Messages that explain why some nodes could not be evaluated.
         warning: The environments' warnings and the number of episodes that were cut off, or "" if there are none.
         comparison: The paired comparison of the last score with the controller's score, or None without a controller.
@@ -219,7 +219,7 @@ def _cells(score: Score, metrics: Sequence[str]) -> dict[str, str]:
 
 @dataclass(slots=True)
 class PlayedEpisodes:
-    """The episodes of one agent so far."""
+    """The episodes that one agent has played so far in an evaluation."""
 
     episodes: list[Episode] = field(default_factory=list)  # including episodes that were cut off
     cut_off: int = 0
@@ -233,7 +233,7 @@ def _ignore(played: PlayedEpisodes) -> None:
 
 @dataclass(frozen=True, slots=True)
 class PlayOptions:
-    """The conditions under which each agent of an evaluation plays."""
+    """The options of an evaluation that all its agents share, such as the number of episodes and the seed."""
 
     episodes: int
     stochastic: bool = False
@@ -249,7 +249,7 @@ class EvaluatedAgent(NamedTuple):
     name: str
     parameters: Parameters
     wrapper_states: Sequence[WrapperState] = ()
-    is_controller: bool = False  # The controller then plays instead of the policy.
+    is_controller: bool = False  # The hand-written controller then plays instead of the policy.
 
 
 def evaluate_runs(
@@ -262,7 +262,7 @@ def evaluate_runs(
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> Evaluation:
-    """Evaluates each agent that ``load_agents`` selects, and the average of their parameters.
+    """Evaluates the model of each node of a run, or only of ``node``, and the average of their parameters.
 
     With the runs of several seeds, only the average of each run plays, and the last score has the
     statistics over the seeds. The user's hand-written controller, if any, plays the same episodes, unless
@@ -349,7 +349,7 @@ def _check_device(name: str) -> None:
 
 
 def cut_off_steps(checkpoints: Sequence[Checkpoint]) -> int:
-    """Returns the length at which an episode is cut off, because a greedy policy may never end it."""
+    """Returns the step limit for evaluation episodes without a time limit, which a greedy policy may never end."""
     return max(CUT_OFF_STEPS, CUT_OFF_FACTOR * max(map(_longest_episode, checkpoints)))
 
 
@@ -382,7 +382,7 @@ def _score_of_seeds(scores: Sequence[Score]) -> Score:
 
 
 def relative_distance(parameters: Parameters, mean: Parameters) -> float:
-    """Returns ``||parameters - mean|| / ||mean||``, without the normaliser's running statistics."""
+    """Returns ``||parameters - mean|| / ||mean||``, without the observation normaliser's running statistics."""
     names = [name for name in mean if not name.startswith(STATISTICS)]
     difference = sum(float(np.sum(np.square(parameters[name].astype(np.float64) - mean[name]))) for name in names)
     norm = sum(float(np.sum(np.square(mean[name].astype(np.float64)))) for name in names)
@@ -396,7 +396,7 @@ def play(
     limit: float = CUT_OFF_STEPS,
     manifest: Manifest | None = None,
 ) -> PlayedEpisodes:
-    """Plays exactly ``options.episodes`` episodes, and warns of changes since ``manifest``.
+    """Plays exactly ``options.episodes`` episodes, and warns if spaces or code differ from training's ``manifest``.
 
     If the environment has no time limit, an episode is cut off after ``limit`` env_steps.
     """
@@ -490,7 +490,7 @@ def _play_equal_shares(
 
 
 def has_declared_end(settings: EnvironmentConfig, pool: Pool) -> bool:
-    """Returns whether the settings, the registry or a wrapper limit the length of an episode."""
+    """Returns whether episodes have a time limit: from the settings, Gymnasium's registry, a wrapper or Atari."""
     if has_step_limit(settings) or isinstance(resolve(settings.id), AtariGame):
         return True
     return 0 not in pool.down() and bool(pool.inspect(time_limit_of))

@@ -104,7 +104,7 @@ class OnnxPolicy(nn.Module):
         return (actions, policy, torch.cat(next_states, dim=-1)) if next_states else (actions, policy)
 
     def decide(self, policy: Tensor) -> Tensor:
-        """Returns the greedy actions, with the shape, dtype and bounds of the action space."""
+        """Converts the policy head's output into greedy actions, with the action space's shape, dtype and bounds."""
         space, dtype = self._space, np.dtype(self._space.dtype)
         if isinstance(self._network, ActionValues):
             actions = policy.argmax(dim=-1)
@@ -160,7 +160,7 @@ class OnnxTestCase(NamedTuple):
 @torch.no_grad()
 @torch_threads(1)  # one observation at a time gains nothing from a second thread
 def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool = False) -> str:
-    """Writes the policy of ``run`` to ``out``, and returns a description of its inputs and outputs."""
+    """Writes the policy of ``run`` to the ONNX file ``out``, and returns a description of its inputs and outputs."""
     try:
         import onnxruntime  # noqa: F401
         import onnxscript  # noqa: F401 - torch.onnx needs it
@@ -280,7 +280,7 @@ def _write(graph: OnnxPolicy, example: dict[str, NDArray[Any]], path: Path) -> N
 def _compare(
     graph: OnnxPolicy, initial_state: dict[str, NDArray[Any]], steps: Sequence[OnnxTestCase], path: Path
 ) -> tuple[float, dict[str, NDArray[Any]]]:
-    """Returns the largest difference of the file ``path`` from ``graph``, and its last outputs.
+    """Runs the ONNX file ``path`` and the PyTorch ``graph``. Returns the largest error, and the file's last outputs.
 
     Rounding can change the choice between two equally good actions. So the file's action is
     compared with the best action of the file's own output "policy", and that output is compared

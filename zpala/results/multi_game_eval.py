@@ -33,7 +33,7 @@ class GameEvaluations:
     warnings: Sequence[str]
 
     def returns_by_protocol(self) -> dict[str, dict[str, float]]:
-        """Returns the mean return of each game that has reference scores, by protocol and game."""
+        """Returns each game's mean return, by Atari protocol and game. Games without a human score are left out."""
         returns: dict[str, dict[str, float]] = {}
         for game, evaluation in self.evaluations.items():
             if game in reference_scores():
@@ -68,7 +68,7 @@ def evaluate_games(
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> Evaluation | GameEvaluations:
-    """Calls ``evaluate_runs`` with the runs of each game. For one game, it returns that result alone."""
+    """Groups ``runs`` by Atari game or environment, and evaluates each group. One game gives a plain ``Evaluation``."""
 
     def evaluate(paths: Sequence[Path]) -> Evaluation:
         return evaluate_runs(paths, options, node=node, checkpoint=checkpoint, overrides=overrides, trust=trust)
@@ -104,7 +104,7 @@ def _count_seeds(runs: Sequence[Path], node: str | None, checkpoint: str | None)
 
 
 def _differences(manifests: Mapping[str, Manifest]) -> list[str]:
-    """Returns a warning for each setting that differs between the summarised games."""
+    """Returns a warning for each setting that differs between the runs of the Atari games in the score summary."""
     experiments = {game: experiment_of(manifest) for game, manifest in manifests.items() if game in reference_scores()}
     warnings = []
     for name in sorted({name for settings in experiments.values() for name in settings}):

@@ -240,7 +240,7 @@ def _cell(value: float | None, form: str) -> str:
 
 
 def _summary(panel: _Panel) -> list[str]:
-    """Returns a line of text for each experiment with several runs, with its result at the end of the shortest run."""
+    """Returns a line of text for each experiment with several runs, with their IQM at the end of the shortest run."""
     x_format = _x_format(panel.over)
     y_format = ".1f" if panel.metric is None else ".4g"
     lines = []
@@ -259,7 +259,7 @@ def _summary(panel: _Panel) -> list[str]:
 
 
 def _controllers(panel: _Panel) -> dict[str, float]:
-    """Returns the hand-written controllers' values of the subplot's metric by legend label, averaged over seeds."""
+    """Returns the subplot's metric for each experiment's hand-written controller (mean over seeds), by legend label."""
     values = {}
     for label, seeds in panel.experiments.items():
         if known := [value for run in seeds if (value := controller_value(run, panel.metric)) is not None]:
@@ -306,7 +306,10 @@ def _draw(
     colours: Mapping[str, str],
     baseline: float | None,
 ) -> None:
-    """Draws ``panels`` in rows, and then the ``benchmarks``. A panel of speeds has no legend and no ``baseline``."""
+    """Draws the subplots ``panels``, and one more for the human-normalised Atari scores in ``benchmarks``.
+
+    ``baseline`` is drawn as a horizontal line. A subplot of steps per second has no legend and no such line.
+    """
     count = len(panels) + 1 if benchmarks else len(panels)
     has_speeds = panels[-1].metric == SPS
     columns = 2 if has_speeds or count == 4 else min(count, COLUMNS_MAX)

@@ -23,9 +23,9 @@ from zpala.runs.trained_models import TrainedModel
 class Policy:
     """A trained policy. Call it with an observation to get the action for ``env.step``.
 
-    ``zpala.load_policy`` creates it. If the run had a controller, an LSTM or ``environment.action_memory``, call
-    ``reset`` at the start of every episode. If the run had ``environment.wrappers``, observations and
-    actions are those of the wrapped environment.
+    ``zpala.load_policy`` creates it. If the run had a hand-written controller, an LSTM or
+    ``environment.action_memory``, call ``reset`` at the start of every episode. If the run had
+    ``environment.wrappers``, observations and actions are those of the wrapped environment.
 
     A policy that corrects a controller runs that controller, too. If the run had wrappers, the policy can't do so,
     because the controller needs the unwrapped observation. Then pass the controller's action with every observation.
@@ -82,7 +82,7 @@ class Policy:
         self.reset()
 
     def reset(self) -> None:
-        """Starts a new episode: the next call begins with a new controller, an empty LSTM state and no past actions."""
+        """Starts a new episode: resets the LSTM state, the past actions and any hand-written controller."""
         self._episode_starts = torch.ones(len(self._observations), dtype=torch.bool)
 
     def restore(self, env: Any) -> None:
@@ -107,8 +107,8 @@ class Policy:
                 For PettingZoo, a dictionary of observations by agent.
             action_mask: The mask of legal actions, if the environment has one outside the
                 observation. For PettingZoo, a dictionary of masks by agent.
-            controller_action: The action to correct, if you run the controller yourself. For PettingZoo, a
-                dictionary of actions by agent.
+            controller_action: The action that a residual policy corrects, if you run your hand-written controller
+                yourself. For PettingZoo, a dictionary of actions by agent.
 
         Returns:
             The action for ``env.step``. For PettingZoo, a dictionary of actions by agent.

@@ -38,9 +38,9 @@ class PolicyStep(NamedTuple):
 
 
 def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
-    """Returns settings that give each environment instance its own worker process, if it may need one.
+    """Returns evaluation settings with one worker process per environment instance, unless instances can share one.
 
-    It may need one if training used worker processes, or only a single instance of the user's environment.
+    Sharing may be unsafe if training used worker processes, or ran only a single instance of the user's environment.
     """
     was_alone = settings.num_envs == 1 and not is_vector(settings) and not is_shipped(settings)
     if settings.worker_count or was_alone:

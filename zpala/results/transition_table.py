@@ -75,7 +75,7 @@ def _shortest(numbers: ArrayLike) -> list[float]:
 
 
 def read_steps(run: Path) -> Columns:
-    """Returns the transitions in the experience logs of ``run``, as the columns of ``Run.steps``."""
+    """Returns the transitions in the experience logs of ``run``, as arrays by column name; see ``Run.steps``."""
     check_run_format(run)
     nodes = node_directories(run)
     tables = list(_tables(nodes))

@@ -56,7 +56,7 @@ def record_video(
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> str:
-    """Records ``episodes`` episodes, or at most ``seconds``, and returns a line about the file."""
+    """Records ``episodes`` episodes as the video ``out``, at most ``seconds`` long. Returns a summary line to print."""
     if out.suffix.lower() not in SUFFIXES:
         raise ConfigError(f"--out {out}: give a name that ends with .mp4 or .gif.")
     try:
@@ -139,7 +139,7 @@ def _write_mp4(path: Path, frames: Iterator[Frame], fps: float) -> None:
 
 
 def _with_render_mode(settings: EnvironmentConfig) -> EnvironmentConfig:
-    """Returns the settings of an environment that draws frames."""
+    """Returns ``settings`` with ``render_mode="rgb_array"``. Raises ConfigError if a factory lacks that parameter."""
     named = resolve(settings.id)
     if isinstance(named, Factory) and not any(
         parameter.name == "render_mode" or parameter.kind == parameter.VAR_KEYWORD
@@ -153,7 +153,7 @@ def _with_render_mode(settings: EnvironmentConfig) -> EnvironmentConfig:
 
 
 def _renderer(settings: EnvironmentConfig, pool: Pool) -> tuple[Render, float]:
-    """Returns a function that draws the pool's first environment, and the frames per second."""
+    """Returns a function that renders the first environment of ``pool``, and that environment's frame rate."""
     has_drawn = False
     blank_frames = itertools.count()  # Some environments draw nothing before their first step.
 

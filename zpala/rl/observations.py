@@ -38,12 +38,12 @@ class ObservationPart:
         return math.prod(self.shape) * self.dtype.itemsize
 
     def describe(self) -> str:
-        """Returns the name, dtype, shape and any divisor, such as "position float32[2] / 10"."""
+        """Returns the name, dtype, shape and any scaling divisor, such as "position float32[2] / 10"."""
         return f"{self.name} {describe_array(self.shape, self.dtype, self.divisor)}"
 
 
 def describe_array(shape: Sequence[int], dtype: np.dtype[Any], divisor: str) -> str:
-    """Formats an array's type for messages, such as "float32[2]" or "float32[2] / 10"."""
+    """Formats an array's type and any scaling ``divisor`` for messages, such as "float32[2]" or "float32[2] / 10"."""
     description = f"{dtype}[{','.join(map(str, shape))}]"
     return f"{description} / {divisor}" if divisor else description
 

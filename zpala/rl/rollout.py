@@ -58,7 +58,7 @@ class StepOutputs(NamedTuple):
     raw_reward: NDArray[np.float32]  # [n], the reward before any wrapper. Defined only for valid steps.
 
     def part(self, columns: slice) -> StepOutputs:
-        """Returns views of the ``columns`` of all arrays."""
+        """Returns views of all output arrays for only the environments in the slice ``columns``."""
         if columns.start == 0 and columns.stop == len(self.valid):
             return self
         return StepOutputs._make([array[columns] for array in self])

@@ -98,7 +98,7 @@ _log = logging.getLogger(__name__)
 
 
 class CheckpointSummary(BaseModel, strict=True, frozen=True):
-    """The validated entries of state.json that commands use. The file may come from another machine."""
+    """The entries of a checkpoint's state.json that commands use, validated because the file is untrusted."""
 
     class Report(BaseModel, strict=True, frozen=True):
         time_s: float = 0.0  # training time of the node, across resumes
@@ -168,8 +168,8 @@ class CheckpointFolder:
     def write(self, content: CheckpointContent, *, final: bool = False) -> Path:
         """Writes one checkpoint, removes those that are no longer needed, and returns its folder.
 
-        A process's ``final`` checkpoint keeps its model if the disk becomes full after that. After an error,
-        earlier checkpoints remain, but an earlier "final" may have become a numbered checkpoint.
+        ``final`` marks a process's last checkpoint, which is kept if at least its model fits on the disk. After an
+        error, earlier checkpoints remain, but an earlier "final" may have become a numbered checkpoint.
         """
         # "final" must be the newest checkpoint, so an earlier process's "final" becomes a numbered one.
         if is_checkpoint(self._path / FINAL):
@@ -199,8 +199,8 @@ class CheckpointFolder:
     def keep_as_best(self, path: Path) -> None:
         """Moves the checkpoint ``path`` to the folder "best", replacing the previous best model.
 
-        The previous model is archived if its evaluation task or score metric differs, because then it has not been
-        beaten.
+        The previous model is kept as best-N if it was evaluated on another task or ranked by another metric, because
+        then it has not been beaten.
         """
         best = self._path / BEST
         next_best = self._path / _NEXT_BEST
@@ -243,9 +243,9 @@ class CheckpointFolder:
             self._archive(self._path / FINAL, state.budget, "the model of the finished run")
 
     def _archive(self, source: Path, number: int, description: str) -> None:
-        """Keeps a permanent copy of the checkpoint ``source``, such as best-``number``, without its replay buffer.
+        """Copies the checkpoint ``source`` to the permanent folder best-``number`` or final-``number``.
 
-        Nothing is copied if a copy with that number has the same model already.
+        The replay buffer is left out. Nothing is copied if such a folder has the same model already.
         """
         name = f"{source.name}-{number}"
         target = self._path / name
@@ -331,9 +331,9 @@ def newest_state(node: Path) -> CheckpointSummary | None:
 def best_checkpoint(nodes: Iterable[Path], measure: ScoreMetric | None = None, like: Path | None = None) -> Path | None:
     """Returns the checkpoint in the directories ``nodes`` whose evaluation scored best, if any.
 
-    Only models with the same ``evaluation_task`` as the checkpoint ``like`` are ranked, because other evaluations
-    aren't comparable. ``like`` defaults to the newest checkpoint, and ``measure`` to the ``run.best_by`` of
-    ``like``.
+    Only models that were evaluated in the same environment as the checkpoint ``like`` are ranked; see
+    ``Manifest.evaluation_task``. ``like`` defaults to the newest checkpoint. ``measure`` is the ranking metric, by
+    default the ``run.best_by`` of ``like``.
     """
     folders = [node / "checkpoints" for node in nodes]
     paths = [path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder))]
@@ -355,7 +355,7 @@ def task_of(path: Path) -> str | None:
 
 
 def cluster_env_steps_of(path: Path) -> int:
-    """Returns the env_steps of all nodes at checkpoint ``path``, or 0 if it is incomplete."""
+    """Returns the env_steps of all nodes together when checkpoint ``path`` was saved, or 0 if it is incomplete."""
     return (_read_state(path) or CheckpointSummary()).cluster_env_steps
 
 
@@ -365,7 +365,7 @@ def _best_in(folder: Path) -> Path:
 
 
 def evaluated_score(path: Path) -> dict[str, Any] | None:
-    """Returns the fields of the ``Score`` in a checkpoint's evaluation.json, if it has one."""
+    """Returns the evaluation result (the fields of a ``Score``) in a checkpoint's evaluation.json, or None."""
     try:
         score = dict(_load(path / EVALUATION)["scores"][0])
     except _UNREADABLE:
@@ -405,10 +405,10 @@ def named_folder(path: Path) -> Path:
 
 
 def result_path(run: Path, name: str) -> Path:
-    """Returns the default path for the output file ``name`` of the model at ``run``.
+    """Returns the default path of the output file ``name``, such as a video, for the model at ``run``.
 
-    The file of a checkpoint goes into its node's directory, because the checkpoint may be removed later.
-    No file goes into RUN/best, because such a folder would hide the best model.
+    If ``run`` is a checkpoint, the file goes into its node's directory, because the checkpoint may be removed later.
+    No file goes into RUN/best: that path is an alias of the best model, and a real folder would shadow it.
     """
     if refers_to_best(run):
         return named_folder(run.parent) / f"{BEST}-{name}"
@@ -421,7 +421,7 @@ def result_path(run: Path, name: str) -> Path:
 
 
 def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
-    """Reads the newest intact checkpoint in a node's ``directory``, or the checkpoint there.
+    """Reads the newest intact checkpoint in a node's ``directory``. That may also be a checkpoint's own folder.
 
     Only with ``complete`` does it read the state of the optimiser and the algorithm, which resuming
     needs. It raises RunDirectoryError if no checkpoint can be read.
@@ -640,7 +640,7 @@ def _write_files(folder: Path, content: CheckpointContent, node: str, *, allow_p
 
 
 def _add_replay(path: Path, replay: Tensors) -> None:
-    """Adds the replay buffer without copying it in memory. A full disk causes only a warning."""
+    """Writes the replay buffer into the checkpoint ``path``, without a copy in RAM. A full disk only logs a warning."""
     if not replay:
         return
     file = path / REPLAY_FILE

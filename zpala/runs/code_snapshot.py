@@ -23,7 +23,7 @@ FOLDER = "code"
 
 
 def take_snapshot(run: Path, manifest: Manifest) -> None:
-    """Copies the source files and the gossip topology file of ``manifest`` into the code snapshot of ``run``.
+    """Copies the user's source files and the gossip topology file, which ``manifest`` names, into ``run``/code.
 
     It replaces any earlier snapshot, and may raise OSError.
     """

@@ -73,7 +73,7 @@ class ResumeMode(StrEnum):
 
 
 class Launcher(StrEnum):
-    """The mechanism that has started the nodes of a run."""
+    """The launch method of a run's nodes, such as by hand, over SSH or with Slurm."""
 
     MANUAL = "manual"  # zpala node with a hosts.txt
     DIRECTORY = "directory"  # zpala node with --peers dir: or slurm:
@@ -83,7 +83,7 @@ class Launcher(StrEnum):
 
 
 class LaunchInfo(BaseModel, frozen=True):
-    """The content of a run's launch.json. A run without that file has the defaults."""
+    """A run's launch method, id and node count, as in its launch.json. A run without that file has the defaults."""
 
     launcher: Launcher = Launcher.MANUAL
     # The id of the launcher's ``LaunchPlan``, once that is saved. With a rendezvous, it is also the protocol's run
@@ -109,7 +109,7 @@ class NodeDirectory:
 
     @property
     def instances_path(self) -> Path:
-        """The parent of the private folders that this node's environment instances get."""
+        """The folder in which each of this node's environment instances gets a subfolder for its own files."""
         return self.path / "instances"
 
     @property
@@ -117,7 +117,7 @@ class NodeDirectory:
         return self.path / "checkpoints"
 
     def record(self, **facts: object) -> None:
-        """Adds ``facts`` to this node's run.json; see ``ProcessStatus``. Errors are only logged."""
+        """Merges the fields ``facts`` into this node's run.json; see ``ProcessStatus``. Errors are only logged."""
         file = self.path / "run.json"
         try:
             document = json.loads(file.read_text(encoding="utf-8")) | facts
@@ -164,7 +164,7 @@ def write_facts(run: Path, facts: LaunchInfo) -> None:
 
 
 def reserve_run(run: Path, hosts_text: str, facts: LaunchInfo) -> None:
-    """Creates the directory ``run`` with its launch.json and hosts.txt, unless it has a hosts.txt.
+    """Creates the directory ``run``, with ``facts`` as launch.json and with a hosts.txt, unless it has a hosts.txt.
 
     If several commands do this at once, even on different machines, only one writes each file.
     """
@@ -177,7 +177,7 @@ def reserve_run(run: Path, hosts_text: str, facts: LaunchInfo) -> None:
 
 @contextmanager
 def writing(path: Path) -> Iterator[None]:
-    """Converts an OSError of the block, which writes ``path`` of a run, into RunDirectoryError."""
+    """Converts an OSError into RunDirectoryError, in a ``with`` block that writes ``path`` in a run directory."""
     try:
         yield
     except OSError as error:

@@ -66,7 +66,7 @@ class SourceFile(BaseModel, frozen=True):
     text: str
 
     def content(self) -> bytes:
-        """Returns the recorded content. An unchanged file is read, to keep its encoding."""
+        """Returns the file's content as it was recorded. If unchanged, it is read from disk, to keep its encoding."""
         path = Path(self.path)
         if path.is_file() and checksum(path) == self.checksum:
             return path.read_bytes()
@@ -74,7 +74,7 @@ class SourceFile(BaseModel, frozen=True):
 
 
 class DataFile(BaseModel, frozen=True):
-    """A file of ``--data``: its absolute path, its size in bytes, and its xxh3 checksum."""
+    """A user's data file, named with ``--data``: its absolute path, its size in bytes, and its xxh3 checksum."""
 
     path: str
     size: int
@@ -120,7 +120,7 @@ class Manifest(BaseModel, frozen=True):
         return {name: file.checksum for name, file in (self.data | self.sources).items()}
 
     def differences(self, now: Manifest) -> Differences:
-        """Returns (old, new) for each entry of ``learning`` that differs in the manifest ``now``.
+        """Returns (old, new) for each setting, space or file that affects learning and differs in the manifest ``now``.
 
         A setting that only one manifest has doesn't count, so a run continues with a later version of zpala that
         has more settings.
@@ -157,9 +157,9 @@ class Manifest(BaseModel, frozen=True):
 
 
 def make_manifest(config: Config, spec: EnvironmentSpec | None) -> Manifest:
-    """Builds the manifest of a run whose code has been imported. Paths are the launcher's, on every machine.
+    """Builds a run's manifest, with file paths as on the launcher's machine. Import the user's code first.
 
-    ``spec`` is None if the launcher has run no preflight check. The manifest then has no spaces.
+    ``spec`` is None if the launcher hasn't created the environment to check it. The manifest then has no spaces.
     """
     names = config.user_code_names()
     return Manifest(
@@ -201,7 +201,7 @@ def newest_manifest(node: Path) -> Manifest | None:
 
 
 def add_revision(node: Path, manifest: Manifest) -> Manifest:
-    """Saves ``manifest`` in a node's directory if it has changed, and returns it with its revision number."""
+    """Saves ``manifest`` in a node's directory unless it equals the newest one. Returns it with its revision number."""
     newest = newest_manifest(node)
     number = 0 if newest is None else newest.revision
     renumbered = manifest.model_copy(update={"revision": number})
@@ -216,7 +216,7 @@ def add_revision(node: Path, manifest: Manifest) -> Manifest:
 
 
 def check_observation_parts(trained: Manifest, now: Manifest, model: str) -> None:
-    """Raises ConfigError if the model would mistake one part of a Dict observation for another."""
+    """Raises ConfigError if the keys of a Dict observation differ from training, as the model would mix them up."""
     if trained.spaces.keys() != now.spaces.keys():
         changes = describe_differences(_differences(trained.spaces, now.spaces))
         raise ConfigError(
@@ -281,7 +281,7 @@ def _at_origin(value: object) -> object:
 
 
 def _comparable(value: object) -> object:
-    """Removes what may differ between machines from a setting: folders, and a pickle's hash."""
+    """Strips the machine-dependent parts from a setting's value: the folders of files, and a pickle's hash."""
     if isinstance(value, list):
         return [_comparable(entry) for entry in value]
     return comparable_name(value) if isinstance(value, str) else value

@@ -179,7 +179,7 @@ def format_number(row: Row, key: str, form: str = ",.0f") -> str:
 
 
 def _format_peers(row: Row) -> str:
-    """Formats the number of peers in recent exchanges and the number of live peers, as in "3/7 peers".
+    """Formats how many of its live peers the node has recently averaged its model with, as in "3/7 peers".
 
     The text is empty for the only node of a run, and for a node that is loading a peer's state or has only just
     connected.
@@ -227,7 +227,7 @@ def returns_of(row: Row) -> dict[str, float]:
 
 
 def training_return(row: Row) -> tuple[float | None, float | None]:
-    """Returns the mean return and the share of crashed episodes of all nodes, or else the node's own."""
+    """Returns the run-wide mean return and share of crashed episodes, or the node's own if ``row`` lacks those."""
     returns = returns_of(row)
     mean, crashed_share = _OF_RUN if _OF_RUN[0] in returns else _OF_NODE
     return returns.get(mean), returns.get(crashed_share)

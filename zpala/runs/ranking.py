@@ -42,8 +42,8 @@ def best_of(evaluations: Mapping[Path, Sequence[Outcome]], measure: ScoreMetric)
 def _sort_key(outcomes: Sequence[Outcome], measure: ScoreMetric, worst: float) -> tuple[float, float, float]:
     """Returns a key that is larger for a better model. A crashed episode counts as ``worst`` in the mean.
 
-    Keys compare the share of crashed episodes above ``CRASHED_MAX``, then the mean of ``measure``, then the whole share
-    of crashed episodes.
+    Models are ranked first by their crash rate, where all rates up to ``CRASHED_MAX`` tie. Then the mean of the metric
+    ``measure`` decides, and then the exact crash rate.
     """
     crashes = [worst for outcome in outcomes if outcome["crashed"]]
     merits = [

@@ -90,7 +90,7 @@ class RendezvousListing(NamedTuple):
         return cls(frozenset(names), starts)
 
     def is_finished(self, goal: str = "") -> bool:
-        """Returns whether the run has finished under the stop conditions with the digest ``goal``, by default any."""
+        """Returns whether the run has finished. ``goal`` is a digest of its stop conditions, or "" for any."""
         return any(name.startswith(_FINISHED + goal) for name in self.names)
 
     def must_stop(self, entry: RendezvousEntry) -> bool:
@@ -100,6 +100,7 @@ class RendezvousListing(NamedTuple):
 class Rendezvous:
     """Reads and writes the rendezvous folder in the run directory ``run``. The methods may raise OSError.
 
+    Nodes publish their addresses in that shared folder, to find each other.
     With ``checks``, reading raises SecurityError if another user could have written the folder.
     """
 
@@ -154,7 +155,7 @@ class Rendezvous:
         (self.path / f"{_FINISHED}{goal}").touch(0o644)
 
     def reopen(self) -> None:
-        """Removes the finished-GOAL markers, so that nodes continue to train."""
+        """Removes the files that mark the run as finished, so that nodes continue to train."""
         for path in self.path.glob(f"{_FINISHED}*"):
             path.unlink()
 
@@ -232,10 +233,10 @@ def hosts_of(entries: Collection[RendezvousEntry], size: int) -> tuple[Host, ...
 
 
 def started_runs(runs: Sequence[Path], pattern: str) -> tuple[list[Path], list[str]]:
-    """Returns the distinct ``runs`` that have results, and a message for each of the others.
+    """Returns ``runs`` without duplicates and without runs that haven't started, and a message for each of those.
 
-    ``pattern`` is a glob for the results in a node's folder. Only a run whose jobs may still be
-    queued is left out, and only if another run remains.
+    A run has started if a node's folder has results that match the glob ``pattern``. Only runs with a rendezvous
+    folder are left out, because their jobs may still be queued. If no run has started, all are returned.
     """
     runs = list({run.resolve(): run for run in runs}.values())
     waiting = [run for run in runs if facts_of(run) and not any(map(_has_content, run.glob(f"nodes/*/{pattern}")))]

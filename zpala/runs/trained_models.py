@@ -55,7 +55,7 @@ def load_trained(
     *,
     trust: bool = False,
 ) -> TrainedModel:
-    """Loads the mean of the models that ``load_agents`` selects, with the settings to run it."""
+    """Loads a run's model and the settings to run it. The parameters of several nodes are averaged."""
     checkpoints = load_with_warnings(run, node, checkpoint)
     manifest = manifest_of(*checkpoints)
     config = settings_of_agent(manifest, run, overrides, trust=trust)
@@ -118,7 +118,7 @@ def are_separate_runs(runs: Sequence[Path]) -> bool:
 def load_seeds(
     runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
 ) -> tuple[dict[int, list[Checkpoint]], list[str]]:
-    """Calls ``load_agents`` for runs that differ only in their seeds, and sorts them by seed."""
+    """Loads runs that differ only in their seeds. Returns the nodes' checkpoints by seed, and what is left out."""
     by_seed: dict[int, list[Checkpoint]] = {}
     runs, missing = started_runs(runs, "checkpoints/*")
     first: Manifest | None = None
@@ -222,7 +222,7 @@ def _model_folders(folder: Path) -> dict[str, Path]:
 
 
 def _best_model(run: Path, nodes: Mapping[str, Path]) -> Path:
-    """Returns the best checkpoint of ``nodes``, and warns if hosts.txt lists further nodes."""
+    """Returns the checkpoint of ``nodes`` with the best evaluation, and warns if hosts.txt lists further nodes."""
     listed = _node_names(next(iter(nodes.values())).resolve().parent.parent)
     absent = ", ".join(name for name in listed if name not in nodes)
     best = best_checkpoint(nodes.values())

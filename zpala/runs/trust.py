@@ -48,7 +48,7 @@ _log = logging.getLogger(__name__)
 
 
 def note_as_trusted(manifest: Manifest) -> None:
-    """Remembers that this user trains with the settings and code in ``manifest``. Never raises."""
+    """Records the settings and code in ``manifest`` as this user's, so they load without ``--trust``. Never raises."""
     if not _needing_trust(manifest.settings):
         return
     checksums = {_settings_checksum(manifest.settings), *_object_checksums(manifest), *_source_checksums(manifest)}
@@ -82,10 +82,10 @@ def settings_for_playing(manifest: Manifest, place: Path, overrides: Mapping[str
 
 
 def settings_of_agent(manifest: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
-    """Returns ``settings_for_playing``, but ignores any override of the user's hand-written controller.
+    """Returns the settings to run a trained model, but ignores any override of the user's hand-written controller.
 
     A residual policy keeps the controller that it was trained to correct. Any other policy gets no controller, so
-    the code of a baseline controller needs no trust.
+    a controller that was only a baseline is never loaded and needs no ``--trust``.
     """
     overrides = {name: value for name, value in overrides.items() if name != "environment.controller"}
     if not manifest.controller:
@@ -96,7 +96,7 @@ def settings_of_agent(manifest: Manifest, place: Path, overrides: Mapping[str, o
 def settings_for_comparing(
     manifest: Manifest, place: Path, overrides: Mapping[str, object], *, trust: bool
 ) -> tuple[Config, Config | None]:
-    """Returns the settings for evaluating the agent, and those for its hand-written baseline controller, or None."""
+    """Returns the evaluation settings of the agent, and of the user's hand-written controller (None without one)."""
     config = settings_for_playing(manifest, place, {**overrides, "environment.compare_only": True}, trust=trust)
     agent = settings_of_agent(manifest, place, overrides, trust=trust) if manifest.controller else config
     if config.environment.controller is None:
@@ -105,7 +105,10 @@ def settings_for_comparing(
 
 
 def settings_for_resuming(run: Path, overrides: Mapping[str, object], *, trust: bool) -> Config:
-    """Returns the settings in the config.toml of ``run``, changed by ``overrides``, after the trust check."""
+    """Returns the settings in the config.toml of ``run``, changed by ``overrides``.
+
+    Without ``trust``, it raises RunDirectoryError if they could run code that this user has not trained with here.
+    """
     check_run_format(run)
     source = file_source(run / "config.toml")
     # zpala launch --peers keeps a manifest in the run directory itself. Otherwise any node's manifest will do,
@@ -124,7 +127,7 @@ def _admitted(
     trust: bool,
     prefixes: tuple[str, ...] = ("",),
 ) -> dict[str, Any]:
-    """Checks a run's ``stored`` settings for trust, returns those with ``prefixes``, and makes their code loadable.
+    """Returns a run's ``stored`` settings whose names have one of the ``prefixes``, and makes their code loadable.
 
     ``given`` has the settings of the current command. Without ``trust``, it raises RunDirectoryError if the other
     settings could execute code that this user has not trained with here.
@@ -178,7 +181,7 @@ def _refuse_unknown_files(settings: Mapping[str, Any], given: Mapping[str, objec
 
 
 def _unknown_code(root: Path) -> Path | None:
-    """Returns a file below ``root`` that Python could import and that is not trusted, or None."""
+    """Returns an importable file below ``root`` that this user has not trained with, or None."""
     for number, (folder, _, names) in enumerate(os.walk(root, followlinks=True)):
         if number > _FOLDERS_MAX:
             return root
@@ -205,7 +208,7 @@ def _flattened(settings: Mapping[str, object]) -> dict[str, object]:
 
 
 def _needs_trust(name: str, value: object) -> bool:
-    """Returns whether a setting imports code, passes a value to an environment or uses the network.
+    """Returns whether a setting imports code, passes a value to an environment or opens network connections.
 
     ``value`` is not validated yet, so it may have any type.
     """
@@ -259,8 +262,8 @@ def _is_trusted(checksum: str) -> bool:
 def _trusted_folder() -> Path:
     """Returns the folder with one empty file per checksum of trusted settings or code.
 
-    On a remote machine of a launch, the folder is removed with the shipped run. Raises OSError without a home
-    directory.
+    On a machine of ``zpala launch --peers``, it lies beside the uploaded files and is removed with them. Raises OSError
+    without a home directory.
     """
     shipped = os.environ.get(SHIPPED_VARIABLE)
     return (Path(shipped).parent if shipped else state_folder()) / "trusted"

@@ -47,7 +47,7 @@ def cpu_quota(root: Path = Path("/")) -> float | None:
 
 
 def group_folders(controller: str, root: Path = Path("/")) -> Iterator[Path]:
-    """Yields the folders that may hold the limits of the ``controller`` "cpu" or "memory".
+    """Yields the folders that may hold the limits of the cgroup ``controller``, "cpu" or "memory".
 
     The folders belong to the process's control groups and to all their ancestors. Some may not exist.
     """

@@ -282,7 +282,10 @@ def _environment(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _start_watchdog(grace_s: float, mark: str) -> subprocess.Popen[bytes]:
-    """Starts ``watchdog.py`` as the leader of a new process group."""
+    """Starts ``watchdog.py``, which leads a new process group and kills it when this process ends.
+
+    The watched child gets ``grace_s`` seconds to exit. ``mark`` is the token that identifies its subprocesses.
+    """
     command = [sys.executable, "-I", "-S", str(_WATCHDOG), str(grace_s), mark]
     null = subprocess.DEVNULL
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=null, stderr=null, bufsize=0, process_group=0)

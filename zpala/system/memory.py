@@ -25,7 +25,7 @@ _log = logging.getLogger(__name__)
 
 
 def total_bytes(root: Path = Path("/")) -> int:
-    """Returns the total RAM, used or not: the machine's, or a container's or job's."""
+    """Returns the machine's total RAM, or the memory limit of the container or Slurm job if that is lower."""
     physical: int = psutil.virtual_memory().total
     limits = [limit for limit, _ in _cgroup_limits(root)]
     return min([physical, allocated_bytes() or physical, *limits])

@@ -53,7 +53,7 @@ def flush_denormals() -> None:
 def keep_freed_memory(mallopt: Callable[[int, int], int] | None = None) -> None:
     """Makes glibc's ``malloc`` keep freed blocks of up to 1 GiB (32 MiB before glibc 2.35).
 
-    Otherwise the system zeroes the blocks again for every update, which takes a tenth of the time
+    Otherwise the system zeroes the blocks again for every gradient step, which takes a tenth of the time
     of a minibatch of 256 images. The price is that the process never shrinks. ``mallopt`` replaces
     glibc's function in tests.
     """

@@ -9,7 +9,7 @@ _added_by_import: dict[str, bool] = {}
 
 
 def note_added_folders(before: list[str], *, importing: bool) -> None:
-    """Remembers the entries of ``sys.path`` that its earlier copy ``before`` lacks."""
+    """Records the folders added to ``sys.path`` since its copy ``before``, and whether an import added them."""
     for entry in sys.path:
         if entry not in before:
             _added_by_import.setdefault(os.path.realpath(entry), importing)

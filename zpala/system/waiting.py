@@ -56,7 +56,8 @@ def waiting_for(subject: str) -> AbstractContextManager[None]:
 def reminders(remind: Callable[[float], None]) -> Iterator[None]:
     """Calls ``remind`` in a thread once the block has lasted five seconds, then twice a minute.
 
-    ``remind`` gets the seconds since the block began. It isn't called while ``WaitNotices`` logs its own notices.
+    ``remind`` gets the seconds since the block began. Calls pause while other code logs "waiting for ..." messages
+    through ``WaitNotices``.
     """
     began = time.monotonic()
     ended = threading.Event()

@@ -45,7 +45,8 @@ def _variables_of(pid: str) -> list[bytes]:
 def watch(grace_s: float, mark: str) -> None:
     """Waits until the parent exits, then sends SIGTERM to the watched child process.
 
-    Once the child has ended, or after ``grace_s`` seconds, it kills the process group and all processes with ``mark``.
+    Once the child has ended, or after ``grace_s`` seconds, it kills the process group. It also kills all
+    processes whose environment variable ``MARK`` equals ``mark``.
     """
     try:
         with suppress(OSError, ValueError):  # the child has ended, or there is none

@@ -64,7 +64,7 @@ class Authenticator:
         self._rejections = rejections
 
     def answer(self) -> None:
-        """Answers the request that waits in ``socket``; counts and logs it if it is denied."""
+        """Answers libzmq's pending request to authenticate a connection; counts and logs it if it is denied."""
         link, _, version, request_id, _, address, _, _, key = self.socket.recv_multipart()
         public = key.hex()
         is_known = public in self.allowed

@@ -208,7 +208,7 @@ def _listening_address(host: Host, local_addresses: list[str], machine: LocalMac
 
 
 def _apply_listen_option(candidates: list[_Candidate], listen: str) -> _Candidate:
-    """Applies ``--listen``: its port selects among the candidates, and overrides the port in hosts.txt."""
+    """Applies ``--listen``: its port selects one candidate line of hosts.txt, and overrides that line's port."""
     address, port = _parse_listen(listen)
     hosts = [host for host, _ in candidates]
     chosen = [host for host in hosts if host.port == port] or hosts

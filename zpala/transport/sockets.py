@@ -90,7 +90,7 @@ class NetworkSocket:
             yield int(event["event"]), int(event["value"])
 
     def close(self, linger_ms: int = 0) -> None:
-        """Closes both sockets. Queued messages get ``linger_ms`` to leave."""
+        """Closes the socket and its monitor. Queued messages have ``linger_ms`` to be sent."""
         self.socket.disable_monitor()
         self.monitor.close()
         self.socket.close(linger_ms)

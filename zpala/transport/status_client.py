@@ -160,8 +160,8 @@ def _converse(
 def probe(host: Host) -> StatusReply | None:
     """Returns why the node's port has no node or can't be reached, or None if a node may be behind it.
 
-    It stays connected to a node that greets it for ``PROBE_S`` seconds, or until that node closes its sockets. So a
-    caller that probes in a loop is connected nearly all the time.
+    If a node sends ZeroMQ's greeting, the probe stays connected for ``PROBE_S`` seconds, or until that node closes its
+    sockets. So a caller that probes in a loop is connected nearly all the time.
     """
     answers = [_probe(host, address, ANSWER_S, lingers=True) for address in _addresses_of(host)]
     if not answers:

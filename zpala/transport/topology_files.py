@@ -53,7 +53,7 @@ def load_topology(name_or_path: str, size: int, *, or_more: bool = False) -> Top
 
 
 def _checked_graph(path: Path, function: _Neighbours | None, size: int) -> _Adjacency:
-    """Returns the graph that ``function`` describes, or else the edge list ``path``."""
+    """Builds the graph from ``function``, or else from the edge list ``path``; it must be symmetric and connected."""
     if function is None:
         adjacency = _read_edges(path, size)
     else:

@@ -65,8 +65,8 @@ T = TypeVar("T")
 class SshBackend:
     """Starts, signals and observes the node ``host`` over ssh, and fetches its files into ``run``.
 
-    Only a command that has locked the run directory may set ``fetches``. If ``answer_s`` is not 0, ``observe`` also
-    queries the node's status with that timeout, until the node is sent a signal.
+    ``fetches`` enables these downloads, and requires that the caller has locked ``run``. If ``answer_s`` is not 0,
+    ``observe`` also queries the node's status with that timeout, until the node is sent a signal.
     """
 
     poll_s = 0.4
@@ -123,7 +123,7 @@ class SshBackend:
             return printable(self._open()[1].folder) if has_files else ""
 
     def close(self) -> None:
-        """Closes the connection. A training node continues, and a node that is not released yet is killed."""
+        """Closes the ssh connection. A training node continues, but a node still in the preflight phase is killed."""
         self._closed = True
         self._disconnect()
 
@@ -172,7 +172,7 @@ class SshBackend:
             connection.close()
 
     def _view(self) -> NodeSnapshot:
-        """Returns a snapshot of the node, and records its new output and any failure of its preflight check."""
+        """Queries the state of the node's process and files, and records new stderr lines and a failed preflight."""
         launch = self._plan.launch
         view = self.call(NodeSnapshot, "view", launch=launch, output_size=self._output_size or 0)
         now = time.monotonic()
@@ -223,7 +223,7 @@ class SshBackend:
         return view
 
     def _start(self) -> None:
-        """Ships the run, with the logs and checkpoints that the machine lacks, and starts the node."""
+        """Uploads the code, data, settings, logs and checkpoints that the machine lacks, and starts the node."""
         plan = self._plan
         self._failure = None
         address = toml_tables(plan.config)["node"].get("listen")

@@ -51,7 +51,7 @@ def check(folder: Path, name: str) -> None:
 
 
 def _refuse_other_code(shipped: Manifest, here: Manifest) -> None:
-    """Raises ConfigError if a source file that was imported ``here`` differs from the shipped one.
+    """Raises ConfigError if a source file imported on this machine (``here``) differs from the uploaded one.
 
     That happens if the code imports from an absolute path, where this machine has an older copy.
     """
@@ -64,7 +64,7 @@ def _refuse_other_code(shipped: Manifest, here: Manifest) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Runs the preflight check, waits for the helper's line on stdin, and then runs ``zpala <arguments>``.
+    """Runs the preflight check, waits for a go-ahead line on stdin, and then runs ``zpala <arguments>``.
 
     If stdin closes before that line arrives, the process kills its own process group.
     """

@@ -199,7 +199,7 @@ class SshConnection:
         return stream, self._process
 
     def _ping(self, stream: socket.socket) -> None:
-        """Sends keepalive pings, so that the helper's idle timeout doesn't expire."""
+        """Sends keepalive pings, so that the remote RPC server's idle timeout doesn't expire."""
         with suppress(OSError):
             while not self._closed.wait(messages.PING_S):
                 with self._sending:
@@ -271,7 +271,7 @@ def _ssh_failure(address: str, output: str) -> Error:
 
 
 def _pythons(python: str | None, *, has_setup: bool) -> list[str]:
-    """Returns the shell code of the Python interpreters to try on another machine.
+    """Returns the shell-quoted commands of the Python interpreters to try on another machine, in order.
 
     If ``python`` is None, the candidates are this interpreter's path and python3. With a set-up command, python3 comes
     first, because the set-up may have selected it. A path in the home folder is also tried with ~, because that folder
@@ -291,7 +291,7 @@ def _pythons(python: str | None, *, has_setup: bool) -> list[str]:
 
 
 def _quoted(path: str) -> str:
-    """Quotes ``path`` for a shell, which still replaces a ~ at its beginning."""
+    """Quotes ``path`` for a shell, but leaves a leading ~/ unquoted so that the shell expands it."""
     if path.startswith("~/"):
         return f"~/{shlex.quote(path.removeprefix('~/'))}"
     return shlex.quote(path)
@@ -321,7 +321,7 @@ def _read_greeting(stream: socket.socket, deadline: float) -> tuple[str, str]:
 
 
 def _follow_errors(stream: socket.socket, process: subprocess.Popen[bytes], lines: deque[bytes]) -> None:
-    """Appends the stderr of ``process`` to ``lines``, and disconnects when the remote helper says that it is done."""
+    """Appends the stderr of ssh (``process``) to ``lines``, and disconnects once the remote helper stops serving."""
     pipe: Any = process.stderr
     with pipe:
         while line := pipe.readline(1000):

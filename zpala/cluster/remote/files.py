@@ -51,7 +51,7 @@ class FileChanged(RunDirectoryError):
 
 
 class FileStore(Protocol):
-    """A folder on this machine or on another; see ``DirectoryStore``."""
+    """The interface of a local or remote folder that ``copy`` reads from or writes to; see ``DirectoryStore``."""
 
     def missing(self, files: Listing) -> dict[str, int]: ...
 
@@ -88,7 +88,7 @@ def copy(source: FileStore, target: FileStore, files: Listing) -> None:
 
 
 def _rewritten(source: FileStore, target: FileStore, offsets: Mapping[str, int]) -> list[str]:
-    """Returns the experience log files whose partial copies in ``target`` are not prefixes of the ``source``'s."""
+    """Returns the experience log files to copy anew, because their partial copy doesn't match ``source`` any more."""
     ends = [
         (name, max(0, offset - OVERLAP_BYTES), min(offset, OVERLAP_BYTES))
         for name, offset in offsets.items()
@@ -99,7 +99,7 @@ def _rewritten(source: FileStore, target: FileStore, offsets: Mapping[str, int])
 
 
 def _batches(files: Listing, offsets: Mapping[str, int]) -> Iterator[list[Range]]:
-    """Splits the missing bytes into messages, so that many small files share one round trip."""
+    """Yields the byte ranges from ``offsets`` on, in one batch per message, so that small files share a round trip."""
     ranges: list[Range] = []
     batch_bytes = 0
     for name, first in offsets.items():
@@ -181,7 +181,7 @@ class DirectoryStore:
 
 
 def node_files(directory: Path) -> dict[str, FileInfo]:
-    """Lists the files of a node's ``directory`` that are fetched, the newest checkpoint last."""
+    """Lists the files of a node's ``directory`` that the launcher downloads, the newest checkpoint last."""
     folder = directory / "checkpoints"
     paths = [path for pattern in ("*", "tb/*", "manifests/*", "steps/*") for path in sorted(directory.glob(pattern))]
     for checkpoint in (*archived_paths(folder), folder / BEST, *checkpoint_paths(folder)):

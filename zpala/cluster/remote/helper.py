@@ -89,7 +89,7 @@ class HelperRpcServer:
         self.reaper: threading.Thread | None = None  # the thread that waits for the node released last
 
     def open(self, run: str, name: str) -> RemotePaths:
-        """Sets the node that later calls refer to. Its folder is not created yet."""
+        """Selects the node ``name`` of ``run`` for all later calls, and returns its paths. It creates no folder."""
         self._folder = (Path.home() / messages.RUNS / run / directory_name(name)).resolve()
         self._name = name
         return RemotePaths(folder=str(self._folder), python=sys.executable)
@@ -134,7 +134,7 @@ class HelperRpcServer:
         (self._folder / _SHIPPED).write_text(json.dumps({**changed, **digests}))
 
     def set_aside_changed(self, digests: Mapping[str, str]) -> str:
-        """Moves user files that were modified on this machine to a backup folder. Returns that folder, or "" if none.
+        """Moves code and data files edited on this machine to a backup folder. Returns that folder, or "" if none.
 
         It moves earlier uploads that have since changed, and any other files that the next upload would overwrite.
         ``digests`` has the digests of the next upload, by file name.
@@ -173,7 +173,7 @@ class HelperRpcServer:
         threading.Thread(target=_serve_token, args=arguments, daemon=True).start()
 
     def reach(self, hosts_text: str, ranks: Sequence[int]) -> list[str]:
-        """Connects to the nodes ``ranks``, and returns the address and reason of each failure."""
+        """Tests TCP connections to the ports of the nodes ``ranks``, and returns each failure's address and reason."""
         hosts = parse_hosts(hosts_text, messages.HOSTS)
         with ThreadPoolExecutor(64) as pool:
             reasons = pool.map(lambda rank: _connection_problem(hosts[rank], self._token(rank)), ranks)
@@ -218,7 +218,7 @@ class HelperRpcServer:
             os.close(descriptor)
 
     def release(self, launch: str) -> None:
-        """Lets the node that ``start`` has started train. From now on, it outlives the connection."""
+        """Lets the node, which waits after its preflight check, begin to train. It now outlives the ssh connection."""
         node = self._held
         if node is None:  # An earlier connection started the node, and the node has ended with that connection.
             return
@@ -241,7 +241,7 @@ class HelperRpcServer:
             time.sleep(0.05)
 
     def ask(self, answer_s: float) -> RelayedStatus:
-        """Queries the node's status on behalf of the user's machine, which may be unable to reach the node's port."""
+        """Queries the node's status for the launcher, which may be unable to reach it. ``answer_s`` is the timeout."""
         hosts = parse_hosts((self._folder / messages.HOSTS).read_text(), messages.HOSTS)
         host = next(host for host in hosts if host.name == self._name)
         key = read_key(self._folder / messages.KEY)
@@ -279,7 +279,10 @@ class HelperRpcServer:
         return self._folder.exists()
 
     def close(self) -> None:
-        """Kills a node that still waits for ``release``, and deletes its folder if new. A training node continues."""
+        """Kills a node that still waits for ``release``, and deletes its folder if this connection created it.
+
+        A training node continues.
+        """
         self._stop_listening()
         if self._held is not None and self._held.poll() is None:
             os.killpg(self._held.pid, signal.SIGKILL)
@@ -329,7 +332,7 @@ class HelperRpcServer:
         return None
 
     def _token(self, rank: int) -> bytes:
-        """Returns the token that the port of ``rank`` sends in the connectivity test, which identifies the node."""
+        """Returns the bytes with which the node ``rank`` identifies itself in the connectivity test before training."""
         return f"{self._folder.parent.name} {rank}\n".encode()
 
     def _stop_listening(self) -> None:
@@ -363,7 +366,7 @@ def _environment(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _tail(path: Path, offset: int) -> tuple[bytes, int]:
-    """Returns at most a file's last ``OUTPUT_BYTES`` after ``offset``, and the next offset."""
+    """Returns a file's bytes after ``offset``, but at most the last ``OUTPUT_BYTES``, and the offset of its end."""
     if not path.exists():
         return b"", 0
     with path.open("rb") as file:
@@ -423,7 +426,7 @@ def _serve(helper: HelperRpcServer, method: str, arguments: Mapping[str, Any]) -
 def _wait_for_node(reaper: threading.Thread) -> None:
     """Tells the launcher to disconnect, and waits for as long as the node runs.
 
-    If ``--python`` starts a container, the node runs in the same one. That container ends with this process.
+    This process must stay alive: if ``--python`` has started a container, its exit would end the node with it.
     """
     for number in _ENDING_SIGNALS:
         signal.signal(number, signal.SIG_IGN)

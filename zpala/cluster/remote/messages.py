@@ -42,20 +42,20 @@ class RemotePaths(BaseModel, frozen=True):
 
 
 class NodeSnapshot(BaseModel, frozen=True):
-    """A snapshot of a node's process and files on another machine."""
+    """The state of a remote node's process and a listing of its files, as the node's machine reports them."""
 
     stage: ProcessStage
-    exit_code: Annotated[int, Field(ge=0, le=255)] | None  # also after a failed check
+    exit_code: Annotated[int, Field(ge=0, le=255)] | None  # It is also set after a failed preflight check.
     has_reason: bool  # The node's run.json says why its training has ended.
     listens: bool
     output: bytes  # the new bytes of its stderr, truncated to the last ``OUTPUT_BYTES``
     output_size: NonNegativeInt  # the length of its stderr so far
     files: dict[_FileName, FileInfo] = Field(max_length=20_000)
-    env_steps: int | None  # the node's count in its newest checkpoint, or None without one
+    env_steps: int | None  # the node's env_steps in its newest checkpoint, or None without one
 
 
 class RelayedStatus(BaseModel, frozen=True):
-    """A node's phase and encoded ``Status`` as its machine relays them, or why it has none."""
+    """A remote node's lifecycle phase and encoded status reply, relayed over ssh, or why the node didn't reply."""
 
     phase: str = ""
     status: bytes | None = None

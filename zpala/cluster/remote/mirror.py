@@ -92,9 +92,9 @@ class Mirror:
         return messages
 
     def _fetch_steps(self, source: FileStore, files: Listing, stage: ProcessStage) -> None:
-        """Downloads new bytes of the remote experience log ``files``, and deletes local ones older than all of them.
+        """Downloads the new bytes of the experience log's remote ``files``, and deletes older local files of that log.
 
-        A newer local file is kept, because a replacement machine may not have received it yet.
+        A local file that is newer is kept, because the node may have moved to a machine that hasn't received it yet.
         """
         oldest = self.directory / min(files)
         for path in oldest.parent.glob("*.steps"):
@@ -116,7 +116,7 @@ class Mirror:
         ]
 
     def _superseded(self, checkpoints: dict[str, dict[str, FileInfo]]) -> bool:
-        """Returns whether the mirror has old checkpoints that the remote node's intact ``checkpoints`` replace."""
+        """Returns whether local checkpoints can be deleted, since intact remote ``checkpoints`` replace them."""
         can_resume = any(not re.fullmatch(f"{BEST}|{ARCHIVED}", name) for name in checkpoints)
         if not can_resume or any(map(self.damaged.count, checkpoints.values())):
             return False

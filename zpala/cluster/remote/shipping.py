@@ -33,7 +33,7 @@ _KEY_MARKS = (b"PRIVATE KEY", b"zpala-secret-key", b"PuTTY-User-Key-File")
 
 
 class UploadBundle:
-    """The files and environment variables for the node ``host``, whose folder is ``folder``."""
+    """The files to upload for the node ``host``, and its environment variables. ``folder`` is its remote folder."""
 
     def __init__(self, plan: LaunchPlan, host: Host, folder: str) -> None:
         self._plan = plan
@@ -101,7 +101,7 @@ class UploadBundle:
 
 
 def data_files(paths: Sequence[Path]) -> tuple[dict[str, DataFile], str]:
-    """Returns the files that ``--data`` ships for ``paths``, and a line that tells the user so.
+    """Returns the files that ``--data`` uploads for ``paths``, and a summary line for the user.
 
     A folder is shipped without hidden entries, virtual environments, runs, secret keys and the
     files that git ignores. Raises ConfigError if a path doesn't exist or a file can't be read.

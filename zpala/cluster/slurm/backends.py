@@ -58,7 +58,7 @@ _QUOTED_LINES = 10  # The error of the command "module" has several lines.
 
 
 class RendezvousBackend:
-    """Observes and stops a node of ``run`` that the user has started, through the rendezvous files alone."""
+    """Observes and stops a node that was started without ``zpala launch``, through the rendezvous files in ``run``."""
 
     poll_s = 2.0
 
@@ -88,7 +88,7 @@ class RendezvousBackend:
         return _training(entry)
 
     def perform(self, action: NodeAction) -> None:
-        """Writes a stop request into the rendezvous, whatever the ``action``: this backend can do nothing else."""
+        """Writes a stop request file for the node, whatever the ``action``: this backend can do nothing else."""
         try:
             if (entry := self._entry()) is not None:
                 self._rendezvous.request_stop(entry)
@@ -117,7 +117,7 @@ class RendezvousBackend:
 
 
 class SlurmBackend(RendezvousBackend):
-    """Observes and stops the job of a node."""
+    """Observes and stops one node's Slurm job, through Slurm's commands and the rendezvous files in ``run``."""
 
     def __init__(self, run: Path, host: Host, queue: RunJobCache) -> None:
         super().__init__(run, host)
@@ -205,7 +205,7 @@ class SlurmBackend(RendezvousBackend):
         return "\n".join(last_lines(job_file(self._run, self.host.rank, ".out")))
 
     def _failure_in_output(self) -> Error | None:
-        """Infers from a job's output why it has ended without recording a reason in its history, or returns None."""
+        """Returns the error that the Slurm job's output file shows, or None. It is for a job that saved no result."""
         _, announcement, output = self._last_output().rpartition(PREPARES)
         if "DUE TO TIME LIMIT" in output:
             return Error("its job was not requeued after its time limit. Repeat the command.", ExitCode.STOPPED)
@@ -231,7 +231,7 @@ class SlurmBackend(RendezvousBackend):
         return ObservedStatus(ProcessStage.QUEUED, failure=failure, job=job.id, reason=job.reason or job.state)
 
     def _ended(self, job: Job | None, history: JobHistory) -> ObservedStatus:
-        """Returns how the job has ended. Slurm forgets a job some minutes after its end."""
+        """Returns the status of a node whose job has ended. ``job`` is None if squeue doesn't list one any more."""
         if history.exit_code is not None:
             failure = Error(printable(history.problem)) if history.problem else None
             return ObservedStatus(ProcessStage.ENDED, history.exit_code, failure, job=printable(history.job))
@@ -276,7 +276,7 @@ def _training(entry: RendezvousEntry) -> ObservedStatus:
 
 
 def queue_of(run: Path) -> RunJobCache:
-    """Returns the queue to which this user has submitted the jobs of ``run``, or else this shell's queue."""
+    """Returns a cache of ``run``'s jobs on the Slurm cluster it was submitted to, or else on this shell's cluster."""
     with suppress(RunDirectoryError):  # A copy of a run has no jobs.
         if (plan := find_plan(run)) is not None and plan.site is not None:
             return RunJobCache(run, SlurmClient(plan.site))
@@ -284,7 +284,7 @@ def queue_of(run: Path) -> RunJobCache:
 
 
 class RendezvousBackends:
-    """The backends of all nodes of ``run``, by rank. ``update`` adds backends for new nodes."""
+    """Holds one backend per rank, for a run whose nodes rendezvous in the directory ``run``. ``update`` adds more."""
 
     def __init__(self, run: Path) -> None:
         self.nodes: list[RendezvousBackend] = []

@@ -86,7 +86,7 @@ class SlurmClient:
     """Calls the Slurm commands of one cluster.
 
     ``site`` has the environment variables that choose the cluster and the defaults of sbatch. They replace this
-    process's variables, so that a later shell finds the jobs of an earlier one.
+    process's variables, so that zpala finds a run's jobs even when it is called from another shell.
     """
 
     def __init__(self, site: Mapping[str, str] | None = None) -> None:
@@ -144,7 +144,7 @@ class SlurmClient:
         self.call("scontrol", "update", f"JobId={job}", f"ExcNodeList={','.join(filter(None, machines))}")
 
     def stop_job(self, job: Job, rendezvous: Rendezvous, entry: RendezvousEntry | None) -> None:
-        """Stops ``job`` with a checkpoint if the rendezvous ``entry`` shows that its node runs, or else cancels it."""
+        """Lets a running node checkpoint and exit, or else cancels ``job``. ``entry`` is its node's last heartbeat."""
         if job.is_running and entry is not None and (entry.job, entry.exit_code) == (job.id, None):
             # A cancelled job gets only Slurm's KillWait as grace period, which is too short to save a replay buffer.
             self.call("scancel", "--batch", "--state=RUNNING", "--signal=INT", job.id)
@@ -203,7 +203,7 @@ def call_patiently(attempt: Callable[[], T], limit_s: float, check: Callable[[],
 
 
 def parse_job(line: str) -> Job | None:
-    """Returns the job in a line of ``SlurmClient.jobs``, or None for another line."""
+    """Parses one line of squeue's output in the format ``_FORMAT``, or returns None if the line describes no job."""
     fields = line.removesuffix("\t").split("\t")
     if len(fields) != len(_FIELDS.split()) or not fields[0].isdecimal():
         return None
@@ -228,7 +228,7 @@ def parse_job(line: str) -> Job | None:
 
 
 def _seconds(duration: str) -> int | None:
-    """Converts [[DAYS-]HOURS:]MINUTES:SECONDS. Returns None for a word such as UNLIMITED."""
+    """Converts [[DAYS-]HOURS:]MINUTES:SECONDS to seconds. Returns None for a word such as UNLIMITED."""
     match = re.fullmatch(r"(?:(?:(\d+)-)?(\d+):)?(\d+):(\d+)", duration)
     if match is None:
         return None
@@ -297,7 +297,7 @@ class RunJobCache:
         return {rank: job for rank, job in self.by_rank().items() if not job.has_ended}
 
     def held(self, rank: int) -> list[str]:
-        """Returns the ids of the node's held jobs at the last call of ``by_rank``."""
+        """Returns the ids of the jobs of the node ``rank`` that are on hold, according to the cached squeue output."""
         return [job.id for job in self._jobs if job.is_held and self.rank_of(job) == rank]
 
     def expect_change(self) -> None:

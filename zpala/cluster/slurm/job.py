@@ -55,13 +55,13 @@ FINAL_CODES = (ExitCode.NETWORK, ExitCode.NUMERICAL)
 
 
 class JobHistory(BaseModel):
-    """The state that a node's job persists across restarts and requeues, and from which the launcher reports."""
+    """The state that a node's Slurm job keeps across restarts and requeues. The launcher reads it for its reports."""
 
     job: str = ""
     attempts: int = 0  # see ``plan_restart``
     crashed_after_s: float | None = None  # the lifetime of the last start, if it has crashed
-    furthest: int = 0  # the env_steps of all nodes that this node had counted before its last start
-    moves: int = 0  # the number of machines that the job has left during these starts
+    furthest: int = 0  # the highest cluster env_steps that the node had reported before its last start
+    moves: int = 0  # how often the job has moved to another machine since the last successful start
     memory_mb: int = 0  # the job's memory, or 0 if Slurm hasn't told it
     is_stopped: bool = False  # ``zpala stop`` has ended the job.
     last_end: str = ""  # the way in which the last start has ended
@@ -70,7 +70,7 @@ class JobHistory(BaseModel):
 
 
 def read_history(run: Path, rank: int) -> JobHistory:
-    """Returns the history of a node's job, or an empty one if it has not written any."""
+    """Reads the restart state that the Slurm job of the node ``rank`` has saved, or returns an empty one."""
     with suppress(OSError, ValidationError):
         return JobHistory.model_validate_json(job_file(run, rank, ".json").read_bytes())
     return JobHistory()
@@ -95,7 +95,7 @@ def _describe_failures(history: JobHistory) -> str:
 
 
 def is_cancelled(job: Job) -> bool:
-    """Returns whether a job that got a signal was cancelled, or is already requeued."""
+    """Returns whether a signalled job must not requeue itself, because it was cancelled or is already requeued."""
     return not (job.is_running or job.is_preempted or job.reason == "TimeLimit")
 
 
@@ -115,7 +115,7 @@ def _works_elsewhere(entry: RendezvousEntry) -> bool:
 
 
 class JobSupervisor:
-    """Runs the node ``rank`` of ``run`` in the current job, and gives it ``checkpoint_s`` seconds to stop."""
+    """Runs and restarts the node ``rank`` inside its Slurm job. A stopping node gets ``checkpoint_s`` to checkpoint."""
 
     def __init__(self, run: Path, rank: int, checkpoint_s: float, slurm: SlurmClient) -> None:
         self._slurm = slurm
@@ -260,7 +260,7 @@ class JobSupervisor:
         return f"ended with exit status {exit_code}: {reason.rstrip('.')}"
 
     def _record_crash(self, end: str, lifetime_s: float) -> None:
-        """Records the node's end as a crash, unless Slurm turns out to have caused it."""
+        """Records the node's exit, which ``end`` describes, as a crash, unless the job is being stopped or requeued."""
         self._pause(RESTART_S)
         if not self._is_leaving:
             self._history.last_end = end
@@ -294,7 +294,7 @@ class JobSupervisor:
     def _watch_time_limit(self) -> None:
         """Begins to stop the node shortly before the job's time limit, which it queries periodically.
 
-        There is no query within ``LIMIT_S`` of that moment, because a busy Slurm controller could delay the stop.
+        It doesn't query in the last ``LIMIT_S`` before that stop, because a busy Slurm controller could delay it.
         """
         now = time.monotonic()
         if now >= self._leave_at:
@@ -355,7 +355,7 @@ class JobSupervisor:
     def _finish(self, exit_code: int) -> int:
         """Cancels the pending jobs of the finished run, and ends this job.
 
-        Errors of Slurm are ignored, because a remaining job ends as soon as it starts.
+        Errors of Slurm are ignored, because a job that isn't cancelled finds the run finished, and ends at once.
         """
         with suppress(Error):
             jobs = RunJobCache(self._run, self._slurm).all_jobs()
@@ -384,7 +384,7 @@ class JobSupervisor:
 
 
 def main(run: str, rank: str, checkpoint_s: str, *exported: str) -> int:
-    """Runs the job. ``exported`` has the names of the variables of ``--export``."""
+    """Supervises the node ``rank`` inside its Slurm job. ``exported`` names the environment variables of --export."""
     slurm: SlurmClient
     try:
         slurm = ScriptSlurmClient()

@@ -114,9 +114,9 @@ def shell_line(setup: str | None) -> str:
 
 
 def fixed_variables(variables: Mapping[str, str]) -> dict[str, str]:
-    """Returns the variables of ``--export`` that override ``--setup``.
+    """Returns the environment variables of ``--export`` that are set again after the ``--setup`` command has run.
 
-    Search paths are left out, because an environment module must be able to extend them.
+    Names that end in PATH are left out, because ``module load`` must be able to extend them.
     """
     return {name: value for name, value in variables.items() if not name.endswith("PATH")}
 
@@ -137,7 +137,7 @@ def _export_lines(variables: Mapping[str, str]) -> list[str]:
 
 
 class ScriptSlurmClient(SlurmClient):
-    """Calls Slurm through the batch script that has started this process."""
+    """Runs Slurm's commands by sending them to the job's batch script, because this process may be in a container."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -78,7 +78,7 @@ def sbatch_options(text: str) -> SbatchOptions:
 
 
 def refuse_early(text: str) -> None:
-    """Raises ConfigError if Slurm would refuse any job with the options ``text``. It needs no PyTorch."""
+    """Raises ConfigError if ``sbatch --test-only`` rejects the options ``text``. It runs before PyTorch is imported."""
     options = sbatch_options(text)
     try:
         SlurmClient.of_this_shell(options.cluster).call("sbatch", "--test-only", *options.arguments, "--wrap=true")
@@ -114,7 +114,7 @@ class Submission:
     def find_existing(self, earlier_nodes: int, nodes: int) -> None:
         """Finds the pending and running jobs of a run that had ``earlier_nodes`` nodes and shall have ``nodes``.
 
-        Raises ``Error`` if Slurm may not list all jobs.
+        Raises ``Error`` if the run may have jobs or running nodes that squeue doesn't list.
         """
         deadline = time.monotonic() + LIMIT_S
         try:
@@ -179,7 +179,7 @@ class Submission:
         self.queue.forget()
 
     def withdraw(self) -> bool:
-        """Cancels the new jobs, and returns whether it is certain that none is left."""
+        """Cancels the jobs that this command has submitted, and returns whether it is certain that none is left."""
         if not self._has_called_sbatch:
             return True
         self._check = lambda: None  # A signal may be the reason for this call.
@@ -215,7 +215,7 @@ class Submission:
         return notices
 
     def _cancel_strays(self) -> list[Job]:
-        """Cancels the run's live jobs that are in neither ``existing`` nor ``ids``, and returns its other live jobs."""
+        """Cancels the run's stray jobs, such as those of a timed-out sbatch, and returns its other live jobs."""
         known = {*self.ids.values(), *(job.id for job in self.existing.values())}
         jobs = self._living_jobs()
         if strays := [job.id for job in jobs if job.id not in known]:
@@ -245,7 +245,7 @@ class Submission:
 
 
 def release_all(submissions: Sequence[Submission]) -> None:
-    """Releases the jobs of one run after another. If that fails, the error says which runs have started."""
+    """Releases the held Slurm jobs, run by run. If that fails, the error says which runs have started."""
     for position, submission in enumerate(submissions):
         try:
             submission.release()

@@ -61,25 +61,25 @@ class EnvAdapter(ABC):
 
     @abstractmethod
     def reset(self, seeds: Sequence[int] = ()) -> Any:
-        """Begins an episode, and returns the raw result for ``has_mask`` and ``store_first``."""
+        """Resets the environment, and returns the unconverted result, which ``has_mask`` and ``store_first`` take."""
 
     @abstractmethod
     def has_mask(self, first: Any, size: int) -> bool:
-        """Returns whether the result of a reset offers a mask for ``size`` discrete actions."""
+        """Returns whether ``first``, the result of ``reset``, shows an action mask for ``size`` discrete actions."""
 
     @abstractmethod
     def store_first(self, first: Any, rows: NDArray[Any]) -> None:
-        """Writes the result of a reset into the observations ``rows``."""
+        """Writes the observations in ``first``, the result of ``reset``, into the observation array ``rows``."""
 
     @abstractmethod
     def step(self, actions: NDArray[Any], row: StepOutputs) -> StepResult:
-        """Steps once. It copies the results, because the user's object may reuse its arrays."""
+        """Steps the environment once, and copies the results into ``row``, because it may reuse its arrays."""
 
     @abstractmethod
     def own_observations(self) -> Mapping[int, Any]:
-        """Returns the latest observations before ``environment.wrappers``, by slot (one per agent or environment).
+        """Returns the latest raw observations, before ``environment.wrappers``, by agent or sub-environment index.
 
-        Slots whose next action will be ignored are left out.
+        Agents and sub-environments whose next action will be ignored are left out.
         """
 
     @abstractmethod
@@ -87,7 +87,10 @@ class EnvAdapter(ABC):
         """Returns the first environment's ``info`` of the latest step."""
 
     def remember(self, actions: NDArray[Any], row: StepOutputs) -> None:
-        """Writes the moving averages of past actions into the observations of ``row``, if action memory is on."""
+        """Updates the moving averages of past actions, and writes them into the observations of the step ``row``.
+
+        It does nothing unless ``environment.action_memory`` is on.
+        """
         memory = self.format.memory
         if memory is None:
             return
@@ -99,7 +102,7 @@ class EnvAdapter(ABC):
         self.format.past_actions(row.next_observation)[...] = self.past_actions = averages
 
     def store(self, observation: Any, mask: Any, rows: NDArray[Any], terminated: bool) -> None:
-        """Writes one observation and its action mask into ``rows`` [1, ...].
+        """Writes one observation and its action mask into the rollout's observation array ``rows`` [1, ...].
 
         A terminal observation with NaN is stored as zeros instead of raising NonFiniteError. Some environments end an
         episode when their physics diverges, and no value is bootstrapped from a terminal observation.

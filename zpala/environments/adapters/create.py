@@ -173,7 +173,7 @@ def _wrapped(env: Any, settings: EnvironmentConfig, step_limit: int | None) -> E
 
 
 def describe_simulator(settings: EnvironmentConfig, simulator: EnvAdapter) -> StorageFormat:
-    """Returns an instance's storage format without action masks, which are known only after the first reset."""
+    """Returns an environment's provisional storage format. It lacks action masks, which only a reset reveals."""
     observation, action = simulator.observation_space, simulator.action_space
     named = resolve(settings.id)
     is_atari = isinstance(named, AtariGame)
@@ -224,7 +224,7 @@ def _protocol(settings: EnvironmentConfig) -> str:
 
 @contextmanager
 def _constructing(env_id: str) -> Iterator[None]:
-    """Restores the global state that a constructor changes, and explains a missing package."""
+    """Wraps an environment's construction: it undoes changes to global state, and explains a missing package."""
     try:
         with preserve_global_state(), registrations_of(env_id):
             yield

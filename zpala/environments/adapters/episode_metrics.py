@@ -82,7 +82,7 @@ def last_info(infos: Any, environment: int, num_envs: int) -> Any:
 
 
 class MetricFilter:
-    """Drops metrics that are not finite, and those beyond the first ``NAMES_MAX`` names.
+    """Drops episode metrics that are not finite, and those beyond the first ``NAMES_MAX`` distinct names.
 
     The ``wanted`` names are reserved, so the limit never drops them.
     """

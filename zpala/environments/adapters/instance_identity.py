@@ -59,7 +59,7 @@ class Instance:
 
 
 def numbered_instances(first: int, count: int, folder: Path, *, evaluation: bool = False) -> list[Instance]:
-    """Returns instances with the indices from ``first`` on. It doesn't create their directories."""
+    """Returns ``count`` environment identities, numbered from ``first``. It doesn't create their directories."""
     return [Instance(index, folder.absolute() / str(index), evaluation) for index in range(first, first + count)]
 
 

@@ -25,7 +25,7 @@ class AgentHandle:
     """The ``agent`` that the user's ``simulate`` function calls for actions in one episode; see ``LoopEnv``."""
 
     class Stopped(BaseException):
-        """The episode is over, so the solver must stop. ``except Exception`` doesn't catch it."""
+        """The episode is over, so the user's ``simulate`` function must stop. ``except Exception`` doesn't catch it."""
 
     def __init__(self, actions: SimpleQueue[Any], results: SimpleQueue[Result]) -> None:
         self._actions = actions
@@ -153,7 +153,7 @@ class LoopEnv(gymnasium.Env[Any, Any]):
                 self._next_step()  # The function has failed after the episode's last step.
 
     def _next_step(self) -> Step:
-        """Waits until the solver calls back, and raises its exception if it has failed."""
+        """Waits for the next step that the user's ``simulate`` function reports, or re-raises its exception."""
         self._wants_action, self._is_computing = False, True
         result = self._results.get()
         self._is_computing = False

@@ -123,9 +123,9 @@ class VectorEnvAdapter(EnvAdapter):
     def _drop_not_finite(
         self, row: StepOutputs, rewards: NDArray[np.float64], ended: dict[int, Any]
     ) -> NonFiniteError | None:
-        """Invalidates the steps that have NaN or infinity, and returns the failure, if any.
+        """Marks each sub-environment's step that has NaN or infinity as invalid, and returns the error or None.
 
-        A terminal observation is set to 0 instead, and is no failure; see ``EnvAdapter.store``.
+        A terminal observation is set to 0 instead, and is no error; see ``EnvAdapter.store``.
         """
         self.format.bare(row.final_observation)[row.terminated] = 0
         if self._resets_on_next_step:

@@ -26,7 +26,7 @@ from zpala.rl.spec import MASK, EnvironmentSpec
 
 
 class StorageFormat:
-    """Stores one environment's observations and masks, and converts the policy's actions for it.
+    """Encodes an environment's observations and action masks for the rollout, and converts the policy's actions.
 
     The spaces are those of one agent. ``agents`` are the possible agents of a ``ParallelEnv``.
     """
@@ -56,16 +56,22 @@ class StorageFormat:
         return Rollout(self.spec, 1, columns).row(0, 0, columns)
 
     def bare(self, rows: NDArray[Any]) -> NDArray[Any]:
-        """Returns an array view of the observations in ``rows``, without action masks and the controller's actions."""
+        """Returns an array view of the observations in ``rows``, without the data that is stored with them.
+
+        That data is the action mask and the hand-written controller's action.
+        """
         part = self.spec.bare_part
         return rows if part is None else unpack([part], rows)[part.name]
 
     def past_actions(self, rows: NDArray[Any]) -> NDArray[np.float32]:
-        """Returns an array view f32[N, S] of the moving averages of past actions in ``rows``. It needs ``memory``."""
+        """Returns an array view f32[N, S] of the moving averages of past actions in the stored observations ``rows``.
+
+        It needs ``environment.action_memory`` to be on.
+        """
         return unpack(self.spec.parts[-1:], self.bare(rows))[PART]
 
     def pack(self, observations: Any, rows: NDArray[Any]) -> None:
-        """Writes N observations into ``rows`` [N, ...], whose action masks stay unchanged."""
+        """Encodes N observations into ``rows`` [N, ...]. The action masks in ``rows`` stay unchanged."""
         self.encoder.pack(observations, self.bare(rows))
 
     def not_finite(self, rows: NDArray[Any]) -> str:

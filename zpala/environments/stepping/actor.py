@@ -78,7 +78,7 @@ class Actor:
         return True
 
     def take_reply(self) -> RunnerReply:
-        """Returns the reply. Call it only after ``ActorRuntime.answered`` has returned this actor."""
+        """Returns the actor thread's reply. Call it only after ``ActorRuntime.answered`` has returned this actor."""
         if not self._has_replied:
             self.socket.recv()
         self._has_replied = False
@@ -87,7 +87,7 @@ class Actor:
         return self._result
 
     def abandon(self, active_call: ActiveCall, problem: str) -> None:
-        """Stops waiting for a call in the worker process. The reply reports a crash with the message ``problem``."""
+        """Aborts the wait for a worker's environment call. The reply then reports a crash with message ``problem``."""
         self._abandoned = (active_call, problem)
 
     def stop(self) -> None:
@@ -160,7 +160,10 @@ class Actor:
         return self._worker.reply
 
     def _loss(self, problem: str) -> Crash:
-        """Clears the active call after its worker process has died or was abandoned, and returns a ``Crash``."""
+        """Returns a ``Crash`` for the environment call in progress, whose worker process has died or timed out.
+
+        It also clears ``active_call``.
+        """
         active_call = self.active_call
         assert active_call is not None  # noqa: S101
         self.active_call = None  # A lost call's duration must not raise the adaptive timeouts.

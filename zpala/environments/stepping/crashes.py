@@ -57,7 +57,7 @@ class Crash:
     def of(cls, error: BaseException, simulator: int, call: CallKind, is_vector: bool) -> Crash:
         """Builds a ``Crash`` from the exception of an environment call.
 
-        For a vector environment, ``culprits`` is empty unless a ``NonFiniteError`` error names the sub-environments.
+        For a vector environment, ``culprits`` (the sub-environments at fault) is known only for a ``NonFiniteError``.
         """
         if isinstance(error, NonFiniteError):
             problem = f"{error}, which is not a finite number"
@@ -91,7 +91,7 @@ class CrashMonitor:
     """Logs the crashes of one environment pool, and decides whether to retry or to end the zpala command.
 
     With ``strict``, the first crash ends the command. A failed start is still retried if ``has_worked`` reports
-    that an instance of this run has stepped, on another node or before a resume.
+    that an environment instance of this run has stepped, on another node or before a resume.
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class CrashMonitor:
         self._shortest_crashed = min(self._shortest_crashed, length)
 
     def judge(self, crash: Crash, where: str, retry_states: Sequence[RetryState], longest: int, now: float) -> None:
-        """Logs a crash, or raises the error that ends the command.
+        """Logs an environment's crash, or raises the error that ends the zpala command if it shouldn't be retried.
 
         ``where`` is the message's prefix, which names the environment. ``longest`` is the length of the longest
         episode so far, finished or not.

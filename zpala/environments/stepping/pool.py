@@ -54,7 +54,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoolOptions:
-    """The options that differ between the commands that use a pool."""
+    """The options of an environment pool that differ between training, evaluation and the checks."""
 
     workers: int | None = None  # None takes the number from the settings.
     actors: int = 1  # the number of threads, if there are no workers
@@ -96,7 +96,7 @@ class ActorGroup:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the group can be stepped: its actor is idle, and at least one environment instance is up."""
+        """Whether the group can be stepped: its actor thread is idle, and any of its environments is running."""
         return self.request is None and self.is_up
 
 
@@ -113,7 +113,7 @@ class Pool:
     Every method that waits may raise the errors of ``PoolOptions.check``, and
 
     * ``ConfigError``, if the environment can't be created or breaks Gymnasium's interface,
-    * ``EnvironmentFailed``, if a crash ends the command (see ``crashes.py``) or a thread hangs.
+    * ``EnvironmentFailed``, if crashes are no longer retried (see ``crashes.py``) or an actor thread hangs.
 
     ``instances`` has each environment's identity (index and directory), and ``seeds`` has its seed in [0, 2**31).
     """
@@ -183,7 +183,7 @@ class Pool:
     def start(self, args: Arguments | None = None) -> None:
         """Starts the environment instances, and writes their first observations into ``row.next_observation``.
 
-        It returns when at least one instance is up, and each of the others is up, has failed, or is a straggler.
+        It returns when at least one instance is running, and each of the others runs, has failed, or is a straggler.
         ``args`` are the initial attribute overrides; see ``set_args``.
         """
         self._args = args or {}
@@ -202,7 +202,7 @@ class Pool:
         self.set_args(self._args)
 
     def write_into(self, row: StepOutputs) -> None:
-        """Makes the rollout row ``row`` every actor group's latest step, and copies the next observations into it."""
+        """Copies the current observations into the rollout row ``row``, and points every actor group's output at it."""
         for group in self.groups:
             row.next_observation[group.columns] = group.row.next_observation
             group.row = row.part(group.columns)
@@ -210,9 +210,9 @@ class Pool:
     def send(self, groups: Sequence[ActorGroup], actions: NDArray[Any], row: StepOutputs) -> None:
         """Begins an environment step in each of the actor ``groups`` without blocking. None may be stepping already.
 
-        ``actions`` and ``row`` cover the rollout slots (columns) of all environments. The caller must not access a
-        group's slots until ``recv`` returns that group. The steps of a group that isn't ready are marked as invalid,
-        and ``recv`` doesn't return it.
+        ``actions`` and ``row`` cover the rollout columns of all environments. The caller must not access a
+        group's columns until ``recv`` returns that group. If a group is busy or has no running environment, its steps
+        are marked as invalid, and ``recv`` doesn't return it.
         """
         for group in groups:
             group.row = row.part(group.columns)
@@ -227,12 +227,12 @@ class Pool:
             group.state = {}
 
     def recv(self, wait_s: float = POLL_INTERVAL_S) -> ReadyGroups:
-        """Waits at most ``wait_s`` seconds for any actor, and returns the groups and episodes that have finished."""
+        """Waits at most ``wait_s`` seconds, and returns the actor groups that have stepped and the ended episodes."""
         groups = self._receive(wait_s)
         return ReadyGroups(groups, self.take_episodes())
 
     def has_stepped(self, groups: Sequence[ActorGroup]) -> bool:
-        """Returns whether all ``groups`` have finished their step, and the pool has at least one instance up."""
+        """Returns whether all actor ``groups`` have finished their step, and any environment of the pool is running."""
         for group in groups:
             if group.request is not None and (self._options.deterministic or group.is_up):
                 return False
@@ -249,9 +249,9 @@ class Pool:
         return self.take_episodes()
 
     def inspect(self, function: Callable[[EnvAdapter], Any]) -> Any:
-        """Calls ``function`` with the adapter of the first instance, which must be idle, and returns the result.
+        """Calls ``function`` on the adapter of the first environment instance, and returns the result.
 
-        The call may run in a worker process, so ``function`` and its result must be picklable.
+        The instance must be idle. It may be in a worker process, so ``function`` and its result must be picklable.
         """
         self._request(self.groups[0], inspect=function)
         while self.groups[0].request is not None:
@@ -273,7 +273,7 @@ class Pool:
         return finished
 
     def close(self) -> bool:
-        """Closes the environment instances. Returns False if a thread is still blocked in a call."""
+        """Closes the environment instances. Returns False if an actor thread still hangs in an environment call."""
         groups, self.groups = self.groups, []
         for group in groups:
             group.actor.stop()
@@ -297,7 +297,7 @@ class Pool:
         return have_all_ended
 
     def release(self) -> Actor:
-        """Detaches and returns the pool's only actor, so that another pool can reuse its open environment instance.
+        """Detaches and returns the only actor thread, so that another pool can reuse its open environment instance.
 
         The other pool receives the actor as ``PoolOptions.kept``.
         """
@@ -320,7 +320,7 @@ class Pool:
         return self._episode_tracker.positions
 
     def down(self) -> list[int]:
-        """Returns the indices of the environments whose instance is down."""
+        """Returns the indices of the environments that aren't running, because they crashed or haven't started."""
         return [
             environment
             for simulator, retry_state in enumerate(self._retry_states)
@@ -329,17 +329,17 @@ class Pool:
         ]
 
     def states(self) -> list[WrapperState]:
-        """Returns the newest copy of each environment instance's wrapper state, or [] if none has any."""
+        """Returns each environment instance's latest wrapper state, such as normalisation statistics, or [] if none."""
         return list(self._states) if any(self._states) else []
 
     def load_state(self, state: WrapperState) -> None:
-        """Schedules ``state`` to be loaded into the wrappers of every instance before its next step."""
+        """Loads wrapper state, such as normalisation statistics, into every environment before its next step."""
         self._states = [{**earlier, **state} for earlier in self._states]
         for group in self.groups:
             group.state = state
 
     def set_args(self, args: Arguments) -> None:
-        """Overrides attributes of every environment instance at its next reset.
+        """Sets the attributes in ``args`` on every environment instance at its next reset, as for a curriculum.
 
         A vector environment gets the overrides at its next step. An attribute that is no longer in ``args`` is
         restored to its original value.
@@ -353,7 +353,7 @@ class Pool:
         self._args = args
 
     def time_left(self) -> float:
-        """Estimates the seconds until the next actor group finishes its step. The caller is free until then."""
+        """Estimates the seconds until the next actor group finishes its environment step, for other work meanwhile."""
         stepping = [group for group in self.groups if group.is_stepping]
         if self._threads.answered([group.actor for group in stepping], 0.0):
             return 0.0
@@ -374,7 +374,7 @@ class Pool:
         group.actor.send(group.request, group.row if "steps" in work else None)
 
     def _start_due(self, group: ActorGroup, now: float) -> None:
-        """Asks an idle actor to start each of its instances whose backoff has expired."""
+        """Asks the group's idle actor to start each environment instance that is down, after its retry backoff."""
         starts = []
         for number, (simulator, retry_state) in enumerate(zip(group.simulators, group.retry_states, strict=True)):
             if retry_state.is_due(now):
@@ -397,7 +397,7 @@ class Pool:
     def _receive(self, wait_s: float) -> list[ActorGroup]:
         """Processes the actors' replies, and returns the actor groups that have finished a step.
 
-        First, each idle group that is down starts the environment instances whose backoff has expired.
+        First, each idle group without a running environment instance starts those whose retry backoff has expired.
         """
         self._options.check()
         now = self._threads.now()
@@ -513,7 +513,7 @@ class Pool:
     # ---- failures --------------------------------------------------------------------------------
 
     def _take_crash(self, group: ActorGroup, crash: Crash, args: Arguments, now: float) -> None:
-        """Ends the episodes that a crash has interrupted, and schedules a retry of the instance."""
+        """Ends the episodes that an environment instance's crash has interrupted, and schedules its restart."""
         simulator = group.simulators[crash.simulator]
         retry_state = self._retry_states[simulator]
         where = self._place(simulator, crash)
@@ -529,7 +529,7 @@ class Pool:
         self._monitor.judge(crash, where, self._retry_states, longest, now)
 
     def _penalise(self, group: ActorGroup, crash: Crash, penalty: float) -> None:
-        """Stores a terminal step with reward ``-penalty`` for each environment in ``crash.culprits``.
+        """Stores a terminal step with reward ``-penalty`` for each environment that may have caused the crash.
 
         A penalised crash also resets the instance's failure count, so its retry has no backoff.
         """
@@ -546,7 +546,10 @@ class Pool:
             self._retry_states[simulator].failures = 0
 
     def _cut_off(self, group: ActorGroup, number: int, args: Arguments) -> None:
-        """Truncates the running episodes of an environment instance that has crashed or lost its worker process."""
+        """Truncates the running episodes of instance ``number`` of ``group``, which has crashed or lost its worker.
+
+        ``args`` are the attribute overrides of the next episodes.
+        """
         if group.is_stepping:
             row = self._row_of(group, number)
             row.terminated[~row.valid] = row.truncated[~row.valid] = False

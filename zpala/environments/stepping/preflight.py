@@ -57,7 +57,7 @@ WORKER_BYTES = 100_000_000  # The memory of a worker without its environment ins
 
 @dataclass(slots=True)
 class PreflightResult:
-    """The results of a preflight check."""
+    """The findings of the short trial of an environment before a run, such as its spaces and number of workers."""
 
     format: StorageFormat
     workers: int
@@ -72,12 +72,15 @@ class PreflightResult:
         return self.format.spec
 
     def take_kept(self) -> Actor | None:
-        """Returns the actor with the open instance, or None on later calls. The caller must pass it to a pool."""
+        """Hands over the actor whose environment instance the preflight check left open, or None if there is none.
+
+        Later calls return None. The caller must pass the actor to an environment pool.
+        """
         kept, self.kept = self.kept, None
         return kept
 
     def close(self) -> None:
-        """Closes the environment instance that was kept, unless a pool has taken it."""
+        """Closes the environment instance that the preflight check left open for reuse, unless a pool has taken it."""
         if (kept := self.take_kept()) is not None:
             kept.stop()
             kept.has_ended(INTERRUPT_S)
@@ -91,7 +94,10 @@ def preflight_pool(
     first_index: int = FIRST_OF_COMMANDS,
     evaluation: bool = False,
 ) -> Iterator[Pool]:
-    """Yields a started pool with fixed seeds and temporary folders, in which crashes raise."""
+    """Yields a started environment pool for a short trial, with fixed seeds and temporary folders.
+
+    A crash of an environment raises an error instead of being retried.
+    """
     seeds = [FIRST_SEED + environment for environment in range(num_envs)]
     with (
         temporary_instances(num_envs, first_index, evaluation=evaluation) as instances,
@@ -125,7 +131,10 @@ def find_format(
     evaluation: bool = False,
     has_worked: Callable[[], bool] = lambda: False,
 ) -> StorageFormat:
-    """Starts one environment instance briefly, and returns the format of its observations and actions."""
+    """Starts one environment instance briefly, and returns the storage format of its observations and actions.
+
+    ``first_index`` and ``evaluation`` go into the instance's ``Instance``. For ``has_worked``, see ``CrashMonitor``.
+    """
     with _smallest_pool(settings, first_index, PoolOptions(has_worked=has_worked), evaluation) as pool:
         return pool.format
 
@@ -139,13 +148,14 @@ def try_environment(
     nodes: int = 1,
     has_worked: Callable[[], bool] = lambda: False,
 ) -> PreflightResult:
-    """Runs the preflight check on one instance with the index ``first_index``, and resolves ``workers = "auto"``.
+    """Tries one environment instance briefly before a run, to find its spaces and to resolve ``workers = "auto"``.
 
     With ``deterministic``, the number of workers doesn't depend on measured times. With ``keep``, the environment
     instance stays open if training can reuse it. ``nodes`` is the number of nodes that share this machine's memory.
+    ``first_index`` is the instance's ``Instance.index``. For ``has_worked``, see ``CrashMonitor``.
 
     Raises:
-        ConfigError: The environment can't be created or is not supported, or the controller fails.
+        ConfigError: The environment can't be created or is not supported, or the hand-written controller fails.
         EnvironmentFailed: Its first reset fails.
     """
     is_numbered = takes_instance(settings.id)
@@ -204,7 +214,10 @@ def try_environment(
 def _need_for_workers(
     settings: EnvironmentConfig, pool: Pool, deterministic: bool, results: list[NDArray[np.float32]]
 ) -> str:
-    """Returns why the environment needs a worker, or "". Appends each step's ``first_results`` to ``results``."""
+    """Returns the reason why the environment needs worker processes, such as slow steps, or "" if it doesn't.
+
+    It may make random steps, and appends each step's ``first_results`` to ``results``.
+    """
     if takes_instance(settings.id):
         return f"the environment takes {PARAMETER}, so it holds resources of its own"
     if settings.cores is not None:

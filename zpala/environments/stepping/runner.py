@@ -48,7 +48,7 @@ Announce = Callable[[int, CallKind], None]
 
 
 class RunnerSpec(NamedTuple):
-    """Describes the environment instances of one ``EnvRunner``."""
+    """The settings from which an ``EnvRunner`` creates its environment instances, with their number and size."""
 
     settings: EnvironmentConfig
     simulators: int
@@ -70,10 +70,10 @@ class StartRequest(NamedTuple):
 
 
 class RunnerRequest(NamedTuple):
-    """The work that the pool gives an ``EnvRunner``: starts, steps, or an inspection.
+    """A request to an ``EnvRunner``: start or step environment instances, or call a function on the first one.
 
-    In a preflight check, the runner measures ``RunnerReply.busy_s``. It also seeds the global random generators
-    before each call, so that no instance's random draws depend on another's.
+    In a preflight check (a trial before the run), the runner times the request. It also seeds the global random
+    generators before each call, so that no instance's random draws depend on another's.
     """
 
     args: Arguments  # the attribute overrides to apply at the next reset
@@ -88,7 +88,7 @@ class RunnerRequest(NamedTuple):
 
 
 class StartResult(NamedTuple):
-    """The result of a ``StartRequest``: the first observations, and the attributes that can be set."""
+    """A started environment instance's first observations, storage format and writable attribute names."""
 
     simulator: int
     format: StorageFormat
@@ -119,7 +119,10 @@ class RunnerReply:
 
 
 def _claim(simulator: EnvAdapter) -> None:
-    """Registers the adapter as the owner of its unwrapped environments. Raises UnsupportedEnvironment if shared."""
+    """Records that the adapter owns its unwrapped environment objects.
+
+    It raises UnsupportedEnvironment if two environments of this process are the same object.
+    """
     env = simulator.env.unwrapped
     parts = [part.unwrapped for part in env.envs] if isinstance(env, SyncVectorEnv) else [env]
     ids = {id(part) for part in parts}
@@ -146,7 +149,7 @@ def _seed_global_generators(seed: int) -> None:
 
 
 class EnvRunner:
-    """Creates, steps and closes environment instances. One thread must make all calls.
+    """Creates, steps and closes the environment instances of one actor. One thread must make all calls.
 
     An exception in an instance becomes a ``Crash`` in the reply. That instance is closed before its replacement is
     created.
@@ -165,7 +168,7 @@ class EnvRunner:
         self._preflight_calls: list[int] | None = None  # each instance's call count, in a preflight check
 
     def serve(self, request: RunnerRequest, row: StepOutputs | None, reply: RunnerReply) -> None:
-        """Carries out ``request``. It writes steps into ``row``, and all else into ``reply``."""
+        """Carries out ``request``. Step results go into the rollout row ``row``, and all others into ``reply``."""
         if not request.is_preflight:
             self._preflight_calls = None
             self._serve(request, row, reply)
@@ -295,7 +298,10 @@ class EnvRunner:
             self._propose(number, row.next_observation, row.terminated | row.truncated | ~row.valid)
 
     def _propose(self, number: int, rows: NDArray[Any], begins: NDArray[np.bool_]) -> None:
-        """Runs the user's hand-written controller for instance ``number``, and stores its actions in ``rows``."""
+        """Runs the user's hand-written controller for environment instance ``number``.
+
+        Its actions are stored with the observations ``rows``. ``begins`` marks the first observation of an episode.
+        """
         simulator = self._simulators[number]
         setting = self._job.settings.controller
         self._begin_call(number, CallKind.CONTROL)
@@ -328,7 +334,10 @@ class EnvRunner:
         self._next_copy_at = began + (time.monotonic() - began) / STATE_COPY_SHARE
 
     def _copy_state(self, number: int, reply: RunnerReply) -> None:
-        """Adds an instance's wrapper state to the reply. A crashed instance's state is skipped if it isn't finite."""
+        """Adds the wrapper state (such as normalisation statistics) of environment instance ``number`` to the reply.
+
+        A crashed instance's state is skipped if it has NaN or infinity.
+        """
         try:
             state = read_wrapper_state(self._simulators[number].env)
         except Exception as error:  # The user's code can raise anything.

@@ -37,14 +37,14 @@ class CallTimeouts:
         self.longest_s = 0.0
 
     def returned(self, call: CallKind, seconds: float) -> None:
-        """Records the duration of a call. Any thread may do this."""
+        """Records a finished environment call's duration, which may extend the timeouts. Any thread may call it."""
         if seconds > self.longest_step_s and call is CallKind.STEP:
             self.longest_step_s = seconds
         if seconds > self.longest_s and call is not CallKind.SPAWN:
             self.longest_s = seconds
 
     def limit_s(self, call: CallKind) -> float:
-        """Returns the seconds after which a call counts as hanging."""
+        """Returns the current timeout in seconds for this kind of environment call."""
         settings = self._settings
         match call:
             case CallKind.SPAWN:
@@ -61,7 +61,7 @@ class CallTimeouts:
 
 @dataclass(slots=True)
 class RetryState:
-    """The retry state of one environment instance, which carries over to its replacements."""
+    """The failure count and restart backoff of one environment instance, which carry over to its replacements."""
 
     is_up: bool = False  # whether it is in an episode
     attempts: int = 0

@@ -40,7 +40,7 @@ _THREAD_VARIABLES = tuple(f"{name}_NUM_THREADS" for name in ("OMP", "OPENBLAS", 
 
 
 class WorkerMessage(NamedTuple):
-    """A worker's progress report on the current request."""
+    """A worker process's partial or complete reply to a request, with the environment call that it makes next."""
 
     reply: RunnerReply  # the results so far
     columns: slice  # the slots of the instance that has just stepped
@@ -49,7 +49,7 @@ class WorkerMessage(NamedTuple):
 
 
 class WorkerLost(Exception):
-    """The worker has died, or its call was abandoned. The message gives the cause."""
+    """The worker process has died, or the wait for its environment call was aborted. The message gives the cause."""
 
 
 class WorkerProcess:
@@ -137,7 +137,7 @@ def _limit_transfers(connection: Connection, limit_s: float) -> None:
 
 
 def _main(actor: Connection, job: RunnerSpec) -> None:
-    """Prepares the worker's process, and answers requests until the actor sends None."""
+    """Sets up the worker process, and answers the requests of the parent's actor thread until it sends None."""
     # Job schedulers send these signals to all processes, but the node decides when a worker ends.
     for number in ending_signals():
         signal.signal(number, lambda *_: None)
@@ -159,7 +159,7 @@ def _main(actor: Connection, job: RunnerSpec) -> None:
 
 
 class _Server:
-    """Passes the actor's requests to an ``EnvRunner``, and sends progress reports back."""
+    """The worker process's request loop: it passes requests to an ``EnvRunner``, and sends the results back."""
 
     def __init__(self, actor: Connection, job: RunnerSpec) -> None:
         self._actor = actor

@@ -41,7 +41,7 @@ class RecordRawAgentRewards(BaseParallelWrapper):  # type: ignore[misc]
         return returned
 
     def pop_raw_rewards(self, rewards: Mapping[Hashable, Any]) -> Mapping[Hashable, Any]:
-        """Returns the totals since the last call, or the wrappers' ``rewards`` as a fallback."""
+        """Returns each agent's raw reward sum since the last call, or ``rewards`` if these aren't finite scalars."""
         totals = self._totals
         self._totals = {}
         if self._has_non_scalar_rewards or not math.isfinite(sum(totals.values())):

@@ -15,7 +15,7 @@ ANY_NAME = "*"  # A wildcard: a class with a custom ``__setattr__`` may accept a
 
 
 class AttributeOverride(NamedTuple):
-    """An attribute that callbacks have set on the environments."""
+    """A value that a training callback, such as a curriculum, has set for an attribute of the environments."""
 
     value: Any
     calls: int  # A counter of the assignments, so that setting the same value again counts as a change.
@@ -52,7 +52,7 @@ class AttributeUpdater:
                 self._applied[name] = argument
 
     def changeable(self) -> frozenset[str]:
-        """Returns the names of the attributes that can be set. It calls no property getter."""
+        """Returns the names of the writable attributes of the environment and its wrappers, without calling getters."""
         names = set()
         for layer in layers_of(self._env):
             for name in object.__dir__(layer):

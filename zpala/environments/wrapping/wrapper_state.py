@@ -37,7 +37,10 @@ _FIELDS = ("mean", "var", "count")
 
 
 def read_wrapper_state(env: Any) -> WrapperState:
-    """Returns the state of ``env`` and its wrappers. Raises UnsupportedEnvironment if it can't."""
+    """Returns the ``state_dict`` or running statistics of ``env`` and each wrapper, in a form that JSON can store.
+
+    It raises UnsupportedEnvironment if a ``state_dict`` fails or can't be stored.
+    """
     state: WrapperState = defaultdict(list)
     for layer in _layers(env):
         if _has_state(layer):
@@ -53,10 +56,10 @@ def read_wrapper_state(env: Any) -> WrapperState:
 
 
 def load_wrapper_state(env: Any, state: WrapperState, *, fixed: bool = False) -> None:
-    """Restores ``state`` in ``env`` and its wrappers. A wrapper without saved state stays unchanged.
+    """Loads saved ``state_dict`` results and running statistics into ``env`` and its wrappers.
 
-    ``fixed`` freezes the running statistics of wrappers that have Gymnasium's property
-    ``update_running_mean``, as an evaluation needs.
+    A wrapper without saved state stays unchanged. ``fixed`` freezes the running statistics of wrappers that have
+    Gymnasium's property ``update_running_mean``, as an evaluation needs.
     """
     # Cycle through the entries, because a vector environment may now have more environments.
     entries = {name: cycle(saved) for name, saved in state.items()}

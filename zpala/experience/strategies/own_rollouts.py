@@ -18,19 +18,19 @@ class LearningRateScaling(Protocol):
     """Adapts the learning rate to the number of nodes; see ``node/loop/node_count_scaling.py``."""
 
     def begin(self, link: GossipLink) -> float:
-        """Begins to measure how far learning moves the parameters, and returns the factor on the learning rate."""
+        """Starts measuring how far local learning moves the parameters, and returns the learning rate's multiplier."""
 
     def end(self) -> None:
-        """Ends the measurement, before averaging moves the parameters."""
+        """Stops measuring how far local learning moves the parameters, before gossip averaging changes them."""
 
     def restart(self) -> None: ...
 
 
 class OwnRollouts(Strategy):
-    """Updates whenever this node has a whole rollout.
+    """The strategy in which a node learns from only its own rollouts, whenever it has a whole one.
 
-    With ``averages_each_step``, the node also averages after every optimiser step. That is for algorithms with a
-    replay buffer, which make many optimiser steps per round.
+    With ``averages_each_step``, the node also averages parameters with its peers after every optimiser step. That is
+    for algorithms with a replay buffer, which make many optimiser steps per rollout.
     """
 
     NAME = "own rollouts"

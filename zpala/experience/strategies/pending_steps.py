@@ -57,7 +57,8 @@ class PendingSteps:
     def add(self, log: LogId, length: int, steps: Iterable[tuple[int, EncodedTransition]]) -> None:
         """Queues ``steps`` for learning, and records that the experience ``log`` has been read up to ``length``.
 
-        ``steps`` are (slot, transition) pairs. Transitions that are already consumed go straight to ``on_used``.
+        ``steps`` are (slot, transition) pairs. A slot is the index of an environment, or of one agent in one.
+        Transitions that the model has already learned from go straight to the callback ``on_used``.
         """
         for slot, step in steps:
             if step.position >= self.first_pending(log, slot):
@@ -73,7 +74,7 @@ class PendingSteps:
         return max(positions.get(ALL_SLOTS, 0), positions.get(slot, 0))
 
     def consume(self, stream: Stream, position: int) -> None:
-        """Dequeues the transitions of ``stream`` before the log ``position``, and advances its consumer offset."""
+        """Marks as consumed, and dequeues, one environment's transitions before ``position`` in its experience log."""
         log, slot = stream
         steps = self.streams.get(stream, [])
         if count := bisect_left(steps, (position,)):
@@ -99,7 +100,7 @@ class PendingSteps:
     def load_offsets(self, positions: Positions, own: LogId) -> None:
         """Loads the consumer offsets of another model, which say how far it has consumed each experience log.
 
-        ``own`` is the log that this process writes. Its offsets never move back.
+        ``own`` is the experience log that this process writes. That log's offsets never move back.
         """
         own_first = self.first_pending(own)
         self._offsets = {log: dict(slots) for log, slots in positions}
@@ -111,7 +112,7 @@ class PendingSteps:
             self.consume(stream, self.first_pending(*stream))
 
     def positions(self) -> Positions:
-        """Returns each experience log's consumer offset, and the offsets of any environments that are ahead of it."""
+        """Returns how far learning has consumed each experience log, and the offsets of environments that are ahead."""
         firsts = dict(self.lengths)
         for (log, _), steps in self.streams.items():
             firsts[log] = min(firsts[log], steps[0].position)

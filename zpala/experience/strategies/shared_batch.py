@@ -32,8 +32,8 @@ _log = logging.getLogger(__name__)
 class SharedBatch(SharingStrategy):
     """Builds each update's batch from the transitions of all nodes.
 
-    It announces this node's cut-off for the batch, and drops stale transitions. It also extends short trajectory
-    fragments with transitions from earlier batches.
+    It tells the peers where in this node's experience log the batch ends, and drops transitions with too much policy
+    lag. It also extends short trajectory fragments with transitions from earlier batches.
     """
 
     NAME = "a shared batch"
@@ -89,8 +89,8 @@ class SharedBatch(SharingStrategy):
     def _expects_steps(self) -> bool:
         """Returns whether a peer's cut-off for this batch, or a transition before that cut-off, has yet to arrive.
 
-        The cut-off is a position in the peer's experience log. This node doesn't wait for the cut-off of a peer whose
-        model is more than half a batch behind or ahead.
+        The cut-off is the position in the peer's experience log at which its share of the batch ends. This node doesn't
+        wait for the cut-off of a peer whose model is more than half a batch behind or ahead.
         """
         return any(
             self.steps.lengths[log] < peer.closed_at
@@ -136,7 +136,8 @@ class SharedBatch(SharingStrategy):
     def reused_steps(self, batch: Batch) -> Batch | None:
         """Returns the earlier transitions to prepend to each trajectory fragment in ``batch``, or None to reuse none.
 
-        An extended fragment spans a whole number of batches, so that every transition is used equally often.
+        A fragment is one environment's consecutive transitions. It is extended to what that environment contributes to
+        a whole number of batches, so that every transition is used equally often.
         """
         slots = max(len(batch), self.run_slots())  # The batch may include slots of nodes that are gone.
         rounds = math.ceil(self.settings.shortest * slots / self.size)

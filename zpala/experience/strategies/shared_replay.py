@@ -76,7 +76,10 @@ class SharedReplay(SharingStrategy):
         return self._paid_steps < self.needed
 
     def _learn_meanwhile(self, sampler: Sampler, spare_s: float) -> float:
-        """Makes one optimiser step if one is due, and further ones only while no environment waits for an action."""
+        """Makes an optimiser step if one is due, and more for up to ``spare_s`` seconds while all environments step.
+
+        It returns the seconds that the caller may still wait for the environments.
+        """
         began = self._clock()
 
         def time_left() -> float:

@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 
 class RoundAction(Enum):
-    """The next action for a node's model: wait, make an update, or load a neighbour's state."""
+    """What a node does next with its model: wait, learn from the next batch, or load a neighbour's state."""
 
     WAIT = auto()
     UPDATE = auto()
@@ -124,9 +124,10 @@ class SharingStrategy(Strategy):
         link.updated(self.progress.learned)
 
     def try_to_finish(self, link: GossipLink) -> bool:
-        """Announces the last transitions, and loads a neighbour's model if that is more than half a batch ahead.
+        """Returns whether the final averaging may begin, after announcing the last transitions to the peers.
 
-        Otherwise this node's outdated model would pull the final average back.
+        If a neighbour's model is more than half a batch ahead, this node first tries to load it. Otherwise its outdated
+        model would pull the final average back.
         """
         self._finish_at = min(self._finish_at, self._clock() + self.settings.wait_s)
         self._offer_at = -math.inf
@@ -167,20 +168,20 @@ class SharingStrategy(Strategy):
 
     @property
     def needed(self) -> int:
-        """The number of env_steps that the next batch needs: ``size``, except once after ``size`` has changed."""
+        """The env_steps that the next batch needs: the batch ``size``, except once after that size has changed."""
         return self._target - self.progress.learned
 
     # ---- decisions -------------------------------------------------------------------------------
 
     def set_view(self, view: ClusterView) -> None:
-        """Stores the gossip protocol's newest status of the other nodes, and adapts the batching to it."""
+        """Stores the gossip protocol's newest status of the peers, and adapts the batching to their environments."""
         if view is not self._view:
             self._view = view
             self._peers = {LogId(rank, peer.log): peer for rank, peer in view.rounds}
             self._resize()
 
     def decide(self) -> RoundAction:
-        """Returns whether to make an update, to load a neighbour's training state, or to wait."""
+        """Decides whether to learn from the next batch now, to load a neighbour's training state, or to wait."""
         now = self._clock()
         is_full = self.is_full
         # A follower resumes learning if no neighbour learns, or if its environments have been paused for longer than
@@ -222,11 +223,11 @@ class SharingStrategy(Strategy):
         return not (self._view.live or self._view.joining) or length - self._length_before_window < allowance
 
     def take_announcement(self, is_overdue: bool = False) -> RoundStatus | None:
-        """Returns this node's round status if an announcement is due, and records it as sent. Otherwise returns None.
+        """Returns this node's progress towards the next batch if the peers should get it now, and otherwise None.
 
-        A changed status is always due. Announcements of transitions are batched: one of N nodes sends one when its
-        unannounced transitions exceed 1/(2N) of those that the batch still needs, or when it ``is_overdue``. So there
-        are few messages, and the count is exact when the batch is nearly complete.
+        A returned status counts as sent. A changed status is always due. New transitions are announced together: one of
+        N nodes announces them when they exceed 1/(2N) of those that the batch still needs, or when it ``is_overdue``.
+        So there are few messages, and the count is exact when the batch is nearly complete.
         """
         own_round = self._own_round()
         unannounced = self.steps.lengths[self.log] - self._announced_length
@@ -242,7 +243,7 @@ class SharingStrategy(Strategy):
 
     @property
     def lead(self) -> int:
-        """The env_steps by which the best neighbour's model is ahead of this node's."""
+        """How many more env_steps the most advanced neighbour's model has learned from than this node's model."""
         return self._view.leading - self.progress.learned
 
     @property
@@ -253,7 +254,7 @@ class SharingStrategy(Strategy):
     def _target(self) -> int:
         """The number of env_steps that the model will have learned from after the next update.
 
-        It is a multiple of the batch ``size``, so that nodes whose counts differ become aligned again.
+        It is a multiple of the batch ``size``, so that all nodes return to the same batch boundaries.
         """
         return (self.progress.learned + self.size // 2) // self.size * self.size + self.size
 
@@ -298,7 +299,7 @@ class SharingStrategy(Strategy):
 
     @abstractmethod
     def _resize(self) -> None:
-        """Adapts the batching to the number of environments and agents on the live nodes."""
+        """Adapts the batch's size or sequence lengths to the number of environments and agents on the live nodes."""
 
     def _own_round(self) -> RoundStatus:
         return RoundStatus(self.log.number, self._slots, self.progress.learned, self.size)

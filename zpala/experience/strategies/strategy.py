@@ -52,7 +52,7 @@ class RoundSettings:
 
 
 class Sampler(Protocol):
-    """The interface through which a strategy drives the node's environments and algorithm during a round."""
+    """The interface through which a strategy steps the node's environments, and learns while they step."""
 
     def start_steps(self) -> None:
         """Starts a step in every idle environment instance."""
@@ -64,7 +64,10 @@ class Sampler(Protocol):
         """Estimates the seconds until an environment instance needs its next action."""
 
     def learn(self, env_steps: int, time_left: Callable[[], float]) -> bool:
-        """Calls ``OffPolicy.learn_meanwhile`` if the algorithm has it, and returns whether an optimiser step ran."""
+        """Lets an off-policy algorithm learn while the environments step, and returns whether an optimiser step ran.
+
+        The arguments are as for ``OffPolicy.learn_meanwhile``.
+        """
 
 
 class GossipLink(Protocol):
@@ -76,12 +79,12 @@ class GossipLink(Protocol):
     def view(self) -> ClusterView: ...
 
     def average(self) -> None:
-        """Averages parameters with the peers between two optimiser steps of one update, without blocking."""
+        """Averages parameters with the peers between two optimiser steps on one rollout, without blocking."""
 
     def listen(self, wait_s: float) -> None:
-        """Averages parameters, loads any requested peer state, and passes peers' transitions to ``Strategy.add``.
+        """Applies gossip averaging, loads any requested peer's model, and queues peers' transitions for learning.
 
-        It waits at most ``wait_s`` seconds for an event.
+        It waits at most ``wait_s`` seconds for a gossip event.
         """
 
     def offer(self, own_round: RoundStatus) -> None:
@@ -97,7 +100,7 @@ class GossipLink(Protocol):
         """Snapshots the training state, to serve the peers that request it during the next update."""
 
     def updated(self, version: int) -> None:
-        """Records the end of an update. The model's version grows by one, or to ``version`` if that is higher."""
+        """Records that learning from a batch has ended. The model's version advances, to at least ``version``."""
 
 
 class Strategy(ABC):
@@ -125,7 +128,7 @@ class Strategy(ABC):
     # ---- for the training loop -------------------------------------------------------------------
 
     def join(self, link: GossipLink) -> None:  # noqa: B027 - optional
-        """Fetches whatever the strategy needs from the peers before the first round, apart from the model's state."""
+        """Fetches any transitions that the strategy needs from the peers, before this node collects its first batch."""
 
     @abstractmethod
     def begin_round(self, link: GossipLink) -> float:
@@ -139,11 +142,11 @@ class Strategy(ABC):
         """A hook that is called after each optimiser step."""
 
     def poll(self, link: GossipLink) -> None:
-        """Refreshes the cluster's env_step count, and sends the peers any announcement that is due. Call it often."""
+        """Refreshes the cluster's env_step count, and announces new transitions to the peers if due. Call it often."""
         self.count(link.view)
 
     def commit(self, batch: Batch | int, link: GossipLink, learning_s: float) -> None:
-        """Records an update, and marks its transitions as consumed.
+        """Counts a finished update, which took ``learning_s`` seconds, and marks its transitions as consumed.
 
         If the environments run in lock step, ``batch`` is just the number of transitions.
         """
@@ -176,7 +179,7 @@ class Strategy(ABC):
 
     @abstractmethod
     def state_loaded(self) -> None:
-        """Resets the strategy's measurements of learning, after a peer's model has replaced this node's."""
+        """Restarts the measurements of learning time or parameter change, after loading a peer's model."""
 
     def count(self, view: ClusterView) -> None:
         self.progress.cluster_env_steps = view.other_env_steps + self.progress.env_steps
@@ -189,7 +192,7 @@ class Strategy(ABC):
         """
 
     def config_fingerprint(self, agents: int) -> str:
-        """Describes the strategy's settings that all nodes must share. Each environment has ``agents`` agents."""
+        """Describes the batching settings that must be equal on all nodes. Each environment has ``agents`` agents."""
         return self.NAME
 
     # ---- steps and batches -----------------------------------------------------------------------
@@ -212,14 +215,14 @@ class Strategy(ABC):
     def rest(self, stepped: Iterable[int], resting: Iterable[int]) -> None:
         """Records which local slots (environments or agents) have produced a transition, and which are ``resting``.
 
-        A slot rests after a crash, or while its agent is absent. Its transitions may then enter a batch without
-        filling a segment, the fixed-length sequence in which a slot's transitions usually do.
+        A slot rests after a crash, or while its agent is absent. Its transitions may then enter a batch at once.
+        Those of other slots usually wait until they fill a sequence of a fixed length.
         """
         self._resting = self._resting.difference(stepped).union(resting)
         self._ready = None
 
     def skip_own(self) -> None:
-        """Discards this node's unconsumed transitions, before its environments return to running in lock step."""
+        """Discards this node's transitions that await learning, before its environments step synchronously again."""
         self.steps.consume_log(self.log, self.steps.lengths[self.log])
         self._count_own_steps()
 
@@ -267,14 +270,14 @@ class Strategy(ABC):
         return None
 
     def take_skipped(self) -> Batch:
-        """Removes and returns the transitions that this node has skipped by loading a peer's model.
+        """Removes and returns the transitions that a model loaded from a peer had already learned from.
 
         They enter no batch of this node, but its replay buffer needs them.
         """
         return {}
 
     def _count_own_steps(self) -> None:
-        """Recounts this process's consumed env_steps after the consumer offsets have changed."""
+        """Recounts this process's env_steps that learning has consumed, after the consumer offsets have changed."""
         self._ready = None
         self.progress.env_steps = self.steps.lengths[self.log] - self.steps.waiting[self.log]
         self.progress.open_env_steps = 0
@@ -282,8 +285,8 @@ class Strategy(ABC):
     def _cut_segments(self, expected: int, shortest: int) -> None:
         """Sets the lengths of the segments in which an environment's consecutive transitions enter a batch.
 
-        Each environment contributes about ``expected`` transitions to a batch. Its first segment has at least
-        ``min(shortest, expected)`` transitions.
+        Each environment contributes about ``expected`` transitions to a batch. The first of its segments in a batch has
+        at least ``min(shortest, expected)`` transitions.
         """
         self._segment_steps = self._first_steps = min(expected, SEGMENT_STEPS)
         if shortest := min(shortest, expected):
@@ -305,13 +308,13 @@ class Strategy(ABC):
         return sum(ends[-1] for stream in self.steps.streams if (ends := self._segment_ends(stream)))
 
     def _may_wait(self, stream: Stream) -> bool:
-        """Returns whether the transitions of ``stream`` enter batches only in complete, fixed-length segments."""
+        """Returns whether one environment's transitions (``stream``) must fill a fixed-length sequence to be used."""
         _, slot = stream
         return slot not in self._resting
 
     def _closed_length(self, log: LogId) -> float:
-        """Returns the position in the experience ``log`` before which transitions have priority for the next batch."""
+        """Returns the next batch's cut-off in the experience ``log``. Transitions before it are taken first."""
         return math.inf
 
     def _keep_for_reuse(self, stream: Stream, steps: list[EncodedTransition]) -> None:  # noqa: B027 - optional
-        """A hook that is called with the ``steps`` of ``stream`` that have been consumed."""
+        """A hook that gets the ``steps`` of one environment (``stream``) once they no longer await learning."""

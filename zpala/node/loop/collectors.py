@@ -38,16 +38,17 @@ class Collector(Protocol):
     """Fills rollouts with the steps of an environment pool, and reports their episodes."""
 
     def attach(self, pool: Pool) -> Tensor:
-        """Begins the next rollout with the first observations of the started ``pool``, and returns them."""
+        """Collects from the started environment ``pool`` from now on, and returns its first observations."""
 
     def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch | int]:
-        """Returns the next rollout, and the argument for ``Strategy.commit``: a ``Batch``, or a number of env_steps.
+        """Collects the rollout for the next update, and returns it with the argument for ``Strategy.commit``.
 
+        That argument is the ``Batch`` of transitions in the rollout, or in lock step just their number.
         It calls ``meanwhile`` whenever it waits for the environments or the peers.
         """
 
     def release_episodes(self) -> None:
-        """Passes to the callbacks the episodes that ``EpisodeOrder`` still holds back, because training has ended."""
+        """At the end of training, passes to the callbacks the finished episodes that still wait for earlier ones."""
 
     def log_last_steps(self) -> None:
         """Appends to the experience log the transitions that finished while the node was stopping."""
@@ -86,9 +87,10 @@ class _Stepping:
         self.report.ended += self.order.restart()
 
     def _stamp(self, t: int, slots: slice) -> None:
-        """Records the metadata of the transitions that the rollout's columns ``slots`` will get at time step ``t``.
+        """Records the experience log's metadata for the transitions that begin at time step ``t`` of the rollout.
 
-        The metadata are the environment's restart, episode and step numbers, and the model version.
+        ``slots`` selects the rollout's columns, one per environment or agent. The metadata are the environment's
+        restart, episode and step numbers, and the version of the acting model.
         """
         agents = self.buffer.spec.agents
         environments = slice(slots.start // agents, slots.stop // agents)
@@ -188,10 +190,10 @@ class LockStepCollector(_Stepping):
 
 
 class AsyncCollector(_Stepping):
-    """Steps each environment at its own pace, and packs the batches that the ``Strategy`` selects into rollouts.
+    """Steps each environment at its own pace, and builds rollouts from the transitions in the experience log.
 
-    It is the strategy's ``Sampler``. One forward pass chooses the actions of all environments that have finished their
-    step. Steps in progress continue during the update.
+    The experience-sharing ``Strategy`` drives the stepping, and selects each batch. One forward pass chooses the
+    actions of all environments that have finished their step. Steps in progress continue during the update.
     """
 
     def __init__(self, updates: Updater, log: ExperienceLog, slots: int) -> None:
@@ -327,7 +329,7 @@ class HybridCollector:
         self._current.log_last_steps()
 
     def _suits_lock_step(self, link: GossipLink) -> bool:
-        """Returns whether lock step is possible: the node has no peers, and no pending transitions worth keeping."""
+        """Returns whether the environments may step synchronously: no peers, and no unlearned transitions to keep."""
         if link.view.live or link.view.joining:
             return False
         # Switching to lock step skips this node's few pending transitions, which is acceptable only if they were cheap.

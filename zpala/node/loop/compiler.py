@@ -76,7 +76,7 @@ class _Step:
 def build_compiler(
     config: Config, spec: EnvironmentSpec, flat: FlatParameters, interrupted: Callable[[], bool]
 ) -> Compiler | None:
-    """Returns a ``Compiler`` for the CPU, or None if the settings turn it off or the network would not gain."""
+    """Returns a ``Compiler`` for the CPU, or None if the settings turn it off or the observations are images."""
     wanted = config.node.compile
     if wanted is False or (wanted == "auto" and config.run.deterministic):
         return None
@@ -137,7 +137,7 @@ class Compiler(Executor):
         return self._call("learning", function, inputs, fixed)
 
     def updated(self, now: float) -> None:
-        """Starts a compilation that is due, or loads its result. Call it after every update."""
+        """Starts compiling a time-consuming function, or loads a compiled one. Call it after every learning update."""
         if self._first_update_at is None:
             self._first_update_at = now
         if now < self._next_check_at:
@@ -161,7 +161,10 @@ class Compiler(Executor):
             self._job = None
 
     def _call(self, purpose: str, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
-        """Calls the compiled form of ``function`` if it is ready, or else runs it eagerly and measures the time."""
+        """Calls the compiled form of ``function`` if it is ready, or else runs it eagerly and measures the time.
+
+        ``purpose`` is "acting" or "learning". The tensors in ``fixed`` keep their memory address between calls.
+        """
         tensors = (*inputs, *fixed.values())
         key = (function, *[None if tensor is None else tensor.shape for tensor in tensors])
         step = self._steps.get(key)
@@ -274,7 +277,7 @@ class _Job:
 
 
 def _build(connection: Connection, program: TracedGraph, library: Path) -> None:
-    """Compiles ``program`` in the child process, or sends the reason why it can't."""
+    """Runs in the child process: compiles ``program`` into ``library``, or sends the parent the reason why it can't."""
     try:
         from zpala.rl.learning.tracing import build_library
 

@@ -29,9 +29,9 @@ class EpisodeOrder:
         self._held: list[tuple[int, int, Episode]] = []
 
     def step(self, ended: Sequence[Episode], down: Sequence[int] = ()) -> list[Episode]:
-        """Takes the episodes that have just ``ended``, and returns those that can be reported now.
+        """Takes the episodes that have just ``ended``, and returns those that began before all running episodes.
 
-        Call it after every step. Environments that are ``down`` don't delay the episodes of others.
+        Call it after every environment step. ``down`` lists the failed environments, which delay no other episodes.
         """
         self._steps += 1
         if not ended:

@@ -22,7 +22,7 @@ class _RoundAbandonedError(Exception):
 
 
 class Learner:
-    """Runs the same loop for every algorithm and every experience-sharing strategy (``experience/strategies/``).
+    """Runs the training loop (average with peers, collect a rollout, learn) for any algorithm and sharing strategy.
 
     ``report_work`` is called after every update, and several times a second during a long rollout or update.
     """

@@ -1,7 +1,7 @@
-"""Adapts the strategy *own rollouts* to the number of nodes (``algorithm.scale_with_nodes``).
+"""Adapts batch size and learning rate to the number of nodes, if each node learns only from its own rollouts.
 
-A2C and n-step Q-learning step fewer environments (``own_environments``), and ``NodeCountScaling`` raises the learning
-rate. ``experience/strategies/own_rollouts.py`` gives the reason.
+With ``algorithm.scale_with_nodes``, A2C and n-step Q-learning step fewer environments (``own_environments``), and
+``NodeCountScaling`` raises the learning rate. ``experience/strategies/own_rollouts.py`` gives the reason.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ def scales_with_nodes(config: Config) -> bool:
 def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
     """Returns the number of environments that this node steps in a run of ``nodes`` nodes.
 
-    The nodes divide ``num_envs`` among them if the algorithm makes one optimiser step per rollout, and if there are
-    workers or images. A node keeps at least as many environments as it can step in parallel. ``environment.workers``
-    must already be resolved to a number.
+    The nodes divide ``num_envs`` among them if the algorithm makes one optimiser step per rollout, and the environments
+    run in worker processes or have image observations. A node keeps at least as many environments as it can step in
+    parallel. ``environment.workers`` must already be resolved to a number.
     """
     num_envs = config.environment.num_envs
     workers = config.environment.worker_count
@@ -48,8 +48,8 @@ def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: i
 class NodeCountScaling:
     """Scales the learning rate and gradient clipping with the number of nodes that average.
 
-    It measures how far learning moves a sample of the parameters. ``LearningRateFactor`` compares this movement with
-    the distance to the peers, and computes the learning-rate factor.
+    It measures how much each local update changes a sample of the parameters. ``LearningRateFactor`` compares this
+    change with the distance to the peers' parameters, and computes the multiplier of the learning rate.
 
     This node has the fraction ``environment_share`` of ``num_envs``. While nodes are missing, the live nodes' combined
     batch is smaller than the configured one. The learning rate then falls with the square root of the batch size.
@@ -73,15 +73,15 @@ class NodeCountScaling:
         self._square_moved = torch.zeros((), device=trainable.device)
 
     def restart(self) -> None:
-        """Restarts the estimate of the learning-rate factor after a peer's state was loaded."""
+        """Restarts the estimate of the learning rate's multiplier, after a peer's model has replaced this node's."""
         if self._factor is not None:
             self._factor.restart()
             self._square_moved.zero_()
 
     def begin(self, link: GossipLink) -> float:
-        """Begins to measure how far an update moves the parameters, and returns the learning-rate factor.
+        """Begins to measure how much a local update changes the parameters. Returns the learning rate's multiplier.
 
-        Call it after averaging, so that the measurement includes only learning.
+        Call it after averaging with peers, so that the measurement includes only learning.
         """
         factor = self._factor
         if factor is None:
@@ -101,9 +101,10 @@ class NodeCountScaling:
         return factor.value * math.sqrt(min(1.0, self._live_nodes * self._environment_share))
 
     def end(self) -> None:
-        """Ends the measurement of the parameters' movement, and scales the gradient clipping.
+        """Records how much the local update has changed the parameters since ``begin``. Call it before averaging.
 
-        Call it before averaging.
+        If the algorithm makes one optimiser step per rollout, it also sets the gradient clipping threshold to the
+        configured ``max_grad_norm`` times the recent mean number of live nodes.
         """
         factor = self._factor
         if factor is None or self._algorithm.optimizer.steps == self._steps_at_begin:

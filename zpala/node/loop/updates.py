@@ -23,7 +23,7 @@ from zpala.system.waiting import FIRST_NOTICE_S, tell
 
 
 class Updater:
-    """Makes one update from each rollout. A batch whose loss is not finite is saved in the folder ``faults``."""
+    """Runs the algorithm's learning update on each rollout. It saves a batch with a non-finite loss in ``faults``."""
 
     def __init__(self, algorithm: Algorithm, report: MetricsAggregator, faults: Path) -> None:
         self.algorithm = algorithm
@@ -43,7 +43,7 @@ class Updater:
         self._lr_factor = lr_factor
 
     def learn(self, rollout: Rollout) -> float:
-        """Makes an update, and returns its duration in seconds."""
+        """Runs the algorithm's learning update on ``rollout``, and returns its duration in seconds."""
         self._began_at = began_at = time.monotonic()
         lr = self._lr()
         with self.report.timed("learn"):
@@ -64,11 +64,14 @@ class Updater:
         return time.monotonic() - began_at
 
     def learn_meanwhile(self, env_steps: int, time_left: Callable[[], float]) -> bool:
-        """Learns during the wait for the environments, if the algorithm can. Returns whether the optimiser stepped."""
+        """Lets an off-policy algorithm learn from its replay buffer while the environments step.
+
+        ``time_left`` estimates the seconds until an environment needs an action. Returns whether the optimiser stepped.
+        """
         return False
 
     def tell_of_long_update(self) -> None:
-        """Logs a notice if the current update takes long. Any thread may call it."""
+        """Logs a notice if the current learning update takes long. Any thread may call it."""
         waited_s = time.monotonic() - self._began_at
         if waited_s >= FIRST_NOTICE_S:
             tell(f"update {self._progress.node_updates + 1} to finish ({waited_s:.0f} s)")

@@ -39,11 +39,11 @@ class EpisodeLengthCheck:
         self._steps = steps
 
     def span(self, length: float, env_steps: int) -> float:
-        """Returns the env_steps that all nodes make during an episode of ``length``, as a fraction of ``env_steps``."""
+        """Returns the fraction of the run's ``env_steps`` that all nodes make during an episode of ``length`` steps."""
         return min(1.0, length * self._simulators * self._agents / max(1, env_steps))
 
     def check(self, elapsed_s: float) -> None:
-        """Warns once if the budget allows too few episodes. Call it only until the first episode ends."""
+        """Warns once if the step budget leaves too few episodes per environment. Call it only until an episode ends."""
         total_steps = int(self._total_env_steps / self._agents)
         allowed = total_steps // self._simulators
         limit = self._time_limit

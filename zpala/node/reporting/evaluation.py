@@ -86,7 +86,7 @@ _log = logging.getLogger(__name__)
 class ControllerBaseline(BaseModel):
     """The evaluation metrics of the user's hand-written controller.
 
-    They stay valid while ``key``, a checksum of the controller's code and the task, is unchanged.
+    They stay valid while ``key``, a checksum of the controller, the environment and the evaluation, is unchanged.
     """
 
     key: str
@@ -154,7 +154,10 @@ class Evaluator:
         self._lacks_baseline = settings.controller is not None
 
     def updated(self, env_steps: int, first: bool) -> None:
-        """Starts an evaluation if one is due and none is running. Only the ``first`` node (lowest rank) evaluates."""
+        """Starts an evaluation if one is due at ``env_steps`` and none is running.
+
+        ``first`` says whether this node has the lowest rank of the live nodes. Only that node evaluates.
+        """
         if self._run.eval_every and first and not self._is_lowest_rank and not self._running():
             self._continue_history(env_steps)
         self._is_lowest_rank = first
@@ -179,13 +182,13 @@ class Evaluator:
             self._start_with(content, partial(self._evaluate, env_steps=env_steps), name)
 
     def _interval(self, env_steps: int) -> range:
-        """Returns the interval of length ``run.eval_every`` that contains ``env_steps``."""
+        """Returns the range between two consecutive multiples of ``run.eval_every`` that contains ``env_steps``."""
         length = self._run.eval_every or 1
         start = env_steps // length * length
         return range(start, start + length)
 
     def _continue_history(self, env_steps: int) -> None:
-        """Loads the evaluation history of earlier processes and of other nodes."""
+        """Loads the run's newest evaluation history, which this node before a restart or another node has written."""
         self._history = self._history.newest(self._nodes).before(self._interval(env_steps).stop, self._history_key)
         if self.out_of_patience:
             _log.warning(
@@ -226,7 +229,7 @@ class Evaluator:
     def finish(self, env_steps: int, interrupted: Callable[[], bool]) -> None:
         """Waits for the running evaluation, runs a last one if it is due, and runs the final comparison.
 
-        The final comparison is between the best model and the user's controller, if there is one.
+        The final comparison is between the best model and the user's hand-written controller, if there is one.
         """
         while True:
             self._wait(interrupted, "the last evaluation")
@@ -305,7 +308,7 @@ class Evaluator:
         self._start(write_and_work, name)
 
     def _stored_baseline(self) -> Row:
-        """Returns the evaluation metrics of the user's controller if any node has stored them, or else an empty row."""
+        """Returns the evaluation metrics of the user's hand-written controller if any node has stored them, or {}."""
         for file in self._nodes.glob(f"*/{BASELINE_FILE}"):
             with suppress(OSError, ValueError):
                 if (baseline := ControllerBaseline.model_validate_json(file.read_bytes())).key == self._baseline_key:
@@ -359,7 +362,7 @@ class Evaluator:
         history.write(self._path)
 
     def _score(self, path: Path, players: Players) -> Mapping[str, Any]:
-        """Evaluates the agent or the user's controller, and stores the result in the checkpoint ``path``."""
+        """Evaluates the agent or the hand-written controller, and stores the result in the checkpoint ``path``."""
         evaluation = self._run_process(path, players)
         (path / EVALUATION).write_text(evaluation.json(), encoding="utf-8")
         return asdict(evaluation.scores[0])
@@ -367,7 +370,7 @@ class Evaluator:
     def _judge(self, path: Path, score: Mapping[str, Any], history: EvaluationHistory) -> str:
         """Keeps the model in ``path`` if it is the best one, updates ``history``, and returns a phrase for the log.
 
-        An earlier best model of another task or controller is replaced without a comparison.
+        A best model from another environment or hand-written controller is replaced without a comparison.
         """
         measure = self._run.measure
         if not is_measured(score["outcomes"], measure):
@@ -447,7 +450,7 @@ class Evaluator:
 def _play(
     node: Connection, path: Path, players: Players, options: PlayOptions, overrides: Mapping[str, object]
 ) -> None:
-    """Evaluates the checkpoint ``path`` in the child process, and sends each ``Message``."""
+    """Runs in the child process: evaluates the checkpoint ``path``, and sends progress and result to ``node``."""
     sent_at = -math.inf
 
     def send_progress(played: PlayedEpisodes) -> None:
@@ -469,7 +472,7 @@ def _play(
 def _uncorrected(content: CheckpointContent) -> CheckpointContent:
     """Returns a copy of a residual policy with a zero policy head and 0 env_steps.
 
-    The copy adds no correction, so it acts like the user's controller.
+    The copy adds no correction, so it acts like the user's hand-written controller.
     """
     model = {name: 0 * array if name.startswith("policy.") else array for name, array in content.model.items()}
     return replace(content, model=model, state={**content.state, "cluster_env_steps": 0})
@@ -506,7 +509,7 @@ def describe_best(run: Path, settings: RunConfig, command: Callable[[str, str], 
 
 
 def _stored_verdict(nodes: Path, best: Path) -> ControllerComparison | None:
-    """Returns the comparison of the model ``best`` with the user's current controller, if any node has stored one."""
+    """Returns any node's stored comparison of the model ``best`` with the current hand-written controller, or None."""
     for file in nodes.glob(f"*/{VERDICT_FILE}"):
         with suppress(OSError, ValueError, RunDirectoryError):
             verdict = ControllerComparison.model_validate_json(file.read_bytes())

@@ -39,7 +39,8 @@ class EvaluationHistory(BaseModel, ser_json_inf_nan="constants"):
     def before(self, env_steps: int, key: str) -> EvaluationHistory:
         """Returns a copy without the evaluations that had another ``key``, or were made at ``env_steps`` or later.
 
-        Later evaluations exist if the run has resumed from an earlier checkpoint.
+        ``key`` is the checksum of the evaluation's environment and ranking metric. Later evaluations exist if the run
+        has resumed from an earlier checkpoint.
         """
         if key != self.key:
             return EvaluationHistory(key=key, count=self.count, env_steps=self.env_steps)

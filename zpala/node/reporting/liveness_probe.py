@@ -54,7 +54,7 @@ class LivenessProbe:
         self._working_at = now
 
     def finished(self) -> None:
-        """Disables the heartbeat timeout, because the last evaluation may take any time."""
+        """Reports the node as healthy from now on: training has ended, and the last evaluation may take any time."""
         self._limit_s = math.inf
 
     def answer(self, path: str) -> tuple[HTTPStatus, str]:

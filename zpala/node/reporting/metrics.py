@@ -38,7 +38,7 @@ class _EpisodeSummary(NamedTuple):
     crashed: bool
 
     def merit(self, measure: ScoreMetric) -> float | None:
-        """Returns the episode's value of ``measure``, negated if lower is better, or None if it has none."""
+        """Returns the episode's value of the metric ``measure``, negated if lower is better, or None if missing."""
         value = self.return_ if measure.name == RETURN else self.metrics.get(measure.name)
         return None if value is None else measure.merit(value)
 
@@ -71,7 +71,7 @@ class _Stopwatch:
         self.total_s += time.perf_counter() - self._began
 
     def take_lap_s(self) -> float:
-        """Returns the seconds that have been added since the last call."""
+        """Returns the seconds spent in ``with`` blocks since the last call."""
         lap_s = self.total_s - self._reported_s
         self._reported_s = self.total_s
         return lap_s
@@ -80,7 +80,7 @@ class _Stopwatch:
 class MetricsAggregator:
     """Collects a node's training metrics, and summarises them in one row per interval.
 
-    All times ``now`` are monotonic seconds. ``targets`` has the score metrics that can end the run.
+    All times ``now`` are monotonic seconds. ``targets`` has the metrics whose target values end the run early.
     """
 
     def __init__(
@@ -124,11 +124,11 @@ class MetricsAggregator:
         self._last_cpu_s = time.process_time()
 
     def elapsed_s(self, now: float) -> float:
-        """Returns the seconds since this process began to train, without earlier processes."""
+        """Returns the seconds since this process began to train, without the training time before a resume."""
         return now - self._started
 
     def state(self, now: float) -> dict[str, Any]:
-        """Returns the training time, last episodes and worst scores, as JSON for a checkpoint."""
+        """Returns JSON for a checkpoint: training time, recent episodes, and each stopping metric's worst value."""
         return {
             "time_s": round(self._before_s + self.elapsed_s(now), 3),
             "episodes": [list(episode) for episode in self._episodes],
@@ -154,11 +154,11 @@ class MetricsAggregator:
         self._worst.clear()
 
     def skip(self, env_steps: int) -> None:
-        """Forgets the recent episodes if ``env_steps`` exceeds their total length.
+        """Forgets the recent episodes if a loaded model is further from the old one than their total length.
 
-        ``env_steps`` is the distance in training between this node's old model and the one that has replaced it. After
-        a restart of all nodes, most load a peer's slightly newer model. Short jobs could never reach a target if each
-        such load emptied their window of episodes.
+        ``env_steps`` is the difference between the two models' step counts. After a restart of all nodes, most load a
+        peer's slightly newer model. Short jobs could never reach a target return if each such load emptied their window
+        of episodes.
         """
         if abs(env_steps) > sum(episode.length for episode in self._episodes):
             self.forget_episodes()
@@ -166,8 +166,8 @@ class MetricsAggregator:
     def episodes(self, ended: Iterable[Episode], in_order: Iterable[Episode]) -> None:
         """Records the episodes that have just ``ended``, and those that ``EpisodeOrder`` has released ``in_order``.
 
-        The ``ended`` episodes feed this node's metrics. Those ``in_order`` are sorted by start time, and feed the run's
-        targets and the callbacks.
+        The ``ended`` episodes feed this node's metrics. Those ``in_order`` are sorted by start time, and feed the
+        callbacks and the check whether the run has reached its target, such as a target return.
         """
         for episode in ended:
             self._episodes.append(self._summary_of(episode))
@@ -183,7 +183,10 @@ class MetricsAggregator:
         return _EpisodeSummary(float(return_), int(length), self._filter(metrics), bool(crashed))
 
     def _add(self, episode: _EpisodeSummary) -> None:
-        """Adds ``episode`` to the last 100, and tracks the worst value of each target metric."""
+        """Adds ``episode`` to the window of 100 that decides whether the run has reached its target and can stop.
+
+        It also tracks the worst value so far of each metric that has a target value.
+        """
         self._fair_episodes.append(episode)
         for measure in self._targets:
             if (merit := episode.merit(measure)) is not None:
@@ -196,9 +199,9 @@ class MetricsAggregator:
         return episodes
 
     def episode_means(self, count: int) -> EpisodeMeans:
-        """Returns the means of the last ``count`` episodes, for the peers.
+        """Returns the mean return and metrics of the last ``count`` episodes, which the node gossips to its peers.
 
-        For the targets, a crashed episode counts as the worst one so far.
+        It covers the metrics whose target values end the run. In those, a crashed episode gets the worst value so far.
         """
         episodes = list(islice(reversed(self._fair_episodes), count))
         metrics = []
@@ -212,7 +215,7 @@ class MetricsAggregator:
         return EpisodeMeans(mean_return, len(episodes), tuple(metrics), crashes)
 
     def check_targets(self) -> None:
-        """Warns once if a target names a metric that no recent episode has reported."""
+        """Warns once if the run should stop at a target value of a metric that no recent episode has reported."""
         known = metric_means(episode.metrics for episode in self._episodes)
         missing = [measure.name for measure in self._targets if measure.name not in (RETURN, *known)]
         if missing and not self._warned:
@@ -246,7 +249,7 @@ class MetricsAggregator:
         self.watch(totals)
 
     def updated(self, statistics: Statistics, learning_rate: float, step_factor: float = 1.0) -> None:
-        """Records the statistics of an update."""
+        """Records the losses and learning rate of a learning update. ``step_factor`` is the rate's multiplier."""
         self._update_metrics = {
             "charts/learning_rate": learning_rate,
             "gossip/step_factor": round(step_factor, 4),
@@ -254,7 +257,7 @@ class MetricsAggregator:
         }
 
     def averaged(self, staleness: int) -> None:
-        """Records the number of updates since a peer's parameters last arrived."""
+        """Records the staleness: the number of local updates since a peer's parameters last arrived."""
         self._staleness.append(staleness)
 
     def request_row(self) -> None:
@@ -269,8 +272,8 @@ class MetricsAggregator:
     def row(self, now: float, open_env_steps: int = 0) -> Row:
         """Returns the metrics since the last call, by TensorBoard tag, and starts a new interval.
 
-        The row also counts ``open_env_steps``, which no update has used yet. That number is an estimate, so the row's
-        env_steps are clamped to never decrease.
+        The row also counts ``open_env_steps``, the steps of the unfinished rollout. That number is an estimate, so the
+        row's env_steps are clamped to never decrease.
         """
         elapsed_s = max(now - self._last_row_at, 1e-9)
         updates = self.progress.updates
@@ -342,7 +345,7 @@ def _rounded_speed(per_second: float) -> float:
 def gossip_row(connection: GossipConnection, elapsed_s: float, cluster_env_steps: int) -> Row:
     """Returns the metrics of averaging with peers, and the steps, speed and return of all nodes.
 
-    ``elapsed_s`` counts only this process. Unknown numbers are left out.
+    ``elapsed_s`` is the training time of this process alone. Metrics that aren't known yet are left out.
     """
     view = connection.view
     staleness_limit = connection.staleness_limit

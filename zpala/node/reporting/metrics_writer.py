@@ -47,7 +47,7 @@ class MetricsWriter:
         self._trained_until = time.monotonic()
 
     def write_last(self) -> None:
-        """Writes the last row of training, whose speed leaves out the final averaging."""
+        """Writes the last row of training metrics. Its speed excludes the time of the final averaging with peers."""
         if self._trained_until:
             self._write(self._trained_until, open_env_steps=0)
 
@@ -82,7 +82,7 @@ class MetricsWriter:
         self.console.row(row)
 
     def _follow_simulators(self) -> None:
-        """Updates the episode budget with the number of environment instances and their steps so far."""
+        """Tells ``episode_length_check`` the run's number of environment instances, and their mean steps so far."""
         progress = self.report.progress
         possible_agents = self.log.format.spec.agents
         lengths = self.pool().positions[:, -1]

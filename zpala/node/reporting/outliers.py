@@ -54,7 +54,7 @@ class OutlierDetector:
         self._warned_of_loss = False
 
     def check(self, rollout: Rollout, statistics: Mapping[str, float], env_steps: int) -> None:
-        """Checks the rewards and losses of one update. ``env_steps`` is the run's count, for the warnings."""
+        """Warns of outliers in the rewards and losses of one learning update, citing the run's total ``env_steps``."""
         arrays = rollout.arrays()
         rewards = self._rewards
         # NormalizeReward would hide an extreme reward, and make all later ones tiny.

@@ -193,7 +193,7 @@ def build_updates(config: Config, algorithm: Algorithm, report: MetricsAggregato
 
 
 def build_collector(config: Config, updates: Updater, log: ExperienceLog, hosts: int = 1) -> Collector:
-    """Chooses the node's collector. ``hosts`` is the number of nodes when this node starts."""
+    """Creates the rollout collector: lock-step, asynchronous or hybrid. ``hosts`` is the initial number of nodes."""
     slots = log.format.spec.num_slots(config.environment.num_envs)
     if steps_unevenly(config):
         if updates.algorithm.CAPABILITIES.uneven_steps:
@@ -208,7 +208,7 @@ def build_collector(config: Config, updates: Updater, log: ExperienceLog, hosts:
 
 
 def _algorithm_field(algorithm: AlgorithmSettings) -> str:
-    """Returns the algorithm's field of the configuration fingerprint: its name, and any custom settings it adds."""
+    """Returns the algorithm's name and any custom settings that it adds, as a string that must match on all nodes."""
     inherited = {
         name
         for algorithm_class in ALGORITHMS.values()

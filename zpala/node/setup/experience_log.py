@@ -163,7 +163,10 @@ def _build_strategy(
 
 
 def read_earlier_runs(config: Config, environment: StorageFormat, task: str) -> deque[ImportedSteps]:
-    """Returns the newest transitions of ``run.steps_from`` that fit in the replay buffer. Raises as ``read_runs``."""
+    """Returns the newest transitions of the earlier runs in ``run.steps_from``, as many as the replay buffer holds.
+
+    ``task`` is the checksum of the environment's code and settings. It raises the errors of ``read_runs``.
+    """
     kept: deque[ImportedSteps] = deque()
     if not config.run.steps_from:
         return kept
@@ -212,7 +215,7 @@ def import_earlier_runs(log: ExperienceLog, imported: deque[ImportedSteps]) -> N
 
 
 def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str) -> None:
-    """Loads into ``log.store`` the newest transitions in the run directory that this node can learn from.
+    """Loads the newest usable transitions from the run directory's files into the experience log's memory.
 
     ``node`` is this node's directory. All nodes together may have written much more than fits in memory. So a first
     pass records only the model version of each chunk, and a second pass reads the newest chunks.
@@ -270,9 +273,9 @@ def _why_left_out(header: LogFileHeader, log: ExperienceLog, config: Config, tas
 
 
 def restore_steps(log: ExperienceLog, algorithm: Algorithm) -> None:
-    """Passes the transitions in ``log.store`` to the experience-sharing strategy and the replay buffer.
+    """Passes the experience log's in-memory transitions to the experience-sharing strategy and the replay buffer.
 
-    Call it after loading any checkpoint or peer state, because those set the consumer offsets.
+    Call it after loading any checkpoint or peer state, because those say which transitions were already learned from.
     """
 
     def observe(steps: Steps) -> None:

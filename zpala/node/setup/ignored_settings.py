@@ -83,7 +83,7 @@ def describe_flattened_images(config: Config, spec: EnvironmentSpec) -> list[str
 
 
 def better_option(config: Config, spec: EnvironmentSpec) -> str:
-    """Returns the CLI option that would learn the user's own environment from fewer env_steps, or ""."""
+    """Returns the CLI option of a sample-efficient algorithm for the user's environment, or "" for a shipped one."""
     if is_shipped(config.environment):
         return ""
     is_bounded = isinstance(spec.actions, Box) and spec.actions.is_bounded
@@ -92,7 +92,7 @@ def better_option(config: Config, spec: EnvironmentSpec) -> str:
 
 
 def advice_on_algorithm(config: Config, option: str) -> list[str]:
-    """Returns a line that recommends ``option`` (from ``better_option``), unless the user has chosen an algorithm."""
+    """Returns a line that recommends the sample-efficient CLI ``option``, unless the user has chosen an algorithm."""
     if "name" in config.algorithm.model_fields_set or not option:
         return []
     return [f"the default, a2c, needs many env_steps. If they are expensive, add {option}"]

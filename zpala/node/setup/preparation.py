@@ -219,7 +219,7 @@ class NodeSetup:
         return cores if self.spec.images and idle_threads_sleep else 1
 
     def _decide_resume(self, resume: ResumeMode) -> ResumeMode:
-        """Resolves ``UNFINISHED`` to ``AUTO`` if this node has a directory in the chosen run, and else to ``NEVER``."""
+        """Resolves ``--resume unfinished``: the node resumes (``AUTO``) only if it has a directory in the run."""
         if resume is not ResumeMode.UNFINISHED:
             return resume
         if not node_path(self.run, self.host.name).exists():

@@ -77,7 +77,7 @@ class RendezvousFailureDetector:
         self._patience_s = patience_s
 
     def record(self, entry: RendezvousEntry, own: RendezvousEntry, now: float) -> None:
-        """Records that ``entry`` was read at the time ``now``, by the process ``own``."""
+        """Updates a peer's liveness from its rendezvous ``entry``, read at ``now``. ``own`` is this process's entry."""
         peer = self.peers.get(entry.rank)
         if peer is None or peer.entry.start != entry.start:
             peer = self.peers[entry.rank] = _Peer(entry, now)
@@ -92,7 +92,7 @@ class RendezvousFailureDetector:
             peer.missed_since = now
 
     def hosts(self, own: RendezvousEntry) -> HostList:
-        """Returns the list of all nodes for the gossip protocol of the process ``own``."""
+        """Returns the host list for gossip: all known nodes, and which are alive. ``own`` is this process's entry."""
         self._size = max(self._size, 1 + max([own.rank, *self.peers]))
         present = [peer for peer in self.peers.values() if _is_present(peer)]
         return HostList(
@@ -170,9 +170,9 @@ class RendezvousClient:
             return self._hosts
 
     def topology(self, hosts: HostList) -> Topology:
-        """Returns the topology for ``hosts``, or the previous one if the topology file no longer loads.
+        """Returns the gossip topology, grown to cover ``hosts``, or the previous one if its file no longer loads.
 
-        In that case, new nodes still open their own connections.
+        In that case, the nodes that have joined since then can still connect to this node.
         """
         try:
             self._grow_topology(len(hosts))
@@ -209,7 +209,7 @@ class RendezvousClient:
         return bool(stepped) and not any(entry.answers for entry in stepped)
 
     def connect(self, proxy: Proxy | None) -> None:
-        """Sends changes of the host list to ``proxy`` from now on.
+        """Sends changes of the host list to the gossip thread ``proxy`` from now on.
 
         With None, the node's rendezvous entry announces that it no longer answers on its port.
         """
@@ -222,7 +222,7 @@ class RendezvousClient:
         self._is_ending = True
 
     def finish(self) -> None:
-        """Tells later nodes that the run has finished. A failure is only logged."""
+        """Marks the run as finished in the rendezvous folder, for nodes that start later. An OSError is only logged."""
         try:
             self._rendezvous.finish(self._goal)
         except OSError as error:
@@ -258,7 +258,10 @@ class RendezvousClient:
                 yield rank, start + 1
 
     def poll(self, *, beats: bool) -> None:
-        """Reacts to changes in the rendezvous folder. With ``beats``, it also writes a heartbeat."""
+        """Reads the rendezvous folder, passes new peers to the gossip thread, and ends this node if it has to stop.
+
+        With ``beats``, it also writes a heartbeat.
+        """
         own = self._entry
         listing = self._rendezvous.listing()
         if listing.starts.get(own.rank, 0) > own.start:

@@ -55,7 +55,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Invocation:
-    """A ``zpala node`` or ``zpala launch`` command, for comparison with earlier runs."""
+    """A ``zpala node`` or ``zpala launch`` command, which is compared with earlier runs to find one to resume."""
 
     config: Config
     manifest: Manifest
@@ -79,7 +79,7 @@ class Invocation:
 
     @property
     def origin(self) -> str:
-        """The origin in the run directory's name: the first node of hosts.txt, the launcher's machine, or "slurm"."""
+        """The machine label in the run directory's name: hosts.txt's first node, the launcher's machine, or "slurm"."""
         if self.node is not None:
             return self.hosts[0].name
         # A cluster has several login machines.
@@ -175,8 +175,8 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
 def starts_anew(run: Path, node: str, resume: ResumeMode) -> bool:
     """Returns whether the user clearly wants ``node`` to start a new run in the directory ``run``.
 
-    This is true with ``NEVER``. With ``UNFINISHED``, it is true if the node has logged no metrics in ``run``, but has a
-    directory in another run. A node without any files may only have lost them.
+    This is true with ``--resume never``. With ``--resume unfinished``, it is true if the node has logged no metrics in
+    ``run``, but has a directory in another run. Having no files at all proves nothing: the node may have lost them.
     """
     if resume is not ResumeMode.UNFINISHED:
         return resume is ResumeMode.NEVER
@@ -189,9 +189,9 @@ def starts_anew(run: Path, node: str, resume: ResumeMode) -> bool:
 
 
 def earlier_manifest(config: Config, resume: ResumeMode) -> Manifest | None:
-    """Returns the manifest of a checkpointed run with this environment that a command may continue.
+    """Returns the manifest of a run that may be resumed: one with a checkpoint and the same environment, or None.
 
-    It is for use before the preflight check, without which ``choose_run`` can't compare the spaces.
+    Use it before the preflight check, when ``choose_run`` can't yet compare the observation and action spaces.
     """
     if resume is ResumeMode.NEVER:
         return None
@@ -211,7 +211,7 @@ def earlier_manifest(config: Config, resume: ResumeMode) -> Manifest | None:
 def known_nodes(config: Config, hosts: HostList) -> list[str]:
     """Returns the names of the nodes that have a directory in the last run on this machine.
 
-    A node without ``--name`` tries to claim their ranks first.
+    A restarted node without ``--name`` tries to claim the ranks of those nodes first.
     """
     if config.run.directory:
         runs = [config.run.directory]
@@ -283,7 +283,7 @@ def _new_run(command: Invocation, stem: str, runs: list[Path]) -> Path:
 
 
 def _awaits_node(command: Invocation, run: Path) -> bool:
-    """Returns whether ``run`` is starting or running without the node of ``command``."""
+    """Returns whether other nodes are starting or running ``run``, and the node of ``command`` has yet to join it."""
     if command.node is None or command.own_directories(run) or has_finished(run):
         return False
     others = _node_directories(run)
@@ -291,7 +291,7 @@ def _awaits_node(command: Invocation, run: Path) -> bool:
 
 
 def _obstacle(command: Invocation, run: Path) -> str:
-    """Returns why ``command`` can't continue ``run``, as words after "this run", or ""."""
+    """Returns why ``command`` can't resume ``run``, as a phrase to follow "this run" in a message, or "" if it can."""
     if command.is_remote and (run / UNFETCHED).exists():
         return ""
     if has_finished(run):
@@ -384,7 +384,7 @@ def _node_directories(run: Path) -> list[Path]:
 
 
 def _stem(config: Config, origin: str) -> str:
-    """Returns a run directory's name without its number."""
+    """Returns a run directory's name without its serial number: environment, preset, seed and ``origin`` (machine)."""
     parts = (config.environment.label, config.preset or "default", f"s{config.run.seed}", origin)
     return "__".join(directory_name(part) for part in parts if part)
 

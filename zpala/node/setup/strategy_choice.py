@@ -21,7 +21,7 @@ LOGGED_OBSERVATION_BYTES = 16_000
 
 
 class StrategyChoice(NamedTuple):
-    """The chosen experience-sharing strategy, and the reason for the choice.
+    """The chosen experience-sharing strategy (own rollouts, shared batch or shared replay), and the reason for it.
 
     ``is_fallback`` means that the settings ask for sharing transitions, but the algorithm or the batch size prevents
     it.

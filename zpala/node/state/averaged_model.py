@@ -22,7 +22,11 @@ _log = logging.getLogger(__name__)
 
 
 class NodeModel:
-    """Implements ``AveragedModel`` (``averaging/model.py``). The extra state is a line of JSON, then safetensors."""
+    """Adapts a node's ``TrainingState`` to ``AveragedModel``, so that gossip can average it and copy it to peers.
+
+    Parameters and optimiser state are sent as vectors. The rest (``extra_state``) is sent as bytes: a line of JSON with
+    the registered entries, then the algorithm's attributes as safetensors.
+    """
 
     def __init__(self, state: TrainingState) -> None:
         algorithm = state.algorithm
@@ -65,7 +69,7 @@ class NodeModel:
             self._state.load(vectors)
 
     def _checked(self, attributes: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-        """Returns the algorithm ``attributes`` from a peer, or raises ValueError if a counter is out of range."""
+        """Returns a peer's ``attributes`` (see ``Algorithm.keep``), or raises ValueError if a counter is too large."""
         for name, own in self._state.algorithm.run_state.state().items():
             if name in attributes and own.dtype == torch.int64 and not own.shape:
                 value = attributes[name]

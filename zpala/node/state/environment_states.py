@@ -42,7 +42,7 @@ class EnvironmentStates:
             self.pool.load_state(states[0])
 
     def reward_scale(self) -> list[float] | None:
-        """Returns the count, mean and variance that scale the first environment's rewards, or None without scaling."""
+        """Returns the running count, mean and variance of the first environment's reward normaliser, or None."""
         if (name := self._name()) is None:
             return None
         entry = self.state()[0][name][0]
@@ -55,7 +55,10 @@ class EnvironmentStates:
                 self.load_state([{name: [{"count": count, "mean": mean, "var": variance}]}])
 
     def _name(self) -> str | None:
-        """Returns the key of the first wrapper state that is a ``return_rms`` with a scalar mean, or None."""
+        """Returns the key, in the wrappers' saved state, of the first scalar reward normaliser (``return_rms``).
+
+        It returns None if no wrapper has one.
+        """
         states = self.state()
         for name, entries in (states[0] if states else {}).items():
             if name.endswith(_ATTRIBUTE) and not getattr(decoded(entries[0]["mean"]), "shape", ()):

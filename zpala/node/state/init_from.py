@@ -42,7 +42,7 @@ class InitialWeights:
     furthest: Path  # the checkpoint with the most env_steps among those that were averaged
 
     def whole_state(self, now: Manifest, network: Network) -> Checkpoint:
-        """Returns the checkpoint that a run with ``run.init_state`` continues. Raises ConfigError if it can't.
+        """Returns the earlier run's full checkpoint, optimiser included, for ``run.init_state``. Raises ConfigError.
 
         The checkpoint gets a new run id, so that no node of the earlier run can replace its model with a newer one. The
         id is the current time, which tells two attempts apart, followed by a checksum of the checkpoint's run and
@@ -70,7 +70,7 @@ class InitialWeights:
         return replace(checkpoint, state={**checkpoint.state, "run": run})
 
     def compare(self, now: Manifest, parts: Sequence[str]) -> None:
-        """Warns if spaces, source files or package versions differ between the earlier run and the manifest ``now``.
+        """Warns if spaces, source files or package versions differ between the earlier run and this one (``now``).
 
         If all parameters are loaded (``parts`` is empty), changed observation keys are an error.
         """
@@ -79,7 +79,10 @@ class InitialWeights:
         warn_of_changes(self.manifest, now, str(self.source))
 
     def chosen(self, network: Network, parts: Sequence[str]) -> SavedState:
-        """Returns the initial state for ``network``, or raises ConfigError if a parameter doesn't fit."""
+        """Returns the earlier run's parameters whose names match ``parts`` (all if empty), to load into ``network``.
+
+        It raises ConfigError if one of them doesn't fit the network.
+        """
         new_shapes = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
         old_shapes = {name: array.shape for name, array in self.parameters.items()}
         names = sorted({*new_shapes, *old_shapes})

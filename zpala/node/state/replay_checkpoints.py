@@ -34,7 +34,7 @@ _log = logging.getLogger(__name__)
 class ReplayCheckpointer:
     """Saves the replay buffer in checkpoints and loads it, according to the setting ``algorithm.keep_replay``.
 
-    It does nothing if ``algorithm`` has no replay buffer, or one that the experience log backs.
+    It does nothing if ``algorithm`` has no replay buffer, or samples its transitions from the experience log.
     """
 
     def __init__(self, algorithm: Algorithm, node: Path) -> None:
@@ -46,7 +46,7 @@ class ReplayCheckpointer:
         self._warned_of_disk = False
 
     def to_save(self, now: float, *, final: bool) -> Tensors:
-        """Returns views of the buffer's arrays if the checkpoint at the time ``now`` should include them."""
+        """Returns the replay buffer's arrays, uncopied, or {} if the checkpoint at the time ``now`` leaves them out."""
         state = {} if self._algorithm is None else self._algorithm.replay_state()
         size = sum(tensor.nbytes for tensor in state.values())
         is_due = final or now >= self._due_at
@@ -56,17 +56,20 @@ class ReplayCheckpointer:
         return {name: tensor.numpy() for name, tensor in state.items()}
 
     def written(self, began: float, now: float) -> None:
-        """Records how long a checkpoint with the buffer has taken."""
+        """Schedules the replay buffer's next save: the longer writing this checkpoint took, the later."""
         duration = now - began
         self._due_at = now if duration < QUICK_S else now + duration / TIME_SHARE
 
     def load(self, checkpoint: Path, task: str) -> None:
-        """Loads the newest saved buffer of a node that resumes from ``checkpoint``. ``task`` is ``Manifest.task``."""
+        """Loads the newest saved replay buffer of a node that resumes from ``checkpoint``.
+
+        ``task`` is the checksum of the environment's code and settings, which reveals a changed environment.
+        """
         if self._algorithm is not None:
             self._algorithm.load_replay_state(self._read(checkpoint, task))
 
     def _read(self, checkpoint: Path, task: str) -> Mapping[str, Tensor]:
-        """Returns the saved buffer, memory-mapped. If no usable buffer exists, it warns and returns an empty one."""
+        """Returns the saved replay buffer, memory-mapped. If none is usable, it warns and returns an empty one."""
         source = checkpoint_with_replay(self._node / "checkpoints")
         if self._setting is False:
             return _start_empty("algorithm.keep_replay is false")

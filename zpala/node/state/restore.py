@@ -47,7 +47,7 @@ def find_checkpoint(run: Path, node: str, resume: ResumeMode) -> Checkpoint | No
 
 
 def check_resumable(checkpoint: Checkpoint, manifest: Manifest, network: Network) -> None:
-    """Raises ConfigError unless algorithm, optimiser, network and observations are as saved."""
+    """Raises ConfigError unless this run's algorithm, optimiser, network and observations match the checkpoint's."""
     trained = manifest_of(checkpoint)
     check_observation_parts(trained, manifest, str(checkpoint.path))
     for name in ("algorithm.name", "algorithm.optimizer"):

@@ -65,7 +65,7 @@ class CheckpointSaver:
         return waited_s >= self._run.checkpoint_interval_s and not self._busy()
 
     def save(self) -> None:
-        """Writes a checkpoint, and waits for it if it has a replay buffer."""
+        """Writes a checkpoint in a background thread. It blocks only if the checkpoint includes the replay buffer."""
         if self._start(None):
             self._wait(None)
 
@@ -124,9 +124,9 @@ class CheckpointSaver:
 def content_of(
     state: TrainingState, progress: ProgressCounters, manifest: Manifest, *, complete: bool, **facts: str
 ) -> CheckpointContent:
-    """Copies the training state for a checkpoint. ``complete`` adds the tensors that only resuming needs.
+    """Copies the training state for a checkpoint. ``complete`` adds the optimiser's and the algorithm's own state.
 
-    state.json also gets the ``facts``, and a summary for the commands that read a run.
+    The checkpoint's state.json also gets the fields ``facts``, and a summary for the commands that read a run.
     """
     source = state.current(LoadScope.NODE)
     entries = dict(source.entries)

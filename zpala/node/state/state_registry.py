@@ -55,8 +55,8 @@ def training_state(
 class SavedGossipState:
     """Saves and loads the gossip protocol's state: run id, model version, step counts and environment arguments.
 
-    The values from a checkpoint become ``history``, from which ``connection`` is built. A state transfer needn't
-    include them, because live peers gossip them.
+    The values from a checkpoint go into the attribute ``history``, from which the node builds its gossip connection.
+    The training state that is copied to a peer needn't include them, because live peers gossip them.
     """
 
     connection: GossipConnection
@@ -88,6 +88,6 @@ class SavedGossipState:
         self.history = PriorTraining(version=int(state["version"]), resumed=resumed)
 
     def rename(self, run_id: bytes) -> None:
-        """Switches to the run id that all nodes of the rendezvous share."""
+        """Replaces the checkpoint's run id, if any, by ``run_id``, which all nodes of the rendezvous share."""
         run_counts = self.history.resumed or RunStepCounts(run_id=run_id, rank=0, incarnation=0, counts=())
         self.history = replace(self.history, resumed=replace(run_counts, run_id=run_id))

@@ -19,9 +19,9 @@ from zpala.rl.learning.algorithm import Algorithm, follow_new_parameters
 
 
 class LoadScope(IntEnum):
-    """Says which nodes may load an entry of the training state, and from which sources.
+    """Says how widely a value of the training state is shared: with live peers, only through files, or not at all.
 
-    A ``SavedState`` has the entries of its scope and of all lower scopes.
+    The scopes are ordered from the most to the least shared. A ``SavedState`` has the values up to its own scope.
     """
 
     RUN = 1  # The entry belongs to the model: any node loads it from a checkpoint or a live peer.
@@ -31,7 +31,7 @@ class LoadScope(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """A state to load. Parameters, tensors and entries that it omits keep their current values."""
+    """A training state from a checkpoint, a peer or an earlier run. Loading it changes only the values that it has."""
 
     scope: LoadScope
     parameters: Mapping[str, Tensor]
@@ -59,18 +59,21 @@ class TrainingState:
         self._entries: dict[str, _Entry] = {}
 
     def add(self, name: str, scope: LoadScope, give: Callable[[], Any], take: Callable[[Any], None]) -> None:
-        """Registers an entry. ``give`` returns its value as JSON; ``take`` loads a value, or raises ValueError."""
+        """Registers a named value to be saved and loaded with the training state.
+
+        The getter ``give`` returns the value as JSON. The setter ``take`` loads a value, or raises ValueError.
+        """
         if name in self._entries:
             raise ValueError(f"the training state already has an entry {name}. Choose another name.")
         self._entries[name] = _Entry(scope, give, take)
 
     def add_attribute(self, name: str, scope: LoadScope, owner: object, attribute: str, value_type: Any) -> None:
-        """Registers an attribute of ``owner``, whose loaded values are checked against ``value_type``."""
+        """Adds an attribute of ``owner`` to the training state. Loaded values are validated against ``value_type``."""
         check = TypeAdapter(value_type).validate_python
         self.add(name, scope, lambda: getattr(owner, attribute), lambda value: setattr(owner, attribute, check(value)))
 
     def current(self, scope: LoadScope) -> SavedState:
-        """Returns the state with the entries of ``scope`` and of lower scopes. The tensors are not copied."""
+        """Returns the training state with the values of ``scope`` and of more widely shared scopes, without copying."""
         algorithm = self.algorithm
         attributes = algorithm.run_state.state()
         if scope is LoadScope.NODE:

@@ -74,7 +74,10 @@ class A2C(PolicyGradient):
         return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)))
 
     def _gradient(self, batch: ReturnInputs, fixed: Fixed) -> Tensor:
-        """Writes the gradient, and returns the loss, the gradient's norm and other statistics."""
+        """Backpropagates A2C's loss into ``flat.gradients``, and returns loss, gradient norm and other statistics.
+
+        ``fixed`` has the rollout's observations and ``extra`` tensors, on the device.
+        """
         settings = self.settings
         outputs, values = self._forward(fixed)
         evaluated = self.policy.evaluate(outputs, batch.actions.flatten(0, 1))

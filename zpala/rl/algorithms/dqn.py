@@ -70,7 +70,10 @@ class DQN(QLearning, OffPolicy):
         return Statistics(finite, dict(zip(self.STATISTICS, numbers, strict=True)))
 
     def _gradient(self, batch: Transitions, fixed: Fixed) -> Tensor:
-        """Writes the gradient, and returns the loss, the gradient's norm and the mean Q-value."""
+        """Backpropagates the TD loss into ``flat.gradients``, and returns loss, gradient norm and mean Q-value.
+
+        ``fixed`` is unused; the ``Executor`` passes it to every function.
+        """
         # A transition of k steps has the discount gamma^k. A terminal state has the value 0.
         discounts = batch.discounts * ~batch.terminated
         next_values = self._best_values(batch.next_observations)

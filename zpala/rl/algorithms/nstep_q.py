@@ -96,7 +96,10 @@ class NStepQ(QLearning):
         return self._best_values(observations)
 
     def _gradient(self, batch: ReturnInputs, fixed: Fixed) -> Tensor:
-        """Writes the gradient, and returns the loss, the gradient's norm and the mean Q-value."""
+        """Backpropagates the TD loss into ``flat.gradients``, and returns loss, gradient norm and mean Q-value.
+
+        ``fixed`` has the rollout's observations, on the device.
+        """
         valid = batch.valid.flatten()
         weights = mean_weights(valid)
         discount = discounts(batch.terminated, batch.truncated, self.settings.gamma)

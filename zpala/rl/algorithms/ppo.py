@@ -212,7 +212,7 @@ class PPO(PolicyGradient):
         return Statistics(finite, {**means, "explained_variance": explained, "minibatches": float(num_minibatches)})
 
     def _gae_returns(self, batch: ReturnInputs, fixed: Fixed) -> tuple[Tensor, Tensor]:
-        """Returns GAE's value targets f32[T, N], and the variance that the old values explain."""
+        """Returns GAE's value targets f32[T, N], and their explained variance by the old values in ``fixed``."""
         old_values = fixed[VALUES]
         returns = lambda_returns(
             batch.rewards,
@@ -274,7 +274,10 @@ class PPO(PolicyGradient):
         return max(1, round(rollout.batch_size / self.settings.minibatch_size))
 
     def _gradient(self, minibatch: MinibatchIndices, fixed: Fixed) -> Tensor:
-        """Writes the gradient, and returns the loss, the gradient's norm and the loss's terms."""
+        """Backpropagates PPO's loss into ``flat.gradients``, and returns loss, gradient norm and the loss's terms.
+
+        ``fixed`` has the whole rollout's tensors on the device, from which ``minibatch`` selects.
+        """
         indices = minibatch.indices
         names = [name for name in LOSS_INPUTS if name in fixed]
         if self.network.state_size:

@@ -217,9 +217,9 @@ class SAC(OffPolicy):
         return CENTRED_REWARD * ((batch.rewards - decays * value) / spread)
 
     def _gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
-        """Writes the gradient of the sum of the critic, actor and temperature losses.
+        """Backpropagates the sum of the critic, actor and temperature losses into ``flat.gradients``.
 
-        It returns that sum, the gradient's norm, and the statistics to log.
+        It returns that sum, the gradient's norm, and the statistics to log. ``fixed`` is unused.
         """
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q, errors = self._critic_loss(inputs, features)
@@ -237,14 +237,14 @@ class SAC(OffPolicy):
         return backward_and_clip(self.flat, total, self.settings.max_grad_norm, statistics)
 
     def _critic_gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
-        """Replaces ``_gradient`` in the optimiser steps in which the policy doesn't learn."""
+        """Backpropagates only the critics' loss, for optimiser steps without a policy update. ``fixed`` is unused."""
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q, _ = self._critic_loss(inputs, features)
         statistics = (critic_loss, mean_q)
         return backward_and_clip(self.flat, critic_loss, self.settings.max_grad_norm, statistics)
 
     def _critic_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Returns both critics' summed soft Bellman losses, the batch's mean Q-value, and the errors f32[2, B]."""
+        """Returns both critics' summed soft Bellman losses, the batch's mean Q-value, and the TD errors f32[2, B]."""
         with torch.no_grad():
             next_outputs = self.network.policies(inputs.next_observations)
             next_actions, log_probabilities = self.policy.sample_in_units(next_outputs, inputs.noise[1])

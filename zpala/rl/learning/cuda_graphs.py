@@ -48,7 +48,7 @@ class CudaRecorder:
         self._pool = torch.cuda.graph_pool_handle()
 
     def warm_up(self, work: Callable[[], Outputs]) -> Outputs:
-        """Runs ``work`` on the recording stream, without recording it."""
+        """Runs ``work`` on the CUDA stream that will capture its graph, without capturing it yet."""
         current = torch.cuda.current_stream(self.device)
         self._stream.wait_stream(current)
         with torch.cuda.stream(self._stream):
@@ -57,7 +57,7 @@ class CudaRecorder:
         return outputs
 
     def record(self, work: Callable[[], Outputs]) -> Callable[[], Outputs]:
-        """Records ``work`` without running it, or raises RuntimeError.
+        """Captures ``work`` as a CUDA graph without running it, or raises RuntimeError.
 
         The returned function replays the graph, and returns the same tensor objects every time.
         """
@@ -187,7 +187,10 @@ class _Recording:
 
 
 def _key(inputs: Arguments, fixed: Fixed) -> _Key:
-    """Returns a graph's cache key: the inputs' shapes and dtypes, and the ``fixed`` tensors' addresses and layouts."""
+    """Returns a graph's cache key: the inputs' shapes and dtypes, and the ``fixed`` tensors' addresses and layouts.
+
+    The graph reads the ``fixed`` tensors in place, whereas ``inputs`` are copied into its buffers.
+    """
     return (
         *(None if tensor is None else (tensor.shape, tensor.dtype) for tensor in inputs),
         *((name, tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype) for name, tensor in fixed.items()),

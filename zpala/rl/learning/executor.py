@@ -40,22 +40,28 @@ class Executor:
     def run(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
         """Returns ``function(inputs, fixed)``, which is valid until the executor is used again.
 
-        ``inputs`` may be on any device, or None. The ``fixed`` tensors are on the device already,
-        and are not copied. If one changes its address, a CUDA graph is recorded again.
+        ``inputs`` are tensors on any device, or None, and are copied. The ``fixed`` tensors are on the device already,
+        and are not copied. If one of those changes its address, a CUDA graph is recorded again.
         """
         moved = [None if tensor is None else tensor.to(self._device, non_blocking=True) for tensor in inputs]
         return function(same_tuple_type(inputs, moved), fixed)
 
     def act(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
-        """Runs a function that chooses actions. It may be compiled, so it must write no tensor."""
+        """Runs a function that chooses actions. It may be compiled, so it must write no tensor.
+
+        The arguments and the result are as for ``run``.
+        """
         return self.run(function, inputs, fixed)
 
     def learn(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
-        """Runs a function that writes the gradient. The function may be compiled, so it must write no other tensor."""
+        """Runs a function that computes the network's gradient. It may be compiled, so it must write nothing else.
+
+        The arguments and the result are as for ``run``.
+        """
         return self.run(function, inputs, fixed)
 
     def hold(self, name: str, tensor: Tensor) -> Tensor:
-        """Returns ``tensor`` on the device, for use in the ``fixed`` argument of ``run``.
+        """Returns ``tensor`` on the device, for use among the ``fixed`` tensors, which ``run`` reads without copying.
 
         ``GraphExecutor`` copies it to a buffer with a constant address, one for each ``name``.
         """

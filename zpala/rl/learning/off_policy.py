@@ -72,7 +72,7 @@ class ReplaySettings(AlgorithmSettings):
 
     @property
     def densest_frequency(self) -> float:
-        """The fewest env_steps of all nodes per optimiser step, for a node with spare time."""
+        """The fewest env_steps of all nodes per optimiser step, which a node reaches if it has enough idle time."""
         return min(self.train_frequency, self.min_train_frequency)
 
 
@@ -222,7 +222,7 @@ class OffPolicy(Algorithm):
         return self.replay.state() if isinstance(self.replay, FrameReplayBuffer) and self.settings.keep_replay else {}
 
     def load_replay_state(self, state: Mapping[str, Tensor]) -> None:
-        """Keeps a checkpoint's replay buffer ``state`` until the first ``update`` restores it."""
+        """Keeps a checkpoint's replay buffer ``state``, to restore it when the first rollout is stored."""
         self._saved_replay = state
 
     def _further_statistics(self) -> dict[str, float]:
@@ -233,12 +233,15 @@ class OffPolicy(Algorithm):
         return len(replay) > 0 and has_started and not self.lacks_steps
 
     def _with_earlier(self, replay: ReplayBuffer, env_steps: int) -> int:
-        """Returns ``env_steps`` plus the transitions of earlier runs that now count in the update-to-data ratio."""
+        """Returns ``env_steps`` plus the imported transitions that these unlock for the update-to-data ratio.
+
+        Each new env_step unlocks up to ``CATCH_UP`` of the transitions that were imported from earlier runs.
+        """
         left = max(0, replay.imported - CATCH_UP * self.env_steps)
         return env_steps + min(left, CATCH_UP * env_steps)
 
     def _judge_spare_time(self, env_steps: int) -> None:
-        """Measures the update-to-data ratio over a window, and logs a hint if it is well below the allowed ratio."""
+        """Measures optimiser steps per env_step, and logs a hint if idle time allows far fewer than the settings do."""
         self._window_env_steps += env_steps
         self._window_steps += self._steps_made
         if self._window_env_steps < SPARE_TIME_WINDOW:

@@ -14,7 +14,7 @@ _MODULES = (nn.Module, TargetNetwork)
 
 
 class PersistentAttributes:
-    """Reads and writes attributes of ``owner`` by name, so that the owner may rebind them freely."""
+    """Saves and restores registered attributes of ``owner``, by name, so that the owner may rebind them freely."""
 
     def __init__(self, owner: object) -> None:
         self._owner = owner
@@ -31,7 +31,7 @@ class PersistentAttributes:
         self._names.append(name)
 
     def state(self) -> dict[str, Tensor]:
-        """Returns the attributes as tensors by name. Tensors are not copied."""
+        """Returns the registered attributes of the algorithm as tensors by name. Tensors are not copied."""
         state: dict[str, Tensor] = {}
         for name in self._names:
             value = getattr(self._owner, name)

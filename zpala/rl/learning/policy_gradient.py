@@ -162,7 +162,10 @@ class PolicyGradient(Algorithm):
         return [name for name in self.per_step() if name in available]
 
     def _act(self, inputs: ActInputs, fixed: Fixed) -> tuple[Tensor, ...]:
-        """Returns sampled actions, and then the tensors for ``rollout.extra`` in the order of ``_stored_names``."""
+        """Returns sampled actions, and then the tensors for ``rollout.extra`` in the order of ``_stored_names``.
+
+        ``fixed`` is unused; the ``Executor`` passes it to every function.
+        """
         results: dict[str, Tensor] = {}
         if inputs.begins is not None and inputs.state is not None:
             outputs, results[VALUES], results[STATES] = self.network.step(
@@ -216,9 +219,9 @@ class PolicyGradient(Algorithm):
         return fixed
 
     def _with_penalty(self, loss: Tensor, outputs: Tensor, advantages: Tensor, valid: Tensor) -> Tensor:
-        """Adds a residual policy's penalty to ``loss``, weighted by the critic's noise.
+        """Returns ``loss`` plus, for a residual policy, an L2 penalty on its corrections to the user's controller.
 
-        The noise is estimated as the mean absolute deviation of the ``advantages``.
+        The penalty's weight is the critic's noise, estimated as the mean absolute deviation of the ``advantages``.
         """
         if not isinstance(self.policy, ResidualGaussian):
             return loss
@@ -229,7 +232,7 @@ class PolicyGradient(Algorithm):
         return loss + spread * self.policy.penalty(outputs, weights)
 
     def _forward(self, fixed: Fixed) -> ActorCriticOutput:
-        """Runs the network on all T * N steps of a rollout, whose tensors are in ``fixed``."""
+        """Runs the network on all T * N steps of a rollout. ``fixed`` has the rollout's tensors on the device."""
         observations = fixed[OBSERVATIONS]
         with self._learning():
             if not self.network.state_size:

@@ -308,7 +308,7 @@ class FrameReplayBuffer(ReplayBuffer):
         self.added = int(state["added"])
 
     def _load_frames(self, ring: NDArray[Any]) -> None:
-        """Copies the newest frames from a saved ``ring`` of any length, and preserves their frame numbers."""
+        """Copies the newest observation frames from a checkpoint's ``ring`` buffer, and keeps their serial numbers."""
         first = self._frame_count - min(len(ring), self._layout.frames)
         frames_per_chunk = max(1, _COPIED_BYTES // self._layout.frame_bytes)
         for start in range(first, self._frame_count, frames_per_chunk):
@@ -316,7 +316,7 @@ class FrameReplayBuffer(ReplayBuffer):
             self._frames[numbers % self._layout.frames] = ring[numbers % len(ring)]
 
     def _fit_saved_steps(self, saved: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-        """Returns the newest valid steps of a checkpoint that fit, as arrays [rows, N, ...]."""
+        """Returns the newest valid steps of a ``saved`` buffer that fit this one's capacity, as [rows, N, ...]."""
         _, oldest, newest, _ = saved["counters"]
         rows, num_envs, _ = saved["layout"]
         steps = {name: saved[name].reshape(-1, *saved[name].shape[2:]) for name in _PER_STEP}
@@ -346,7 +346,10 @@ class FrameReplayBuffer(ReplayBuffer):
         return words.view(self._layout.word)
 
     def _store_first_observations(self, first: NDArray[Any]) -> NDArray[np.int64]:
-        """Stores those of a rollout's ``first`` observations that are new, and returns all frame numbers i64[N, C]."""
+        """Stores those of a rollout's ``first`` observations that are new, and returns the stacks of all N.
+
+        A stack, i64[C], has the serial numbers of an observation's C frames in the ring buffer.
+        """
         if self._head is None:
             return np.stack([self._store_whole(first[n]) for n in range(self.num_envs)])
         stacks = self._head.copy()
@@ -371,8 +374,8 @@ class FrameReplayBuffer(ReplayBuffer):
     def _store_next(self, stacks: NDArray[np.int64], before: NDArray[Any], after: NDArray[Any]) -> NDArray[np.int64]:
         """Stores the observations [n, C, W] ``after`` a step, and returns their frame numbers i64[n, C].
 
-        ``stacks`` are the frame numbers of the observations ``before`` the step. If an observation has only shifted by
-        one frame, only its newest frame is stored.
+        An observation is a stack of C frames of W integers. ``stacks`` are the frame numbers of the observations
+        ``before`` the step. If a stack has only shifted by one frame, only its newest frame is stored.
         """
         new_stacks = np.empty_like(stacks)
         is_shifted = (after[:, :-1] == before[:, 1:]).all(axis=(1, 2))
@@ -386,14 +389,14 @@ class FrameReplayBuffer(ReplayBuffer):
         return new_stacks
 
     def _store_whole(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Stores an observation's frames, deduplicating equal consecutive ones, and returns their numbers i64[C]."""
+        """Stores an observation's C frames, equal consecutive ones once, and returns their serial numbers i64[C]."""
         is_new = np.ones(len(frames), dtype=np.bool_)
         is_new[1:] = (frames[1:] != frames[:-1]).any(axis=1)
         numbers: NDArray[np.int64] = self._store_frames(frames[is_new])[np.cumsum(is_new) - 1]
         return numbers
 
     def _store_frames(self, frames: NDArray[Any]) -> NDArray[np.int64]:
-        """Appends ``frames`` and returns their numbers. Steps whose frames are overwritten are evicted."""
+        """Appends ``frames`` to the ring buffer and returns their serial numbers. Overwritten steps are evicted."""
         numbers = np.arange(self._frame_count, self._frame_count + len(frames))
         self._frames[numbers % self._layout.frames] = frames
         self._frame_count += len(frames)

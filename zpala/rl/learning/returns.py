@@ -34,7 +34,7 @@ class ReturnInputs(NamedTuple):
 
 
 class Discounts(NamedTuple):
-    """Each step's discount factors f32[T, N] in [0, gamma], for the next return and for a truncation's final value."""
+    """Each step's discounts f32[T, N], for the next step's return and for a truncated episode's last value."""
 
     through: Tensor  # multiplies the return of the next step; 0 where the episode ended
     final: Tensor  # multiplies the final observation's value; 0 unless the episode was truncated

@@ -52,7 +52,7 @@ class TensorLayout(NamedTuple):
 
 
 class TracedGraph(NamedTuple):
-    """A function's recorded operations and its arguments' layouts, ready to be pickled."""
+    """A function's traced tensor operations as an FX graph, and its arguments' layouts, ready to be pickled."""
 
     graph: torch.fx.GraphModule
     layouts: tuple[TensorLayout, ...]
@@ -62,7 +62,7 @@ class Trace:
     """Calls ``function(inputs, fixed)`` once on the CPU, and records its operations.
 
     The function must return a tensor or a tuple of tensors, and write no tensor but the gradient of
-    ``flat``.
+    the network's parameters, ``flat``. ``fixed`` has further input tensors by name.
 
     Raises:
         ValueError: The function reads the value of a tensor, draws random numbers, or has more than
@@ -91,7 +91,7 @@ class Trace:
         return hashlib.sha256(description.encode()).hexdigest()[:32]
 
     def load(self, library: Path) -> Function:
-        """Returns the compiled function, for arguments of the traced shapes only."""
+        """Loads the compiled function from the shared ``library``. It accepts only arguments of the traced shapes."""
         # PyTorch's public loader would import the compiler.
         runner = torch._C._aoti.AOTIModelContainerRunnerCpu(str(library), 1)  # noqa: SLF001
         return self.bind(runner.run)

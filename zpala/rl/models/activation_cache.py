@@ -119,7 +119,7 @@ class ActivationCache:
 
     @contextmanager
     def recalling(self) -> Iterator[None]:
-        """Lets a forward pass over the whole rollout, in order, use the cached outputs."""
+        """Within the block, a forward pass over the whole rollout, in order, reuses the outputs cached in acting."""
         self.mode = "recall"
         try:
             yield

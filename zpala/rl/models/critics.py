@@ -95,12 +95,15 @@ class Critics(nn.Module):
         self.mlp = mlp
 
     def forward(self, parts: Sequence[Tensor], actions: Tensor) -> Tensor:
-        """Returns the Q-values f32[2, B] of actions f32[B, D] between -1 and 1."""
+        """Returns the Q-values f32[2, B] of actions f32[B, D] between -1 and 1.
+
+        ``parts`` are the preprocessed observations: a vector f32[B, V], then any images.
+        """
         values: Tensor = self.mlp(self.features(parts), actions)
         return values
 
     def features(self, parts: Sequence[Tensor]) -> Tensor:
-        """Returns features f32[2, B, F] for an observation's vector f32[B, V] and its images."""
+        """Returns both critics' features f32[2, B, F] for ``parts``: an observation's vector f32[B, V], then images."""
         vector, *images = parts
         features = [vector.expand(2, -1, -1)]
         for image, first, second in zip(images, *self._trunks, strict=True):

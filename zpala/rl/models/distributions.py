@@ -27,7 +27,7 @@ from zpala.rl.action_spaces import NO_BOUND, ActionSpace, Box, Discrete, MultiDi
 
 
 class LogProbsAndEntropy(NamedTuple):
-    """The log-probabilities f32[B] of draws, and the entropies f32[B] of their distributions."""
+    """The log-probabilities f32[B] of sampled actions, and the entropies f32[B] of their distributions."""
 
     log_probabilities: Tensor
     entropies: Tensor
@@ -45,7 +45,7 @@ class Distribution(ABC):
 
     @property
     def draw_shape(self) -> tuple[int, ...]:
-        """The shape of one sample before it is converted to an action, if ``latent`` is True."""
+        """The shape of one raw sample, which the rollout stores if samples differ from actions (``latent``)."""
         return self.noise_shape
 
     @abstractmethod
@@ -53,25 +53,25 @@ class Distribution(ABC):
         """Fills ``noise`` f32[..., *noise_shape] with the random numbers for sampling actions."""
 
     def noise(self, size: Sequence[int], generator: torch.Generator, device: torch.device | str) -> Tensor:
-        """Returns the random numbers f32[*size, *noise_shape] for ``draw``."""
+        """Returns the random numbers f32[*size, *noise_shape] from which ``draw`` computes samples."""
         noise = torch.empty((*size, *self.noise_shape), dtype=torch.float32, device=device)
         self.fill(noise, generator)
         return noise
 
     @abstractmethod
     def draw(self, outputs: Tensor, noise: Tensor) -> Tensor:
-        """Returns draws [B, ...] for the policy's ``outputs``. All randomness is in ``noise``."""
+        """Returns raw samples [B, ...] for the policy's ``outputs``. All randomness is in ``noise``."""
 
     @abstractmethod
     def mode(self, outputs: Tensor) -> Tensor:
-        """Returns the most probable draws [B, ...] for the policy's ``outputs``."""
+        """Returns the distribution's mode [B, ...] for the policy's ``outputs``, before any conversion to actions."""
 
     @abstractmethod
     def evaluate(self, outputs: Tensor, draws: Tensor) -> LogProbsAndEntropy:
         """Returns the log-probabilities or log-densities of ``draws``, and the entropies."""
 
     def actions(self, draws: Tensor) -> Tensor:
-        """Converts ``draws`` to actions for the environment."""
+        """Converts the distribution's raw samples ``draws`` to actions for the environment, for example with tanh."""
         return draws
 
     def choose(self, outputs: Tensor, sampler: torch.Generator | None) -> Tensor:
@@ -166,7 +166,7 @@ class ActionRescaling:
         return (numbers - middle) / half
 
     def shifted(self, numbers: Tensor, units: Tensor) -> Tensor:
-        """Returns ``numbers + half * units``, an action shifted by an offset on the scale -1 .. 1."""
+        """Returns the actions ``numbers`` plus the offsets ``units``, which are in units of half the action range."""
         return torch.addcmul(numbers, self._on(units.device)[1], units)
 
     def _on(self, device: torch.device) -> tuple[Tensor, Tensor]:
@@ -199,8 +199,8 @@ def unusual_interval(low: Sequence[float], high: Sequence[float]) -> ActionResca
 class Gaussian(Distribution):
     """D independent Gaussians. Samples may leave the action space; the environment clips them.
 
-    With an ``interval``, draws are scaled to it. Means, standard deviations and densities refer to
-    the unscaled draws.
+    With an ``interval``, samples are rescaled from -1 .. 1 to that action range. Means, standard deviations and
+    densities refer to the unscaled samples.
     """
 
     def __init__(self, dimensions: int, interval: ActionRescaling | None = None) -> None:

@@ -135,7 +135,7 @@ class FlatParameters(FlatVector):
         return self._slices_of(is_averaged)
 
     def _slices_of(self, chosen: list[bool]) -> list[slice]:
-        """Returns the slices of the ``chosen`` parameters with padding, and merges neighbours."""
+        """Returns the flat vector's slices for the ``chosen`` parameters, with padding. Adjacent slices are merged."""
         if all(chosen):
             return [slice(0, self.numel)]
         parts: list[slice] = []

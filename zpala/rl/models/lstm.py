@@ -23,7 +23,7 @@ class LSTM(nn.Module):
         self.cell = nn.LSTMCell(inputs, size, dtype=torch.float32)
 
     def step(self, x: Tensor, fresh: Tensor, state: Tensor) -> Tensor:
-        """Returns the next state f32[N, 2 * size]. Where ``fresh``, the old state counts as 0."""
+        """Returns the next state f32[N, 2 * size]. Where an episode begins (``fresh``), the old state counts as 0."""
         hidden, cell = torch.where(fresh.unsqueeze(-1), 0.0, state).chunk(2, dim=-1)
         return torch.cat(self.cell(x, (hidden, cell)), dim=-1)
 

@@ -102,7 +102,7 @@ class Preprocessor(nn.Module):
             self.normalizer.observe(self._split(observation)[0], valid)
 
     def legal(self, outputs: Tensor, observation: Tensor) -> Tensor:
-        """Returns logits or values f32[B, A] with ``ILLEGAL`` where a mask forbids the action."""
+        """Returns logits or Q-values f32[B, A], with -1e30 (``ILLEGAL``) for actions that the action mask forbids."""
         if self.masked is None:
             return outputs
         mask = part_of(observation, self.masked.mask)

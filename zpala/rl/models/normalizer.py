@@ -86,7 +86,7 @@ class Normalizer(nn.Module):
 
     @torch.no_grad()
     def start(self, x: Tensor) -> None:
-        """Sets ``origin`` to the median of a run's first observations ``x`` f32[B, D]."""
+        """Sets the centring offset ``origin`` to the median of a run's first observations ``x`` f32[B, D]."""
         self.origin.copy_(x.cpu().median(0).values)  # CUDA has no deterministic kernel for it.
 
     @torch.no_grad()

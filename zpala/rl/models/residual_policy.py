@@ -42,7 +42,10 @@ class ResidualGaussian(SquashedGaussian):
         return (2 * self._dimensions,)
 
     def around(self, outputs: Tensor, controller: Tensor) -> Tensor:
-        """Combines a policy head's ``outputs`` f32[B, 2 D] and the controller's actions into outputs f32[B, 3 D]."""
+        """Appends the action of the user's controller to a policy head's ``outputs`` f32[B, 2 D], giving f32[B, 3 D].
+
+        It also rescales the means and standard deviations, so that a new policy explores close to that action.
+        """
         mean, log_std = outputs.chunk(2, dim=-1)
         return torch.cat([mean / self._stretch, log_std + (INITIAL_LOG_STD - math.log(self._stretch)), controller], -1)
 
@@ -62,10 +65,10 @@ class ResidualGaussian(SquashedGaussian):
         return self.bounds.shifted(controller, self._clipped(self._reach * unsquashed.tanh(), controller))
 
     def sample_in_units(self, outputs: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
-        """Returns clipped residuals f32[B, D], in units of half the action range, and their log-densities.
+        """Returns clipped corrections f32[B, D] to the user's controller, and their log-densities.
 
-        Noise that is clipped at an action bound doesn't explore. So the squared excess is added to the log-density,
-        which reduces the entropy bonus.
+        Their unit is half the action range. Noise that is clipped at an action bound doesn't explore. So the squared
+        excess is added to the log-density, which reduces the entropy bonus.
         """
         gaussian, controller = self._split(outputs)
         squashed, log_densities = super().sample_in_units(gaussian, noise)
@@ -75,12 +78,12 @@ class ResidualGaussian(SquashedGaussian):
         return corrections, log_densities - self._dimensions * math.log(self._stretch) + excess
 
     def penalty(self, outputs: Tensor, weights: Tensor) -> Tensor:
-        """Returns an L2 penalty on the residuals c, which an algorithm weights by the noise of its critic.
+        """Returns an L2 penalty on the corrections c to the user's controller, to be weighted by the critic's noise.
 
             penalty = sum over actions mean(c^2) / (1 + 4 mean(c^2) / variance(controller's action))
 
         So the policy deviates from the controller only where the gain exceeds that noise. The divisor has no gradient.
-        It weakens the penalty once the residuals are large compared with the standard deviation of the controller's
+        It weakens the penalty once the corrections are large compared with the standard deviation of the controller's
         action. If the controller is constant, its variance is 0, and the penalty vanishes. The means over the batch use
         the ``weights`` f32[B].
         """
@@ -116,11 +119,11 @@ class ControllerInput(nn.Module):
         self.register_buffer("_leads", torch.tensor(leads, dtype=torch.float32), persistent=False)
 
     def forward(self, observation: Tensor) -> Tensor:
-        """Returns the controller's actions f32[B, D] between -1 and 1, or as one-hot vectors."""
+        """Returns the actions of the user's controller as f32[B, D], between -1 and 1 or as one-hot vectors."""
         actions = part_of(observation, self._part)
         return actions if self.gaussian is None else self.gaussian.bounds.in_units(actions)
 
     def centred(self, outputs: Tensor, observation: Tensor) -> Tensor:
-        """Returns distribution parameters whose mode is the controller's action if the policy's ``outputs`` are 0."""
+        """Returns distribution parameters whose mode is the action of the user's controller if ``outputs`` are 0."""
         actions = part_of(observation, self._part)
         return outputs + self._leads * actions if self.gaussian is None else self.gaussian.around(outputs, actions)

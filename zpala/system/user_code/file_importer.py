@@ -158,7 +158,7 @@ def import_file(path: Path) -> ModuleType:
 
 
 def import_root(path: Path) -> Path:
-    """Returns the folder of the Python file ``path``, or the one above its outermost package."""
+    """Returns the folder to import the file ``path`` from: its own, or the one above its outermost package."""
     root = path.parent
     while (root / "__init__.py").is_file() and root.name and "." not in root.name:
         root = root.parent
@@ -220,7 +220,7 @@ class _Loader(SourceFileLoader):
 
 
 class _Finder(MetaPathFinder):
-    """Finds the user's files under their module names, and redirects other modules to the code snapshot."""
+    """An import hook for the user's files. In a Slurm job, it loads their imports from the run's code snapshot."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None

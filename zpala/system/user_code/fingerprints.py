@@ -27,7 +27,7 @@ _INCIDENTAL = {
 
 
 def fingerprint_value(value: Any) -> Any:
-    """Returns the substitute for ``value`` in a pickle that is only hashed, or None to pickle it as usual."""
+    """Returns a form of ``value`` that hashes equally in every process, or None to pickle ``value`` as usual."""
     if isinstance(value, str):  # pickle memoises strings, so its output depends on their identity
         return value.encode(errors="surrogatepass")
     if isinstance(value, CodeType):

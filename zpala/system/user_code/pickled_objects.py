@@ -100,7 +100,7 @@ def add_pickles(pickles: Mapping[str, bytes]) -> None:
 
 
 def header_of(name: str) -> PickleHeader:
-    """Returns the header of an object's pickle. Raises ConfigError if it is missing or damaged."""
+    """Returns the JSON metadata of the user's pickled object ``name``. Raises ConfigError if missing or damaged."""
     pickled = pickle_of(name)
     try:
         intact = name in _names_in(pickled)
@@ -125,10 +125,10 @@ def stored_object(name: str) -> Any:
 
 @contextmanager
 def registrations_of(name: str) -> Iterator[None]:
-    """Registers the Gymnasium ids that were pickled with the object ``name``, for the block.
+    """Restores the Gymnasium registrations that were pickled with the user's object ``name``, in the ``with`` block.
 
     The program may have registered other environments under these ids since. If ``name`` is not a
-    stored object, nothing happens.
+    pickled object, nothing happens.
     """
     import gymnasium
 
@@ -195,7 +195,7 @@ def _names_in(pickled: bytes) -> list[str]:
 
 
 def _header(pickled: bytes) -> PickleHeader:
-    """Parses the header of ``pickled``. On a remote machine, ``folders`` is mapped to the uploaded copies."""
+    """Parses the JSON header of ``pickled``. On a remote machine, its import folders point at the uploaded copies."""
     header = PickleHeader(**json.loads(io.BytesIO(pickled).readline()))
     root = os.environ.get(SHIPPED_VARIABLE, "")
     return dataclasses.replace(header, folders=[root + folder for folder in header.folders])

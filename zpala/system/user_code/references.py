@@ -36,7 +36,7 @@ class CodeReference:
 
     @classmethod
     def parse(cls, text: str) -> CodeReference:
-        """Splits ``text`` into its parts, and never fails. Only ``literals`` validates the arguments."""
+        """Splits ``text`` into place, attribute and call arguments. Never fails; ``literals`` checks the arguments."""
         call = _CALL.fullmatch(text.strip())
         name, arguments = call.groups() if call else (text.strip(), "")
         place, _, attribute = name.rpartition(":")
@@ -53,7 +53,7 @@ class CodeReference:
 
     @property
     def is_stored(self) -> bool:
-        """Whether the name refers to a stored (pickled) object."""
+        """Whether the reference names a pickled user object, such as a lambda, instead of importable code."""
         return _STORED_NAME.fullmatch(self.name) is not None
 
     @property
@@ -64,7 +64,7 @@ class CodeReference:
         return f"{os.path.basename(self.place)}:{self.attribute}" if self.is_file else self.name
 
     def literals(self) -> tuple[list[Any], dict[str, Any]]:
-        """Returns the positional and the keyword arguments, or raises ValueError."""
+        """Parses the positional and keyword arguments, as in ``Maze(3, size=5)``. Non-literals raise ValueError."""
         try:
             call = ast.parse(f"f{self.arguments or '()'}", mode="eval").body
             if (

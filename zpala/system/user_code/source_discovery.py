@@ -39,7 +39,7 @@ class _Source(NamedTuple):
 
 
 def source_files(names: Iterable[str]) -> dict[str, Path]:
-    """Returns the user's Python files that ``names`` refer to, followed by all their imports.
+    """Returns the user's Python files that ``names`` such as "env.py:Maze" refer to, and the files that they import.
 
     The keys are machine-independent names, such as "pkg/sim.py". The second of two files with one name
     is called "2/name.py". A package that is installed as editable counts as the user's. No code
